@@ -11,7 +11,7 @@ import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
+from collections.abc import Awaitable, Callable, ItemsView, Iterator, Mapping, ValuesView
 from typing import Any, Final, Generic, Self, TypeVar
 
 import attrs
@@ -614,9 +614,8 @@ class _Requests(Generic[T]):
 
     def _behind(self, revision: int, timeout: float | None) -> list[LightFuture]:
         """Return futures that are resolved when all views in this process have reached a revision."""
-        until = time.monotonic() + (timeout or PATIENCE)
         return [
-            each._copy.ask(_Reach(revision, until), block=False)
+            each._copy.ask(_Reach(revision, time.monotonic() + (timeout or PATIENCE)), block=False)
             for each in tuple(self._same.values())
             if each._copy is not None and each._view._loaded and each._view._revision < revision
         ]
@@ -749,8 +748,8 @@ class AsyncMap(_Requests[T]):
 
         return AsyncStream(opened)
 
-    async def _ask(self, message: Any) -> Any:
-        return await resolved(self._node().ask(message, block=False))
+    def _ask(self, message: Any) -> Awaitable[Any]:
+        return resolved(self._node().ask(message, block=False))
 
 
 M = TypeVar("M", bound=_Requests[Any])

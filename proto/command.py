@@ -12,7 +12,7 @@ ticket: The number of the proposal. With `origin` and `ticket`, the node finds t
 
 from __future__ import annotations
 
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from coterie.proto.errors import WireError, brief
 from coterie.proto.packing import pack, unpack
@@ -25,6 +25,7 @@ FORMAT: Final = 1
 ORIGIN_BYTES: Final = 8
 MAX_NUMBER: Final = (1 << 63) - 1
 OVERHEAD: Final = 2 * MAX_NAME + 64  # the maximum number of bytes that the encoding adds to the data
+_SHAPE: Final = "command: must be [format, op, data, origin, ticket], optionally followed by session and number"
 
 
 class UnknownCommand(WireError):
@@ -45,10 +46,9 @@ class Command(NamedTuple):
 
 def encode_command(op: str, data: bytes, origin: bytes, ticket: int, session: str | None = None, number: int = 0) -> bytes:
     """Encode a command. The caller must have checked the values."""
-    values: list[Any] = [FORMAT, op, data, origin, ticket]
-    if session is not None:
-        values += (session, number)
-    return pack(values)
+    if session is None:
+        return pack((FORMAT, op, data, origin, ticket))
+    return pack((FORMAT, op, data, origin, ticket, session, number))
 
 
 def decode_command(data: bytes) -> Command:
@@ -59,16 +59,20 @@ def decode_command(data: bytes) -> Command:
     values = unpack(data, "command")
     if values.__class__ is not list or not values:
         raise WireError("command: not an array")
-    if values[0] != FORMAT or values[0].__class__ is not int:
-        if values[0].__class__ is int and values[0] > FORMAT:
-            raise UnknownCommand(f"command: format {values[0]}; this version knows {FORMAT}")
-        raise WireError(f"command: format {brief(values[0], 40)}")
-    shape = [value.__class__ for value in values[1:]]
-    if shape not in ([str, bytes, bytes, int], [str, bytes, bytes, int, str, int]):
-        raise WireError("command: must be [format, op, data, origin, ticket], optionally followed by session and number")
-    command = Command(*values[1:])
-    if not 1 <= len(command.op.encode()) <= MAX_NAME or len(command.origin) != ORIGIN_BYTES or command.ticket < 0:
+    version = values.pop(0)
+    if version != FORMAT or type(version) is not int:
+        if type(version) is int and version > FORMAT:
+            raise UnknownCommand(f"command: format {version}; this version knows {FORMAT}")
+        raise WireError(f"command: format {brief(version, 40)}")
+    if len(values) == 4:
+        values += (None, 0)
+    elif len(values) != 6 or type(values[4]) is not str:
+        raise WireError(_SHAPE)
+    op, payload, origin, ticket, session, number = values
+    if not (type(op) is str and type(payload) is type(origin) is bytes and type(ticket) is type(number) is int):
+        raise WireError(_SHAPE)
+    if not 1 <= len(op.encode()) <= MAX_NAME or len(origin) != ORIGIN_BYTES or ticket < 0:
         raise WireError("command: op, origin or ticket is out of range")
-    if command.session is not None and not (1 <= len(command.session.encode()) <= MAX_NAME and 1 <= command.number <= MAX_NUMBER):
+    if session is not None and not (1 <= len(session.encode()) <= MAX_NAME and 1 <= number <= MAX_NUMBER):
         raise WireError("command: session or number is out of range")
-    return command
+    return Command._make(values)

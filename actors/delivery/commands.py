@@ -47,7 +47,7 @@ from coterie.proto.errors import WireError
 MAX_COMMANDS: Final = 1024  # commands in one message to the handler
 FEW: Final = 64  # commands that the thread of `Commands` may apply to the shared state itself
 REPORT_PAUSE: Final = 0.01  # seconds between reports of the position
-COMMAND_BYTES: Final = 100  # of a snapshot of the shared state, for which it waits one command longer
+COMMAND_BYTES: Final = 16  # the next snapshot of the shared state waits for one command per this many bytes of the last one
 LONGEST_WAIT: Final = 10  # for such a snapshot, as a multiple of `snapshot_every`
 STOP_TIMEOUT: Final = 2.0  # seconds to wait for the handler when the node stops
 FETCH_PAUSE: Final = 5.0  # seconds before the node asks the other nodes again for a snapshot

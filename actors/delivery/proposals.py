@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import time
 from collections.abc import Callable, Iterable
 from typing import Final
@@ -95,7 +94,8 @@ class Proposals:
             deadline = time.monotonic() + timeout
             pending = PendingCommand(self._ticket, record, message.session, deadline, reply, self._on_refused)
             self._pending[self._ticket] = pending
-            self.expire_at = min(self.expire_at or math.inf, deadline + EXPIRY_DELAY)
+            if self.expire_at is None or deadline + EXPIRY_DELAY < self.expire_at:
+                self.expire_at = deadline + EXPIRY_DELAY
         self._queued.append((record, timeout, pending))
 
     def flush(self) -> None:

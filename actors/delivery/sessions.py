@@ -6,7 +6,8 @@ All decisions depend only on the log and on the handler's results. Therefore all
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
+from operator import attrgetter
 from typing import ClassVar, Final, NamedTuple
 
 import attrs
@@ -28,11 +29,8 @@ HISTORY: Final = 65_536  # number of dropped rows that `Sessions.at` can restore
 STATE_ROWS: Final = 16_384  # as `MAX_ROWS`, for the shared state
 
 
-class Result(NamedTuple):
-    """The result of a command: the bytes that the handler returned, or the text of its exception in UTF-8."""
-
-    succeeded: bool
-    data: bytes
+# (True, the bytes that the handler returned), or (False, the text of its exception in UTF-8)
+Result = tuple[bool, bytes]
 
 
 @attrs.define(eq=False, weakref_slot=False)
@@ -47,15 +45,15 @@ class Row:
 
     def settle(self, result: Result | None) -> None:
         """Store the handler's result, unless it is too large."""
-        self.result = result if result is not None and len(result.data) <= MAX_RESULT else None
+        self.result = result if result is not None and len(result[1]) <= MAX_RESULT else None
 
     @classmethod
     def unpack(cls, values: PackedRow) -> Row:
         index, session, number, result, dropped = values
-        return cls(index, session, number, None if result is None else Result(*result), dropped)
+        return cls(index, session, number, None if result is None else tuple(result), dropped)
 
     def values(self) -> PackedRow:
-        return [self.index, self.session, self.number, None if self.result is None else list(self.result), self.dropped]
+        return [self.index, self.session, self.number, self.result, self.dropped]
 
 
 class Verdict(NamedTuple):
@@ -109,23 +107,28 @@ class Sessions:
     def decide(self, index: int, session: str, number: int) -> Verdict:
         """Decide whether to apply the command at `index`. For a new command, the caller must call `settle` on the row."""
         known = self._sessions.get(session)
+        row = Row(index, session, number)
         if known is None:
             if number != 1:
                 return EXPIRED
+            self._sessions[session] = {number: row}
+            self._count += 1
         else:
-            row = known.get(number)
-            if row is not None:
-                return Verdict(row, True)
+            if number in known:
+                return Verdict(known[number], True)
             if len(known) >= PER_SESSION and number < min(known):
                 return EXPIRED
-        row = Row(index, session, number)
-        self._put(row)
-        self._limit(index, session)
+            self._put(row)
+            if len(known) > PER_SESSION:
+                self._drop((known.pop(min(known)),), index)
+        while self._count > self.max_rows:
+            _, oldest = self._sessions.popitem(last=False)
+            self._drop(oldest.values(), index)
         return Verdict(row, False)
 
     def rows(self) -> Iterator[Row]:
         """Return the remembered rows, ordered by index."""
-        return iter(sorted((row for known in self._sessions.values() for row in known.values()), key=lambda row: row.index))
+        return iter(sorted([row for known in self._sessions.values() for row in known.values()], key=attrgetter("index")))
 
     def at(self, index: int) -> Sessions | None:
         """Return the sessions as they were after the command at `index`, or None if the history no longer reaches back that far."""
@@ -141,24 +144,19 @@ class Sessions:
         known[row.number] = row
         self._count += 1
 
-    def _limit(self, index: int, session: str) -> None:
-        known = self._sessions[session]
-        if len(known) > PER_SESSION:
-            self._drop(known.pop(min(known)), index)
-        while self._count > self.max_rows:
-            oldest = next(iter(self._sessions))
-            for row in self._sessions.pop(oldest).values():
-                self._drop(row, index)
-
-    def _drop(self, row: Row, index: int) -> None:
-        self._count -= 1
-        row.dropped = index
-        self._dropped.append(row)
-        self._history.append(row)
-        if len(self._history) > self.max_history:
-            gone = self._history.popleft()
-            self._gone.append(gone.index)
-            self._exact_from = gone.dropped
+    def _drop(self, rows: Collection[Row], index: int) -> None:
+        self._count -= len(rows)
+        if not self.max_history:
+            self._exact_from = index
+            return
+        for row in rows:
+            row.dropped = index
+            self._dropped.append(row)
+            self._history.append(row)
+            if len(self._history) > self.max_history:
+                gone = self._history.popleft()
+                self._gone.append(gone.index)
+                self._exact_from = gone.dropped
 
     # -- in the buffer and in snapshots ---------------------------------------------------------------------------------------
 
@@ -209,10 +207,11 @@ class StateSessions(Sessions):
     max_history = 0
 
 
-class Step(NamedTuple):
+@attrs.define(eq=False, weakref_slot=False)
+class Step:
     """A record in the log, and the decision about it."""
 
-    index: int  # type: ignore[assignment]  # of the command; hides tuple.index(), which nobody needs here
+    index: int  # of the command
     command: Command | None  # None if the record is invalid
     row: Row | None = None  # the command's row in its session
     again: bool = False  # the command was applied before
@@ -275,20 +274,22 @@ class CommandLog:
         if command.session is None:
             return Step(index, command, given=new)
         row, again = self.sessions.decide(index, command.session, command.number)
-        self.counters["commands_repeated"] += again
-        self.counters["commands_expired"] += row is None
-        return Step(index, command, row, again, new and row is not None and not again)
+        if again or row is None:
+            self.counters["commands_repeated" if again else "commands_expired"] += 1
+            new = False
+        return Step(index, command, row, again, new)
 
     def to_apply(self) -> list[tuple[int, str, bytes]]:
         """Return the decided commands that the handler must apply, as (index, op, data)."""
         self._skip()
         return [(step.index, step.command.op, step.command.data) for step in self._steps if step.given and step.command is not None]
 
-    def settle(self, results: Iterable[tuple[bool, bytes]]) -> None:
+    def settle(self, results: Iterable[Result]) -> None:
         """Process the handler's results for the first commands of `to_apply`. The handler may have applied only some of them."""
         for result in results:
-            self._skip()
-            self._finish(Result(*result))
+            if not self._steps[0].given:
+                self._skip()
+            self._finish(result)
         self._skip()
 
     def _skip(self) -> None:
@@ -302,7 +303,7 @@ class CommandLog:
         if step.row is not None and not step.again:
             step.row.settle(result)
             self.settled.append(step.row)
-        if result is not None and not result.succeeded:
+        if result is not None and not result[0]:
             self.counters["commands_failed"] += 1
         if step.command is not None and step.command.origin == self._origin:
             self.answers.append((step.command.ticket, _outcome(step, step.command, result)))
@@ -320,4 +321,5 @@ def _outcome(step: Step, command: Command, result: Result | None) -> Applied | C
         index, result = row.index, row.result
     if result is None:
         return AlreadyApplied(f"the command {command.op!r} was applied before, as number {index}; this node does not know its result")
-    return Applied(index, result.data) if result.succeeded else HandlerFailed(result.data.decode(errors="replace"))
+    succeeded, data = result
+    return Applied(index, data) if succeeded else HandlerFailed(data.decode(errors="replace"))

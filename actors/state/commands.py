@@ -347,6 +347,8 @@ _FIELDS: Final = {
 
 def check(command: Command) -> None:
     """Check the types and limits of a command. Raises InvalidRequest."""
+    if type(command) is Put and _is_usual(command):
+        return
     for (name, accepted, most), value in zip(_FIELDS[type(command)], command, strict=True):
         if not isinstance(value, accepted):
             raise InvalidRequest(f"{name}={value!r:.80} has the type {type(value).__name__}; use {getattr(accepted, '__name__', accepted)}")
@@ -369,6 +371,22 @@ def check(command: Command) -> None:
                 raise InvalidRequest(f"leases must be {{node: seconds}}, got {value!r:.80}")
         elif name == "outcome" and value not in OUTCOMES:
             raise InvalidRequest(f"outcome must be one of {', '.join(OUTCOMES)}, got {value!r:.80}")
+
+
+def _is_usual(put: Put) -> bool:
+    """Recognize the most frequent valid command without the loop in `check`."""
+    name, key, value, if_revision, ttl = put
+    return (
+        type(name) is type(key) is str
+        and type(value) is bytes
+        and (if_revision is None or type(if_revision) is int)
+        and ttl is None
+        and name.isascii()
+        and key.isascii()
+        and 0 < len(name) <= MAX_NAME
+        and 0 < len(key) <= MAX_KEY
+        and len(value) <= MAX_VALUE
+    )
 
 
 def utf8(name: str, value: str) -> bytes:

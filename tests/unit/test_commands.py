@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie.actors.delivery import sessions as bounds
-from coterie.actors.delivery.sessions import CommandLog, Result, Sessions
+from coterie.actors.delivery.sessions import CommandLog, Sessions
 from coterie.actors.errors import AlreadyApplied, HandlerFailed, SessionExpired
 from coterie.actors.messages import Applied
 from coterie.proto.command import Command, UnknownCommand, decode_command, encode_command
@@ -232,7 +232,7 @@ def test_sessions_rebuilt_from_their_rows_behave_the_same(small_bounds, log):
     one = Sessions()
     for verdict in decide_all(one, log):
         if verdict.row is not None and not verdict.again:
-            verdict.row.settle(Result(True, b"x"))
+            verdict.row.settle((True, b"x"))
     other = Sessions(one.rows())
     assert [outcome(v) for v in decide_all(one, log, 100)] == [outcome(v) for v in decide_all(other, log, 100)]
 
