@@ -13,6 +13,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Generator, Iterator
+from functools import partial
 from itertools import chain
 from typing import Any, ClassVar, Final
 
@@ -39,6 +40,7 @@ from coterie.actors.replication.messages import CommandsDone, KeepState, NewBatc
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.replication.publish_queue import PublishStatistics
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref
+from coterie.actors.state.messages import StateCommand
 from coterie.actors.tracing import Traced, headers_of
 from coterie.proto.command import COMMANDS_TOPIC, ORIGIN_BYTES, UnknownCommand
 from coterie.proto.command_state import ROWS, decode_block
@@ -68,6 +70,7 @@ class Commands(Actor[CommandsMessage]):
         publisher, delivery: Send a message to that actor. Return False if the actor has stopped.
         fetch_state: Asks the other nodes for a snapshot of the handler's state. None: there is no way to ask them.
         channel: The topic of the commands.
+        catch_up(timeout): Returns a future that is resolved when the handler has applied all committed commands. None: retry without it.
     """
 
     concern: ClassVar[str] = "commands"
@@ -85,12 +88,13 @@ class Commands(Actor[CommandsMessage]):
         fetch_state: FetchState | None,
         *,
         channel: str = COMMANDS_TOPIC,
+        catch_up: Callable[[float], LightFuture] | None = None,
         metrics: ReplicationMetrics,
         on_crash: Callable[[Crash], None] | None = None,
     ) -> None:
         super().__init__(node, on_crash)
         self._channel, self._buffer, self._writer, self._delivery, self._emit = channel, buffer, writer, delivery, emit
-        self._settings, self._fetch_state, self._metrics = settings, fetch_state, metrics
+        self._settings, self._fetch_state, self._catch_up, self._metrics = settings, fetch_state, catch_up, metrics
         self._statistics = PublishStatistics(self._metrics, self.log)
         origin = os.urandom(ORIGIN_BYTES)  # marks the commands that this node proposes until it stops
         self._proposals = Proposals(channel, origin, settings.limits, publisher, self.ref.send)
@@ -136,7 +140,7 @@ class Commands(Actor[CommandsMessage]):
         if kind is AwaitCommands:
             return self._await(message.commands)
         if kind is PendingCommand:
-            self._proposals.refused(message)
+            self._refused(message)
         elif kind is NewBatches:
             for batch in message.batches:
                 self._queue.arrived(batch, self._handler is not None and self._queue.held < self._settings.memory)
@@ -206,12 +210,27 @@ class Commands(Actor[CommandsMessage]):
                 raise HandlerFailed(f"op={op!r}: the handler on this node does not override handle_apply; the command was not applied")
             if self._error is not None:
                 raise HandlerFailed(f"op={op!r}: the command was not applied, because this node's handler takes no commands: {self._error}")
-            self._proposals.add(message, headers, self.reply_to)
+            if isinstance(message, StateCommand) and message.again:
+                self._proposals.add(message, headers, self.reply_to, message.after, again=True)
+            else:
+                self._proposals.add(message, headers, self.reply_to, self._queue.last, again=False)
         except CoterieError as error:
             if self.reply_to is not None:
                 raise
             self._statistics.unheard(1, error)
         return LATER
+
+    def _refused(self, pending: PendingCommand) -> None:
+        if not self._proposals.refused(pending):
+            return
+        if self._catch_up is None:
+            self._proposals.retry(pending)
+        elif (left := pending.deadline - time.monotonic()) > 0:
+            self.when_done(self._catch_up(left), partial(self._caught_up, pending))
+
+    def _caught_up(self, pending: PendingCommand, read: LightFuture) -> None:
+        if read.error is None:  # otherwise the caller gets Indeterminate at its deadline
+            self._proposals.retry_if_absent(pending, self._log)
 
     def _answer(self) -> None:
         """Answer the callers of the commands that the handler has applied."""

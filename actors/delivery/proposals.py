@@ -8,13 +8,14 @@ from typing import Final
 
 import attrs
 
+from coterie.actors.delivery.sessions import CommandLog
 from coterie.actors.errors import CoterieError, Indeterminate, NoQuorum
 from coterie.actors.messages import Applied, Apply, Published
 from coterie.actors.replication.messages import ProposeCommands
 from coterie.actors.replication.publish_queue import Limits, check_command, check_timeout, too_large
 from coterie.actors.runtime import LightFuture
-from coterie.proto.command import encode_command
-from coterie.proto.record_batch import Record
+from coterie.proto.command import decode_command, encode_command
+from coterie.proto.record_batch import Record, content_of
 
 RETRY_MARGIN: Final = 0.1  # a command is not proposed again if it has fewer seconds left until its deadline
 EXPIRY_DELAY: Final = 0.2  # seconds to wait after the deadline for the publisher's error, which gives a better reason
@@ -33,6 +34,7 @@ class PendingCommand:
     deadline: float  # monotonic
     reply: LightFuture
     on_refused: Callable[[PendingCommand], object]
+    after: int  # index of a command that was committed before this one was first sent
     index: int = 0  # Raft index of its log entry, 0 until the entry is committed
     error: CoterieError | None = None  # why the publisher last refused the command
     doubt: Indeterminate | None = None  # an earlier error after which the log may still contain the command
@@ -75,12 +77,14 @@ class Proposals:
         self._queued: list[tuple[Record, float, PendingCommand | None]] = []
         self.expire_at: float | None = None  # when to call `expire`, in monotonic seconds
 
-    def add(self, message: Apply, headers: dict[str, str] | None, reply: LightFuture | None) -> None:
+    def add(self, message: Apply, headers: dict[str, str] | None, reply: LightFuture | None, after: int, again: bool) -> None:
         """Queue a command. Raises InvalidRequest, PayloadTooLarge.
 
         Args:
             headers: Trace headers for the command's record, None without tracing.
             reply: None if no caller waits for the result.
+            after: See `PendingCommand`.
+            again: The log may contain the command already.
         """
         data = check_command(message)
         if len(data) > self._limits.max_payload:
@@ -92,10 +96,13 @@ class Proposals:
         pending = None
         if reply is not None:
             deadline = time.monotonic() + timeout
-            pending = PendingCommand(self._ticket, record, message.session, deadline, reply, self._on_refused)
+            pending = PendingCommand(self._ticket, record, message.session, deadline, reply, self._on_refused, after)
             self._pending[self._ticket] = pending
             if self.expire_at is None or deadline + EXPIRY_DELAY < self.expire_at:
                 self.expire_at = deadline + EXPIRY_DELAY
+            if again:
+                pending.fail(Indeterminate("the node restarted before it answered: the command may or may not take effect"))
+                return
         self._queued.append((record, timeout, pending))
 
     def flush(self) -> None:
@@ -106,15 +113,34 @@ class Proposals:
                 error = NoQuorum("the node is stopping; the command was not applied", reason="stopping")
                 self.answer((pending.ticket, pending.doubt or error) for _, _, pending in queued if pending is not None)
 
-    def refused(self, pending: PendingCommand) -> None:
-        """Process the publisher's error for a command. If the log may still contain the command, wait for its result, and propose it again if that is safe."""
-        left = pending.deadline - time.monotonic()
+    def refused(self, pending: PendingCommand) -> bool:
+        """Process the publisher's error for a command. Returns whether to retry it.
+
+        If the log may still contain the command, its caller keeps waiting. Only a command with a session can be retried.
+        """
         if pending.doubt is None:
             assert pending.error is not None
             self.answer([(pending.ticket, pending.error)])
-        elif pending.error is pending.doubt and pending.session is not None and left > RETRY_MARGIN and pending.ticket in self._pending:
-            # A command with a session is applied only once, even if it is proposed several times.
+        return pending.error is pending.doubt and pending.session is not None
+
+    def retry(self, pending: PendingCommand) -> None:
+        """Propose a command again, if its caller still waits."""
+        left = pending.deadline - time.monotonic()
+        if left > RETRY_MARGIN and pending.ticket in self._pending:
             self._queued.append((pending.record, left, pending))
+
+    def retry_if_absent(self, pending: PendingCommand, log: CommandLog) -> None:
+        """Retry a command only if `log`, which has caught up, certainly lacks it.
+
+        The cluster forgets old sessions. A blind retry could then take effect again, and overwrite a later change.
+        """
+        outcome = log.first_outcome(decode_command(content_of(pending.record)[0]))
+        if outcome is None and not log.remembers(pending.after):
+            outcome = pending.doubt
+        if outcome is None:
+            self.retry(pending)
+        else:
+            self.answer([(pending.ticket, outcome)])
 
     def answer(self, outcomes: Iterable[tuple[int, Applied | CoterieError]]) -> None:
         """Answer the callers of commands. outcomes: (ticket, result or error) of each command."""

@@ -126,6 +126,9 @@ class Sessions:
             self._drop(oldest.values(), index)
         return Verdict(row, False)
 
+    def find(self, session: str, number: int) -> Row | None:
+        return self._sessions.get(session, {}).get(number)
+
     def rows(self) -> Iterator[Row]:
         """Return the remembered rows, ordered by index."""
         return iter(sorted([row for known in self._sessions.values() for row in known.values()], key=attrgetter("index")))
@@ -278,6 +281,20 @@ class CommandLog:
             self.counters["commands_repeated" if again else "commands_expired"] += 1
             new = False
         return Step(index, command, row, again, new)
+
+    def first_outcome(self, command: Command) -> Applied | CoterieError | None:
+        """Return the outcome of an earlier attempt, or None if no finished one is known."""
+        row = self.sessions.find(command.session or "", command.number)
+        if row is None or row.index > self.position:
+            return None
+        return _outcome(Step(row.index, command, row, again=True), command, None)
+
+    def remembers(self, after: int) -> bool:
+        """Return whether all sessions that began after this index are still known.
+
+        Assumes one command per session, as in the shared state.
+        """
+        return self.position + len(self._steps) - after <= self.sessions.max_rows
 
     def to_apply(self) -> list[tuple[int, str, bytes]]:
         """Return the decided commands that the handler must apply, as (index, op, data)."""

@@ -41,6 +41,7 @@ from coterie.actors.replication.state_machine import Past, recovered
 from coterie.actors.replication.subscriber import Subscribers
 from coterie.actors.runtime import Crash, LightFuture, Ref
 from coterie.actors.state.handler import StateHandler, StateMessage
+from coterie.actors.state.messages import StateRead
 from coterie.actors.tracing import Traced
 from coterie.proto.command import COMMANDS_TOPIC, STATE_TOPIC
 
@@ -209,6 +210,7 @@ class Replication:
                 settings,
                 partial(links.fetch_state, channel) if links.fetch_state is not None else None,
                 channel=channel,
+                catch_up=self._catch_up_state if channel == STATE_TOPIC else None,
                 **common,
             )
             for channel, settings in ((COMMANDS_TOPIC, delivery), (STATE_TOPIC, for_state))
@@ -253,6 +255,10 @@ class Replication:
             self.writer.send(CursorsMoved(self._cursors.of(name) or {}, name))
             self.writer.send(HandlerPresent(False, name))
         return self.publisher
+
+    def _catch_up_state(self, timeout: float) -> LightFuture:
+        read: LightFuture = self.state_reads.ask(StateRead("age", b"", timeout), block=False)  # any linearizable read will do
+        return read
 
     def _start_reads(self, channel: str) -> Ref[Read | Traced | Topology | SetHandler]:
         read_index, commands = self._links.read_index, self.commands_of[channel]

@@ -67,7 +67,7 @@ from coterie.actors.process.messages import (
     Welcome,
 )
 from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, gather, run_in_thread
-from coterie.actors.state.messages import MapChanges, StopWatch, WatchMap, WatchOwned
+from coterie.actors.state.messages import MapChanges, StateCommand, StopWatch, WatchMap, WatchOwned
 from coterie.actors.tracing import TRACING, Traced, current_context
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 
@@ -159,6 +159,7 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
         self._last_handler = 0
         self._watches: dict[int, WatchMap | WatchOwned] = {}  # by the number that the node uses
         self._last_watch = 0
+        self._last_command = 0  # index of the latest answered `StateCommand`
         self._seen: dict[int, dict[str, int]] = {}  # {number: {topic: next record}} of handlers for each process
         self._check_at = self._age_at = 0.0  # when to check requests that wait here, and those that the node has
         self._ages: dict[int, float] = {}  # seconds since the node got a request, by its number
@@ -204,6 +205,8 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
 
         Any thread may call this.
         """
+        if message.__class__ is StateCommand:
+            self._track(message, answer)
         if self._traces():
             message = self._with_context(message)
         connection = self._connection
@@ -225,11 +228,22 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
         """
         connection, direct, until = self._connection, self._direct, time.monotonic() + timeout
         if connection is not None and direct is not None and not connection.busy:
+            if message.__class__ is StateCommand:
+                self._track(message, answer)
             traced = self._with_context(message) if self._traces() else message
             if direct.ask(traced, answer, timeout):
                 return max(0.0, until - time.monotonic())
         self.request(message, answer, at_once=True)
         return timeout
+
+    def _track(self, command: StateCommand, answer: LightFuture) -> None:
+        """Record how far the log was before a command, so that a restarted node knows where to look for it."""
+        command.after = self._last_command
+        answer.on_done(partial(self._command_answered, answer))
+
+    def _command_answered(self, answer: LightFuture) -> None:
+        if answer.error is None:
+            self._last_command = answer.get().index
 
     def tell(self, message: Any) -> None:
         """Send a request whose answer nobody reads, and log its failure. Any thread may call this."""
@@ -469,6 +483,8 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
                 self._connect_later()
             for message, answer in unanswered:
                 request = _untraced(message)
+                if isinstance(request, StateCommand):
+                    request.again = True
                 if _repeatable(request):
                     self._waiting.append(_Waiting(message, answer, time.monotonic() + self._timeout(request), sent=not _harmless(request)))
                 else:

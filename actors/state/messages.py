@@ -23,7 +23,14 @@ class StateCommand(Apply):
     """Apply a command to the shared state of every node. Returns Applied, whose `result` is for `commands.decode_result`. Raises the same errors as `Apply`.
 
     InvalidRequest: Also while a member runs a version without the shared state.
+
+    Attributes:
+        after: Index of a command that was applied before this one was first sent.
+        again: The node's previous process got this command, and ended without an answer.
     """
+
+    after: int = 0
+    again: bool = False
 
 
 # Not `secrets`, which releases the interpreter lock for each name. In a busy process, it takes half a millisecond to get it back.
