@@ -31,6 +31,7 @@ from coterie.actors.errors import (
     HandlerFailed,
     Indeterminate,
     NoQuorum,
+    Overloaded,
     StorageError,
     Unreachable,
     describe,
@@ -50,7 +51,7 @@ from coterie.actors.messages import (
     Subscribe,
 )
 from coterie.actors.process import telemetry
-from coterie.actors.process.connection import Connection, DirectConnection, Unanswered
+from coterie.actors.process.connection import MESSAGE_BYTES, Connection, DirectConnection, Unanswered
 from coterie.actors.process.launch import OUTPUT, connect, connect_or_start, lock_directory, node_settings, unlock, with_absolute_paths
 from coterie.actors.process.messages import (
     CallHandler,
@@ -75,6 +76,7 @@ GRACE: Final = 1.0  # seconds that a blocking `ask` waits beyond the request's d
 GREET_TIMEOUT: Final = 60.0  # seconds for a running node to accept this process, or to end
 GREETINGS: Final = 600  # attempts to find a node that does not end before it has accepted this process
 MAX_EVENTS: Final = 1 << 20  # that may wait for the callbacks
+MAX_UNSENT: Final = 256 << 20  # bytes of requests that the node has not taken yet
 RETRY_PAUSE: Final = 0.05  # seconds before the next attempt after a node has ended
 FIRST_PAUSE: Final = 0.1  # seconds between two attempts to reach the node; doubles up to `LAST_PAUSE`
 LAST_PAUSE: Final = 2.0  # much less than `RECONNECT_PATIENCE` of `state.handler`, after which a new node releases the locks of this process
@@ -98,7 +100,7 @@ class _Lost(NamedTuple):
 class _HandlerEnded(NamedTuple):
     """The application has stopped a handler actor that is registered.
 
-    number: that of its offer.
+    number: The handler's number, as sent to the node in `OfferHandler`.
     """
 
     number: int
@@ -141,6 +143,7 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
         self._direct: DirectConnection | None = None  # to the same node
         self._leaving = False  # whether that node is ending
         self._waiting: list[_Waiting] = []
+        self._waiting_bytes = 0
         # Guards the fields above against other threads. Never held while a future is resolved, because its callbacks may send requests.
         self._lock = threading.Lock()
         self._tracer_at = 0.0
@@ -210,11 +213,15 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
         if self._traces():
             message = self._with_context(message)
         connection = self._connection
+        if (self._waiting_bytes if connection is None else connection.unsent) > MAX_UNSENT:
+            answer.fail(_too_many(message, self.node))
+            return
         if connection is None:
             with self._lock:
                 connection = self._connection
                 if connection is None and not self.actor_stopped.happened:
                     self._waiting.append(_Waiting(message, answer, time.monotonic() + self._timeout(message), sent=False))
+                    self._waiting_bytes += _memory(message)
                     return
             if connection is None:
                 answer.fail(self._stopped(message))
@@ -335,6 +342,7 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
         with self._lock:
             late = [request for request in self._waiting if request.until <= now]
             self._waiting = [request for request in self._waiting if request.until > now]
+            self._waiting_bytes -= sum(_memory(request.message) for request in late)
         for request in late:
             kind = Indeterminate if request.sent else NoQuorum
             outcome = "it may have taken effect" if request.sent else "it was not carried out"
@@ -457,7 +465,7 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
             with self._lock:
                 if self._leaving or connection is not self._latest:
                     return
-                waiting, self._waiting = self._waiting, []
+                waiting, self._waiting, self._waiting_bytes = self._waiting, [], 0
                 if not waiting:
                     self._connection = connection
                     return
@@ -487,6 +495,7 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
                     request.again = True
                 if _repeatable(request):
                     self._waiting.append(_Waiting(message, answer, time.monotonic() + self._timeout(request), sent=not _harmless(request)))
+                    self._waiting_bytes += _memory(message)
                 else:
                     failed.append((request, answer))
         if self._connection is not None:  # another one, since this message came late
@@ -666,6 +675,21 @@ def _with_timeout(message: Any, timeout: float) -> Any:
     if isinstance(message, Traced):
         return Traced(_with_timeout(message.message, timeout), message.context)
     return attrs.evolve(message, timeout=timeout) if hasattr(message, "timeout") else message
+
+
+def _memory(message: Any) -> int:
+    """Estimate the bytes of a request, which the node has not checked yet."""
+    data = getattr(_untraced(message), "data", b"")
+    parts = data if isinstance(data, list) else [data]
+    return MESSAGE_BYTES + sum(len(part) for part in parts if isinstance(part, (bytes, bytearray)))
+
+
+def _too_many(message: Any, node: str) -> Overloaded:
+    return Overloaded(
+        f"{type(_untraced(message)).__name__} was not carried out: {MAX_UNSENT >> 20} MiB of requests already wait for the node {node}. "
+        "Send fewer requests at once, and check the node with `clusterctl status`",
+        reason="queue_full",
+    )
 
 
 def _harmless(message: Any) -> bool:

@@ -40,6 +40,7 @@ AT_ONCE: Final = int(socket.MSG_DONTWAIT) | NO_SIGNAL
 RUN_LENGTH: Final = 256  # publishes in a run
 RUN_DATA: Final = 4096  # bytes of a publish in a run; a larger one gains little
 DIRECT_BYTES: Final = 1 << 16  # of a request on a `DirectConnection`; the socket takes that many at once
+MESSAGE_BYTES: Final = 1024  # memory that a waiting message takes besides its data
 LOG: Final = Log("coterie.process")
 
 _ASK, _REPLY, _FAILED = range(3)
@@ -59,6 +60,9 @@ class Connection:
             the future later.
         closed: Called with this connection and the unanswered requests when it has ended, and again for requests that come later. Any thread.
         on_garbage: Called before the connection closes because the other side has sent something else than messages.
+
+    Attributes:
+        unsent: Bytes of memory in messages that the other side has not taken yet. The sender must limit them.
     """
 
     def __init__(
@@ -77,6 +81,7 @@ class Connection:
         self._latest = 0  # the last request of the other side. Its answer is sent at once, since no further one is likely to follow soon
         self._lock = threading.Lock()  # guards the fields below, and `_asked` against requests after the end
         self._waiting: list[Item] = []  # not sent yet
+        self.unsent = 0
         self._run: list[Any] | None = None  # the last of them, if it is a run that further publishes may join
         self._rest = b""  # of a frame that is sent in part
         self._idle, self._closed = True, False  # idle: no thread sends
@@ -162,6 +167,7 @@ class Connection:
                 self._waiting.append(run)
             run[1].append(number)
             run[3].append(data)
+            self.unsent += len(data) + MESSAGE_BYTES
         return True
 
     def tell(self, message: Any) -> None:
@@ -192,6 +198,7 @@ class Connection:
                     return False
                 self._run = None
                 if not (self._idle and at_once):
+                    self.unsent += _memory(item)
                     self._waiting.append(item)
                     if self._idle:
                         self._idle = False
@@ -238,6 +245,7 @@ class Connection:
                     return
                 with self._lock:
                     del self._waiting[: len(parts)]
+                    self.unsent -= sum(map(_memory, batch[: len(parts)]))
 
     def answer(self, number: int, value: Any, error: BaseException | None) -> None:
         """Send the answer of a request. number: 0 if nobody waits for it."""
@@ -338,6 +346,12 @@ class Connection:
         else:
             if answer is not LATER:
                 reply.set(answer)
+
+
+def _memory(item: Item) -> int:
+    if isinstance(item, bytes):
+        return len(item) + MESSAGE_BYTES
+    return sum(map(len, item[3])) + len(item[3]) * MESSAGE_BYTES if item[0] == _RUN else MESSAGE_BYTES
 
 
 def _request(number: int, message: Any) -> list[Any]:

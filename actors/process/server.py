@@ -62,7 +62,7 @@ from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, gather, run_i
 from coterie.actors.state.messages import ProcessEnded, ProcessStarted, StopWatch
 from coterie.actors.tracing import Traced
 
-MAX_EVENTS: Final = 1 << 16  # that may wait for the server
+MAX_EVENTS: Final = 1 << 16  # that may wait for the server, or for one process
 FIRST_LINGER: Final = 10.0  # seconds for the first process to connect, after it has started the node
 LEAVE_PATIENCE: Final = 1.0  # seconds to answer the requests of all processes, before the node stops
 MAX_UNREAD: Final = 10_000  # unsent messages to a process; above this number, log records and spans for it are dropped
@@ -298,7 +298,10 @@ class ServiceServer(Actor[_Received | _Closed | Retire | Leaving | Event]):
         if isinstance(message, Event):
             self._state.update(message)
             for process in self._processes:
-                process.connection.tell(message)
+                if process.connection.backlog < MAX_EVENTS:
+                    process.connection.tell(message)
+                else:
+                    self._node.metrics.events_missed_elsewhere(1)
             return None
         if isinstance(message, _Closed):
             return self._closed(message.process, message.unanswered)

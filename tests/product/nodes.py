@@ -31,6 +31,12 @@ from tests.waiting import eventually
 ISOLATION: Final = os.environ.get("COTERIE_TEST_ISOLATION", "thread")  # of all nodes
 
 
+def pause_process(pid: int) -> None:
+    """Send SIGSTOP, and wait until it has taken effect."""
+    os.kill(pid, signal.SIGSTOP)
+    eventually(lambda: Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "T")
+
+
 def node_of(directory: Path) -> int:
     """Return the process id of the node that serves a directory, 0 if there is none."""
     with socket.socket(socket.AF_UNIX) as sock:

@@ -20,7 +20,7 @@ from coterie.actors.replication.publish_queue import ForwardedChunk
 from coterie.actors.state.commands import Put
 from coterie.actors.state.messages import request
 from coterie.testing import FREE_PORT, LocalCluster, LocalNode
-from tests.product.nodes import node_of
+from tests.product.nodes import node_of, pause_process
 
 LOST = Indeterminate("the connection ended before the answer")
 BOTH_ENDS = pytest.mark.parametrize("end", [signal.SIGCONT, signal.SIGKILL], ids=["the node continues", "the node restarts"])
@@ -55,7 +55,7 @@ def test_a_put_whose_answer_was_lost_never_overwrites_a_later_one(
     pid, committed = node_of(tmp_path), threading.Event()
 
     def lose_answer(chunk: ForwardedChunk, place: Any) -> None:
-        os.kill(pid, signal.SIGSTOP)
+        pause_process(pid)
         chunk.fail(LOST)
         committed.set()
 
@@ -86,7 +86,7 @@ def test_a_put_that_was_lost_is_sent_again_in_a_cluster_with_a_long_history(
     before = member.map("flags").put("key", "older")
 
     def lose_request(_: Reception, batch: Any, *more: Any) -> None:
-        os.kill(pid, signal.SIGSTOP)
+        pause_process(pid)
         batch.reply(batch.forward_id, None, LOST)
         lost.set()
 

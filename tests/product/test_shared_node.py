@@ -24,6 +24,8 @@ from coterie import (
     ClusterSupervisor,
     Config,
     ConfigError,
+    Overloaded,
+    PayloadTooLarge,
     Publish,
     RejectRecord,
     Status,
@@ -34,11 +36,11 @@ from coterie import (
 )
 from coterie.actors.process.client import ask_node
 from coterie.actors.process.connection import Connection
-from coterie.actors.process.launch import connect, node_settings
+from coterie.actors.process.launch import connect, lock_directory, node_settings, unlock
 from coterie.actors.process.messages import Detach, Hello
 from coterie.actors.process.server import ServiceServer
 from coterie.actors.runtime import LightFuture
-from tests.product.nodes import node_of
+from tests.product.nodes import node_of, pause_process
 from tests.waiting import eventually
 
 ANY = "127.0.0.1:0"
@@ -445,6 +447,28 @@ def test_requests_end_while_the_node_hangs(directory: Path, services: Callable[.
         assert worker("outcome(cluster.ref.ask(Publish('t', b'x', timeout=0.5), block=False).get, timeout=60)") == "DeadlineExceeded"
     finally:
         os.kill(node, signal.SIGCONT)
+
+
+@pytest.mark.parametrize("fault", ["hangs", "is down"])
+def test_requests_that_wait_for_the_node_take_limited_memory(directory: Path, fault: str) -> None:
+    settings: dict[str, Any] = {"raft_addr": ANY, "mem_bind": ANY, "mgmt_addr": ANY, "data_dir": directory, "request_timeout": 120}
+    with Cluster(node_id="n1", bootstrap=True, max_payload=1024, **settings) as cluster:
+        too_large, node = Publish("t", bytes(1 << 20)), running_node(directory)  # so that the node need not store them
+        with contextlib.ExitStack() as stack:
+            pause_process(node)
+            if fault == "hangs":
+                stack.callback(os.kill, node, signal.SIGCONT)
+            else:
+                stack.callback(unlock, lock_directory(directory))  # no other node can start
+                lost = cluster.ref.ask(Publish("lost", b"x"), block=False)
+                os.kill(node, signal.SIGKILL)
+                eventually(lambda: lost.done)
+            answers = [cluster.ref.ask(too_large, block=False) for _ in range(300)]
+            assert not any(answer.done for answer in answers[:250])
+            assert {type(answer.error) for answer in answers[270:]} == {Overloaded}
+        eventually(lambda: all(answer.done for answer in answers), within=120)
+        assert {type(answer.error) for answer in answers[:250]} == {PayloadTooLarge}
+        assert cluster.publish("t", b"x").seq == 1
 
 
 def test_a_late_answer_is_not_mistaken_for_the_next_one(directory: Path, services: Callable[..., Service]) -> None:
