@@ -1,16 +1,19 @@
-"""Compares nodes in a thread with nodes in a process of their own.
+"""Compares nodes in a thread with nodes in their own process. `python -m benchmarks.isolation`.
 
-Meanwhile 0, 1 or 2 threads of the leader's application compute.
-
-    python -m benchmarks.isolation
-
-The leader's application publishes, and then that of a follower. Each figure counts until all handlers have every record.
+Meanwhile 0, 1 or 2 threads of the leader's application compute. On one machine, they also take a core from the other nodes. So we also measure beside an
+unrelated process that computes. Rates count until all handlers have every record. Figures are medians of rounds in which all cases take turns.
 """
 
 from __future__ import annotations
 
 import contextlib
+import json
+import statistics
+import subprocess
+import sys
 import threading
+import time
+from collections import defaultdict
 from collections.abc import Iterator
 
 from benchmarks import node as nodes
@@ -18,81 +21,109 @@ from benchmarks import rows
 from benchmarks.common import Child
 from benchmarks.publish import WARM_UP, Trio
 
-BUSY = (0, 1, 2)  # threads that compute
-SINGLE, MANY = (1, 400), (1024, 40_000)  # (calls in flight, number of calls)
+ROUNDS = 7
+SINGLE, MANY = 200, 30_000  # publishes in a round, with 1 and 1,024 in flight
+IDLE, UNRELATED = "idle", "unrelated busy process"
+BUSY = {"1 busy thread": 1, "2 busy threads": 2}
+APPLICATION, FOLLOWER, WORKER = "the application", "a follower", "another worker"
+
+Case = tuple[str, str, str]  # (isolation, load, publisher)
 
 
 @contextlib.contextmanager
-def computing(threads: int) -> Iterator[None]:
-    """Let threads of this process compute during a `with` block."""
+def computing(load: str) -> Iterator[None]:
+    """Keep threads of this process, or another process, busy during a `with` block."""
     over = threading.Event()
 
     def compute() -> None:
         while not over.is_set():
             sum(range(1000))
 
-    started = [threading.Thread(target=compute) for _ in range(threads)]
-    for thread in started:
-        thread.start()
-    try:
+    with contextlib.ExitStack() as stack:
+        if load == UNRELATED:
+            script = "import os\nparent = os.getppid()\nwhile os.getppid() == parent: sum(range(100_000))"
+            stack.callback(stack.enter_context(subprocess.Popen([sys.executable, "-c", script])).kill)
+        for _ in range(BUSY.get(load, 0)):
+            thread = threading.Thread(target=compute)
+            thread.start()
+            stack.callback(thread.join)
+        stack.callback(over.set)
         yield
-    finally:
-        over.set()
-        for thread in started:
-            thread.join()
 
 
 class OneIsolated(Trio):
-    """Three nodes, of which only the leader runs as the options say. The others run in threads, since all share the processors of one machine."""
+    """Three nodes. Only the leader uses `isolation`, since all share the cores of one machine."""
+
+    worker: Child | None = None  # a second process on the leader's node
+
+    def __init__(self, isolation: str) -> None:
+        options = nodes.parser().parse_args([])
+        options.settings = settings = {"isolation": isolation, "linger": 0.5}
+        super().__init__(options)
+        if isolation == "process":
+            self.worker = Child(nodes.MODULE, "n1", "--directory", self.directory, "--bootstrap", "--settings", json.dumps(settings))
+            self.worker.receive()
+        self.level(16, WARM_UP)
 
     def child(self, name: str, where: dict[str, str] | None = None) -> Child:
         self.options.settings = {"isolation": "thread"}
         return super().child(name, where)
 
+    def publish(self, who: str, in_flight: int, count: int) -> dict[str, float]:
+        if who != WORKER:
+            return self.level(in_flight, count, follower=who == FOLLOWER)
+        assert self.worker is not None
+        self.total += count
+        began = time.perf_counter()
+        figures = json.loads(self.worker.ask(f"drive {in_flight} {count}"))
+        self.handled()
+        return figures | {"rate": count / (time.perf_counter() - began)}
 
-def measure(isolation: str, scale: float) -> dict[tuple[int, bool], dict[str, float]]:
-    """Return {(number of busy threads, whether a follower publishes): figures}."""
-    options = nodes.parser().parse_args([])
-    options.settings = {"isolation": isolation, "linger": 0.5}
-    found = {}
-    with OneIsolated(options) as trio:
-        trio.level(16, WARM_UP)
-        for busy in BUSY:
-            with computing(busy):
-                share = scale / (1 + 4 * busy)
-                for follower in (False, True):
-                    single = trio.level(SINGLE[0], max(20, int(SINGLE[1] * share)), follower)
-                    many = trio.level(MANY[0], max(MANY[0], int(MANY[1] * share)), follower)
-                    found[busy, follower] = {"single": single["p50_ms"], "rate": many["rate"], "many": many["p50_ms"]}
-    return found
+    def __exit__(self, *_: object) -> None:
+        if self.worker is not None:
+            self.worker.kill()
+        super().__exit__()
+
+
+def measure(scale: float) -> tuple[dict[Case, float], dict[Case, float]]:
+    """Return the latency of a single publish and the rate at 1,024 in flight, by case."""
+    cases = [("thread", load, who) for load in (*BUSY, IDLE) for who in (FOLLOWER, APPLICATION)]
+    cases += [("process", load, APPLICATION) for load in (IDLE, *BUSY)]
+    cases += [("process", load, who) for who in (FOLLOWER, WORKER) for load in (IDLE, UNRELATED, *BUSY)]
+    latencies: dict[Case, list[float]] = defaultdict(list)
+    rates: dict[Case, list[float]] = defaultdict(list)
+    with OneIsolated("thread") as thread, OneIsolated("process") as process:
+        for case in cases * max(1, round(ROUNDS * scale)):
+            isolation, load, who = case
+            trio = thread if isolation == "thread" else process
+            slow = load in BUSY and (trio is thread or who == APPLICATION)
+            share = min(scale, 1) / (15 if slow else 1)
+            with computing(load):
+                latencies[case].append(trio.publish(who, 1, max(5, int(SINGLE * share)))["p50_ms"])
+                rates[case].append(trio.publish(who, 1024, max(1024, int(MANY * share)))["rate"])
+    return {case: statistics.median(latencies[case]) for case in cases}, {case: statistics.median(rates[case]) for case in cases}
+
+
+def compare(latency: dict[Case, float], rate: dict[Case, float]) -> Iterator[rows.Row]:
+    thread, process = ("thread", IDLE, APPLICATION), ("process", IDLE, APPLICATION)
+    yield rows.absolute("process: time that a single publish takes longer", latency[process] - latency[thread], "ms", 0.3, at_least=False)
+    yield rows.ratio("process: 1,024 publishes in flight", rate[process], "/s", "in a thread", rate[thread], 0.8)
+    for load in BUSY:
+        title = f"process, {load}"
+        yield rows.absolute(f"{title}: single publish of {APPLICATION}", latency["process", load, APPLICATION], "ms", 15.0, at_least=False)
+        for who in (FOLLOWER, WORKER):
+            for beside in (IDLE, UNRELATED):
+                case, baseline = ("process", load, who), ("process", beside, who)
+                yield rows.ratio(f"{title}: publishes of {who}", rate[case], "/s", beside, rate[baseline], 0.8)
+                yield rows.ratio(f"{title}: single publish of {who}", latency[case], "ms", beside, latency[baseline], 1.3, at_least=False)
+    for load in (IDLE, *BUSY):
+        for who in (APPLICATION, FOLLOWER):
+            yield rows.info(f"thread, {load}: single publish of {who}", latency["thread", load, who], "ms")
+            yield rows.info(f"thread, {load}: publishes of {who}", rate["thread", load, who], "/s")
 
 
 def main() -> None:
-    scale = nodes.parser().parse_args().scale
-    thread, process = (measure(isolation, scale) for isolation in ("thread", "process"))
-    idle, idle_follower = process[0, False], process[0, True]
-    found = [
-        rows.absolute(
-            "process: time that a single publish takes longer", idle["single"] - thread[0, False]["single"], "ms", 0.3, at_least=False
-        ),
-        rows.ratio("process: 1,024 publishes in flight", idle["rate"], "/s", "in a thread", thread[0, False]["rate"], 0.8),
-    ]
-    for busy in BUSY[1:]:
-        own, other = process[busy, False], process[busy, True]
-        beside = f"process, {busy} busy threads: "
-        found += [
-            rows.absolute(f"{beside}single publish of the busy application", own["single"], "ms", 15.0, at_least=False),
-            rows.ratio(f"{beside}publishes of a follower", other["rate"], "/s", "idle", idle_follower["rate"], 0.8),
-            rows.ratio(
-                f"{beside}single publish of a follower", other["single"], "ms", "idle", idle_follower["single"], 1.3, at_least=False
-            ),
-        ]
-    for busy in BUSY:
-        for follower, who in ((False, "the application"), (True, "a follower")):
-            figures = thread[busy, follower]
-            found.append(rows.info(f"thread, {busy} busy threads: single publish of {who}", figures["single"], "ms"))
-            found.append(rows.info(f"thread, {busy} busy threads: publishes of {who}", figures["rate"], "/s"))
-    rows.report(found)
+    rows.report(compare(*measure(nodes.parser().parse_args().scale)))
 
 
 if __name__ == "__main__":

@@ -40,6 +40,7 @@ TRIALS: Final = (
     System("reads", ("benchmarks.reads",)),
     System("maps", ("benchmarks.maps",)),
     System("isolation", ("benchmarks.isolation",), seconds=600.0),
+    System("workers", ("benchmarks.workers",)),
     System("payload", ("benchmarks.payload",)),
     System("frozen", ("benchmarks.frozen",)),
     System("restart", ("benchmarks.restart",)),

@@ -74,6 +74,12 @@ def test_import_loads_no_heavy_modules() -> None:
     assert subprocess.run([sys.executable, "-c", script], timeout=60, check=False).returncode == 0
 
 
+def test_the_client_loads_no_server_modules() -> None:
+    script = "from coterie import AsyncCluster, Cluster; import coterie.actors.process.client, sys; print(*sys.modules)"
+    done = subprocess.run([sys.executable, "-c", script], timeout=120, check=True, capture_output=True, text=True)
+    assert not {"grpc", "lmdb", "uvicorn"} & set(done.stdout.split())
+
+
 def test_supervisor_loads_tls_and_go_modules_only_when_needed() -> None:
     script = "import coterie.actors.supervisor, sys; print(*{'cryptography', 'grpclib', 'h2'} & set(sys.modules))"
     done = subprocess.run([sys.executable, "-c", script], timeout=120, check=True, capture_output=True, text=True)
