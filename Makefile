@@ -6,7 +6,7 @@ SEEDS ?= 2000
 ROUNDS ?= 100
 
 .DEFAULT_GOAL := help
-.PHONY: help install test lint types contracts unit long sim chaos stress failover calm endurance bench demo docs reference screenshots proto clean
+.PHONY: help install test lint types contracts unit long sim chaos stress failover calm endurance bench demo package docs reference screenshots proto clean
 
 help:
 	@echo "make test       linter, type checker, import contracts and tests (creates the environment first)"
@@ -19,6 +19,7 @@ help:
 	@echo "make calm       ten minutes of full load without an election"
 	@echo "make endurance  half an hour of light load without growing memory, files or threads"
 	@echo "make stress     leader failures, records of all sizes, and hostile clients on every port"
+	@echo "make package    build and check the source archive and the wheel, and run the demo with the wheel"
 	@echo "make docs       the documentation as a web site, in build/site"
 	@echo "make reference  regenerate the documentation that comes from the code"
 	@echo "make screenshots  take the documentation's pictures of the status page (needs Chromium)"
@@ -77,6 +78,16 @@ bench: install
 
 demo: install
 	$(BIN)/python -m examples.demo
+
+# The demo runs in another directory, so that it imports the wheel and not the clone.
+package: install
+	rm -rf build/dist build/trial
+	$(BIN)/python -m build --quiet --outdir build/dist
+	$(BIN)/twine check --strict build/dist/*
+	$(PYTHON) -m venv build/trial
+	build/trial/bin/python -m pip install --quiet --disable-pip-version-check build/dist/*.whl
+	cp -R examples build/trial/
+	cd build/trial && bin/python -m examples.demo --isolation process
 
 screenshots: install
 	SCREENSHOTS=docs/images $(BIN)/python -m pytest -m long tests/product/test_status_page.py
