@@ -84,7 +84,11 @@ class Cluster(Decorators):
 
     @property
     def ref(self) -> Any:
-        """The reference of the node, which accepts the messages of `coterie`. Starts the node at first."""
+        """The reference of the node, which accepts the messages of `coterie`.
+
+        The first use starts the node. For a node in a thread, this is a `ClusterRef` (`actors.node.reference`). Otherwise it is a `SharedRef`
+        (`actors.process.client`).
+        """
         if self._ref is None:
             self.start()
         return self._ref

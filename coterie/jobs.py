@@ -319,7 +319,7 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
         self._changed.add(job.name)
         for schedule, node in result.others.items():
             self.log.warning(
-                "the job %r has the schedule %r here, and %r on node %s; %r holds, because it was registered last; run the same version everywhere",
+                "the job %r has the schedule %r here, but %r on node %s. The cluster uses %r, which was registered last. Set the same schedule everywhere",
                 job.name,
                 job.schedule,
                 schedule,

@@ -49,7 +49,7 @@ class Backlog:
     def _hand_over(self, item: Item) -> None:
         """Pass a record to its logger.
 
-        If that raises an exception, it is lost, because the log is the only place to report it.
+        The background thread ignores exceptions of the logger, because it could report them only in the log.
         """
         self._last, record = item
         self._last.handle(record)

@@ -171,7 +171,7 @@ class LmdbEnvironment:
             file = path / DATA_FILE
             missing = missing_bytes(file, engine)
             if read_only and (missing or engine.stat()["entries"] == 0):
-                raise environment.damaged("the file, whose end is missing,")
+                raise environment.damaged("the end of the file")
             if missing:
                 os.truncate(file, file.stat().st_size + missing)
             environment.identify(identity)

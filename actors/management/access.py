@@ -1,4 +1,4 @@
-"""Checks the roles of callers of the management API.
+"""Checks the roles of callers of the management API. `transport.tokens` defines roles and tokens.
 
 Every HTTP route and gRPC method declares the lowest `Role` that may call it. The server does not start if a gRPC method has no role.
 If no `auth_file` is configured, roles are not checked: every caller that TLS accepts may call everything.

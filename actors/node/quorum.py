@@ -166,7 +166,7 @@ class QuorumPolicy:
                 yield Step("leave", server.id, "", f"neither Raft nor gossip has heard from it for {self._config.remove_dead_after:g} s")
 
     def _joining(self, raft: RaftView, known: Mapping[str, Member], cluster: str) -> dict[str, str]:
-        """Return {member: Raft address} for the members that ask for a place and may get one."""
+        """Return {name: Raft address} of eligible members that ask to join the quorum."""
         excluded, found = {server.id for server in raft.servers} | self._removed.keys(), {}
         for name, member in sorted(known.items()):
             address, ours = member.meta.get(META_RAFT, ""), member.meta.get(META_CLUSTER, "") in (NO_CLUSTER, cluster or NO_CLUSTER)

@@ -1,1 +1,1 @@
-"""Replication: publishing, delivery and acknowledgement."""
+"""Orders, stores and acknowledges published records. Start reading at `publisher`."""

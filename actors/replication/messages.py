@@ -247,7 +247,7 @@ class ForwardReply:
 
 
 class LinkClosed:
-    """From a connection to the leader, to this node's publisher: the connection has ended, and no more answers will arrive."""
+    """A connection to the leader has closed, and delivers no further answers."""
 
     __slots__ = ("error", "link_id")
 

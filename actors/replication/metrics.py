@@ -53,7 +53,10 @@ class ReplicationMetrics:
         """`n` items were dropped or could not be read, by reason."""
 
     def publish_ended(self, outcome: str, seconds: float, n: int) -> None:
-        """`n` publishes of this node's callers were answered after `seconds`. outcome: published, refused, unknown or not_delivered."""
+        """Count `n` publishes of this node's callers. Each took `seconds`.
+
+        outcome: published, refused, unknown or not_delivered.
+        """
 
     def publish_refused(self, reason: str, n: int) -> None:
         """`n` publishes of this node's callers were not carried out."""

@@ -118,7 +118,7 @@ class Proposal:
         return [chunk for chunks in self.chunks for chunk in chunks]
 
 
-class Applied:
+class AppliedEntries:
     """Log entries that were applied, but whose records were not passed on yet.
 
     Attributes:
@@ -211,7 +211,7 @@ class Publisher(Actor[PublisherMessage]):
 
         # From the log to delivery and the buffer.
         self._reader = EntryReader(self._statistics.count, self.log)
-        self._applied = Applied()
+        self._applied = AppliedEntries()
         self._known = known if known is not None else {}  # next seq of each topic, from the log and from a leader's stream
         self._untold_entries = self._untold_bytes = 0
         self._unstored_bytes = self._unstored_batches = 0
@@ -425,7 +425,7 @@ class Publisher(Actor[PublisherMessage]):
 
     def _pass_on(self) -> None:
         """Pass the changes of the applied entries to delivery and to the buffer writer."""
-        applied, self._applied = self._applied, Applied()
+        applied, self._applied = self._applied, AppliedEntries()
         changes = self._machine.take_changes()
         fresh = spans.marked(changes.fresh, applied.spans) if applied.spans else changes.fresh
         if fresh:
@@ -456,7 +456,7 @@ class Publisher(Actor[PublisherMessage]):
         if records:
             self._delivery.run(NewBatches(records), may_block=False)
 
-    def _report_applied(self, applied: Applied) -> None:
+    def _report_applied(self, applied: AppliedEntries) -> None:
         self._untold_entries += applied.entries
         self._untold_bytes += applied.size
         if self._writer_is_behind():
