@@ -395,12 +395,15 @@ class QuorumManager:
         membership = self._observed.membership
         decision = founding.decide((*membership.members, *membership.unheard), _unanswered(membership), self._directory[:8])
         self._note("founding", decision.note)
+        promised = decision.promises != self._file.now.promises
         self._file.promise(decision.founder, decision.promises)
         if decision.founder:
             self._components.raft.send(FoundingAgreed())
         if decision.servers:
             self._log.info("forming the cluster with %s", ", ".join(name for name, _ in decision.servers))
             self._components.raft.send(Bootstrap(decision.servers))
+        if promised:
+            self._changed()  # publishes the promise in gossip, where the other nodes wait for it
 
     def _is_second_cluster(self, raft: RaftView) -> bool:
         """Return whether this node has formed a cluster alone while gossip shows another one.

@@ -385,15 +385,19 @@ def leave(target: Target, id: str, output: str | None) -> None:  # noqa: A002 - 
     _show_change("leave", id, _change(target, "leave", {"id": id}), output)
 
 
-@command("transfer", "", "--to n2 --addr 10.0.0.1:17946")
+@command("transfer", "", "n2", "--to n2 --addr 10.0.0.1:17946")
+@click.argument("voter", required=False, metavar="[ID]")
 @flag("to", "Id of the next leader. Default: the voter with the most complete log.", variable=False, metavar="ID")
 @target_options("15s")
 @OUTPUT
-def transfer(target: Target, to: str | None, output: str | None) -> None:
+def transfer(target: Target, voter: str | None, to: str | None, output: str | None) -> None:
     """Transfer leadership to another voter. --addr can be any node.
 
     No record is lost, and the cluster does not wait for an election timeout. If that voter already leads, the command succeeds.
     """
+    if voter and to and voter != to:
+        raise click.UsageError(f"got two ids, {voter} and {to}; give one.")
+    to = to or voter
     answer = _change(target, "transfer", {"id": to} if to else {})
     _show_change("transfer", to or "", answer, output, lambda: f"leadership moved to {to or _leader(target)}")
 

@@ -45,6 +45,9 @@ def test_leadership_can_be_transferred_by_http_and_grpc_and_clusterctl(tmp_path)
         assert cluster.leader() is first
         assert clusterctl("transfer", "--addr", first.mgmt_addr).returncode == 0
         assert cluster.leader() is not first
+        assert clusterctl("transfer", first.name, "--addr", first.mgmt_addr).returncode == 0
+        assert cluster.leader() is first
+        assert clusterctl("transfer", first.name, "--to", third.name, "--addr", first.mgmt_addr).returncode == 2
         stranger = clusterctl("transfer", "--to", "n9", "--addr", first.mgmt_addr)
         assert stranger.returncode == 1 and "n9" in stranger.stderr, stranger
 
@@ -130,6 +133,19 @@ def test_nodes_join_automatically_and_a_learner_replaces_a_lost_voter(tmp_path):
         leaver.kill()
         leaver.start(60)
         eventually(lambda: suffrages(cluster).get(leaver.name) == "learner", "it joins again after a restart", within=WAIT)
+    finally:
+        kill_all(cluster)
+
+
+@pytest.mark.alone
+def test_bootstrap_expect_forms_the_cluster_as_soon_as_the_last_node_runs(tmp_path):
+    """Each promise must reach gossip at once. Otherwise the two steps wait 5 s each for the next regular update."""
+    cluster = cluster_of(tmp_path, 3, bootstrap_expect=3)
+    try:
+        for node in cluster.nodes:
+            node.config["seeds_csv"] = str(cluster.nodes[0].config["mem_bind"])
+            node.start(60)
+        eventually(lambda: cluster.nodes[0].status(local=True)["term"], "the cluster is formed", within=4)
     finally:
         kill_all(cluster)
 
