@@ -203,6 +203,9 @@ class Commands(Actor[CommandsMessage]):
     def _apply(self, message: Apply, headers: dict[str, str] | None = None) -> Any:
         """Propose a command. headers: Trace headers for the command's record, None without tracing."""
         try:
+            if isinstance(message, StateCommand) and message.again:  # the errors below would wrongly say that it was not applied
+                self._proposals.add(message, headers, self.reply_to, message.after, again=True)
+                return LATER
             op = message.op
             if self._support is None:
                 raise InvalidRequest(f"op={op!r}: no handler is registered on this node, so the command would have no result; register one")
@@ -210,10 +213,7 @@ class Commands(Actor[CommandsMessage]):
                 raise HandlerFailed(f"op={op!r}: the handler on this node does not override handle_apply; the command was not applied")
             if self._error is not None:
                 raise HandlerFailed(f"op={op!r}: the command was not applied, because this node's handler takes no commands: {self._error}")
-            if isinstance(message, StateCommand) and message.again:
-                self._proposals.add(message, headers, self.reply_to, message.after, again=True)
-            else:
-                self._proposals.add(message, headers, self.reply_to, self._queue.last, again=False)
+            self._proposals.add(message, headers, self.reply_to, self._queue.last, again=False)
         except CoterieError as error:
             if self.reply_to is not None:
                 raise

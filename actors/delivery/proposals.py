@@ -134,13 +134,16 @@ class Proposals:
 
         The cluster forgets old sessions. A blind retry could then take effect again, and overwrite a later change.
         """
-        outcome = log.first_outcome(decode_command(content_of(pending.record)[0]))
-        if outcome is None and not log.remembers(pending.after):
-            outcome = pending.doubt
-        if outcome is None:
+        assert pending.doubt is not None
+        command = decode_command(content_of(pending.record)[0])
+        if (outcome := log.first_outcome(command)) is not None:
+            self.answer([(pending.ticket, outcome)])
+        elif log.sessions.find(command.session or "", command.number) is not None:
+            pending.fail(pending.doubt)  # the handler is applying the first attempt, so catch up again
+        elif log.remembers(pending.after):
             self.retry(pending)
         else:
-            self.answer([(pending.ticket, outcome)])
+            self.answer([(pending.ticket, pending.doubt)])
 
     def answer(self, outcomes: Iterable[tuple[int, Applied | CoterieError]]) -> None:
         """Answer the callers of commands. outcomes: (ticket, result or error) of each command."""

@@ -113,6 +113,7 @@ class _Waiting(NamedTuple):
     answer: LightFuture
     until: float
     sent: bool
+    size: int
 
 
 _WITH_ACTORS: Final = (RegisterHandler, Subscribe, WatchMap, WatchOwned, StopWatch)  # requests that name an actor of this process
@@ -194,7 +195,7 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
         if self._direct is not None:
             self._direct.close()
         for request in waiting:
-            request.answer.fail(self._stopped(request.message))
+            request.answer.fail(_unknown_outcome(_untraced(request.message), self.node) if request.sent else self._stopped(request.message))
         self._events.stop()
         until = time.monotonic() + HANDLER_TIMEOUT
         for actor in self._own_actors:
@@ -212,16 +213,15 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
             self._track(message, answer)
         if self._traces():
             message = self._with_context(message)
-        connection = self._connection
-        if (self._waiting_bytes if connection is None else connection.unsent) > MAX_UNSENT:
+        connection, latest = self._connection, self._latest
+        if self._waiting_bytes + (latest.unsent if latest is not None else 0) > MAX_UNSENT:
             answer.fail(_too_many(message, self.node))
             return
         if connection is None:
             with self._lock:
                 connection = self._connection
                 if connection is None and not self.actor_stopped.happened:
-                    self._waiting.append(_Waiting(message, answer, time.monotonic() + self._timeout(message), sent=False))
-                    self._waiting_bytes += _memory(message)
+                    self._keep(message, answer, sent=False)
                     return
             if connection is None:
                 answer.fail(self._stopped(message))
@@ -242,6 +242,12 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
                 return max(0.0, until - time.monotonic())
         self.request(message, answer, at_once=True)
         return timeout
+
+    def _keep(self, message: Any, answer: LightFuture, sent: bool) -> None:
+        """Keep a request for the next node. The caller holds the lock."""
+        request = _Waiting(message, answer, time.monotonic() + self._timeout(message), sent, _memory(message))
+        self._waiting.append(request)
+        self._waiting_bytes += request.size
 
     def _track(self, command: StateCommand, answer: LightFuture) -> None:
         """Record how far the log was before a command, so that a restarted node knows where to look for it."""
@@ -342,7 +348,7 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
         with self._lock:
             late = [request for request in self._waiting if request.until <= now]
             self._waiting = [request for request in self._waiting if request.until > now]
-            self._waiting_bytes -= sum(_memory(request.message) for request in late)
+            self._waiting_bytes -= sum(request.size for request in late)
         for request in late:
             kind = Indeterminate if request.sent else NoQuorum
             outcome = "it may have taken effect" if request.sent else "it was not carried out"
@@ -485,6 +491,7 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
         with self._lock:
             if connection is self._latest:
                 self._connection, self._latest, self._leaving = None, None, False
+                self._last_command = 0  # the next node may have a shorter log, from a backup
                 self._events.send(ForgetState())
                 if time.monotonic() > self._connected_at + STABLE:
                     self._pause = FIRST_PAUSE
@@ -494,8 +501,7 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
                 if isinstance(request, StateCommand):
                     request.again = True
                 if _repeatable(request):
-                    self._waiting.append(_Waiting(message, answer, time.monotonic() + self._timeout(request), sent=not _harmless(request)))
-                    self._waiting_bytes += _memory(message)
+                    self._keep(message, answer, sent=not _harmless(request))
                 else:
                     failed.append((request, answer))
         if self._connection is not None:  # another one, since this message came late
@@ -681,7 +687,7 @@ def _memory(message: Any) -> int:
     """Estimate the bytes of a request, which the node has not checked yet."""
     data = getattr(_untraced(message), "data", b"")
     parts = data if isinstance(data, list) else [data]
-    return MESSAGE_BYTES + sum(len(part) for part in parts if isinstance(part, (bytes, bytearray)))
+    return MESSAGE_BYTES + sum(len(part) for part in parts if isinstance(part, (bytes, bytearray, memoryview)))
 
 
 def _too_many(message: Any, node: str) -> Overloaded:
@@ -697,7 +703,7 @@ def _harmless(message: Any) -> bool:
 
 
 def _repeatable(message: Any) -> bool:
-    """Whether the node may get a request twice."""
+    """Return whether it is safe to send the request again."""
     return (
         _harmless(message)
         or (isinstance(message, Publish) and message.message_id is not None)

@@ -73,7 +73,7 @@ def test_a_put_whose_answer_was_lost_never_overwrites_a_later_one(
 
     member.map("flags").put("last", 1)  # follows any retry
     assert leader.map("flags").get("key") == "newer"
-    if between < STATE_ROWS or not isinstance(put.exception(), Indeterminate):
+    if between < STATE_ROWS or type(put.exception()) is not Indeterminate:
         assert put.result() == older.revision
 
 
