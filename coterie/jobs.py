@@ -146,7 +146,7 @@ class Run:
             self._renew(self)
         if self.lost or time.monotonic() >= self._until:
             raise RunLost(
-                f"{self.id}: this host has lost contact with the cluster, so another process may repeat the run; end the function"
+                f"{self.id}: this host has lost contact with the cluster, so another process may repeat the run; return from the job's function now"
             )
 
     def _began_async(self, cancel: Callable[[], object]) -> None:

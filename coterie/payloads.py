@@ -1,6 +1,6 @@
-"""Converts the application's values to bytes and back: JSON, in the form that a type describes.
+"""Encodes values as JSON, and decodes JSON into a given type. Bytes stay unchanged.
 
-Maps and typed topics use it. Types can be dataclasses, attrs classes, msgspec structs, pydantic models, and whatever Python offers for JSON, such as `list[int]`.
+Maps and typed topics use it. Types can be dataclasses, attrs classes, msgspec structs, pydantic models, and built-in types such as `list[int]`.
 """
 
 from __future__ import annotations

@@ -38,7 +38,8 @@ class Inboxes(Collector):
     """Measures the depth and age of the inboxes. If several actors have the same concern, the highest value is shown.
 
     Args:
-        sampler: The concern of the actor that calls `sample` every `every` seconds. If this actor hangs, its age is the delay of the next call.
+        sampler: The `concern` of the actor that calls `sample`. If a call is overdue, the delay counts as the age of this actor's inbox.
+        every: Seconds between two calls of `sample`.
     """
 
     def __init__(self, sampler: str, every: float, clock: Callable[[], float] = time.monotonic) -> None:
