@@ -13,7 +13,7 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any, Final
 
-from coterie import Cluster, CoterieError, Run
+from coterie import Cluster, CoterieError, JobStatus, Run
 from tests.ports import free_port
 from tests.product.nodes import node_of
 from tests.waiting import eventually
@@ -22,6 +22,7 @@ FORKS: Final = multiprocessing.get_context("forkserver")  # so that only one pro
 FORKS.set_forkserver_preload(["tests.product.job_worker", "coterie.jobs"])
 
 HUNT: Final = "hunt"  # the run of the job `victim` that removes this file lasts until its process dies
+MONDAY: Final = 4 * 86_400  # seconds since the epoch; intervals count from here
 
 
 def work(config: dict[str, Any], directory: str) -> None:
@@ -53,12 +54,22 @@ def work(config: dict[str, Any], directory: str) -> None:
     def read(number: int) -> None:
         note("record", "news", number=number)
 
+    planned: set[Path] = set()
+
+    def register_planned_jobs() -> None:
+        for path in set(Path(directory).glob("once-*")) - planned:
+            planned.add(path)
+            due = int(path.name.removeprefix("once-"))
+            # The first interval ends at `due`, and the second one decades later.
+            cluster.job(every=due - MONDAY, name=path.name)(lambda run: note("run", "once", due=run.due.timestamp()))
+
+    register_planned_jobs()
     stopping = threading.Event()
     signal.signal(signal.SIGTERM, lambda *_: stopping.set())
     with cluster:
         note("started", "worker")
         while not stopping.wait(0.5):  # Python may notice a signal only after a wait, if another thread has received it
-            pass
+            register_planned_jobs()
 
 
 class Hosts:
@@ -103,6 +114,29 @@ class Hosts:
         path = self.directory / "calls"
         lines = path.read_text().splitlines() if path.exists() else []
         return [call for call in map(json.loads, lines) if call["what"] == what and name in (None, call["name"])]
+
+    def plan(self, due: int) -> None:
+        """Make all workers register a job with only this due time."""
+        (self.directory / f"once-{due}").touch()
+
+    def planned(self, due: int) -> JobStatus | None:
+        """Return the status of that job, None until all workers have registered it."""
+        if {process.pid for _, process in self.workers} <= {call["pid"] for call in self.calls("started")}:
+            with contextlib.suppress(CoterieError):
+                return next((job for job in self.status().jobs if (job.name, job.processes) == (f"once-{due}", len(self.workers))), None)
+        return None
+
+    def restart_most_workers(self) -> None:
+        """Restart workers at the same time, except the newest one of each host."""
+        staying = list(dict(self.workers).items())  # they keep the nodes running
+        leaving = [worker for worker in self.workers if worker not in staying]
+        for _, process in leaving:
+            process.terminate()
+        for name, process in leaving:
+            self.start(name)
+            process.join(60)
+            assert not process.is_alive(), f"{name}: worker {process.pid} ends after SIGTERM"
+            self.workers.remove((name, process))
 
     def replace(self, pid: int, number: signal.Signals) -> None:
         """End a worker with a signal, and start another one on the same host."""

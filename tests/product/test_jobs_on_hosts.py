@@ -68,6 +68,27 @@ def kill_the_leader_before_a_due_time(hosts: Hosts, rounds: int) -> None:
         assert later and set(runs.values()) == {1}, runs
 
 
+def plan_one_run(hosts: Hosts) -> int:
+    """Return the only due time of a new job, so no later run can make up for it."""
+    ahead = 3
+    while True:
+        due = int(time.time()) + ahead
+        hosts.plan(due)
+        job = eventually(lambda due=due: hosts.planned(due), "all workers register the job", within=90)  # type: ignore[misc]
+        if time.time() < due - 0.5:
+            assert job is not None and job.next == due
+            return due
+        ahead *= 2  # the machine was too slow for this due time
+
+
+def assert_one_run(hosts: Hosts, due: int) -> None:
+    eventually(lambda: (job := hosts.planned(due)) and job.last_success, "the run succeeds, and all workers are back", within=90)
+    now = int(time.time())
+    eventually(lambda: runs_since(hosts, now + 2), "the workers claim later runs of another job", within=60)
+    runs = [run for run in hosts.calls("run", "once") if run["due"] == due]
+    assert len(runs) == 1, runs
+
+
 def kill_whoever_runs(hosts: Hosts, rounds: int) -> None:
     known: set[str] = set()
     for number in range(rounds):
@@ -139,3 +160,21 @@ def test_twelve_workers_restart_and_leaders_die(many_workers: Hosts) -> None:
 @pytest.mark.timeout(400)
 def test_fifty_runs_whose_process_dies_are_repeated_once(many_workers: Hosts) -> None:
     kill_whoever_runs(many_workers, 50)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("early", [0.2, 0.0])
+def test_a_rare_job_runs_exactly_once_if_workers_restart_at_its_due_time(many_workers: Hosts, early: float) -> None:
+    due = plan_one_run(many_workers)
+    time.sleep(max(0.0, due - early - time.time()))
+    many_workers.restart_most_workers()
+    assert_one_run(many_workers, due)
+
+
+@pytest.mark.long
+def test_a_rare_job_runs_exactly_once_if_the_leader_dies_just_before_its_due_time(many_workers: Hosts) -> None:
+    due = plan_one_run(many_workers)
+    leader = many_workers.node(many_workers.leader())
+    time.sleep(max(0.0, due - 0.1 - time.time()))
+    os.kill(leader, signal.SIGKILL)
+    assert_one_run(many_workers, due)
