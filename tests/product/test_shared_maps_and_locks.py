@@ -45,16 +45,16 @@ numbers = cluster.map("numbers", int)
 held = None
 entered = contextlib.ExitStack()
 
-def take(**more):
+def take(name="l", **more):
     global held
-    held = entered.enter_context(cluster.lock("l", **more))
+    held = entered.enter_context(cluster.lock(name, **more))
     return held.token
 
-def attempt(**more):
+def attempt(name="l", **more):
     # The token, or the name of the error.
     with contextlib.suppress(StopIteration):
         try:
-            with cluster.lock("l", **more) as held:
+            with cluster.lock(name, **more) as held:
                 return held.token
         except (CoterieError, RuntimeError) as error:
             return type(error).__name__
@@ -381,3 +381,38 @@ def test_no_live_process_loses_its_lock_while_the_leader_is_frozen(tmp_path: Pat
         lost = "[lost for m in Watcher.seen if isinstance(m, OwnedChanges) for lost in m.lost]"
         assert workers["n2"](lost) == []
         assert workers["n1"](lost) == [("lock", "of n1", 1)], "its own lease ended while it was frozen, and it knows that"
+
+
+@pytest.mark.long
+def test_only_the_holder_on_a_frozen_leader_loses_its_lock(tmp_path: Path) -> None:
+    ttl = 10  # the default, which leaves a busy machine time for the election
+    with contextlib.ExitStack() as stack:
+        workers: dict[str, Service] = {}
+        for name in ("n1", "n2", "n3"):
+            seeds = workers["n1"]("cluster.ref.addresses()['gossip']") if workers else ""
+            workers[name] = Service(tmp_path / name, node_id=name, bootstrap=not workers, seeds_csv=seeds, auto_join=True)
+            stack.callback(lambda name=name: node_of(tmp_path / name) and kill_node(tmp_path / name))
+            stack.callback(workers[name].kill)
+            workers[name](f"exec({SETUP!r}, globals()) or cluster.start() and 0")
+        for worker in workers.values():
+            eventually(lambda worker=worker: worker("[m.suffrage for m in cluster.status().members]") == ["voter"] * 3, within=90)
+        tokens = {name: worker(f"take({name!r}, ttl={ttl})") for name, worker in workers.items()}
+        leader = eventually(lambda: name if (name := workers["n1"]("cluster.status().leader_id")) in workers else None)
+        cut_off = workers.pop(leader)
+        (first_name, first), (_, second) = workers.items()
+        node = running_node(tmp_path / leader)
+        assert cut_off("held.check()") is None
+        os.kill(node, signal.SIGSTOP)
+        try:
+            second.post(f"attempt({first_name!r}, wait={3 * ttl})")
+            assert first(f"attempt({leader!r}, wait=90)") > tokens[leader]
+            assert cut_off("(outcome(held.check), held.lost.wait(30))") == ("LockLost", True), "it knows that without its node"
+            assert second.answer() == "LockTimeout"
+        finally:
+            os.kill(node, signal.SIGCONT)
+        assert cut_off("outcome(entered.close)") == "LockLost"
+        assert cut_off(f"attempt({leader!r}, wait=90)") > tokens[leader], "the old leader is back"
+        assert second(f"attempt({first_name!r}, wait={ttl})") == "LockTimeout"
+        for worker in (first, second):
+            assert worker("(held.check(), held.lost.is_set(), entered.close())") == (None, False, None)
+        assert second(f"attempt({first_name!r}, wait=90)") > tokens[first_name]
