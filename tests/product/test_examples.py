@@ -6,7 +6,9 @@
 from __future__ import annotations
 
 import concurrent.futures
+import contextlib
 import json
+import os
 import signal
 import sys
 import threading
@@ -16,8 +18,9 @@ import httpx
 import pytest
 
 from examples.leader_job import Ledger, Refused
-from tests.ports import free_port
+from tests.ports import free_address, free_port
 from tests.product.commands import Program, clusterctl
+from tests.product.nodes import node_of
 from tests.waiting import eventually
 
 TIMEOUT = 60.0
@@ -88,6 +91,32 @@ def test_fastapi_example_joins_the_cluster_and_serves_requests_while_publishing(
     finally:
         for program in programs:
             program.kill()
+
+
+@pytest.mark.long
+def test_fastapi_example_lists_its_orders_again_after_a_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    addresses = {name: free_address() for name in ("RAFT_ADDR", "MEM_BIND", "MGMT_ADDR")}
+    for name, value in {"BOOTSTRAP": "1", "DATA": str(tmp_path), **addresses}.items():
+        monkeypatch.setenv(f"COTERIE_{name}", value)
+    orders: list[str] = []
+    for start in range(2):
+        port = free_port()
+        program = Program(sys.executable, "-m", "uvicorn", "examples.fastapi_app:app", "--port", str(port))
+        try:
+            program.wait_line("Uvicorn running on", TIMEOUT)
+            with httpx.Client(base_url=f"http://127.0.0.1:{port}", trust_env=False, timeout=TIMEOUT) as client:
+                eventually(lambda: client.get("/orders").json() == orders, "the earlier orders are listed", within=TIMEOUT)
+                for number in range(3):
+                    orders.append(f"o{start}-{number}")
+                    eventually(lambda: client.post(f"/orders/{orders[-1]}").is_success, "the order is accepted", within=TIMEOUT)
+                eventually(lambda: client.get("/orders").json() == orders, "the new orders follow them", within=TIMEOUT)
+            assert program.stop(signal.SIGINT, TIMEOUT) in (0, -signal.SIGINT), program.text
+            eventually(lambda: not node_of(tmp_path), "the node ends with the application", within=TIMEOUT)
+        finally:
+            program.kill()
+            if node := node_of(tmp_path):
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(node, signal.SIGKILL)
 
 
 # -- a job on the leader ----------------------------------------------------------------------------------------------------------
