@@ -61,6 +61,17 @@ def test_every_command_of_a_page_runs_as_written(tmp_path: Path, page: Path) -> 
         run_page(tmp_path, page)
 
 
+@pytest.mark.long
+def test_the_tutorial_also_runs_with_nodes_in_threads(tmp_path: Path) -> None:
+    """As written, its programs have a `data_dir`, so their nodes are processes."""
+    text, programs = re.subn("data_dir=", 'isolation="thread", data_dir=', (ROOT / "docs/tutorial.md").read_text())
+    assert programs
+    page = tmp_path / "tutorial.md"
+    page.write_text(text)
+    with documented_ports():
+        run_page(tmp_path, page)
+
+
 def run_page(tmp_path: Path, page: Path) -> None:
     if not may_unshare() and (port := taken_port()) is not None:
         pytest.skip(f"port {port} of the tutorial is taken on this machine, and a network of its own needs root")
@@ -75,7 +86,7 @@ def run_page(tmp_path: Path, page: Path) -> None:
             try:
                 run_block(shell, block)
             except AssertionError as error:
-                raise AssertionError(f"{relative_name(page)}, line {block.line}:\n{error}\n{shell.logs()}") from None
+                raise AssertionError(f"{page}, line {block.line}:\n{error}\n{shell.logs()}") from None
     finally:
         shell.close()
         for directory in LEFT_BEHIND:
