@@ -12,7 +12,7 @@ import inspect
 import struct
 import tempfile
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -191,9 +191,9 @@ class HandlerActor(Actor[Any]):
         except BaseException as error:
             raise HandlerFailed(f"{type(self).__name__} raised {describe(error)}") from error
 
-    def __deliver(self, batch: Deliver) -> Delivered:
-        plain = batch.letters is None and not self.__wants_record and not TRACING.on
-        topic, handle, done, until = batch.topic, self.handle_sync, 0, time.monotonic() + MAX_BATCH_TIME
+    def __deliver(self, message: Deliver) -> Delivered:
+        plain = message.letters is None and not self.__wants_record and not TRACING.on
+        topic, handle, done, until = message.topic, self.handle_sync, 0, time.monotonic() + MAX_BATCH_TIME
         if self.__finishes:
             if self.__returned_at_once:
                 self.__returned_at_once -= 1
@@ -203,14 +203,16 @@ class HandlerActor(Actor[Any]):
                 self.__returned_at_once = waiting.qsize()
             return Delivered(0)
         try:
-            for record in batch.records:
-                if plain:
-                    handle(topic, record if record.__class__ is bytes else record[0])
-                else:
-                    self.__handle_record(batch, done, record)
-                done += 1
-                if self.__finishes or time.monotonic() >= until:
-                    break
+            for batch in message.batches():
+                before = done
+                for record in batch.records:
+                    if plain:
+                        handle(topic, record if record.__class__ is bytes else record[0])
+                    else:
+                        self.__handle_record(batch, done - before, record)
+                    done += 1
+                    if self.__finishes or time.monotonic() >= until:
+                        return Delivered(done)
         except BaseException as error:  # noqa: BLE001 - this is application code; the sender logs the error and retries
             return Delivered(done, error)
         return Delivered(done)
@@ -419,6 +421,7 @@ class Deliver:
         node: The node that sends this message.
         trace: The span context in which the node applied the log entry. None without tracing.
         letters: Only for the dead-letter topic: each record as a DeadLetter, or None for a record that is not a dead letter.
+        later: (records, index, time) of the following batches. Processes with an older version ignore them, and get them again.
     """
 
     topic: str
@@ -430,6 +433,15 @@ class Deliver:
     node: str = ""
     trace: SpanContext | None = None
     letters: list[DeadLetter | None] | None = None
+    later: Sequence[tuple[list[record_batch.Record], int, float]] = ()
+
+    def batches(self) -> Iterator[Deliver]:
+        """Yield this batch, and then each of `later`."""
+        yield self
+        seq = self.first_seq + len(self.records)
+        for records, index, written in self.later:
+            yield Deliver(self.topic, seq, records, index, written, node=self.node)
+            seq += len(records)
 
 
 @attrs.define(eq=False)

@@ -49,6 +49,7 @@ from coterie.proto.command import CHANNELS
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 
 MAX_RECORDS: Final = 1024  # records in one `Deliver`
+FAR_BEHIND: Final = 32  # if this many records wait after a batch, one `Deliver` takes several batches
 MAX_IDLE_TOPICS: Final = 1024  # number of idle topics that stay in memory; the others are created again at the next publish
 STOP_TIMEOUT: Final = 2.0  # seconds to wait for the handler when the node stops
 REPORT_INTERVAL: Final = 1.0  # seconds; if the disk is lost, the handler gets the records since the last report again
@@ -495,6 +496,9 @@ class Delivery(Actor[DeliveryMessage]):
         if topic.topic == self._letters.topic:
             letters = [read_letter(seq, batch.time, record) for seq, record in enumerate(records, topic.cursor)]
         message = Deliver(topic.topic, topic.cursor, records, batch.index, batch.time, topic.attempt, self.node, batch.trace, letters)
+        # A round trip to a busy process takes several milliseconds. With few records, prefer exact positions, so that a crash repeats fewer records.
+        if topic.last - batch.last_seq >= FAR_BEHIND and letters is None and topic.attempt == 1:
+            message.later = topic.after_front(MAX_RECORDS)
         topic.started = time.monotonic()
         if not topic.errors and topic.since:
             topic.since = topic.started

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
+from itertools import pairwise
 from typing import Final
 
 import attrs
@@ -104,6 +105,21 @@ class TopicQueue:
         skip = self.cursor - batch.first_seq
         records = batch.records[skip : skip + limit] if skip or limit < len(batch.records) else batch.records
         return batch, records
+
+    def after_front(self, limit: int) -> list[tuple[list[Record], int, float]]:
+        """Return the batches after the first one, for `Deliver.later`.
+
+        They end before a gap or a traced batch, and within `limit` records from the cursor.
+        """
+        found, size = [], 0
+        for before, batch in pairwise(self.batches):
+            size += batch.size
+            if batch.first_seq != before.last_seq + 1 or batch.trace is not None:
+                break
+            if batch.last_seq >= self.cursor + limit or size > READ_BYTES:
+                break
+            found.append((batch.records, batch.index, batch.time))
+        return found
 
     def advance(self, count: int) -> None:
         """Move the cursor by `count` records."""

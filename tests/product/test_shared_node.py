@@ -471,6 +471,35 @@ def test_requests_that_wait_for_the_node_take_limited_memory(directory: Path, fa
         assert cluster.publish("t", b"x").seq == 1
 
 
+BUSY_READER = """
+seen = []
+
+class Reader(HandlerActor):
+    each, start_at = "process", "oldest"
+
+    def handle_sync(self, topic, data, record):
+        if record.seq == 100 and record.attempt == 1:
+            raise ValueError("once")
+        seen.append((int(data), record.seq, record.index, record.attempt))
+
+def read_while_computing(count, seconds):
+    sys.setswitchinterval(0.05)  # each message of the node waits this long for the interpreter
+    cluster.register(Reader.start())
+    until = time.monotonic() + seconds
+    while len(seen) < count and time.monotonic() < until:
+        pass
+    return list(seen)
+"""
+
+
+def test_a_busy_process_needs_no_round_trip_for_each_log_entry(services: Callable[..., Service]) -> None:
+    worker = services()
+    worker(f"exec({BUSY_READER!r}, globals())")
+    indexes = worker("[cluster.publish('t', b'%d' % seq).index for seq in range(1, 601)]")
+    expected = [(seq, seq, index, 2 if seq == 100 else 1) for seq, index in enumerate(indexes, 1)]
+    assert worker("read_while_computing(600, seconds=20)") == expected
+
+
 def test_a_late_answer_is_not_mistaken_for_the_next_one(directory: Path, services: Callable[..., Service]) -> None:
     worker = services()
     worker("cluster.start() and 0")
