@@ -163,6 +163,7 @@ def on_vote_response(node: Node, peer: str, token: VoteToken, message: Response 
             return  # we ask again on the next connection
     elif token.pre_vote:
         del node.pre_vote_hang_ups[peer]
+        node.proven.pop(peer, None)  # the peer answers pre-votes, so a closed connection must not count as one
     if isinstance(message, (VoteResponse, PreVoteResponse)):
         granted = message.granted
         (node.refused_in_doubt.add if message.doubt else node.refused_in_doubt.discard)(peer)

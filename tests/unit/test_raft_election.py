@@ -197,6 +197,31 @@ def test_peer_without_pre_vote_support_counts_as_willing(answer: RpcError | None
     assert (one.core.role is Role.CANDIDATE) == goes_on
 
 
+def test_closed_connection_is_no_pre_vote_if_the_peer_has_answered_one() -> None:
+    cluster = RaftCluster("n1", "n2")
+    one, now = cluster["n1"], cluster.now + 5
+    one.core.bootstrap(cluster.configuration, cluster.now)
+    one.drain()
+
+    def answer(response: VoteResponse | PreVoteResponse | None) -> None:
+        one.drain()
+        one.core.response("n2", one.outgoing.pop().token, response, now)
+
+    one.core.tick(now)
+    for _ in range(2):  # like a server without pre-votes, or one with an expired certificate
+        one.core.connected("n2", now)
+        answer(None)
+        one.core.disconnected("n2", now)
+    one.core.connected("n2", now)
+    answer(VoteResponse(header("n2"), term=1, granted=False))
+    answer(PreVoteResponse(header("n2"), term=1, granted=False))
+
+    now += 5
+    one.core.tick(now)
+    answer(None)
+    assert (one.core.role, one.core.term) == (Role.PRE_CANDIDATE, 1)
+
+
 @pytest.mark.parametrize("configured", ["nobody", "as a nonvoter"])
 def test_server_without_a_vote_never_campaigns(configured: str) -> None:
     cluster = RaftCluster("n1", nonvoters=("n2",))
