@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import math
 import os
 import signal
@@ -29,6 +30,12 @@ hypothesis.settings.load_profile("coterie")
 def pytest_xdist_auto_num_workers() -> int:
     """Use more workers than cores, because many tests wait for elections and timeouts."""
     return math.ceil(1.5 * (os.cpu_count() or 1))
+
+
+def pytest_collection_finish() -> None:
+    """Exclude the collected tests from garbage collection, which pauses all nodes in this process."""
+    gc.collect()
+    gc.freeze()
 
 
 class _Drained:

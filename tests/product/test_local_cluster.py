@@ -22,8 +22,8 @@ ROOT = Path(__file__).parents[2]
 TIMEOUT = 60.0
 
 
-def node_threads() -> list[str]:
-    return sorted(thread.name for thread in threading.enumerate() if "/" in thread.name and not thread.name.startswith("coterie/"))
+def node_threads() -> set[threading.Thread]:
+    return {thread for thread in threading.enumerate() if "/" in thread.name and not thread.name.startswith("coterie/")}
 
 
 class Counter(HandlerActor):
@@ -60,7 +60,7 @@ def test_a_node_joins_the_quorum_at_the_address_that_it_announces() -> None:
 
 
 def test_local_cluster_starts_healthy_and_leaves_no_threads_behind() -> None:
-    before = node_threads()
+    before = node_threads()  # of earlier tests; they may end at any time
     began = time.monotonic()
     with LocalCluster() as cluster:
         took = time.monotonic() - began
@@ -74,9 +74,9 @@ def test_local_cluster_starts_healthy_and_leaves_no_threads_behind() -> None:
         assert cluster.delivered("t") == {"n1": [b"1"], "n2": [b"1"], "n3": [b"1"]}
         assert cluster["n2"].delivered("nothing") == []
     deadline = time.monotonic() + TIMEOUT
-    while node_threads() != before and time.monotonic() < deadline:
+    while node_threads() - before and time.monotonic() < deadline:
         time.sleep(0.05)
-    assert node_threads() == before
+    assert not node_threads() - before
 
 
 def test_each_node_of_a_local_cluster_has_its_own_handler() -> None:
@@ -120,8 +120,9 @@ def test_killed_leaders_return_and_no_record_is_lost(tmp_path: Path, durable: bo
 
 def test_stopping_the_leader_transfers_leadership_and_a_single_node_can_restart() -> None:
     with LocalCluster() as cluster:
+        followers = cluster.followers
         cluster.stop(cluster.leader)
-        assert cluster.leader.name in ("n2", "n3")
+        assert cluster.leader in followers
         assert cluster.publish("t", b"1").seq == 1
     with LocalCluster(1) as alone:
         alone.kill("n1")
