@@ -133,7 +133,7 @@ class _OnAllNodes(Functions):
 class LocalCluster(Decorators):
     """A cluster with the nodes n1, n2, n3 and so on.
 
-    The constructor returns when the cluster is healthy. The decorators `on` and `job` register a function on all nodes.
+    The constructor returns when the cluster is healthy and n1 leads. The decorators `on` and `job` register a function on all nodes.
 
     Args:
         nodes: The number of nodes.
@@ -163,6 +163,9 @@ class LocalCluster(Decorators):
             for name in self.names[1:]:
                 self._join(name)
             self.wait_healthy()
+            if (leader := self.leader).name != "n1":  # a pause of this process has caused an election
+                leader.transfer("n1")
+                self.wait_healthy()
         except BaseException:
             self.close()
             raise

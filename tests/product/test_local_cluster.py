@@ -118,6 +118,19 @@ def test_killed_leaders_return_and_no_record_is_lost(tmp_path: Path, durable: bo
         assert cluster.leader.status().topics[0].seq == len(sent)
 
 
+def test_n1_leads_even_after_an_election_during_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    join = Cluster.join
+
+    def join_and_step_down(self: Cluster, name: str, *more: Any, **options: Any) -> Any:
+        joined = join(self, name, *more, **options)
+        self.transfer(name)
+        return joined
+
+    monkeypatch.setattr(Cluster, "join", join_and_step_down)
+    with LocalCluster(2) as cluster:
+        assert cluster.leader.name == "n1"
+
+
 def test_stopping_the_leader_transfers_leadership_and_a_single_node_can_restart() -> None:
     with LocalCluster() as cluster:
         followers = cluster.followers
