@@ -70,7 +70,14 @@ def on_append_request(node: Node, request: AppendRequest) -> AppendResponse | Rp
         node.leader_end = max(request.commit, request.prev_index + len(request.entries or ()))
         node.first_leader_end = node.first_leader_end or node.leader_end
         node.leader_end_when_heard = node.leader_end_when_heard or node.leader_end
-    request = _above_the_start(node, request)
+    try:
+        return _append(node, _above_the_start(node, request))
+    except Unacceptable as problem:
+        node.counters["unacceptable_append_requests"] += 1
+        return RpcError(str(problem), AppendResponse(node.header, node.term, node.log.last_index, success=False))
+
+
+def _append(node: Node, request: AppendRequest) -> AppendResponse | RpcError:
     refusal = _mismatch(node, request)
     if refusal is not None:
         return refusal
@@ -79,12 +86,22 @@ def on_append_request(node: Node, request: AppendRequest) -> AppendResponse | Rp
         return RpcError(
             "the disk has no space for entries", AppendResponse(node.header, node.term, node.log.last_index, success=False, room=FULL)
         )
-    try:
-        _take(node, request)
-    except Unacceptable as problem:
-        node.counters["unacceptable_append_requests"] += 1
-        return RpcError(str(problem), AppendResponse(node.header, node.term, node.log.last_index, success=False))
+    _take(node, request)
     return AppendResponse(node.header, node.term, node.log.last_index, success=True)
+
+
+def _check_committed(node: Node, index: int, term: int) -> None:
+    """Raise Unacceptable if a log with an entry of `term` at `index` cannot contain our committed entries. This server must then stop.
+
+    Terms never decrease along a log, so an entry before or after ours can contradict them too.
+    """
+    start = node.log.first_index - 1
+    nearest = max(start, min(index, node.commit))  # the closest committed entry whose term we know
+    ours = node.log.term(nearest)
+    if index and ((index <= nearest and term > ours) or (index >= nearest and term < ours)):
+        node.counters["committed_entry_contradicted"] += 1
+        node.events.append(Contradicted(node.leader.id if node.leader is not None else "", (index, term), (nearest, ours)))
+        raise Unacceptable(f"entry {index} of term {term} contradicts a committed entry of term {ours}")
 
 
 def _refuse_stranger(node: Node, sender: Header) -> RpcError:
@@ -133,10 +150,12 @@ def _follow(node: Node, header: Header, term: int) -> None:
 
 
 def _above_the_start(node: Node, request: AppendRequest) -> AppendRequest:
-    """Remove the entries from the request that this log has already compacted. They are committed, so they cannot differ from ours."""
+    """Remove the entries from the request that this log has already compacted. They are committed, so they must not differ from ours."""
     entries, start = request.entries or (), node.log.first_index - 1
     if request.prev_index >= start or not (request.prev_index or entries):
         return request
+    compacted = entries[: start - request.prev_index]
+    _check_committed(node, request.prev_index + len(compacted), compacted[-1].term if compacted else request.prev_term)
     if request.prev_index + len(entries) <= start:
         return attrs.evolve(request, prev_index=0, prev_term=0, entries=())
     rest = tuple(entry for entry in entries if entry.index > start)
@@ -151,6 +170,7 @@ def _mismatch(node: Node, request: AppendRequest) -> AppendResponse | None:
     log = node.log
     if log.matches(request.prev_index, request.prev_term):
         return None
+    _check_committed(node, request.prev_index, request.prev_term)
     conflict = None
     if log.first_index <= request.prev_index <= log.last_index:
         conflict = (log.term(request.prev_index), log.first_of_term(request.prev_index))
@@ -213,13 +233,7 @@ def _cut_conflict(node: Node, entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
         if entry.index > log.last_index:
             return entries[position:]
         if log.term(entry.index) != entry.term:
-            if entry.index <= node.commit:
-                node.counters["committed_entry_contradicted"] += 1
-                leader = node.leader.id if node.leader is not None else ""
-                node.events.append(Contradicted(leader, (entry.index, entry.term), (entry.index, log.term(entry.index))))
-                raise Unacceptable(
-                    f"entry {entry.index} of term {entry.term} contradicts a committed entry of term {log.term(entry.index)}"
-                )
+            _check_committed(node, entry.index, entry.term)
             truncate(node, entry.index)
             return entries[position:]
     return ()
@@ -255,6 +269,10 @@ def on_snapshot_request(node: Node, request: SnapshotRequest) -> SnapshotRespons
         # A snapshot must not raise the term. This server may not know yet that it has lost entries: only an AppendEntries request tells it (see `doubt.judge`).
         return SnapshotResponse(node.header, node.term, success=False)
     _follow(node, request.header, request.term)
+    try:
+        _check_committed(node, request.last_index, request.last_term)
+    except Unacceptable as problem:
+        return RpcError(str(problem), SnapshotResponse(node.header, node.term, success=False))
     if request.last_index <= node.commit:
         return SnapshotResponse(node.header, node.term, success=True)
     return None

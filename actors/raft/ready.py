@@ -143,7 +143,7 @@ class DoubtSettled:
 
 @attrs.define(frozen=True)
 class Contradicted:
-    """A leader sent an entry that differs from the committed entry of this server. This server must stop.
+    """An entry of the leader's log contradicts a committed entry of this server. This server must stop.
 
     Attributes:
         entry: Index and term of the leader's entry.

@@ -242,7 +242,7 @@ class BufferWriter(Actor[BufferWriterMessage]):
         if not message.content.seekable():
             return self._restore_arriving(message)
         try:
-            content = check(message.content)
+            content = check(message.content, self._buffer)
         except (WireError, OSError) as error:
             raise InvalidRequest(f"the snapshot is not valid: {error}") from error
         if content.applied != message.applied:

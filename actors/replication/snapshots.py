@@ -238,18 +238,27 @@ def _frames(frozen: Frozen) -> Iterator[bytes]:
             yield encode_frame(kind_of_block, block)
 
 
-def check(stream: IO[bytes]) -> Content:
-    """Read a whole snapshot from its beginning. Raises WireError if it is not valid."""
-    checked = _Check()
+def check(stream: IO[bytes], buffer: ReplicationBuffer | None = None) -> Content:
+    """Read a whole snapshot from its beginning.
+
+    Args:
+        buffer: The buffer in which the snapshot will be installed.
+
+    Raises:
+        WireError: The snapshot is not valid.
+        StorageError: The snapshot contradicts the records in `buffer`.
+    """
+    checked = _Check(buffer)
     for kind, values in snapshot.read(stream):
         checked.take(kind, values)
     return checked.end()
 
 
 class _Check:
-    """Checks the frames of a snapshot, which it gets in order. Raises WireError if a frame is invalid or contradicts an earlier one."""
+    """Checks the frames of a snapshot, which it gets in order. Takes the same `buffer` and raises the same errors as `check`."""
 
-    def __init__(self) -> None:
+    def __init__(self, buffer: ReplicationBuffer | None) -> None:
+        self._overlap = _Overlap(buffer) if buffer is not None else None
         self.applied = (0, 0)
         self.topics: dict[str, tuple[int, int]] = {}
         self._reached: dict[str, int] = {}
@@ -266,8 +275,13 @@ class _Check:
             if topic in self.topics or not 1 <= first_seq <= next_seq:
                 raise WireError(f"snapshot: topic {topic!r} appears twice, or has invalid positions: {first_seq}..{next_seq}")
             self.topics[topic], self._reached[topic] = (next_seq, first_seq), first_seq
+            if self._overlap is not None:
+                self._overlap.topic(topic, next_seq, self.applied[0])
         elif kind == BATCH:
-            _check_batch(StoredBatch(*values), self._reached, self.applied[0])
+            batch = StoredBatch(*values)
+            _check_batch(batch, self._reached, self.applied[0])
+            if self._overlap is not None:
+                self._overlap.batch(batch)
         elif kind == IDS:
             self._ids += [_remembered(values_of_one) for values_of_one in values[0]]
         elif kind == ID_BLOCK:
@@ -288,6 +302,8 @@ class _Check:
             raise WireError("snapshot: a message id appears twice")
         if self._ids and self._id_blocks:
             raise WireError("snapshot: it contains message ids of two formats")
+        if self._overlap is not None:
+            self._overlap.end(self.applied[0])
         return Content(
             self.applied,
             self.topics,
@@ -297,6 +313,50 @@ class _Check:
             self._id_blocks,
             self._documents.get(RETENTION),
         )
+
+
+class _Overlap:
+    """Compares a snapshot with the records that this node already has. Raises StorageError if they differ, which stops the node.
+
+    They differ only if the cluster has lost committed entries. All later batches then differ too, so we compare one batch of each topic: the last that both have.
+    """
+
+    def __init__(self, buffer: ReplicationBuffer) -> None:
+        self._buffer = buffer
+        self._unlisted = {topic: stored for topic, stored in buffer.load().topics.items() if stored.batches}
+        self._expected: dict[str, tuple[int, int]] = {}  # {topic: (seq, hash of our batch with that record)}
+
+    def topic(self, topic: str, next_seq: int, applied: int) -> None:
+        """Take the end of a topic in a snapshot that ends with the entry `applied`."""
+        stored = self._unlisted.pop(topic, None)
+        if stored is None:
+            return
+        # Later records are no contradiction if they come from later entries, for example from a leader's stream.
+        if stored.next_seq > next_seq and self._ours(topic, max(next_seq, stored.first_seq)).index <= applied:
+            raise _contradiction(topic, next_seq)
+        seq = min(stored.next_seq, next_seq) - 1
+        if seq >= stored.first_seq:
+            self._expected[topic] = (seq, hash(self._ours(topic, seq)))
+
+    def batch(self, batch: StoredBatch) -> None:
+        seq, ours = self._expected.get(batch.topic, (0, 0))
+        if batch.first_seq <= seq < batch.first_seq + batch.count and hash(batch) != ours:
+            raise _contradiction(batch.topic, seq)
+
+    def end(self, applied: int) -> None:
+        """Check the topics that the snapshot does not list."""
+        for topic in list(self._unlisted):
+            self.topic(topic, 1, applied)
+
+    def _ours(self, topic: str, seq: int) -> StoredBatch:
+        return self._buffer.read(topic, seq, 1, 1)[0]
+
+
+def _contradiction(topic: str, seq: int) -> StorageError:
+    return StorageError(
+        f"the leader's snapshot contradicts this node's records of {topic!r} at seq {seq}: a quorum lost its disks, or clusterctl recover has left entries out. "
+        "Compare the records of both nodes. To follow the leader, move the data directory of this node away and start this node again"
+    )
 
 
 def _checked_ids(block: IdBlock, before: list[IdBlock]) -> IdBlock:
@@ -419,9 +479,9 @@ def restore_arriving(
     Raises:
         WireError: The snapshot is not valid or not complete.
         OSError: The snapshot ended early, or the disk is full.
-        StorageError: The disk failed.
+        StorageError: The disk failed, or the snapshot contradicts the records in `buffer`.
     """
-    state, checked = buffer.load(), _Check()
+    state, checked = buffer.load(), _Check(buffer)
     new_topics: dict[str, tuple[int, int]] = {}
     known: dict[str, int] = {}
     batches: list[StoredBatch] = []

@@ -1,4 +1,4 @@
-"""One voter's disk is replaced by an empty one; the others are intact."""
+"""Voters whose disks are replaced by empty ones, or by older copies."""
 
 from __future__ import annotations
 
@@ -44,3 +44,43 @@ def test_replacing_one_disk_loses_no_acknowledged_record(tmp_path: Path) -> None
         for node in cluster.nodes:
             received = {delivery.seq: delivery.head for delivery in node.deliveries()["t"]}
             assert received == {1: "old", 2: "PAID", 3: "other"}, node.name
+
+
+@pytest.mark.timeout(300)  # starts nine processes
+@pytest.mark.parametrize("others", [["other"], []], ids=["another record has its seq", "the topic ends before it"])
+def test_a_node_stops_if_a_snapshot_contradicts_its_records(tmp_path: Path, others: list[str]) -> None:
+    """A quorum returns to an older copy of its disks, and compacts its log before the only intact node returns."""
+    with process_cluster(tmp_path, trailing_entries=20, isolation="thread") as cluster:
+        n1, n2, n3 = cluster.nodes
+        n1.ask("publish", topic="t", data="old")
+        cluster.wait_settled()
+        cluster.stop()
+        for node in (n1, n2):
+            shutil.copytree(tmp_path / node.name, tmp_path / f"{node.name}.copy")
+        for node in cluster.nodes:
+            node.start()
+        assert n1.ask("publish", topic="t", data="PAID")["seq"] == 2
+        cluster.wait_settled()
+        n3.stop()
+        lost_term = n1.status(local=True)["term"]
+        for node in (n1, n2):
+            lose_disk(node)
+        for node in (n1, n2):
+            shutil.copytree(tmp_path / f"{node.name}.copy", tmp_path / node.name)
+            node.start()
+        while (leader := cluster.wait_leader([n1, n2])).status(local=True)["term"] <= lost_term:  # otherwise n3 could win an election
+            leader.ask("transfer")
+        for data in others:
+            assert n1.ask("publish", topic="t", data=data)["seq"] == 2
+        for _ in range(200):
+            n1.ask("publish", topic="filler", data="x")
+        for node in (n1, n2):
+            eventually(lambda node=node: node.ask("raft").get("entries compacted", 0) > 50, f"{node.name} has compacted its log")
+
+        n3.start()
+
+        reason = eventually(lambda: [text for text in n3.status(local=True)["warnings"] if "no longer serves" in text], within=30)[0]
+        assert "contradicts this node's records of 't' at seq 2" in reason and "move the data directory" in reason
+        n3.stop()
+        assert [delivery.head for delivery in n3.deliveries()["t"]] == ["old", "PAID"]
+        assert "filler" not in n3.deliveries()

@@ -68,7 +68,7 @@ class PublishState:
 
     def become(self, snapshot: io.BytesIO) -> None:
         """Replace the contents of the buffer and the state machine by the snapshot."""
-        content = check(snapshot)
+        content = check(snapshot, self.buffer)
         restore(self.buffer, snapshot, content, b"mark")
         self.machine.become(
             {topic: next_seq for topic, (next_seq, _) in content.topics.items()},

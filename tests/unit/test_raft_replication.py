@@ -125,6 +125,56 @@ def test_committed_entry_is_never_truncated() -> None:
     assert one.core.counters["committed_entry_contradicted"] == 1
 
 
+def with_committed_entries(compacted: int) -> Member:
+    """Return a follower in term 5 that has committed entries of the terms 1, 2, 2, 4, 4, and has one more entry of term 4."""
+    one = follower(1, 2, 2, 4, 4, 4)
+    assert one.answer(append(5, 6, 4, commit=5), 100.0).success
+    if compacted:
+        one.disk.compact(compacted)
+    return one
+
+
+def snapshot_up_to(index: int, term: int) -> SnapshotRequest:
+    configuration = encode_configuration(Configuration((Server("n2", "n2:9520"),)))
+    return SnapshotRequest(header("n2"), 5, index, term, configuration, 1, 9, snapshot_version=OWN_SNAPSHOT)
+
+
+@pytest.mark.parametrize(
+    ("compacted", "request_"),
+    [
+        pytest.param(0, append(5, 4, 5), id="another term at a committed entry"),
+        pytest.param(0, append(5, 9, 2), id="an earlier term after the committed entries"),
+        pytest.param(3, append(5, 2, 5), id="a later term among the compacted entries"),
+        pytest.param(5, append(5, 3, 2, commands(4, 5, 5, 5)), id="another term at the last compacted entry"),
+        pytest.param(0, snapshot_up_to(4, 5), id="a snapshot that ends at a committed entry"),
+        pytest.param(3, snapshot_up_to(2, 5), id="a snapshot that ends at a compacted entry"),
+        pytest.param(0, snapshot_up_to(9, 2), id="a longer snapshot of an earlier term"),
+    ],
+)
+def test_every_request_that_contradicts_a_committed_entry_is_reported(compacted: int, request_: Any) -> None:
+    one = with_committed_entries(compacted)
+    answer = one.answer(request_, 100.0)
+    assert isinstance(answer, RpcError) and "contradicts a committed entry" in answer.error
+    assert one.core.counters["committed_entry_contradicted"] == 1
+    assert (one.disk.last_index, one.disk.last_term) == (6, 4)
+
+
+@pytest.mark.parametrize(
+    ("compacted", "request_"),
+    [
+        pytest.param(0, append(5, 6, 5), id="another term at an uncommitted entry"),
+        pytest.param(0, append(5, 9, 4), id="a longer log"),
+        pytest.param(3, append(5, 1, 1), id="an earlier term among the compacted entries"),
+        pytest.param(5, append(5, 3, 2, commands(4, 4, 4, 5)), id="the same term at the last compacted entry"),
+        pytest.param(3, snapshot_up_to(2, 2), id="a late snapshot"),
+    ],
+)
+def test_request_that_agrees_with_the_committed_entries_is_no_contradiction(compacted: int, request_: Any) -> None:
+    one = with_committed_entries(compacted)
+    assert not isinstance(one.answer(request_, 100.0), RpcError)
+    assert not one.core.counters["committed_entry_contradicted"]
+
+
 def test_catch_up_target_survives_a_pause_of_the_leader() -> None:
     """The target is the leader's last entry at its first contact in a term."""
     n1 = follower(1)

@@ -385,3 +385,41 @@ def test_contradictory_frames_are_refused() -> None:
             check(frames(*parts))
     with pytest.raises(WireError, match="not a snapshot of coterie"):
         check(io.BytesIO(b'{"version":1,"members":[]}'))
+
+
+def install(buffer: ReplicationBuffer, source: ReplicationBuffer, arriving: bool) -> None:
+    stream = snapshot_of(source)
+    if arriving:
+        restore_arriving(buffer, stream, source.applied, b"m", lambda: True)
+    else:
+        restore(buffer, stream, check(stream, buffer), b"m")
+
+
+@pytest.mark.parametrize("arriving", [False, True])
+@pytest.mark.parametrize(
+    ("own", "where"),
+    [
+        pytest.param([batch("a", 1, 3, 2), batch("a", 4, 3, 5)], "'a' at seq 6", id="another entry"),
+        pytest.param([batch("a", 1, 3, 2), batch("a", 4, 2, 4)], "'a' at seq 5", id="other boundaries"),
+        pytest.param([StoredBatch("a", 1, 3, 2, encode_batch("a", 7, [b"x", b"y", b"z"]).data)], "'a' at seq 3", id="other data"),
+        pytest.param([batch("a", 10, 3, 4), batch("a", 13, 1, 5)], "'a' at seq 13", id="more records"),
+        pytest.param([batch("c", 1, 1, 3)], "'c' at seq 1", id="another topic"),
+    ],
+)
+def test_snapshot_that_contradicts_stored_records_is_refused(open_: Open, arriving: bool, own: list[StoredBatch], where: str) -> None:
+    target = open_("target")
+    target.write(BufferWrite(own, applied=(5, 2)))
+    with pytest.raises(StorageError, match=f"contradicts this node's records of {where}"):
+        install(target, full(MemoryBuffer()), arriving)
+    assert (target.applied, all_batches(target, own[0].topic)) == ((5, 2), own)
+    target.close()
+
+
+@pytest.mark.parametrize("arriving", [False, True])
+def test_records_of_later_entries_do_not_contradict_a_snapshot(open_: Open, arriving: bool) -> None:
+    """A member outside the quorum may have got them from the leader's stream."""
+    target = open_("target")
+    target.write(BufferWrite([batch("a", 10, 3, 8), batch("a", 13, 1, 10), batch("c", 1, 1, 11)]))
+    install(target, full(MemoryBuffer()), arriving)
+    assert (target.applied, target.state("a").next_seq, target.state("c").next_seq) == ((9, 3), 14, 2)
+    target.close()
