@@ -16,6 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from coterie.actors.raft.settings import Settings
 from tests.chaos.faults import Copy, Cut, Fault, Freeze, Kill, Pause, ReplaceDisk, Restart, RestoreLinks, Resume, Step, Stop, Transfer
 from tests.chaos.locks import Resource
 from tests.chaos.network import Network
@@ -139,6 +140,7 @@ class ChaosCluster(ProcessCluster):
                     order[0].ask("transfer")
             case Copy():
                 self.each(self._copy_disk, nodes)
+                eventually(self._positions_spread, "all servers know that the copy is out of date")
             case ReplaceDisk(_, by_copy):
                 self.each(partial(self._replace_disk, by_copy=by_copy), nodes)
             case Pause(seconds):
@@ -174,6 +176,29 @@ class ChaosCluster(ProcessCluster):
         os.waitid(os.P_PID, node.process.pid, os.WSTOPPED)
         shutil.copytree(node.config["data_dir"], copy, ignore=shutil.ignore_patterns("node.sock"))
         node.signal(signal.SIGCONT)
+
+    def _positions_spread(self) -> bool:
+        """Wait until each server has seen all others at positions beyond their present ones. Return False if the leader changes meanwhile.
+
+        Only then can the cluster notice that a server returns with an earlier copy: see "What is not covered" in docs/guarantees.md.
+        """
+        leader = self.in_order(self.nodes)[0]
+        term = leader.status(local=True)["term"]
+
+        def all_advance() -> bool:
+            end, status = leader.status(local=True)["last_index"], {}
+
+            def decided() -> bool:
+                status.update(leader.status(local=True))
+                return (status["role"], status["term"]) != ("leader", term) or all((m["match_index"] or 0) > end for m in status["members"])
+
+            eventually(decided, f"all servers have the entries after {end}")
+            return (status["role"], status["term"]) == ("leader", term)
+
+        if not all_advance():
+            return False
+        time.sleep(Settings().heartbeat_timeout)  # the leader adds the positions to the first request after this time
+        return all_advance()
 
     def _replace_disk(self, node: Node, by_copy: bool) -> None:
         assert not node.running

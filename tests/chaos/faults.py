@@ -62,7 +62,7 @@ class Stop(NamedTuple):
 
 
 class Copy(NamedTuple):
-    """Copy the disk at one moment, like a file system snapshot."""
+    """Copy the disk at one moment, like a file system snapshot. Then wait until all servers have seen that the copy is out of date."""
 
     servers: Servers
 
@@ -293,12 +293,11 @@ def quorum_forgets(rng: random.Random, count: int, by_copy: bool) -> Fault:
     It had acknowledged them while the other servers were paused.
 
     Together with the paused servers it would be a quorum, but must not elect a leader that lacks the records.
-    The pause after `Copy` lets the others learn that the server has more than its copy.
     """
 
     quorum, rest = tuple(range(count // 2 + 1)), tuple(range(count // 2 + 1, count))
     steps = (
-        *(Copy((1,)), _long(rng, 3.0, 4.0), Freeze(rest), Pause(1.0)),
+        *(Copy((1,)), _long(rng, 0.0, 2.0), Freeze(rest), Pause(1.0)),
         *(Kill(quorum), ReplaceDisk((1,), by_copy), Resume(), Restart((1,)), _long(rng, 3.0, 5.0)),
     )
     return Fault(f"quorum killed, one returns with {'an older copy of its disk' if by_copy else 'an empty disk'}", steps, True, False)
