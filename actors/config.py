@@ -1,7 +1,7 @@
-"""The configuration of a node: its settings, their defaults, and the rules that combine several settings.
+"""The settings of a node, their defaults, and the rules that combine them.
 
-`Config` refuses an invalid value when it is created. It doesn't read TLS and token files, because the configuration may be written on another machine. The node
-reads these files when it starts.
+`Config` refuses an invalid value when it is created. It doesn't read TLS and token files, because the configuration may be written on
+another machine. The node reads these files when it starts.
 """
 
 from __future__ import annotations
@@ -33,9 +33,11 @@ MIN_VOTERS: Final = 3  # the default, which must not refuse a smaller `max_voter
 class Config:
     """The configuration of a node. Only `node_id` is required.
 
-    By default a node listens on this machine only. An address that other machines can reach needs TLS with `tls_ca`, or for gossip a `gossip_key`. You can turn
-    this rule off with `insecure_network`. Addresses are `host:port`, or `:port` for all interfaces. If the port is 0, the system chooses a free one. Durations are
-    seconds, a `timedelta`, or text such as `1500ms`, `5s` or `1m30s`.
+    By default a node listens on this machine only. An address that other machines can reach needs TLS with `tls_ca`, or for gossip a
+    `gossip_key`. You can turn this rule off with `insecure_network`.
+
+    Addresses are `host:port`, or `:port` for all interfaces. If the port is 0, the system chooses a free one. Durations are seconds, a
+    `timedelta`, or text such as `1500ms`, `5s` or `1m30s`.
 
     Raises:
         ConfigError: A value is not valid. The message names the field, the value, and what is valid.
@@ -49,85 +51,97 @@ class Config:
         mgmt_proto: Protocol on `mgmt_addr`: `http` or `grpc`.
         http_addr: Address to bind for HTTP when `mgmt_proto` is `grpc`. Empty: the next port after `mgmt_addr`.
         grpc_addr: Address to bind for gRPC when `mgmt_proto` is `http`. Empty: the next port after `mgmt_addr`.
-        mgmt_hosts: Host names under which clients reach the management API over plain HTTP, separated by commas. IP addresses, names without a dot and
-            the hosts of the node's own addresses are always accepted. Requests for other names get status 421, which protects against DNS rebinding.
+        mgmt_hosts: Host names under which clients reach the management API over plain HTTP, separated by commas. IP addresses, names
+            without a dot and the hosts of the node's own addresses are always accepted. Requests for other names get status 421, which
+            protects against DNS rebinding.
         discovery_kind: Where the node looks for other nodes in addition to `seeds_csv`: `dns`, `file`, or `static` (nowhere else).
         seeds_csv: Gossip addresses of other nodes, separated by commas. Used with every `discovery_kind`.
-        dns_names_csv: Names to look up, separated by commas: `_service._proto.domain` for SRV records, other names for A and AAAA records. Entries
-            of the form `host:port` are used unchanged.
+        dns_names_csv: Names to look up, separated by commas: `_service._proto.domain` for SRV records, other names for A and AAAA records.
+            Entries of the form `host:port` are used unchanged.
         dns_port: Gossip port for names that are looked up as A and AAAA records.
         dns_servers_csv: IP addresses of the DNS servers to ask. Empty: the system's DNS servers.
         disc_refresh: Interval between searches for other nodes. DNS answers are cached for their TTL.
-        file_path: File with seeds, or a pattern that matches several files. Seeds are separated by newlines or commas. `#` starts a comment.
+        file_path: File with seeds, or a pattern that matches several files. Seeds are separated by newlines or commas. `#` starts a
+            comment.
         file_env: Name of an environment variable with seeds. If the variable is set, the node ignores `file_path`.
         data_dir: Directory of the node's durable state. Empty: all state is in memory, for tests.
-        isolation: Where the node runs. `process`: in a process of its own, which all processes with this `data_dir` share. `thread`: in a thread of this
-            process. `auto`: `process` with a `data_dir`, else `thread`.
-        switch_interval: Time after which Python lets another thread run. Shorter times help a node in a thread beside threads that compute, and cost a little speed.
-            0: leave Python's value of 5 ms.
+        isolation: Where the node runs. `process`: in a process of its own, which all processes with this `data_dir` share. `thread`: in a
+            thread of this process. `auto`: `process` with a `data_dir`, else `thread`.
+        switch_interval: Time after which Python lets another thread run. Shorter times help a node in a thread beside threads that compute,
+            and cost a little speed. 0: leave Python's value of 5 ms.
         linger: Time after which a node in a process of its own stops, if all processes that used it have ended without stopping it.
-        bootstrap: Form a new cluster with this node as the only voter, if the node has no Raft state and finds no cluster. If the node has seeds, it first waits
-            until each seed has answered that it knows no cluster. You can leave this on: a node that has lost its disk rejoins the cluster of its seeds.
-        bootstrap_expect: Form a new cluster with this many voters, as soon as this many nodes that have this setting and no state have found each other. The
-            number must be more than half of all nodes that you ever start with this setting. Can't be used together with `bootstrap`. 0: off.
-        auto_join: Ask the leader to add this node to the quorum. While this node leads, add nodes that ask, first as learners, then as voters.
+        bootstrap: Form a new cluster with this node as the only voter, if the node has no Raft state and finds no cluster. If the node has
+            seeds, it first waits until each seed has answered that it knows no cluster. You can leave this on: a node that has lost its
+            disk rejoins the cluster of its seeds.
+        bootstrap_expect: Form a new cluster with this many voters, as soon as this many nodes that have this setting and no state have
+            found each other. The number must be more than half of all nodes that you ever start with this setting. Can't be used together
+            with `bootstrap`. 0: off.
+        auto_join: Ask the leader to add this node to the quorum. While this node leads, add nodes that ask, first as learners, then as
+            voters.
         max_voters: Maximum number of voters for `auto_join`. Further nodes stay learners. Must be odd.
         min_voters: Minimum number of voters that `remove_dead_after` leaves in the quorum.
-        remove_dead_after: Time after which the leader removes a server that neither Raft nor gossip has heard from. The leader does this only while more than half
-            of the remaining voters answer. 0: never.
-        leave_on_stop: Remove the node from the quorum and from gossip when it stops gracefully. Leave this off if you will start the node again.
+        remove_dead_after: Time after which the leader removes a server that neither Raft nor gossip has heard from. The leader does this
+            only while more than half of the remaining voters answer. 0: never.
+        leave_on_stop: Remove the node from the quorum and from gossip when it stops gracefully. Leave this off if you will start the node
+            again.
         tls_enable: Use TLS for the management API, between nodes, and for Raft. Gossip uses `gossip_key` instead.
         tls_ca: PEM file with the certificate authorities. If set, every connection needs a certificate issued by one of them (mutual TLS).
         tls_cert: PEM file with the node's certificate and its chain. The node reloads it when it changes.
         tls_key: PEM file with the private key of `tls_cert`. The node reloads it when it changes.
         tls_server_name: Name that other nodes' certificates must contain. Empty: the dialled address.
         tls_skip_verify: Accept any server certificate when dialling. For experiments only.
-        auth_file: File with the tokens that the management API accepts, one line `role sha256:…` for each. `clusterctl token` makes them. The roles are
-            `read`, `operate` and `admin`. The node reloads the file when it changes. Needs `tls_ca`. Empty: every client that TLS admits may do
-            everything.
-        tls_verify_ids: With `tls_ca`, accept a node's certificate only for the node ids that it names. Turn this off only if some certificates name no node ids,
-            for example those of Go nodes.
-        insecure_network: Let other machines connect without TLS and `gossip_key`. Every machine on the network can then read and change the cluster's
-            data.
-        gossip_key: Keys that encrypt gossip: 16, 24 or 32 bytes each, in base64 or hex, separated by commas. The first key encrypts, all keys decrypt.
-        cluster_name: Label that separates this cluster's gossip from other clusters on the network, up to 255 bytes. Must be the same on every node.
-        app_handlers: The application: a `HandlerActor` class, an object with some of its methods, the reference of a running `HandlerActor`, or a list of
-            these. You can also register handlers later.
+        auth_file: File with the tokens that the management API accepts, one line `role sha256:…` for each. `clusterctl token` makes them.
+            The roles are `read`, `operate` and `admin`. The node reloads the file when it changes. Needs `tls_ca`. Empty: every client that
+            TLS admits may do everything.
+        tls_verify_ids: With `tls_ca`, accept a node's certificate only for the node ids that it names. Turn this off only if some
+            certificates name no node ids, for example those of Go nodes.
+        insecure_network: Let other machines connect without TLS and `gossip_key`. Every machine on the network can then read and change the
+            cluster's data.
+        gossip_key: Keys that encrypt gossip: 16, 24 or 32 bytes each, in base64 or hex, separated by commas. The first key encrypts, all
+            keys decrypt.
+        cluster_name: Label that separates this cluster's gossip from other clusters on the network, up to 255 bytes. Must be the same on
+            every node.
+        app_handlers: The application: a `HandlerActor` class, an object with some of its methods, the reference of a running
+            `HandlerActor`, or a list of these. You can also register handlers later.
         repl_window: Number of unacknowledged records per topic above which publishing waits for the members.
-        slow_member_timeout: Time after which publishing to a topic no longer waits for a member whose handler makes no progress on the topic. Once the member
-            has caught up, publishing waits for it again.
+        slow_member_timeout: Time after which publishing to a topic no longer waits for a member whose handler makes no progress on the
+            topic. Once the member has caught up, publishing waits for it again.
         repl_retry: Pause before the node retries a failed delivery.
         repl_attempts: Number of failures after which a record becomes a dead letter. 0: retry forever.
-        deliver_from: Where delivery starts on a node with an empty data directory. `resume`: after the last record that the handler of this node id has handled,
-            or at the oldest retained record if the cluster doesn't know the node. `end`: like `resume`, but an unknown node gets only new records. `start`: always
-            at the oldest retained record, for a handler that has lost its own state too. Without `data_dir`, `resume` means `start`.
+        deliver_from: Where delivery starts on a node with an empty data directory. `resume`: after the last record that the handler of this
+            node id has handled, or at the oldest retained record if the cluster doesn't know the node. `end`: like `resume`, but an unknown
+            node gets only new records. `start`: always at the oldest retained record, for a handler that has lost its own state too.
+            Without `data_dir`, `resume` means `start`.
         dead_letter_topic: Topic of the dead letters. Must be the same on every node.
         command_snapshot_every: Number of replicated commands after which the node asks the handler for a snapshot of its state, if it has
             `handle_snapshot`.
-        command_snapshot_bytes: Bytes of replicated commands after which the node asks for a snapshot, even before `command_snapshot_every` is reached.
+        command_snapshot_bytes: Bytes of replicated commands after which the node asks for a snapshot, even before `command_snapshot_every`
+            is reached.
         retain_records: Number of records that the node keeps per topic, for handlers and members that were unavailable.
         retain_bytes: Bytes of records that the node keeps per topic. The node removes records when any of the limits is exceeded.
         retain_age: Age above which the node removes records. 0: no limit.
-        retain_topics: Other limits for some topics, such as `logs.*: records=1000 age=24h; audit: bytes=5000000000`. If several matching patterns set the same
-            limit, the longest pattern wins.
-        retain_total_bytes: Bytes of records that the node keeps of all topics together. Above this, it removes the oldest records of the largest topics. 0: no
-            limit.
+        retain_topics: Other limits for some topics, such as `logs.*: records=1000 age=24h; audit: bytes=5000000000`. If several matching
+            patterns set the same limit, the longest pattern wins.
+        retain_total_bytes: Bytes of records that the node keeps of all topics together. Above this, it removes the oldest records of the
+            largest topics. 0: no limit.
         repl_buffer_dir: Directory of the replication buffer. Empty: inside `data_dir`, or in memory if `data_dir` is empty.
         request_timeout: Timeout for requests that set no timeout.
         max_payload: Size limit of a record, in bytes.
-        disk_reserve: Bytes that the node keeps free on its disk, at most an eighth of the file system. If too few voters for a quorum have this much free space,
-            the cluster refuses publishes. Elections, changes of the quorum and deletions still work.
-        trailing_entries: Number of applied entries that the Raft log keeps. With these, a server that was briefly unavailable catches up without a snapshot.
+        disk_reserve: Bytes that the node keeps free on its disk, at most an eighth of the file system. If too few voters for a quorum have
+            this much free space, the cluster refuses publishes. Elections, changes of the quorum and deletions still work.
+        trailing_entries: Number of applied entries that the Raft log keeps. With these, a server that was briefly unavailable catches up
+            without a snapshot.
         trailing_bytes: Bytes of applied entries that the Raft log keeps. The log drops entries when any of the limits is exceeded.
         trailing_age: Age above which the Raft log drops applied entries, counted from when this process received them. 0: no limit.
         metric_topics: Number of topics with their own metric series. The metrics show all others together as `(other topics)`.
-        take_over_from_go: If publishes wait because a go-cluster node leads, start an election, at most every 5 s. Off: publishes wait until a coterie node is
-            elected.
-        heartbeat_timeout: A follower starts an election after hearing nothing from the leader for one to two times this long, chosen at random.
+        take_over_from_go: If publishes wait because a go-cluster node leads, start an election, at most every 5 s. Off: publishes wait
+            until a coterie node is elected.
+        heartbeat_timeout: A follower starts an election after hearing nothing from the leader for one to two times this long, chosen at
+            random.
         election_timeout: Time after which a candidate tries again.
         lease_timeout: A leader steps down if a quorum hasn't answered for this long. At most `heartbeat_timeout`.
-        store_timeout: If a write to the Raft log takes longer than this, the node reports a stalled disk and doesn't lead. A leader sends no heartbeats while it
-            waits for a write.
+        store_timeout: If a write to the Raft log takes longer than this, the node reports a stalled disk and doesn't lead. A leader sends
+            no heartbeats while it waits for a write.
         on_leader_change: Called with a `LeaderInfo` when the leader changes. All callbacks run in one actor, one call at a time.
         on_election_start: Called without arguments when an election starts.
         on_election_end: Called with a `LeaderInfo` when an election ends.
@@ -239,7 +253,7 @@ class Config:
         return ConfigError(name, getattr(self, name), remedy)
 
     def _check_discovery(self) -> None:
-        """Refuse a `discovery_kind` without its settings, and settings that it would ignore."""
+        """Refuse a `discovery_kind` without its settings, and unused settings."""
         for kind, names in (("dns", ("dns_names_csv",)), ("file", ("file_path", "file_env"))):
             given = [name for name in names if getattr(self, name)]
             if self.discovery_kind == kind and not given:
@@ -294,7 +308,10 @@ class Config:
 
 
 def names_other_machines(address: Address) -> bool:
-    """Return whether other machines can reach an address. Assumes that they can't reach a host name, which is not looked up."""
+    """Return whether other machines can reach an address, without a DNS lookup.
+
+    A host name counts as unreachable.
+    """
     if address.everywhere:
         return True
     try:
@@ -330,7 +347,7 @@ def check_network(config: Config, leaves_machine: Callable[[Address], bool]) -> 
 
 
 def unverified_ids(config: Config) -> str:
-    """Return a warning if this node accepts any node's certificate for every node id, else ""."""
+    """Return a warning if `tls_ca` is set without `tls_verify_ids`, else ""."""
     if not config.tls_ca or config.tls_verify_ids:
         return ""
     return (
@@ -340,7 +357,11 @@ def unverified_ids(config: Config) -> str:
 
 
 def open_tls(config: Config) -> Tls | None:
-    """Load the node's TLS files, or return None if TLS is off. Raises ConfigError if a file can't be used."""
+    """Load the node's TLS files, or return None if TLS is off.
+
+    Raises:
+        ConfigError: A file can't be used.
+    """
     if not config.tls_enable:
         return None
     from coterie.transport.tls import Tls, TlsSettings
@@ -356,7 +377,11 @@ def open_tls(config: Config) -> Tls | None:
 
 
 def open_tokens(config: Config) -> TokenFile | None:
-    """Load the tokens of `auth_file`, or return None if `auth_file` is empty. Raises ConfigError if the file can't be used."""
+    """Load the tokens of `auth_file`, or return None if it is not set.
+
+    Raises:
+        ConfigError: The file can't be used.
+    """
     if not config.auth_file:
         return None
     try:

@@ -61,7 +61,7 @@ def _to_seconds(value: object, field: attrs.Attribute[Any]) -> float:
 if TYPE_CHECKING:  # type checkers know what a field accepts only if its converter is a function
 
     def duration(value: float | str | timedelta) -> float:
-        """Convert a duration to seconds. Zero is valid only if it is the default. It then means "off"."""
+        """Convert a duration to seconds. Zero is valid only if it is the default."""
         ...
 else:
     duration = attrs.Converter(_to_seconds, takes_field=True)
@@ -203,7 +203,10 @@ def _with_port(text: str, default: int) -> Address:
 
 
 def retention_rules(text: str) -> tuple[Retention, ...]:
-    """Parse retention rules of the form `PATTERN: records=N bytes=N age=DURATION; PATTERN: …`. Raises ValueError."""
+    """Parse retention rules. Raises ValueError.
+
+    The rules have the form `PATTERN: records=N bytes=N age=DURATION; PATTERN: …`.
+    """
     if not isinstance(text, str):
         raise ValueError("must be text such as 'logs.*: records=1000 age=24h; audit: bytes=5000000'")
     return tuple(_retention(part.strip()) for part in text.split(";") if part.strip())

@@ -1,4 +1,7 @@
-"""Durations as users write them: seconds as a number, a `timedelta`, or Go's notation (`1500ms`, `1.5s`, `1m30s`)."""
+"""Parses and formats durations.
+
+Users write seconds as a number, a `timedelta`, or Go's notation (`1500ms`, `1.5s`, `1m30s`).
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ _PART: Final = re.compile(r"(\d+(?:\.\d*)?|\.\d+)(ns|us|µs|μs|ms|s|m|h)")
 
 
 def seconds(value: object) -> float:
-    """Convert a duration to seconds. Raises ValueError, with a message that says what is valid."""
+    """Convert a duration to seconds. Raises ValueError, which says what is valid."""
     if isinstance(value, timedelta):
         number = value.total_seconds()
     elif isinstance(value, (int, float)) and not isinstance(value, bool):

@@ -10,19 +10,26 @@ MAX_ERROR_TEXT: Final = 1000  # characters of an exception that are stored or se
 
 
 class CoterieError(Exception):
-    """The base class of all errors of this library. reason: The cause as a metric label, such as "queue_full". "" if the type says enough."""
+    """The base class of all errors of this library.
+
+    Attributes:
+        reason: The cause as a metric label, such as "queue_full". "" if the type says enough.
+    """
 
     def __init__(self, *args: object, reason: str = "") -> None:
         super().__init__(*args)
         self.reason = reason
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Restore the text from `args` when the error is unpickled. The arguments of subclasses differ from it."""
+        """Unpickle without `__init__`, whose parameters differ in subclasses."""
         return self.__class__.__new__, (self.__class__, *self.args), self.__dict__
 
 
 class ConfigError(CoterieError, ValueError):
-    """A setting is not valid. The message names the field, its value, and what is valid."""
+    """A setting is not valid.
+
+    The message names the field, its value, and what is valid.
+    """
 
     def __init__(self, field: str, value: object, remedy: str) -> None:
         super().__init__(f"{field}={value!r}: {remedy}")
@@ -30,11 +37,19 @@ class ConfigError(CoterieError, ValueError):
 
 
 class StorageError(CoterieError):
-    """The disk has failed or lost data, or the data directory belongs to another node. The node stops serving."""
+    """The node can't use its storage, and stops serving.
+
+    The disk has failed or lost data, or the data directory belongs to another node.
+    """
 
 
 class NotLeader(CoterieError):
-    """This node does not lead, and the request was not carried out. `leader_id` and `leader_addr` are "" if no leader is known."""
+    """This node does not lead, and the request was not carried out.
+
+    Attributes:
+        leader_id: The leader's id. "" if no leader is known.
+        leader_addr: The leader's management address. "" if it is unknown.
+    """
 
     def __init__(self, leader_id: str = "", leader_addr: str = "") -> None:
         where = f"the leader is {leader_id} at {leader_addr}" if leader_id else "no leader is known; retry when one is elected"
@@ -43,15 +58,23 @@ class NotLeader(CoterieError):
 
 
 class NoQuorum(CoterieError):
-    """No leader with a live quorum was found within the deadline. The request was not carried out."""
+    """No leader with a live quorum was found within the deadline.
+
+    The request was not carried out.
+    """
 
 
 class Indeterminate(CoterieError):
-    """The outcome is unknown: the request may or may not take effect. Retry only with the same `message_id`, or the same `session` and `number`."""
+    """The outcome is unknown: the request may or may not take effect.
+
+    Retry only with the same `message_id`, or the same `session` and `number`.
+    """
 
 
 class NotDelivered(CoterieError):
-    """The records were published, but some live members have not acknowledged them yet. Only with acks="all". Do not retry.
+    """The records were published, but not all live members have acknowledged them.
+
+    This happens only with acks="all". Do not retry.
 
     Attributes:
         topic: The topic of the records.
@@ -73,17 +96,20 @@ class NotDelivered(CoterieError):
 
 
 class DeadlineExceeded(Indeterminate, pykka.Timeout):
-    """There was no answer within the caller's timeout. The request may still take effect."""
+    """No answer came within the caller's timeout. The request may still take effect."""
 
 
 class Overloaded(CoterieError):
-    """A queue or window was full until the deadline, and the request was not carried out. The message names the cause."""
+    """A queue or window stayed full until the deadline.
+
+    The request was not carried out. The message names the cause.
+    """
 
 
 class DiskFull(CoterieError):
-    """The disk is full, or too many voters are below their disk reserve. The request was not carried out.
+    """The disk is full, or too many voters are below their disk reserve.
 
-    The message names the nodes. Requests work again once these nodes have free space.
+    The request was not carried out. The message names the nodes. Requests work again once these nodes have free space.
     """
 
 
@@ -92,7 +118,10 @@ class PayloadTooLarge(CoterieError, ValueError):
 
 
 class InvalidRequest(CoterieError, ValueError):
-    """The request is not valid. The message names the field, its value, and what is valid."""
+    """The request is not valid.
+
+    The message names the field, its value, and what is valid.
+    """
 
 
 class AlreadyMember(CoterieError):
@@ -112,38 +141,60 @@ class Unreachable(CoterieError):
 
 
 class AccessDenied(CoterieError):
-    """The caller may not make this request, which was not carried out. Use a token with a higher role, or a node's certificate."""
+    """The caller may not make this request.
+
+    The request was not carried out. Use a token with a higher role, or a node's certificate.
+    """
 
 
 class HandlerFailed(CoterieError):
-    """The application's handler raised an error. The message contains the type and text of that error."""
+    """The application's handler raised an error.
+
+    The message contains the type and text of that error.
+    """
 
 
 class RejectRecord(CoterieError):
-    """A handler raises this for a record that it will never be able to handle. The record becomes a dead letter at once, without further attempts."""
+    """Raise this in a handler for a record that it will never be able to handle.
+
+    The record becomes a dead letter at once, without further attempts.
+    """
 
 
 class RunLost(CoterieError):
-    """Another process may repeat this run of a job, because this host has lost the cluster. The function should end."""
+    """This host has lost the cluster, so another process may repeat the job's run.
+
+    The job's function should end.
+    """
 
 
 class SessionExpired(CoterieError):
-    """The cluster no longer remembers this session or number. This attempt had no effect, but an earlier one may have applied the command.
+    """The cluster no longer remembers this session or number.
 
-    Start a new session, with number 1.
+    This attempt had no effect, but an earlier one may have applied the command. Start a new session, with number 1.
     """
 
 
 class AlreadyApplied(CoterieError):
-    """An earlier attempt applied the command. Its result was too large to remember, or this node does not know the result."""
+    """An earlier attempt applied the command, but its result is not available.
+
+    The result was too large to remember, or this node does not know it.
+    """
 
 
 class UndecodablePayload(CoterieError, ValueError):
-    """Stored data don't fit the type with which the application reads them. The message names the field."""
+    """Stored data don't fit the type with which the application reads them.
+
+    The message names the field.
+    """
 
 
 class RevisionConflict(CoterieError):
-    """The key has another revision than `if_revision`, so nothing was changed. revision: Its revision now, 0 if it is absent."""
+    """The key's revision differs from `if_revision`, so nothing was changed.
+
+    Attributes:
+        revision: The key's current revision. 0 if the key is absent.
+    """
 
     def __init__(self, text: str, revision: int = 0) -> None:
         super().__init__(text)
@@ -155,20 +206,32 @@ class LockTimeout(CoterieError):
 
 
 class LockLost(CoterieError):
-    """This process no longer holds the lock: its node had no contact with the leader, an operator broke the lock, or the process was forked."""
+    """This process no longer holds the lock.
+
+    Its node had no contact with the leader, an operator broke the lock, or the process was forked.
+    """
 
 
 class BindFailed(CoterieError):
-    """The node cannot listen on an address: it is in use, belongs to another machine, or is not permitted."""
+    """The node cannot listen on an address.
+
+    The address is in use, belongs to another machine, or is not permitted.
+    """
 
 
 def loggable(error: BaseException) -> str:
-    """Describe an error for logs and traces. Omits the message of an InvalidRequest, which may contain the application's data."""
+    """Describe an error for logs and traces.
+
+    Omits the message of an InvalidRequest, which may contain the application's data.
+    """
     return "InvalidRequest: a field is not valid; the caller gets the details" if isinstance(error, InvalidRequest) else describe(error)
 
 
 def describe(error: BaseException) -> str:
-    """Return an exception's type and text, in at most `MAX_ERROR_TEXT` characters of valid UTF-8. Never raises, even if the exception's `str` does."""
+    """Return an exception's type and text, even if its `__str__` raises an error.
+
+    The result has at most `MAX_ERROR_TEXT` characters, and can be encoded as UTF-8.
+    """
     try:
         text = f"{type(error).__name__}: {error}"
     except Exception:  # noqa: BLE001 - the `__str__` of an exception of the application

@@ -1,7 +1,8 @@
 """Sends the events of the cluster to all listeners on this node.
 
-A listener is an `EventStream` or an actor. A slow listener never delays others. It misses events, and receives `EventsMissed` in their place.
-The event bus stores the current state (the leader and the members). It sends the state to new listeners, and to listeners that have missed events.
+A listener is an `EventStream` or an actor. A slow listener never delays others. It misses events, and receives `EventsMissed` in their
+place. The event bus stores the current state (the leader and the members). It sends the state to new listeners, and to listeners that have
+missed events.
 """
 
 from __future__ import annotations
@@ -41,7 +42,11 @@ State = Sequence[Event]  # the current state, as events marked `current`
 
 @attrs.define(frozen=True)
 class Emit:
-    """Report an event to the event bus. news: False to update only the stored state, such as an address, without informing listeners."""
+    """Report an event to the event bus.
+
+    Attributes:
+        news: If False, only update the stored state, such as an address, and don't inform listeners.
+    """
 
     event: Event
     news: bool = True
@@ -52,7 +57,7 @@ class GetMissed(NamedTuple):
 
 
 class ForgetState(NamedTuple):
-    """Forget the current state, because the node that reported it has ended. The next one reports its own."""
+    """Forget the current state, because the node that reported it has ended."""
 
 
 class _Unsubscribe(NamedTuple):
@@ -117,7 +122,7 @@ class Backlog:
         return len(self._state) + len(self._events)
 
     def put(self, event: Event, state: State) -> None:
-        """Add an event, or count it as missed. state: The cluster's state after the event."""
+        """Add an event, or count it as missed. `state` is the state after the event."""
         if len(self._events) < self._capacity:
             self._events.append(event)
             return
@@ -143,10 +148,10 @@ class Backlog:
 
 
 class EventStream(Iterator[Event]):
-    """An iterator over the events of the cluster. It begins with the current state if `replay` is set.
+    """An iterator over the events of the cluster.
 
-    Iterating blocks until there is an event, and ends when the stream or the node is closed. You can use the stream as a context manager, and close it from any
-    thread.
+    It begins with the current state if `replay` is set. Iterating blocks until there is an event, and ends when the stream or the node is
+    closed. You can use the stream as a context manager, and close it from any thread.
     """
 
     def __init__(self, capacity: int, on_close: Callable[[], object], replay: bool = True, state: State = ()) -> None:
@@ -157,9 +162,10 @@ class EventStream(Iterator[Event]):
         self._wake: Callable[[], object] = lambda: None
 
     def on_change(self, wake: Callable[[], object]) -> None:
-        """Call `wake()` for each new or missed event, and when the stream ends. Use this in an event loop, which must not block in `get`.
+        """Call `wake()` for each new or missed event, and when the stream ends.
 
-        Another thread calls `wake`, which must not block.
+        Use this in an event loop, which must not block in `get`. This method calls `wake` once itself. Later calls come from other threads,
+        so `wake` must not block.
         """
         self._wake = wake
         wake()
@@ -176,7 +182,7 @@ class EventStream(Iterator[Event]):
         return event
 
     def get(self, timeout: float | None = None) -> Event | None:
-        """Return the next event, or None when the stream is closed or no event came within `timeout` seconds."""
+        """Return the next event, or None after `timeout` seconds or the stream's end."""
         with self._changed:
             self._changed.wait_for(lambda: self._backlog or self._closed, timeout)
             return self._backlog.take()
@@ -199,7 +205,11 @@ class EventStream(Iterator[Event]):
         self._wake()
 
     def offer(self, event: Event, state: State = ()) -> None:
-        """Add an event. The event bus calls this, and it never blocks. state: The cluster's state after the event."""
+        """Add an event without blocking. The event bus calls this.
+
+        Args:
+            state: The cluster's state after the event.
+        """
         with self._changed:
             if self._closed:
                 return
@@ -218,7 +228,10 @@ class EventStream(Iterator[Event]):
 
 
 class _ActorListener:
-    """An actor that receives events in its inbox. If the inbox is full, events are dropped, and an `EventsMissed` follows later."""
+    """An actor that receives events in its inbox.
+
+    If the inbox is full, events are dropped, and an `EventsMissed` follows later.
+    """
 
     def __init__(self, ref: Any, capacity: int, replay: bool, state: State) -> None:
         self.ref, self._capacity = ref, capacity
@@ -329,7 +342,10 @@ class EventBus(Actor[Emit | Subscribe | GetMissed | ForgetState | _Unsubscribe])
 
 
 class Callbacks(Actor[Event]):
-    """Calls `Config.on_leader_change`, `on_election_start` and `on_election_end`: one at a time and in order. Reports each leadership only once."""
+    """Calls the callbacks in `Config`, one at a time and in order.
+
+    These are `on_leader_change`, `on_election_start` and `on_election_end`. Each leadership is reported only once.
+    """
 
     concern = "callbacks"
 

@@ -1,8 +1,8 @@
 """Handler actors run the application's code.
 
-A user subclasses `HandlerActor`, starts it, and registers its reference. Each handler has its own thread, so a slow handler delays neither Raft nor gossip.
-If a handler method raises an exception, even `SystemExit` or `asyncio.CancelledError`, the sender of the message gets the exception, and the node continues.
-The messages that a handler actor accepts are at the end of this module.
+A user subclasses `HandlerActor`, starts it, and registers its reference. Each handler has its own thread, so a slow handler delays neither
+Raft nor gossip. If a handler method raises an exception, even `SystemExit` or `asyncio.CancelledError`, the sender of the message gets the
+error, and the node continues. The messages that a handler actor accepts are at the end of this module.
 """
 
 from __future__ import annotations
@@ -42,17 +42,18 @@ MAX_BATCH_TIME: Final = 0.05  # seconds after which a batch ends early, so that 
 FINISH_PAUSE: Final = 0.05  # seconds before a stopping handler returns the records that it gets
 ALL_TOPICS: Final = "*"
 REQUEUED: Final = "dead-letter-requeued"  # header of a record that was published again: the number of its dead letter
-FOR_HANDLER: Final = (
-    "dead-letter-handler"  # header of a requeued record: the name of the handler that had failed, unless it was the main one
-)
-OF_PROCESS: Final = "\0"  # between the name of a handler for each process and its process, if several processes share the node
-NAMED: Final = "handler-state-"  # prefix of files with a handler's state that pass to another process
+# Header of a requeued record: the name of the handler that had failed, unless it was the main one.
+FOR_HANDLER: Final = "dead-letter-handler"
+OF_PROCESS: Final = "\0"  # separates the name of a per-process handler from its process, if several processes share the node
+NAMED: Final = "handler-state-"  # prefix of the files in which a handler's state passes to another process
 _UNTRACED: Final = contextlib.nullcontext()
 
 
 @attrs.define(slots=True)
 class Record:
-    """The metadata of a published record, for a `handle_sync` with the parameter `record`.
+    """The metadata of a published record.
+
+    `handle_sync` receives it if the method has the parameter `record`.
 
     Attributes:
         seq: The sequence number in the topic, from 1.
@@ -76,14 +77,14 @@ class HandlerActor(Actor[Any]):
     Override the methods that you need, and pass the class to `Cluster`, or call `start()` and send the reference in a `RegisterHandler`.
 
     Attributes:
-        handler_name: The node's main handler has no name. It gets records, commands, writes and reads. Further handlers have names, and get only records. The node
-            stores the position of each name, so use the same name after a restart.
-        each: How often the handler gets each record. `node`: once on each node, in one of the processes that share it. When that process ends, another one
-            continues. `process`: once in each process, for example for a view in memory.
-        start_at: Where a new handler with a name, or one for `each` process, begins: `now`, or at the `oldest` record that the node still has. If older records
-            were removed, it gets a `ReplicationGap`. For the main handler, see `Config.deliver_from`.
-        handler_topics: The topics of a handler with a name, or one for `each` process, as a pattern with the wildcards `*`, `?` and `[…]` of a shell. Other topics
-            don't wait for this handler.
+        handler_name: The node's main handler has no name. It gets records, commands, writes and reads. Further handlers have names, and get
+            only records. The node stores the position of each name, so use the same name after a restart.
+        each: How often the handler gets each record. `node`: once on each node, in one of the processes that share it. When that process
+            ends, another one continues. `process`: once in each process, for example for a view in memory.
+        start_at: Where a new named or per-process handler begins: `now`, or at the `oldest` record that the node still has. If older
+            records were removed, it gets a `ReplicationGap`. For the main handler, see `Config.deliver_from`.
+        handler_topics: The topics of a named or per-process handler, as a pattern with the wildcards `*`, `?` and `[…]` of a shell. Other
+            topics don't wait for this handler.
     """
 
     concern = "handler"
@@ -120,27 +121,30 @@ class HandlerActor(Actor[Any]):
     # -- for subclasses -------------------------------------------------------------------------------------------------------
 
     def handle_write(self, op: str, request: bytes) -> bytes:
-        """Answer a write. Runs only on the leader, whichever node received the request.
+        """Answer a write. Runs only on the leader, whichever node got the request.
 
-        An override may have a third parameter, `term`: the Raft term in which this node leads. Use it as a fencing token. The term never decreases from one write to
-        the next, even on different nodes. If this node is paused during the call, another node may lead when it continues. A store that refuses terms lower than the
-        highest one it has seen is safe from such late writes.
+        An override may have a third parameter, `term`: the Raft term in which this node leads. Use it as a fencing token. The term never
+        decreases from one write to the next, even on different nodes. If this node is paused during the call, another node may lead when it
+        continues. A store that refuses terms lower than the highest one it has seen is safe from such late writes.
         """
         raise HandlerFailed(f"{type(self).__name__} does not override handle_write (op {op!r})")
 
     def handle_read(self, op: str, request: bytes) -> bytes:
-        """Answer a read. Runs on the leader. A read with a `consistency` runs on the node that received the request."""
+        """Answer a read.
+
+        Runs on the leader. A read with a `consistency` runs on the node that received the request.
+        """
         raise HandlerFailed(f"{type(self).__name__} does not override handle_read (op {op!r})")
 
     def handle_sync(self, topic: str, data: bytes) -> None:
         """Handle a published record. Runs on every node, in order, once per record.
 
-        After a crash of the node, the handler may receive some records again that it has already handled. To skip them, override this method with a third
-        parameter, `record`. It gets a `Record`, whose `seq` is the record's number in the topic.
+        After a crash of the node, the handler may receive some records again that it has already handled. To skip them, override this
+        method with a third parameter, `record`. It gets a `Record`, whose `seq` is the record's number in the topic.
         """
 
     def handle_dead_letter(self, letter: DeadLetter) -> None:
-        """Handle a dead letter. Runs on every node for every dead letter, whichever node's handler failed.
+        """Handle a dead letter. Runs on every node, whichever node's handler failed.
 
         Records of the dead-letter topic never go to `handle_sync`. If this method fails too often for a letter, the node skips the letter.
         """
@@ -148,25 +152,36 @@ class HandlerActor(Actor[Any]):
     def handle_apply(self, index: int, op: str, data: bytes) -> bytes | None:
         """Apply a command. Runs on every node for every command, in the same order.
 
-        The method must be deterministic: the same state and the same commands give the same results. If it raises an exception, the caller of the command gets
-        `HandlerFailed`, and the command counts as applied. `index` is the number of the command, from 1. Numbers can be missing, because a retried command gets a
-        new number but is not applied again.
+        The method must be deterministic: the same state and the same commands give the same results. If it raises an exception, the caller
+        of the command gets `HandlerFailed`, and the command counts as applied.
+
+        `index` is the number of the command, from 1. Numbers can be missing, because a retried command gets a new number but is not applied
+        again.
         """
         raise HandlerFailed(f"{type(self).__name__} does not override handle_apply (op {op!r})")
 
     def handle_snapshot(self) -> Iterator[bytes]:
-        """Yield the state as of the last command, in chunks of up to 16 MiB. The node applies no commands until the last chunk."""
+        """Yield the state as of the last command, in chunks of up to 16 MiB.
+
+        The node applies no commands until the last chunk.
+        """
         raise HandlerFailed(f"{type(self).__name__} does not override handle_snapshot")
 
     def handle_restore(self, chunks: Iterator[bytes]) -> None:
-        """Replace the state with a snapshot of this node or another one. `chunks` yields the chunks of `handle_snapshot`."""
+        """Replace the state with a snapshot of this node or another one.
+
+        `chunks` yields the chunks of `handle_snapshot`.
+        """
         raise HandlerFailed(f"{type(self).__name__} does not override handle_restore")
 
     def applied_index(self) -> int | None:
-        """Return the index of the last command in a state that the handler stores itself, such as a database. 0: no command.
+        """Return the index of the last command in the stored state, or 0 if none.
 
-        The node calls this method when the handler is registered, and continues with the next command. If you don't override the method, the node assumes that the
-        state is only in memory. A new handler then starts with the latest snapshot, or with the first command.
+        Override this method if the handler stores its state itself, for example in a database. The node calls it when the handler is
+        registered, and continues with the next command.
+
+        If you don't override the method, the node assumes that the state is only in memory. A new handler then starts with the latest
+        snapshot, or with the first command.
         """
         return None
 
@@ -178,7 +193,11 @@ class HandlerActor(Actor[Any]):
     # -- inbox ----------------------------------------------------------------------------------------------------------------
 
     def _finish_records(self, until: float | None = None) -> None:
-        """Stop handling records after the present one. With `until`, wait for its end. Any thread may call this."""
+        """Stop handling records after the current one. Any thread may call this.
+
+        Args:
+            until: Wait for the current record until this monotonic time. None: don't wait.
+        """
         self.__finishes = True
         if until is not None and not self.in_own_thread and self._turn.acquire(timeout=max(0.0, until - time.monotonic())):
             self._turn.release()
@@ -312,7 +331,10 @@ class ObjectHandler(HandlerActor):
 
 
 def start_handlers(applications: Any) -> Iterator[tuple[Any, bool]]:
-    """Start the handlers in `Config.app_handlers`. Yields the reference of each, and whether it was started here. Raises the errors of their constructors."""
+    """Start the handlers in `Config.app_handlers`.
+
+    Yields the reference of each handler, and whether this function started it. Raises the errors of their constructors.
+    """
     for application in applications if isinstance(applications, (list, tuple)) else [applications]:
         if isinstance(application, type) and issubclass(application, HandlerActor):
             yield application.start(), True
@@ -323,7 +345,10 @@ def start_handlers(applications: Any) -> Iterator[tuple[Any, bool]]:
 
 
 def finish_records(handlers: Iterable[Ref[Any]], patience: float) -> None:
-    """Let handlers finish their present records, before the application stops. The node keeps the other records."""
+    """Let handlers finish their current records before the application stops.
+
+    Waits up to `patience` seconds. The node keeps the other records.
+    """
     actors = [handler.actor for handler in handlers if not handler.started_before_fork and isinstance(handler.actor, HandlerActor)]
     for actor in actors:
         actor._finish_records()
@@ -333,7 +358,11 @@ def finish_records(handlers: Iterable[Ref[Any]], patience: float) -> None:
 
 
 def complete(registration: RegisterHandler) -> RegisterHandler:
-    """Set the missing fields from the handler's class. Raises InvalidRequest if `ref` is not a running handler, or a value is not valid."""
+    """Fill the missing fields of a registration from the handler's attributes.
+
+    Raises:
+        InvalidRequest: `ref` is not a running handler, or a value is not valid.
+    """
     ref = registration.ref
     if not (isinstance(ref, Ref) and ref.is_alive() and not ref.started_before_fork):
         raise InvalidRequest(f"ref={ref!r} is not a running HandlerActor; pass the reference that its start() returned")
@@ -356,7 +385,10 @@ def complete(registration: RegisterHandler) -> RegisterHandler:
 
 
 def _refuse_coroutines(handler: HandlerActor) -> None:
-    """Raise InvalidRequest for coroutines and generators. A call would not run their code, so records would wrongly count as handled."""
+    """Raise InvalidRequest if a handler method is a coroutine or a generator.
+
+    A call would not run its code, so records would wrongly count as handled. Only `handle_snapshot` may be a generator.
+    """
     for name in METHODS:
         method = getattr(handler, name)
         if inspect.iscoroutinefunction(method) or inspect.isasyncgenfunction(method):
@@ -380,7 +412,8 @@ def _to_bytes(method: str, op: str, answer: Any) -> bytes:
 def _deliver_span(batch: Deliver, record: Record) -> Span:
     """Start the span of one record.
 
-    The parent is the span in which this node applied the batch. If the record was published in another trace, the parent is the span of the publish.
+    The parent is the span in which this node applied the batch. If the record was published in another trace, the parent is the span of the
+    publish.
     """
     applied, published = batch.trace, context_of(record.headers)
     related = [context for context in (applied, published) if context is not None]
@@ -392,7 +425,7 @@ def _deliver_span(batch: Deliver, record: Record) -> Span:
 
 
 def _call_span(method: str, node: str, op: str, parent: SpanContext | None, command: int = 0) -> contextlib.AbstractContextManager[Any]:
-    """Return a context manager that puts a call of the application's method into a span, if the request is traced."""
+    """Return a context manager with a span for a handler call, if it is traced."""
     if parent is None or not TRACING.on:
         return _UNTRACED
     attributes = {"coterie.node": node, "coterie.op": op} | ({"coterie.command": command} if command else {})
@@ -404,14 +437,20 @@ def _call_span(method: str, node: str, op: str, parent: SpanContext | None, comm
 
 @attrs.define(eq=False)
 class BeginRecords:
-    """Tell a handler for each process where it begins: {topic: next record}. A shared node doesn't store that, but its processes do."""
+    """Tell a per-process handler where it begins.
+
+    A shared node doesn't store this position, but its processes do.
+
+    Attributes:
+        cursors: {topic: next record}.
+    """
 
     cursors: dict[str, int]
 
 
 @attrs.define(eq=False)
 class Deliver:
-    """Ask a handler actor to handle records of one topic, in order. Returns Delivered.
+    """Ask a handler actor to handle a topic's records in order. Returns Delivered.
 
     Attributes:
         first_seq: The sequence number of the first record. 0: unknown.
@@ -446,14 +485,22 @@ class Deliver:
 
 @attrs.define(eq=False)
 class Delivered:
-    """The handler has handled `count` records. error: The exception that it raised for the next record, if any."""
+    """The reply to `Deliver`.
+
+    Attributes:
+        count: Number of records that the handler has handled.
+        error: The exception that the handler raised for the next record, if any.
+    """
 
     count: int
     error: BaseException | None = None
 
     @classmethod
     def of(cls, answer: LightFuture) -> Delivered:
-        """Return the result of a `Deliver`. If the handler actor itself failed, treat that as an error for the first record."""
+        """Return the result of a `Deliver`.
+
+        If the handler actor itself failed, that counts as an error for the first record.
+        """
         if answer.error is not None:
             return cls(0, answer.error)
         result = answer.get()
@@ -466,7 +513,10 @@ class LeadershipCheck(Protocol):
     """Confirms that the node which sent a request still leads."""
 
     def confirm(self) -> int:
-        """Return the term in which the node leads. May block for a round trip to a quorum. Raises NotLeader."""
+        """Return the term in which the node leads. Raises NotLeader.
+
+        May block for a round trip to a quorum.
+        """
         ...
 
 
@@ -477,8 +527,8 @@ class HandleRead:
     Attributes:
         trace: The span context of the request. None if it is not traced.
         node: The node that sends this message.
-        leadership: Checks whether the node still leads. The handler actor calls this just before the application's code, because the message may have waited in
-            the inbox. None: no check.
+        leadership: Checks whether the node still leads. The handler actor calls this just before the application's code, because the
+            message may have waited in the inbox. None: no check.
     """
 
     op: str
@@ -495,7 +545,13 @@ class HandleWrite(HandleRead):
 
 @attrs.define(eq=False)
 class HandleReads:
-    """Ask a handler actor to answer several reads, given as [(op, data, span context)]. Returns a list with the bytes or the HandlerFailed of each."""
+    """Ask a handler actor to answer several reads.
+
+    Returns a list with the bytes or the HandlerFailed of each read.
+
+    Attributes:
+        reads: [(op, data, span context)].
+    """
 
     reads: list[tuple[str, bytes, SpanContext | None]]
     node: str
@@ -503,7 +559,14 @@ class HandleReads:
 
 @attrs.define(frozen=True)
 class CommandSupport:
-    """Whether a handler overrides handle_apply (`applies`), handle_snapshot, handle_restore, and applied_index (`keeps`)."""
+    """Which of the methods for commands a handler overrides.
+
+    Attributes:
+        applies: `handle_apply`.
+        snapshots: `handle_snapshot`.
+        restores: `handle_restore`.
+        keeps: `applied_index`.
+    """
 
     applies: bool = False
     snapshots: bool = False
@@ -513,7 +576,7 @@ class CommandSupport:
 
 @attrs.define(frozen=True)
 class SetHandler:
-    """Tell an actor which handler is registered now. ref: None if there is no handler."""
+    """Tell an actor which handler is registered now. `ref` is None if none is."""
 
     ref: Any
     commands: CommandSupport = attrs.field(factory=CommandSupport)
@@ -521,9 +584,12 @@ class SetHandler:
 
 @attrs.define(frozen=True)
 class AwaitCommands:
-    """Wait until this node's handler has applied the first `commands` commands of the log. Returns True, immediately if the handler doesn't support commands.
+    """Wait until this node's handler has applied the first `commands` commands.
 
-    Raises HandlerFailed if the handler can't continue.
+    Returns True, immediately if the handler doesn't support commands.
+
+    Raises:
+        HandlerFailed: The handler can't continue.
     """
 
     commands: int
@@ -531,17 +597,24 @@ class AwaitCommands:
 
 @attrs.define(frozen=True)
 class BeginCommands:
-    """Ask a handler actor which command of `node` it has applied last. Returns the command's index, or 0 if there is none."""
+    """Ask a handler actor which command of `node` it has applied last.
+
+    Returns the command's index, or 0 if there is none.
+    """
 
     node: str
 
 
 @attrs.define(eq=False)
 class ApplyCommands:
-    """Ask a handler actor to apply commands of `node`, in order. They are given as [(index, op, data)].
+    """Ask a handler actor to apply commands of `node`, in order.
 
-    Returns [(succeeded, result)]. The result is what `handle_apply` returned, or the text of its exception. If the commands take longer than `MAX_BATCH_TIME`, the
-    handler stops early, and the list has results for the first commands only. trace: as in `Deliver`.
+    Returns [(succeeded, result)]. The result is what `handle_apply` returned, or the text of its exception. If the commands take longer
+    than `MAX_BATCH_TIME`, the handler stops early, and the list has results for the first commands only.
+
+    Attributes:
+        commands: [(index, op, data)].
+        trace: See `Deliver`.
     """
 
     node: str
@@ -551,10 +624,14 @@ class ApplyCommands:
 
 @attrs.define(frozen=True)
 class SnapshotCommands:
-    """Ask a handler actor for a snapshot of its state as of the last command. Returns a StateFile, which begins with the blocks `first`.
+    """Ask a handler actor for a snapshot of its state as of the last command.
 
-    directory: Where to create the file. None: the system's temporary directory. named: as in `StateFile`.
-    Raises OSError, ValueError, and the errors of `handle_snapshot`.
+    Returns a StateFile. Raises OSError, ValueError, and the errors of `handle_snapshot`.
+
+    Attributes:
+        directory: Where to create the file. None: the system's temporary directory.
+        first: The blocks with which the file begins.
+        named: See `StateFile`.
     """
 
     directory: Path | None
@@ -564,7 +641,10 @@ class SnapshotCommands:
 
 @attrs.define(frozen=True)
 class RestoreCommands:
-    """Ask a handler actor to replace its state with the state after command `index` of `node`. Returns True."""
+    """Ask a handler actor to replace its state with a snapshot. Returns True.
+
+    The snapshot contains the state after command `index` of `node`.
+    """
 
     node: str
     index: int
@@ -572,9 +652,12 @@ class RestoreCommands:
 
 
 class StateFile(Iterable[bytes]):
-    """A temporary file with the blocks of a handler's state (`proto.command_state`). The receiver must close it.
+    """A temporary file with the blocks of a handler's state.
 
-    named: The file has a path, so that another process can take it over.
+    `proto.command_state` defines the blocks. The receiver must close the file.
+
+    Args:
+        named: Whether the file has a path, so that another process can take it over.
     """
 
     _LENGTH: Final = struct.Struct(">I")
@@ -611,7 +694,7 @@ class StateFile(Iterable[bytes]):
 
     @classmethod
     def take_over(cls, path: str, blocks: int, size: int) -> StateFile:
-        """Open the file that another process has given away. It loses its name."""
+        """Open a file that another process has given away, and unlink it."""
         file = cls.__new__(cls)
         file._file = Path(path).open("rb")  # noqa: SIM115 - `close` closes it
         Path(path).unlink()

@@ -1,4 +1,4 @@
-"""The public messages: requests to a node, their replies, and the events of the cluster.
+"""The public messages: requests to a node, their replies, and cluster events.
 
 The messages contain only data. Messages between the actors of one package are in the `messages` module of that package.
 """
@@ -17,7 +17,10 @@ StartAt = Literal["now", "oldest"]
 
 
 def _listed(data: Any) -> Any:
-    """Copy the caller's list, which the caller may change later. The publisher refuses other types of values."""
+    """Copy the caller's list, which the caller may change later.
+
+    Other values stay as they are, and the publisher refuses them.
+    """
     return list(data) if isinstance(data, Iterable) and not isinstance(data, (bytes, bytearray, memoryview, str)) else data
 
 
@@ -31,11 +34,12 @@ class Publish:
     Attributes:
         topic: 1 to 255 bytes of UTF-8.
         data: Up to `Config.max_payload` bytes.
-        acks: When to answer. "quorum": a quorum has the record on disk. "leader": the leader has the record on disk. If the leader fails right after that, the
-            record can be lost. "all": a quorum has the record on disk, and every live member has acknowledged it. A member that fails or joins in the meantime
-            doesn't delay the answer. Don't publish with "all" in a handler, because the handler would wait for itself.
-        message_id: If you retry with the same id on the same topic, the record is published only once, and you get the first `seq`. The cluster remembers an id
-            for at least a minute, so a retry after more than 60 s may publish the record twice.
+        acks: When to answer. "quorum": a quorum has the record on disk. "leader": the leader has the record on disk. If the leader fails
+            right after that, the record can be lost. "all": a quorum has the record on disk, and every live member has acknowledged it.
+            A member that fails or joins in the meantime doesn't delay the answer. Don't publish with "all" in a handler, because the
+            handler would wait for itself.
+        message_id: If you retry with the same id on the same topic, the record is published only once, and you get the first `seq`. The
+            cluster remembers an id for at least a minute, so a retry after more than 60 s may publish the record twice.
         timeout: Seconds to wait for the answer. None: `Config.request_timeout`.
 
     Raises:
@@ -54,13 +58,16 @@ class Publish:
 
 @attrs.define(slots=True)
 class Apply:
-    """Run `handle_apply(index, op, data)` on every node's handler, in log order. Returns Applied, with the result from the node that received the request.
+    """Run `handle_apply(index, op, data)` on every node's handler, in log order.
+
+    Returns Applied, with the result from the node that received the request.
 
     Attributes:
         op: 1 to 255 bytes of UTF-8.
         data: Up to `Config.max_payload` bytes.
         session: A name that no other session uses, such as a UUID. 1 to 255 bytes of UTF-8.
-        number: The number of the command in its session, from 1. A retry with the same session and number is not applied again and returns the first result.
+        number: The number of the command in its session, from 1. A retry with the same session and number is not applied again and
+            returns the first result.
         timeout: Seconds to wait for the answer. None: `Config.request_timeout`.
 
     Raises:
@@ -80,12 +87,13 @@ class Apply:
 
 @attrs.define(slots=True)
 class PublishMany:
-    """Publish several records on `topic`, either all or none, with consecutive sequence numbers. Returns PublishedMany.
+    """Publish several records on `topic`, all or none. Returns PublishedMany.
 
-    The records have no message ids, so a retry after Indeterminate may publish all of them again.
+    The records get consecutive sequence numbers. They have no message ids, so a retry after Indeterminate may publish all of them again.
 
     Attributes:
-        data: 1 to 65,536 records of up to `Config.max_payload` bytes each. All records together may have 1 MiB, or `max_payload` bytes if that is more.
+        data: 1 to 65,536 records of up to `Config.max_payload` bytes each. All records together may have 1 MiB, or `max_payload` bytes
+            if that is more.
         topic, acks, timeout: See `Publish`.
         trace: Trace headers, which the node sets.
 
@@ -103,7 +111,13 @@ class PublishMany:
 
 @attrs.define(frozen=True)
 class Write:
-    """Run `handle_write(op, data)` on the leader. Returns bytes. Raises HandlerFailed, NoQuorum, Indeterminate."""
+    """Run `handle_write(op, data)` on the leader. Returns bytes.
+
+    Raises:
+        HandlerFailed: `handle_write` raised an error.
+        NoQuorum: The write was not carried out.
+        Indeterminate: The outcome is unknown.
+    """
 
     op: str
     data: bytes = b""
@@ -112,14 +126,19 @@ class Write:
 
 @attrs.define(frozen=True)
 class Read:
-    """Run `handle_read(op, data)`. Returns bytes. Raises InvalidRequest, HandlerFailed, NoQuorum, Overloaded.
+    """Run `handle_read(op, data)`. Returns bytes.
 
-    Without `consistency`, the leader's handler answers, after a quorum has confirmed that the leader still leads. Otherwise the handler of the node that received
-    the request answers:
+    Without `consistency`, the leader's handler answers, after a quorum has confirmed that the leader still leads. Otherwise the handler of
+    the node that received the request answers:
 
     - "linearizable": The handler answers after it has applied all commands that were acknowledged before the read.
-    - "lease": Like "linearizable", but the leader relies on its lease instead of asking a quorum. This is faster, but only as reliable as the clocks.
+    - "lease": Like "linearizable", but the leader relies on its lease instead of asking a quorum. This is faster, but only as reliable as
+      the clocks.
     - "local": The handler answers immediately. The answer may be stale.
+
+    Raises:
+        HandlerFailed: `handle_read` raised an error.
+        InvalidRequest, NoQuorum, Overloaded: Nothing was read.
     """
 
     op: str
@@ -130,7 +149,9 @@ class Read:
 
 @attrs.define(frozen=True)
 class Join:
-    """Make the server `id` a voter, after it has caught up as a learner. Only the leader accepts this. Returns Joined.
+    """Make the server `id` a voter, after it has caught up as a learner.
+
+    Only the leader accepts this. Returns Joined.
 
     Attributes:
         raft_addr: The server's Raft address, host:port. "": the address that the server announces in gossip.
@@ -148,9 +169,12 @@ class Join:
 
 @attrs.define(frozen=True)
 class Leave:
-    """Remove the server `id` from the quorum. Only the leader accepts this. Returns Left.
+    """Remove the server `id` from the quorum.
 
-    A leader that has to remove itself first transfers its leadership. by: where the request came from, for the log. "" for the application.
+    Only the leader accepts this. Returns Left. A leader that has to remove itself first transfers its leadership.
+
+    Attributes:
+        by: Where the request came from, for the log. "" for the application.
     """
 
     id: str
@@ -160,7 +184,11 @@ class Leave:
 
 @attrs.define(frozen=True)
 class Status:
-    """Return the ClusterStatus. local: Return this node's own view, without asking the leader."""
+    """Return the ClusterStatus.
+
+    Attributes:
+        local: Return this node's own view, without asking the leader.
+    """
 
     local: bool = False
     timeout: float | None = None
@@ -168,15 +196,20 @@ class Status:
 
 @attrs.define(frozen=True)
 class Subscribe:
-    """Subscribe to the events of the cluster. Returns an EventStream, an iterator with `close()`. Raises InvalidRequest.
+    """Subscribe to the events of the cluster.
+
+    Returns an EventStream, an iterator with `close()`.
 
     Attributes:
         listener: An actor that receives each event as a message. If it is set, the reply is True instead of an EventStream.
-        capacity: Number of events that may wait for the listener, at least 1. When the queue is full, new events are dropped, and the listener gets an
-            `EventsMissed` in their place.
-        replay: First send the current state, as events marked `current`: `LeaderChanged` for the leader and `MemberJoin` for each member. After missed events, the
-            state is sent again.
+        capacity: Number of events that may wait for the listener, at least 1. When the queue is full, new events are dropped, and the
+            listener gets an `EventsMissed` in their place.
+        replay: First send the current state, as events marked `current`: `LeaderChanged` for the leader and `MemberJoin` for each member.
+            After missed events, the state is sent again.
         past: First send the latest events, up to 100.
+
+    Raises:
+        InvalidRequest: `listener` or `capacity` is not valid.
     """
 
     listener: Any = None
@@ -187,9 +220,13 @@ class Subscribe:
 
 @attrs.define(frozen=True)
 class RegisterHandler:
-    """Deliver to the running `HandlerActor` `ref`. It replaces an earlier handler with the same name. Returns True. Raises InvalidRequest.
+    """Deliver to the running `HandlerActor` `ref`. Returns True.
 
-    Without a value here, the attributes `handler_name`, `each`, `start_at` and `handler_topics` of the handler apply. See `HandlerActor`.
+    The handler replaces an earlier one with the same name. If `name`, `each`, `start_at` or `topics` is None, the handler's attribute
+    `handler_name`, `each`, `start_at` or `handler_topics` applies. See `HandlerActor`.
+
+    Raises:
+        InvalidRequest: `ref` is not a running handler, or a value is not valid.
     """
 
     ref: Any
@@ -197,16 +234,19 @@ class RegisterHandler:
     each: Each | None = None
     start_at: StartAt | None = None
     topics: str | None = None
-    seen: dict[str, int] | None = attrs.field(
-        default=None, kw_only=True
-    )  # set by the library: {topic: next record}, for a handler that continues
+    # The library sets this for a handler that continues: {topic: next record}.
+    seen: dict[str, int] | None = attrs.field(default=None, kw_only=True)
 
 
 @attrs.define(frozen=True)
 class TransferLeadership:
-    """Transfer leadership to the voter `id`, or to the most up-to-date voter if `id` is None. Only the leader accepts this.
+    """Transfer the leadership to another voter.
 
-    Returns True once the other voter leads, or if `id` is already the leader. by: where the request came from, for the log. "" for the application.
+    Only the leader accepts this. Returns True once the other voter leads, or if `id` is already the leader.
+
+    Attributes:
+        id: The voter that takes over. None: the most up-to-date voter.
+        by: Where the request came from, for the log. "" for the application.
 
     Raises:
         NotLeader: This node does not lead.
@@ -240,9 +280,9 @@ class Retention:
 
 @attrs.define(frozen=True)
 class SetRetention:
-    """Set a retention rule on all servers of the quorum. The rule overrides their `Config`. Only the leader accepts this. Returns True.
+    """Set a retention rule on all servers of the quorum, overriding their `Config`.
 
-    To remove a rule, send a rule with the same pattern and no limits.
+    Only the leader accepts this. Returns True. To remove a rule, send a rule with the same pattern and no limits.
 
     Raises:
         NotLeader, NoQuorum: The rule was not set.
@@ -255,9 +295,11 @@ class SetRetention:
 
 @attrs.define(frozen=True)
 class DeleteTopics:
-    """Delete all records of these topics on every server of the quorum, even if a handler has not handled them yet. Returns True.
+    """Delete all records of these topics on every server of the quorum.
 
-    Only the leader accepts this. If a topic gets new records later, its sequence numbers continue. Raises the same errors as `SetRetention`.
+    This includes records that a handler has not handled yet. If a topic gets new records later, its sequence numbers continue.
+
+    Only the leader accepts this. Returns True. Raises the same errors as `SetRetention`.
     """
 
     topics: Sequence[str]
@@ -266,7 +308,9 @@ class DeleteTopics:
 
 @attrs.define(frozen=True)
 class DeadLetters:
-    """List the dead letters in this node's buffer, the latest first. Returns a LetterPage. Raises InvalidRequest.
+    """List the dead letters in this node's buffer, the latest first.
+
+    Returns a LetterPage. Raises InvalidRequest.
 
     Attributes:
         topic: Only letters for records of this topic. None: letters for all topics.
@@ -282,10 +326,12 @@ class DeadLetters:
 
 @attrs.define(frozen=True)
 class Requeue:
-    """Publish the record of a dead letter to its topic again. Returns Published with the new `seq`.
+    """Publish the record of a dead letter to its topic again.
 
-    If you requeue a letter again within a minute, the record is not published again, and you get the same `seq`. Every node's handler receives the record, even a
-    handler that has handled it before. Raises InvalidRequest for an unknown letter, and the errors of `Publish`.
+    Returns Published with the new `seq`. Every node's handler receives the record, even a handler that has handled it before. If you
+    requeue a letter again within a minute, the record is not published again, and you get the same `seq`.
+
+    Raises InvalidRequest for an unknown letter, and the errors of `Publish`.
     """
 
     letter: int
@@ -294,14 +340,17 @@ class Requeue:
 
 @attrs.define(frozen=True)
 class Here:
-    """Wraps a request that another node has forwarded to this one. This node must not forward the request again."""
+    """Wraps a request from another node, which this node must not forward again."""
 
     message: Any
 
 
 @attrs.define(frozen=True)
 class GetAddresses:
-    """Return the addresses that other nodes dial: a dict with the keys raft, gossip, mgmt, http and grpc."""
+    """Return the addresses that other nodes dial.
+
+    The reply is a dict with the keys raft, gossip, mgmt, http and grpc.
+    """
 
 
 @attrs.define(frozen=True)
@@ -337,7 +386,8 @@ class Published:
     """The record was published.
 
     Attributes:
-        seq: The record's sequence number in its topic, counting from 1. It is the same on every node. With acks="leader" it is 0, because it is not known yet.
+        seq: The record's sequence number in its topic, counting from 1. It is the same on every node. With acks="leader" it is 0,
+            because it is not known yet.
         index: The Raft index of the log entry with the record.
     """
 
@@ -361,9 +411,12 @@ class Applied:
 
 @attrs.define(slots=True)
 class PublishedMany:
-    """The records were published with the consecutive sequence numbers `first_seq` to `last_seq`.
+    """The records were published, with sequence numbers `first_seq` to `last_seq`.
 
-    With acks="leader", both numbers are 0, because they are not known yet. index: The Raft index of the log entry with the records.
+    With acks="leader", both numbers are 0, because they are not known yet.
+
+    Attributes:
+        index: The Raft index of the log entry with the records.
     """
 
     topic: str
@@ -422,7 +475,8 @@ class TopicStatus:
 
     Attributes:
         seq: Sequence number of the last record.
-        delivered: Sequence number of the last record that this node's handler has handled. Without a main handler: that all its functions for topics have handled.
+        delivered: Sequence number of the last record that this node's handler has handled. Without a main handler, it is the last
+            record that all of the node's functions for topics have handled.
         retained_from: Sequence number of the oldest record in the buffer.
         acked: {node id: sequence number of the last record that the node has acknowledged}. Only the leader knows these numbers.
         size: Bytes of records in the buffer.
@@ -440,7 +494,13 @@ class TopicStatus:
 
 @attrs.define(frozen=True)
 class RosterMember:
-    """A member in the roster, a list of members in the Raft log for go-cluster's nodes. meta: None if a Go node wrote none."""
+    """A member in the roster, which lists the members for go-cluster's nodes.
+
+    The roster is stored in the Raft log.
+
+    Attributes:
+        meta: Gossip metadata. None if a Go node wrote none.
+    """
 
     id: str
     addr: str
@@ -449,7 +509,9 @@ class RosterMember:
 
 @attrs.define(frozen=True)
 class Failing:
-    """A record that the handler of `node` fails to handle. Later records of its topic wait on that node.
+    """A record that the handler of `node` fails to handle.
+
+    Later records of its topic wait on that node.
 
     Attributes:
         attempts: How often the handler has failed to handle the record.
@@ -498,7 +560,11 @@ class DeadLetter:
 
 @attrs.define(frozen=True)
 class LetterPage:
-    """A page of dead letters, the latest first. next: The `DeadLetters.before` of the next page. None if there are no older letters."""
+    """A page of dead letters, the latest first.
+
+    Attributes:
+        next: The `DeadLetters.before` of the next page. None if there are no older letters.
+    """
 
     letters: tuple[DeadLetter, ...]
     next: int | None = None
@@ -506,7 +572,9 @@ class LetterPage:
 
 @attrs.define(frozen=True)
 class Durations:
-    """Durations of an operation since the node started. For the mean of an interval, compare two of them.
+    """Durations of an operation since the node started.
+
+    For the mean over an interval, compare the values at its start and its end.
 
     Attributes:
         count: Number of operations.
@@ -525,8 +593,8 @@ class JobRun:
         due: When the run was due.
         attempt: 2 if it was repeated.
         ended: None while it runs.
-        outcome: `running`, `succeeded`, `failed`, or `skipped` because an earlier run had not ended. If the process has ended: `interrupted` if another one will
-            repeat the run, else `stopped` or `abandoned`.
+        outcome: `running`, `succeeded`, `failed`, or `skipped` because an earlier run had not ended. If the process has ended:
+            `interrupted` if another one will repeat the run, else `stopped` or `abandoned`.
         text: The exception of a failed run.
     """
 
@@ -575,7 +643,8 @@ class ClusterStatus:
         dead_letters: {topic: number of dead letters since `answered_by` started}.
         topics: The first 10,000 topics in alphabetical order.
         topics_left_out: Number of topics that are missing in `topics`.
-        may_fail: How many more voters may fail before the cluster stops accepting writes. None, like `silent`, if a node of an older version has answered.
+        may_fail: How many more voters may fail before the cluster stops accepting writes. This and `silent` are None if a node of an
+            older version has answered.
         silent: Voters that do not answer. The leader notices this earlier than gossip, so their `state` may still be alive.
         commits: Time from packing records to their commit. Only the leader measures it.
         syncs: Time of the synced transactions of the Raft log, on the disk of `answered_by`.
@@ -614,8 +683,8 @@ class Condition(NamedTuple):
     """The state of a node.
 
     Attributes:
-        state: starting, running, stalled (its disk does not answer), waiting (it has not caught up since it started, or needs state that its leader cannot send),
-            failed (it has stopped serving and must be restarted) or stopping.
+        state: starting, running, stalled (its disk does not answer), waiting (it has not caught up since it started, or needs state
+            that its leader cannot send), failed (it has stopped serving and must be restarted) or stopping.
         reason: Why the node is in that state. For a running node, a problem that does not keep it from serving, or "".
     """
 
@@ -643,7 +712,12 @@ class Event:
 
 @attrs.define(frozen=True)
 class LeaderChanged(Event):
-    """The leader or its term has changed. leader_id: "" if there is no leader. leader_addr: The leader's management address, "" if unknown."""
+    """The leader or its term has changed.
+
+    Attributes:
+        leader_id: The leader's id. "" if there is no leader.
+        leader_addr: The leader's management address. "" if it is unknown.
+    """
 
     leader_id: str = ""
     leader_addr: str = ""
@@ -651,7 +725,10 @@ class LeaderChanged(Event):
 
 @attrs.define(frozen=True)
 class ElectionStart(Event):
-    """The leader was lost or replaced, or this node has started an election. An `ElectionEnd` follows once a leader is known."""
+    """The leader was lost or replaced, or this node has started an election.
+
+    An `ElectionEnd` follows once a leader is known.
+    """
 
 
 @attrs.define(frozen=True)
@@ -664,7 +741,11 @@ class ElectionEnd(Event):
 
 @attrs.define(frozen=True)
 class MemberEvent(Event):
-    """The base class of events about a member. addr: the member's gossip address."""
+    """The base class of events about a member.
+
+    Attributes:
+        addr: The member's gossip address.
+    """
 
     member_id: str = ""
     addr: str = ""
@@ -687,19 +768,25 @@ class MemberFailed(MemberEvent):
 
 @attrs.define(frozen=True)
 class EventsMissed(Event):
-    """`count` events were dropped, because the listener's queue was full. With `Subscribe.replay`, the current state follows."""
+    """`count` events were dropped, because the listener's queue was full.
+
+    With `Subscribe.replay`, the current state follows.
+    """
 
     count: int = 0
 
 
 @attrs.define(frozen=True)
 class ReplicationGap(Event):
-    """Records were removed before this node delivered them. This node's handler will never receive them.
+    """Records were removed before this node delivered them.
+
+    This node's handler will never receive them.
 
     Attributes:
         topic: The topic of the records. "" if it is unknown, which can happen after a snapshot from a go-cluster leader.
         first_missing, last_missing: Sequence numbers of the first and last missing record.
-        first_index, last_index: If the topic is unknown: the Raft indexes of the first and last log entry whose records are missing. Otherwise 0.
+        first_index, last_index: If the topic is unknown: the Raft indexes of the first and last log entry whose records are missing.
+            Otherwise 0.
     """
 
     topic: str = ""
@@ -711,7 +798,10 @@ class ReplicationGap(Event):
 
 @attrs.define(frozen=True)
 class DeadLettered(Event):
-    """The handler of `node` failed too often on record `seq` of `topic`, which is now dead letter number `letter`. Every node reports this event."""
+    """A record has become a dead letter. Every node reports this event.
+
+    The handler of `node` failed too often on record `seq` of `topic`. `letter` is the number of the dead letter.
+    """
 
     topic: str = ""
     seq: int = 0
@@ -722,7 +812,11 @@ class DeadLettered(Event):
 
 @attrs.define(frozen=True)
 class LeaderInfo:
-    """A leader, as passed to the callbacks in `Config`. addr: The leader's management address, "" if unknown."""
+    """A leader, as passed to the callbacks in `Config`.
+
+    Attributes:
+        addr: The leader's management address. "" if it is unknown.
+    """
 
     id: str
     addr: str

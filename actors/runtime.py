@@ -1,14 +1,7 @@
-"""The base class of all actors of a node. Its actors are faster than pykka's, handle messages in batches, have a timer, and restart after errors.
+"""The actor runtime: the base class of all actors, references and futures.
 
-Other modules rely on these differences from `pykka.ThreadingActor`:
-
-- An actor handles all messages that are in its inbox, and then calls `flush` once. So one transaction or one network send can serve many messages.
-- If handling a message raises an error, the caller of `ask` gets it. If no caller waits, the actor restarts with the same inbox and reference, and the
-    supervisor gets a `Crash`.
-- An `ask` always gets a reply, even if the actor stops at the same moment.
-- `Ref.run` lets an idle actor handle a message in the sender's thread, which saves a thread switch.
-
-We don't use `pykka.ActorRegistry` to find or stop actors, because the application may use pykka too.
+It builds on pykka. Our actors are faster than pykka's, handle messages in batches, have a timer, and restart after errors (see `Actor`). We
+don't use `pykka.ActorRegistry` to find or stop actors, because the application may use pykka too.
 """
 
 from __future__ import annotations
@@ -40,7 +33,7 @@ _WAKE: Final = (None, None)  # an item for the inbox that only makes the actor c
 
 
 class _Process:
-    """The number of forks between the process that imported this module and the present one."""
+    """Counts the forks since this module was imported."""
 
     forks = 0
 
@@ -54,7 +47,10 @@ os.register_at_fork(after_in_child=_count_fork)
 
 
 class StopEvent(threading.Event):
-    """An event with the attribute `happened`. Every message checks it, and reading an attribute is faster than calling `is_set()`."""
+    """An event with the attribute `happened`, which is faster than `is_set()`.
+
+    Every message checks it.
+    """
 
     happened = False
 
@@ -75,7 +71,10 @@ class Ref(pykka.ActorRef[Any], Generic[Message]):
 
     @property
     def actor(self) -> Any:
-        """The actor object, for the few methods that any thread may call. None if it no longer exists."""
+        """The actor object, or None if it no longer exists.
+
+        Use it only for the few methods that any thread may call.
+        """
         return self._actor_weakref()
 
     @property
@@ -89,7 +88,7 @@ class Ref(pykka.ActorRef[Any], Generic[Message]):
             raise pykka.ActorDeadError(f"{self} is stopped")
 
     def send(self, message: Message) -> bool:
-        """Like `tell`, but return False if the actor has stopped, instead of raising an error."""
+        """Send a message. Returns False if the actor has stopped."""
         if self._forks != _Process.forks:
             raise self._fork_error()
         if self.actor_stopped.happened:
@@ -101,9 +100,12 @@ class Ref(pykka.ActorRef[Any], Generic[Message]):
         return True
 
     def run(self, message: Message, *, may_block: bool = True) -> bool:
-        """Send a message. If the actor is idle, this thread handles the message, which saves a thread switch. Returns False if the actor has stopped.
+        """Like `send`, but if the actor is idle, this thread handles the message.
 
-        may_block: Whether this thread may wait for a disk. If not, the actor's own thread does such work (see `Actor.may_block`).
+        That saves a thread switch. Returns False if the actor has stopped.
+
+        Args:
+            may_block: Whether this thread may wait for a disk. If not, the actor's own thread does such work (see `Actor.may_block`).
         """
         actor = self.actor
         return (actor is not None and actor.run_if_idle(message, may_block=may_block)) or self.send(message)
@@ -115,7 +117,10 @@ class Ref(pykka.ActorRef[Any], Generic[Message]):
             self.ask_for(message, reply)
 
     def ask(self, message: Message, *, block: bool = True, timeout: float | None = None) -> Any:
-        """Send a message, and return the reply. With block=False, return a `LightFuture`. Raises the error of the actor, or `pykka.Timeout`."""
+        """Send a message, and return the reply, or a `LightFuture` if block=False.
+
+        Raises the error of the actor, or `pykka.Timeout`.
+        """
         future = LightFuture()
         self.ask_for(message, future)
         return future.get(timeout=timeout) if block else future
@@ -137,12 +142,22 @@ class Ref(pykka.ActorRef[Any], Generic[Message]):
 
 
 class Actor(pykka.ThreadingActor, Generic[Message]):
-    """The base of every actor of a node. `Message` is the union of the messages that the actor accepts.
+    """The base class of every actor of a node.
 
-    Subclasses implement `on_receive`, and `on_start`, `flush`, `on_wake` and `on_stop` if they need them.
+    `Message` is the union of the messages that the actor accepts. Subclasses implement `on_receive`, and `on_start`, `flush`, `on_wake` and
+    `on_stop` if they need them.
+
+    Other modules rely on these differences from `pykka.ThreadingActor`:
+
+    - An actor handles all messages that are in its inbox, and then calls `flush` once. So one transaction or one network send can serve
+      many messages.
+    - If handling a message raises an error, the caller of `ask` gets it. If no caller waits, the actor restarts with the same inbox and
+      reference, and the supervisor gets a `Crash`.
+    - An `ask` always gets a reply, even if the actor stops at the same moment.
+    - `Ref.run` lets an idle actor handle a message in the sender's thread, which saves a thread switch.
 
     Attributes:
-        may_block: Whether the present thread may wait for a disk. If not, call `finish_later` instead.
+        may_block: Whether the current thread may wait for a disk. If not, call `finish_later` instead.
     """
 
     use_daemon_thread: ClassVar[bool] = True
@@ -179,35 +194,39 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
 
     @property
     def in_own_thread(self) -> bool:
-        """Whether the present thread is the actor's own."""
+        """Whether the current thread is the actor's own."""
         return threading.get_ident() == self._thread.ident
 
     def flush(self) -> None:
-        """Finish the work of a batch of messages. Called after each batch, and after each `on_wake`."""
+        """Finish pending work. Called after each batch of messages and `on_wake`."""
 
     def on_wake(self, now: float) -> None:
-        """Do timed work. Called at the time that was set with `wake_at`, after all messages that had arrived by then.
+        """Do timed work. Called at the time that was set with `wake_at`.
 
-        So after a pause of the process, the Raft actor handles the heartbeats in its inbox before its election timer fires.
+        The actor first handles all messages that had arrived by then. So after a pause of the process, the Raft actor handles the
+        heartbeats in its inbox before its election timer fires.
         """
 
     def on_restart(self) -> None:
-        """Restart the actor after an error. By default, this calls `on_stop` and then `on_start`."""
+        """Restart the actor after an error. The default calls `on_stop`, `on_start`."""
         self.on_stop()
         self.on_start()
 
     def wake_at(self, when: float | None) -> None:
-        """Set the monotonic time for the next call of `on_wake`. This replaces an earlier setting. None: no call."""
+        """Set or replace the monotonic time of the next `on_wake`. None cancels it."""
         self._wake_time = when
 
     def finish_later(self) -> None:
-        """Let the actor's own thread call `flush` again. No other message is handled before that."""
+        """Let the actor's own thread call `flush` again, before any other message."""
         self._unfinished = True
 
     def when_done(self, future: LightFuture, then: Callable[[LightFuture], object], *, at_once: bool = False) -> None:
-        """Call `then(future)` as part of this actor when `future` is resolved, unless the actor has stopped by then.
+        """Call `then(future)` as part of this actor when `future` is resolved.
 
-        at_once: If the actor is idle, the thread that resolves the future does this, which saves a thread switch.
+        Nothing happens if the actor has stopped by then.
+
+        Args:
+            at_once: If the actor is idle, the thread that resolves the future makes the call, which saves a thread switch.
         """
         tell: Callable[[Any], bool] = self.ref.run if at_once else self.ref.send
         future.on_done(lambda: tell(_Done(future, then)))
@@ -257,7 +276,7 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
             _drain(self.actor_inbox, str(self))
 
     def _burst(self, item: tuple[Any, LightFuture | None] | None, waiting: int) -> None:
-        """Handle `item` and the next `waiting` messages, call `on_wake` if it is time, and flush."""
+        """Handle `item` and `waiting` more messages, then a due timer, then flush."""
         started, stopped, following = time.monotonic(), self.actor_stopped, self.actor_inbox.get_nowait  # type: ignore[attr-defined]
         while item is not None:
             self._handle(item)
@@ -265,16 +284,17 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
                 return
             item = following() if waiting > 0 else None
             waiting -= 1
-        # Under load, the inbox is never empty. All messages from before `started` are handled, so the timer may fire if its time had passed by then.
+        # Under load, the inbox is never empty. All messages from before `started` are handled, so the timer may fire if it was due by then.
         if self._wake_time is not None and self._wake_time <= started and self.may_block:
             self._wake_time = None
             self.on_wake(time.monotonic())
         self.flush()
 
     def run_if_idle(self, message: Message, reply: LightFuture | None = None, may_block: bool = True) -> bool:
-        """Handle a message in the calling thread. Returns False if the actor is busy, has stopped, or has other messages.
+        """Handle a message in the calling thread, if the actor is idle.
 
-        The actor's own thread may have taken a message from the inbox without handling it yet. The message numbers show that.
+        Returns False if the actor is busy, has stopped, or has other messages. An empty inbox is not enough: the actor's own thread may
+        have taken a message without handling it yet. The message numbers show that.
         """
         if not self._started or not self._turn.acquire(blocking=False):
             return False
@@ -364,7 +384,8 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
         if fatal:
             pykka.ActorRegistry.unregister(self.actor_ref)
             self.actor_stopped.set()
-        # Report the crash before `on_stop`, which can take long on a failing disk. In the meantime, other actors may fail because this actor has stopped.
+        # Report the crash before `on_stop`, which can take long on a failing disk. In the meantime, other actors may fail because this
+        # actor has stopped.
         if self._on_crash is not None:
             self._on_crash(Crash(self.concern, error, fatal))
         if fatal:
@@ -379,7 +400,11 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
 
 
 class Crash:
-    """Reports that an actor has failed with `error`. fatal: whether the actor has stopped. Otherwise it has restarted."""
+    """Reports that an actor has failed with `error`.
+
+    Attributes:
+        fatal: Whether the actor has stopped. Otherwise it has restarted.
+    """
 
     __slots__ = ("concern", "error", "fatal")
 
@@ -400,7 +425,7 @@ _INTERNAL: Final = frozenset({type(None), _Done, _STOP, pykka_messages.ProxyCall
 
 
 def _drain(inbox: Any, name: str) -> None:
-    """Answer the messages in the inbox of a stopped actor. Several threads may do this at once."""
+    """Answer the messages in the inbox of a stopped actor. Thread-safe."""
     while True:
         try:
             message, reply = inbox.get_nowait()
@@ -448,7 +473,11 @@ class LightFuture(pykka.Future[Any]):
         return self._done
 
     def set(self, value: Any = None) -> None:
-        """Resolve the future with a value. As in pykka, this raises queue.Full if the future is already resolved."""
+        """Resolve the future with a value.
+
+        Raises:
+            queue.Full: The future is already resolved, as in pykka.
+        """
         if self._done or self._get_hook is not None:
             raise queue.Full
         self._value = value
@@ -475,14 +504,17 @@ class LightFuture(pykka.Future[Any]):
         self._get_hook = func
 
     def on_done(self, callback: Callable[[], Any]) -> None:
-        """Call `callback()` in the thread that resolves the future, or now if it is resolved. The callback must not block or raise."""
+        """Call `callback()` when the future is resolved, or now if it already is.
+
+        The callback usually runs in the thread that resolves the future. It must not block or raise.
+        """
         with _waiting:
             self._waiters = (*self._waiters, callback)
         if self._done:
             self._wake()
 
     def pass_to(self, other: LightFuture | None) -> None:
-        """Resolve `other` with the same value or error once this future is resolved. Does nothing if `other` is already resolved."""
+        """Pass this future's value or error on to `other`, unless that is resolved."""
 
         def passed() -> None:
             if other is not None and not other.done:
@@ -494,7 +526,11 @@ class LightFuture(pykka.Future[Any]):
         self.on_done(passed)
 
     def get(self, *, timeout: float | None = None) -> Any:
-        """Return the value or raise the error. Raises `pykka.Timeout` after `timeout` seconds."""
+        """Return the value or raise the error.
+
+        Raises:
+            pykka.Timeout: The future was not resolved within `timeout` seconds.
+        """
         if not self._done:
             if self._get_hook is not None:
                 self._value = self._get_hook(timeout)
@@ -528,7 +564,7 @@ class LightFuture(pykka.Future[Any]):
 
 
 def gather(futures: Sequence[LightFuture]) -> LightFuture:
-    """Return a future that is resolved with None when all of `futures` are resolved, even with errors."""
+    """Return a future that yields None once all `futures` have a value or an error."""
     gathered = LightFuture()
     if not futures:
         gathered.set(None)

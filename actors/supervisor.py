@@ -1,7 +1,7 @@
-"""The supervisor starts and connects the components of a node, answers requests, and handles crashes.
+"""The supervisor runs a node's components, answers requests, and handles crashes.
 
-It combines the latest views of Raft and gossip into a `Topology`, and sends the topology to the other components. Most of the work is done by helper objects
-from the package `node`, which run in the supervisor's thread. A `Publish` bypasses the supervisor: `ClusterRef` sends it to the publisher.
+It combines the latest views of Raft and gossip into a `Topology`, and sends the topology to the other components. Helper objects from the
+package `node` do most of the work, in the supervisor's thread. A `Publish` bypasses the supervisor: `ClusterRef` sends it to the publisher.
 If an actor in `FATAL` ends, or any component raises a `StorageError`, the node stops voting and serving, and reports the reason.
 """
 
@@ -98,7 +98,8 @@ _MEMBER_EVENTS: Final = {"join": MemberJoin, "update": MemberJoin, "leave": Memb
 class Supervisor(Actor[SupervisorMessage]):
     """The actor that runs a node.
 
-    `Supervisor.start(config)` returns a ClusterRef once the ports are bound and the log is open. Raises ConfigError, StorageError, BindFailed.
+    `Supervisor.start(config)` returns a ClusterRef once the ports are bound and the log is open. It raises ConfigError, StorageError or
+    BindFailed.
     """
 
     concern = "supervisor"
@@ -172,7 +173,10 @@ class Supervisor(Actor[SupervisorMessage]):
         self.started.set(True)
 
     def _open_components(self) -> None:
-        """Open the components. If a store is damaged, open them again, which reads the whole store and repairs it."""
+        """Open the components.
+
+        If a store is damaged, open them again, which reads the whole store and repairs it.
+        """
         try:
             self._components.open()
         except Damaged as error:
@@ -212,7 +216,7 @@ class Supervisor(Actor[SupervisorMessage]):
             self._interpreter = InterpreterWatch(config.node_id, components.metrics.interpreter_wait.observe)
 
     def _cause_of(self, error: BaseException) -> BaseException:
-        """Return why the node failed to start. If an actor has ended, return its error instead of the ActorDeadError."""
+        """Return why the start failed: for an ActorDeadError, that actor's error."""
         if isinstance(error, pykka.ActorDeadError):
             with contextlib.suppress(pykka.Timeout):  # an actor that was stopped from outside has no error
                 cause: BaseException = self._first_crash.get(timeout=CRASH_PATIENCE)
@@ -220,7 +224,10 @@ class Supervisor(Actor[SupervisorMessage]):
         return error
 
     def on_restart(self) -> None:
-        """Continue after a crash. The other components send new views when these change, and requests in progress end at their deadlines."""
+        """Continue after a crash.
+
+        The other components send new views when these change, and requests in progress end at their deadlines.
+        """
         self._components.metrics.actor_restarts.labels(self.concern).inc()
         text = f"the supervisor of {self.config.node_id} crashed and was restarted; see the log"
         self._recent.happened("supervisor", text, time.monotonic())
@@ -242,7 +249,7 @@ class Supervisor(Actor[SupervisorMessage]):
         return self._components.own_handlers
 
     def condition(self) -> Condition:
-        """Return the node's condition. Any thread may call this, even while the actor is busy."""
+        """Return the node's condition. Any thread may call this at any time."""
         if self._stopping:
             return Condition("stopping", "this node is stopping")
         fatal = self._fatal or self._ended
@@ -292,7 +299,7 @@ class Supervisor(Actor[SupervisorMessage]):
             respond(self, message, reply)
 
     def _respond_here(self, message: Here, reply: LightFuture) -> None:
-        """Respond to a request that another node has forwarded, without forwarding it again."""
+        """Respond to a request from another node, without forwarding it again."""
         inner: Any = message.message
         if isinstance(inner, Write):
             self._requests.write(inner, reply, forwarded=True)
@@ -343,7 +350,7 @@ class Supervisor(Actor[SupervisorMessage]):
             self._status.recent_warnings(now)
 
     def _check_disks(self, now: float) -> None:
-        """Check the disks. While a write to the Raft log hangs, act as if this node did not lead."""
+        """Check the disks. While a Raft log write hangs, don't act as the leader."""
         disks, components, observed = self._disks, self._components, self._observed
         disks.look(now)
         before, self._stalled = self._stalled, disks.stalled if self._fatal is None else ""
@@ -360,7 +367,10 @@ class Supervisor(Actor[SupervisorMessage]):
         self._refresh_topology()
 
     def _check_tracer(self) -> None:
-        """Check for a tracer provider, which the application may set at any time. If there is one, publishes go through `TracedPublisher`."""
+        """Send publishes through `TracedPublisher` if there is a tracer provider.
+
+        The application may set a provider at any time.
+        """
         ref, publisher = self._ref, self._components.publisher
         if TRACING.refresh() is not isinstance(ref.publisher, TracedPublisher) or ref.publisher is None:
             ref.publisher = TracedPublisher(publisher, self.config.node_id, self.config.max_payload) if TRACING.on else publisher
@@ -369,7 +379,7 @@ class Supervisor(Actor[SupervisorMessage]):
     # -- reports of the components --------------------------------------------------------------------------------------------
 
     def _begin(self, message: Started) -> None:
-        """Use the first views of Raft and membership, unless these components have already sent newer views."""
+        """Use the first views of Raft and gossip, unless newer ones have arrived."""
         if self._observed.raft == RaftView():
             self._raft_changed(RaftChanged(message.raft, []))
         if self._observed.membership == MembershipView():
@@ -402,9 +412,10 @@ class Supervisor(Actor[SupervisorMessage]):
         self._refresh_topology()
 
     def _refresh_topology(self) -> None:
-        """Build the topology from the latest views. If it has changed, send it to the components.
+        """Rebuild the topology, and send it to the components if it has changed.
 
-        Does nothing before gossip has sent its first view. Until then, this node's addresses are unknown, and a new leader would write a wrong roster.
+        Does nothing before gossip has sent its first view. Until then, this node's addresses are unknown, and a new leader would write a
+        wrong roster.
         """
         components, observed = self._components, self._observed
         if observed.membership == MembershipView():
@@ -468,7 +479,10 @@ class Supervisor(Actor[SupervisorMessage]):
             self._fail_closed(crash)
 
     def _find_ended(self) -> None:
-        """Find actors and threads that ended without a reported crash, for example through `pykka.ActorRegistry.stop_all()`."""
+        """Find actors and threads that ended without a reported crash.
+
+        For example, the application may have called `pykka.ActorRegistry.stop_all()`.
+        """
         me = self.config.node_id
         for name, error in NodeThread.ended_early(me).items():
             self._go_on_without(name.partition("/")[2], f"the thread {name} ended ({type(error).__name__}: {error})", error)
@@ -483,7 +497,10 @@ class Supervisor(Actor[SupervisorMessage]):
                 self._go_on_without(concern, text, None)
 
     def _go_on_without(self, concern: str, text: str, error: BaseException | None) -> None:
-        """Report that `concern` has ended. The node continues to serve, and an operator decides when to restart it."""
+        """Report that `concern` has ended, and continue to serve.
+
+        An operator decides when to restart the node.
+        """
         self._notes[concern] = text = f"{text}; restart the node"
         if self._ended is None:
             self._ended = CoterieError(text)
@@ -510,9 +527,8 @@ class Supervisor(Actor[SupervisorMessage]):
         self.log.critical(reason)
         components.health.failed()
         ref = self._ref
-        ref.publisher = ref.commands = ref.reads = ref.state_commands = ref.state_reads = (
-            None  # the supervisor answers requests with the reason
-        )
+        # From now on, the supervisor answers these requests with the reason.
+        ref.publisher = ref.commands = ref.reads = ref.state_commands = ref.state_reads = None
         components.raft.stop(block=False)
         components.publisher.stop(block=False)
         self._router.close()
@@ -524,7 +540,7 @@ class Supervisor(Actor[SupervisorMessage]):
 
 
 def _ask(actor: Callable[[Components], Ref[Any]]) -> Callable[[Supervisor, Any, LightFuture], None]:
-    """Return a function that forwards a request to another actor, and responds with its answer."""
+    """Return a function that lets another actor answer a request."""
     return lambda self, message, reply: actor(self._components).ask(message, block=False).pass_to(reply)
 
 

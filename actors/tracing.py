@@ -1,8 +1,9 @@
-"""OpenTelemetry spans for requests and records: publish, forward, propose, commit, apply, deliver.
+"""OpenTelemetry spans for requests and records.
 
-Relies only on OpenTelemetry's API. The application, or `clusterctl run --trace`, installs a tracer provider.
-Inside a process, a span's context is passed on as a `SpanContext`. Everywhere else it has the form of W3C's `traceparent` and `tracestate`: in gRPC metadata, in
-the headers of HTTP requests and records, in forwarded batches, and in the extensions of Raft entries.
+The spans are publish, forward, propose, commit, apply and deliver. This module relies only on OpenTelemetry's API. The application, or
+`clusterctl run --trace`, installs a tracer provider. Inside a process, we pass a span's context as a `SpanContext`. Everywhere else we use
+W3C's `traceparent` and `tracestate`: in gRPC metadata, in the headers of HTTP requests and records, in forwarded batches, and in the
+extensions of Raft entries.
 """
 
 from __future__ import annotations
@@ -42,7 +43,8 @@ _NO_PROVIDER: Final = (trace.ProxyTracerProvider, trace.NoOpTracerProvider)
 class Tracing:
     """Starts and finishes spans. The process has one instance, `TRACING`.
 
-    on: Whether a tracer provider is installed. If not, no spans, contexts or headers are created.
+    Attributes:
+        on: Whether a tracer provider is installed. If not, no spans, contexts or headers are created.
     """
 
     def __init__(self) -> None:
@@ -53,7 +55,10 @@ class Tracing:
         self._tracer: trace.Tracer = trace.NoOpTracer()
 
     def refresh(self) -> bool:
-        """Update `on`, and return its value. The application may install a tracer provider at any time."""
+        """Check for a tracer provider, update `on`, and return its value.
+
+        The application may install a provider at any time.
+        """
         if self._unusable:
             return False
         try:
@@ -81,8 +86,9 @@ class Tracing:
         This runs the application's sampler and span processors. If one raises an error, the result is a span that records nothing.
 
         Args:
-            parents: None: the current span is the parent. If all contexts belong to one trace, the first one is the parent, and the new span links to the others.
-                If they belong to several traces, the new span starts a new trace and links to all of them. An empty list also starts a new trace.
+            parents: None: the current span is the parent. If all contexts belong to one trace, the first one is the parent, and the new
+                span links to the others. If they belong to several traces, the new span starts a new trace and links to all of them.
+                An empty list also starts a new trace.
         """
         context = None
         if parents is not None:
@@ -98,7 +104,7 @@ class Tracing:
             return trace.INVALID_SPAN
 
     def finish(self, span: Span, error: BaseException | None = None) -> None:
-        """End a span, with the present time as its end. Never blocks. error: The error with which the operation failed."""
+        """End a span now, and mark it as failed if there is an `error`. Never blocks."""
         if error is not None and span.is_recording():
             span.set_attribute("error.type", type(error).__name__)
             span.set_status(Status(StatusCode.ERROR, loggable(error)))
@@ -106,7 +112,7 @@ class Tracing:
 
     @contextlib.contextmanager
     def current(self, span: Span) -> Iterator[Span]:
-        """Make `span` the current span of this thread or task during a `with` block, and then finish the span."""
+        """Make `span` the current span during a `with` block, and then finish it."""
         try:
             with trace.use_span(span, record_exception=False, set_status_on_exception=False):
                 yield span
@@ -119,7 +125,8 @@ class Tracing:
 class _FinishedSpans:
     """Ends spans in a separate thread.
 
-    `Span.end` runs the application's span processors. A `SimpleSpanProcessor` exports the span immediately, and would block an actor until the collector answers.
+    `Span.end` runs the application's span processors. A `SimpleSpanProcessor` exports the span immediately, and would block an actor until
+    the collector answers.
     """
 
     def __init__(self) -> None:
@@ -166,7 +173,7 @@ os.register_at_fork(after_in_child=_after_fork)
 
 
 def attributes_of(node: str, operation: str, topic: str = "", kind: str = "", more: Mapping[str, Any] | None = None) -> dict[str, Any]:
-    """Return the attributes of a span, named by OpenTelemetry's messaging conventions.
+    """Return a span's attributes, named by OpenTelemetry's messaging conventions.
 
     Args:
         topic: "" if the span is about several topics.
@@ -187,7 +194,7 @@ def attributes_of(node: str, operation: str, topic: str = "", kind: str = "", mo
 
 
 def context_of(headers: Mapping[str, str] | None) -> SpanContext | None:
-    """Return the span context in the headers of a request or a record, or None if there is no valid one."""
+    """Return the span context in `headers`, or None if there is no valid one."""
     if headers is None or "traceparent" not in headers:
         return None
     parent, state = headers["traceparent"], headers.get("tracestate") or ""
@@ -206,7 +213,7 @@ def headers_of(context: SpanContext) -> dict[str, str]:
 
 
 def to_text(context: SpanContext) -> str:
-    """Encode a context as text: `traceparent`, then a space and `tracestate` unless that is empty."""
+    """Encode a context as `traceparent`, plus a space and any `tracestate`."""
     return " ".join(headers_of(context).values())
 
 
@@ -217,7 +224,7 @@ def from_text(text: str) -> SpanContext | None:
 
 
 def current_context() -> SpanContext | None:
-    """Return the context of this thread's current span. Return None if there is no span, or if tracing is off."""
+    """Return the current span's context, or None without a span or tracing."""
     if not TRACING.on:
         return None
     context = trace.get_current_span().get_span_context()
@@ -228,7 +235,10 @@ def current_context() -> SpanContext | None:
 
 
 class TracedPublisher:
-    """Replaces the publisher in a `ClusterRef` while tracing is on. Starts a span for each publish, and stores the span's context in the record."""
+    """Starts a span for each publish, and stores the span's context in the record.
+
+    It replaces the publisher in a `ClusterRef` while tracing is on.
+    """
 
     def __init__(self, publisher: Ref[Publish | PublishMany], node: str, max_payload: int) -> None:
         self.publisher, self._node, self._max_size = publisher, node, max_payload - HEADER_RESERVE
@@ -250,7 +260,10 @@ class TracedPublisher:
         reply.on_done(lambda: _finish_publish(span, reply))
 
     def _start_span(self, message: Publish | PublishMany) -> tuple[Span, Publish | PublishMany]:
-        """Start a span, and return it with a message that contains its context. Ignores invalid values, which the publisher refuses later."""
+        """Start a span, and return it with a message that contains its context.
+
+        Ignores invalid values, which the publisher refuses later.
+        """
         topic = message.topic if isinstance(message.topic, str) else ""
         given: SpanContext | None = None
         more: dict[str, Any] = {}
@@ -276,13 +289,12 @@ class TracedPublisher:
 
 
 def with_context(message: Publish, trace_headers: dict[str, str], max_size: int) -> Publish:
-    """Return the publish with a trace context among its headers, or unchanged if the record could then exceed a limit."""
+    """Add `trace_headers` to a publish, unless the record could exceed a limit."""
     headers = message.headers if message.headers is not None else {}
     if not isinstance(headers, dict) or len(headers) > MAX_HEADERS or not isinstance(message.data, bytes):
         return message
-    size = len(message.data) + 4 * sum(
-        len(str(name)) + len(str(value)) for name, value in headers.items()
-    )  # UTF-8 needs up to 4 bytes per character
+    # UTF-8 needs up to 4 bytes per character.
+    size = len(message.data) + 4 * sum(len(str(name)) + len(str(value)) for name, value in headers.items())
     if size > max_size:
         return message
     others = {name: value for name, value in headers.items() if name not in ("traceparent", "tracestate")}
@@ -325,7 +337,10 @@ class Traced:
 
 
 def ask_traced(ask: Callable[[Any], LightFuture], message: Any, node: str) -> LightFuture:
-    """Send a request within a new span. A request that another node has forwarded belongs to the current span instead."""
+    """Send a request within a new span.
+
+    A request that another node has forwarded belongs to the current span instead.
+    """
     if message.__class__ not in _NAMES:
         context = current_context() if message.__class__ is Here else None
         return ask(Traced(message, context) if context is not None else message)

@@ -69,8 +69,8 @@ def _stop_after_start(starting: LightFuture) -> None:
 class AsyncEvents(AsyncStream[Event]):
     """Events as an async iterator: `async for event in cluster.events()`.
 
-    The subscription begins when you request the first event, or with `await cluster.events()`. At the end, call `close()`, or use `async with`.
-    Only one task may use the iterator.
+    The subscription begins when you request the first event, or with `await cluster.events()`.
+    At the end, call `close()`, or use `async with`. Only one task may use the iterator.
     """
 
     _stream: EventStream | None
@@ -82,7 +82,9 @@ class AsyncEvents(AsyncStream[Event]):
 
 
 class AsyncCluster(Decorators):
-    """A node for asyncio. It has the methods of `Cluster`, as coroutines, and the same arguments.
+    """A node for asyncio, with the methods of `Cluster` as coroutines.
+
+    It takes the same arguments as `Cluster`.
 
     ```python
     async with AsyncCluster(node_id="n1", bootstrap=True) as cluster:
@@ -99,7 +101,7 @@ class AsyncCluster(Decorators):
 
     @property
     def ref(self) -> Any:
-        """The reference of the node's supervisor, to which you can send messages directly.
+        """The reference of the node, to which you can send messages directly.
 
         Raises RuntimeError before `start`.
         """
@@ -126,7 +128,7 @@ class AsyncCluster(Decorators):
         except asyncio.CancelledError:
             run_in_thread(f"{self.config.node_id}/start-cancelled", lambda: _stop_after_start(starting))
             raise
-        self._maps.close()  # if the node before has failed, they still use it
+        self._maps.close()  # they may still refer to a previous node that failed
         self._locks.close()
         self._functions.begin(self.config.node_id, self._ref)
         return self
@@ -156,7 +158,7 @@ class AsyncCluster(Decorators):
         return await resolved(self.ref.ask(message, block=False))
 
     async def _registered(self) -> None:
-        """Wait until the node knows all functions, so that they get what the caller publishes next."""
+        """Wait until all functions are registered, so they receive the next publish."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(REGISTER_PATIENCE):
                 await resolved(gather(tuple(self._functions.registering)))
@@ -280,9 +282,15 @@ class AsyncCluster(Decorators):
     def map(self, name: str, type: type[T]) -> AsyncMap[T]: ...
 
     def map(self, name: str, type: Any = None) -> AsyncMap[Any]:  # noqa: A002 - what users would call it
-        """Return a map that all nodes share. See `Cluster.map` and `coterie.maps.AsyncMap`."""
+        """Return a map that all nodes share.
+
+        See `Cluster.map` and `coterie.maps.AsyncMap`.
+        """
         return self._maps.get(name, type)
 
     def lock(self, name: str, wait: Any = None, ttl: Any = 10.0) -> AsyncLock:
-        """Return a lock that only one process of the cluster holds at a time: `async with cluster.lock("billing") as held`. See `Cluster.lock`."""
+        """Return a lock that only one process of the cluster holds at a time.
+
+        Use it as `async with cluster.lock("billing") as held`. See `Cluster.lock`.
+        """
         return AsyncLock(self._locks, name, wait, ttl)

@@ -59,10 +59,11 @@ class Cluster(Decorators):
         cluster.publish("orders.created", {"order": 42})
     ```
 
-    Creating a `Cluster` starts nothing, so a module can create one when it is imported. `start()`, `with` or the first request starts the node. With a `data_dir`
-    the node runs in a process of its own, and all processes of a service share it. `Config.isolation` changes that.
+    Creating a `Cluster` starts nothing, so a module can create one when it is imported. `start()`, `with` or the first request starts the
+    node. With a `data_dir`, the node runs in its own process, and all processes of a service share it. `Config.isolation` changes that.
 
-    Any thread may call the methods. If a method fails, it raises a `CoterieError`. `timeout` is in seconds. None means `Config.request_timeout`.
+    Any thread may call the methods. If a method fails, it raises a `CoterieError`.
+    `timeout` is in seconds. None means `Config.request_timeout`.
 
     Args:
         config: The configuration. Instead, you can pass its fields as keyword arguments.
@@ -79,22 +80,24 @@ class Cluster(Decorators):
         _clusters.add(self)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Let `multiprocessing` pass this object to a process, which then shares the node."""
+        """Let `multiprocessing` pass this object to a process that shares the node."""
         return Cluster, (self.config,)
 
     @property
     def ref(self) -> Any:
         """The reference of the node, which accepts the messages of `coterie`.
 
-        The first use starts the node. For a node in a thread, this is a `ClusterRef` (`actors.node.reference`). Otherwise it is a `SharedRef`
-        (`actors.process.client`).
+        The first use starts the node. For a node in a thread, this is a `ClusterRef` (`actors.node.reference`).
+        Otherwise it is a `SharedRef` (`actors.process.client`).
         """
         if self._ref is None:
             self.start()
         return self._ref
 
     def start(self) -> Cluster:
-        """Start the node, or connect to the one that serves the data directory. Does nothing if it is started. Returns this object.
+        """Start the node, or connect to the one that serves the data directory.
+
+        Does nothing if the node is already running. Returns this object.
 
         Raises:
             ConfigError: A setting is invalid.
@@ -104,7 +107,7 @@ class Cluster(Decorators):
         with self._starting:
             if self._ref is None or not self._ref.is_alive():
                 node = ClusterSupervisor.start(self._functions.configure(self.config))
-                self._maps.close()  # if the node before has failed, they still use it
+                self._maps.close()  # they may still refer to a previous node that failed
                 self._locks.close()
                 self._ref = node  # only now, because other threads use it at once
             elif not self._functions.forked or getattr(self._ref, "started_before_fork", False):
@@ -140,16 +143,20 @@ class Cluster(Decorators):
 
         Args:
             topic: The name of the topic, with 1 to 255 bytes of UTF-8.
-            data: The content of the record, with up to `Config.max_payload` bytes. Bytes are sent as they are, and everything else as JSON, such as a dict, a
-                dataclass, or an attrs, pydantic or msgspec object.
-            acks: When the call returns. `quorum`: as soon as a quorum has the record on disk. `leader`: as soon as the leader has the record on disk.
+            data: The content of the record, with up to `Config.max_payload` bytes. Bytes are sent as they are, and everything else as JSON,
+                such as a dict, a dataclass, or an attrs, pydantic or msgspec object.
+            acks: When the call returns.
+                `quorum`: as soon as a quorum has the record on disk.
+                `leader`: as soon as the leader has the record on disk.
                 `all`: as soon as a quorum has the record on disk and the handlers of all live members have processed it.
-            message_id: An id that makes retries safe. If you publish again with the same id, there is no second record, and the call returns the first answer.
+            message_id: An id that makes retries safe. If you publish again with the same id, there is no second record, and the call
+                returns the first answer.
             headers: Headers that the handlers receive with the record.
             timeout: Maximum seconds to wait. None means `Config.request_timeout`.
 
         Returns:
-            The position of the record. `seq` is its sequence number in the topic. It is 0 with `acks="leader"`, because the number is not known yet.
+            The position of the record. `seq` is its sequence number in the topic.
+            It is 0 with `acks="leader"`, because the number is not known yet.
 
         Raises:
             NoQuorum, Overloaded, PayloadTooLarge, InvalidRequest: The record was not published.
@@ -186,7 +193,8 @@ class Cluster(Decorators):
 
         Either all of them are published, or none.
 
-        The arguments and errors are the same as for `publish`. There is no message id, so a retry after Indeterminate may publish all records a second time.
+        The arguments and errors are the same as for `publish`.
+        There is no message id, so a retry after Indeterminate may publish all records a second time.
 
         Returns:
             The positions of the records, from `first_seq` to `last_seq`.
@@ -210,8 +218,10 @@ class Cluster(Decorators):
         """Run `handle_read(op, data)`. You can safely repeat a read.
 
         Args:
-            consistency: Which handler answers. None: the leader's. All other values: the handler of this node. `linearizable`: its state includes all commands
-                that were acknowledged before the read. `lease`: the same, if the leader's clock is reliable. `local`: its state may be outdated.
+            consistency: With None, the leader's handler answers. With all other values, this node's handler answers.
+                `linearizable`: its state includes all commands that were acknowledged before the read.
+                `lease`: the same, if the leader's clock is reliable.
+                `local`: its state may be stale.
 
         Returns:
             The answer of the handler.
@@ -237,7 +247,8 @@ class Cluster(Decorators):
 
         Args:
             member_id: The id of the server.
-            raft_addr: The Raft address (host:port) at which other nodes reach the server. Default: the address that the server announces in gossip.
+            raft_addr: The Raft address (host:port) at which other nodes reach the server.
+                Default: the address that the server announces in gossip.
 
         Raises:
             NotLeader: This node does not lead. The error contains the leader's address.
@@ -347,19 +358,24 @@ class Cluster(Decorators):
     def map(self, name: str, type: type[T]) -> Map[T]: ...
 
     def map(self, name: str, type: Any = None) -> Map[Any]:  # noqa: A002 - what users would call it
-        """Return a map that all nodes share, for settings, flags and other small state. See `coterie.maps.Map`.
+        """Return a map that all nodes share, for settings, flags and other small state.
+
+        See `coterie.maps.Map`.
 
         Args:
-            name: 1 to 255 bytes of UTF-8.
-            type: The type of the values: a dataclass, an attrs, pydantic or msgspec type, `bytes`, or for example `list[int]`. None: any JSON.
+            name: The name of the map, with 1 to 255 bytes of UTF-8.
+            type: The type of the values: a dataclass, an attrs, pydantic or msgspec type, `bytes`, or for example `list[int]`.
+                None means any JSON.
         """
         return self._maps.get(name, type)
 
     def lock(self, name: str, wait: Any = None, ttl: Any = 10.0) -> Lock:
-        """Return a lock that only one process of the cluster holds at a time: `with cluster.lock("billing", wait=5) as held`. See `coterie.locks.Lock`.
+        """Return a lock that only one process of the cluster holds at a time.
+
+        Use it as `with cluster.lock("billing", wait=5) as held`. See `coterie.locks.Lock`.
 
         Args:
-            wait: Seconds to wait for the lock, or for example "5m". None: for ever. 0: not at all.
+            wait: Seconds to wait for the lock, or for example "5m". None: forever. 0: not at all.
             ttl: Seconds after which the lock is free if its holder's machine dies. If only the process dies, it is free at once.
         """
         return Lock(self._locks, name, wait, ttl)
@@ -367,8 +383,8 @@ class Cluster(Decorators):
     def stop(self) -> None:
         """Stop the node gracefully.
 
-        Runs of jobs in this process first get time to end. A leader transfers leadership to another node. If other processes use the node, it continues for them.
-        You can safely call this twice.
+        Jobs that are running in this process first get time to finish. A leader transfers leadership to another node.
+        If other processes use the node, it keeps running for them. You can safely call this twice.
         """
         if self._ref is not None:
             self._functions.end()

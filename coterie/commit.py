@@ -13,7 +13,7 @@ LENGTH = 10
 def commit() -> str:
     """Return the first characters of the commit's hash, or "" if it is unknown.
 
-    Does not need the program git.
+    Works without the `git` program.
     """
     here = Path(__file__).resolve()
     try:

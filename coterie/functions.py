@@ -1,7 +1,7 @@
-"""The application's functions that a cluster calls: jobs, and functions for topics.
+"""Manages the application's jobs and topic functions.
 
-`Cluster` and `AsyncCluster` share this code. Functions are registered with decorators, usually while a module is imported. They begin in each process that starts
-the cluster, also in a child of `fork`.
+`Cluster` and `AsyncCluster` share this code. Decorators register the functions, usually while a module is imported.
+The functions become active in each process that starts the cluster, including a forked child.
 """
 
 from __future__ import annotations
@@ -36,18 +36,18 @@ from coterie.transport.logs import Log
 
 LOG: Final = Log("coterie.functions")
 REGISTER_PATIENCE: Final = 5.0  # seconds
-LOOP_CHECK: Final = 1.0  # seconds between checks whether the event loop of a call still runs. One that is stopped for this long has ended
-LOOP_POLL: Final = 0.02  # seconds between looks at a stopped event loop
-HANDLER_PATIENCE: Final = 2.0  # seconds for handlers to finish their present records, while they can still use the cluster
+LOOP_CHECK: Final = 1.0  # seconds between checks that a call's event loop still runs; a loop that is stopped this long has ended
+LOOP_POLL: Final = 0.02  # seconds between checks of a stopped event loop
+HANDLER_PATIENCE: Final = 2.0  # seconds for handlers to finish their current records, while they can still use the cluster
 
 F = TypeVar("F", bound=Callable[..., Any])
 
 
 class EventLoop:
-    """Runs coroutines on the application's event loop. If there is none, on one in a thread."""
+    """Runs coroutines on the application's event loop, or else on one in a thread."""
 
     def __init__(self) -> None:
-        self._given: asyncio.AbstractEventLoop | None = None  # that of the application
+        self._given: asyncio.AbstractEventLoop | None = None  # the application's loop
         self._own: asyncio.AbstractEventLoop | None = None
         self._process = 0
 
@@ -59,9 +59,12 @@ class EventLoop:
             return
 
     def call(self, function: Callable[..., Any], *args: Any, began: Callable[[Callable[[], object]], object] = lambda cancel: None) -> Any:
-        """Call a function in this thread. If it returns an awaitable, wait for its end, also after it was cancelled.
+        """Call a function in this thread, and return its result.
 
-        began: Gets a function that cancels the awaitable. Any thread may call that.
+        If the function returns an awaitable, wait until that has finished, even if it is cancelled.
+
+        Args:
+            began: Receives a function that cancels the awaitable. Any thread may call that function.
         """
         result = function(*args)
         if not inspect.isawaitable(result):
@@ -88,7 +91,7 @@ class EventLoop:
 
     def _current(self) -> asyncio.AbstractEventLoop:
         with _starting:
-            if self._process != os.getpid():  # a fork leaves the threads of the event loops behind
+            if self._process != os.getpid():  # the threads of the event loops don't survive a fork
                 self._given, self._own, self._process = None, None, os.getpid()
             if self._given is not None and (self._given.is_running() or (self._own is None and not _has_ended(self._given))):
                 return self._given
@@ -149,9 +152,9 @@ os.register_at_fork(after_in_child=_after_fork)
 
 @functools.cache
 def _stop_at_exit() -> None:
-    """Stop the nodes in threads of this process when the program ends, if the application has not done that.
+    """Arrange to stop this process's in-thread nodes when the program exits.
 
-    Python waits for the threads of gRPC before it calls the functions of `atexit`, and they only end with the node.
+    The application may not have stopped them. `atexit` is too late: Python first joins gRPC's threads, which only end with the node.
     """
     getattr(threading, "_register_atexit", atexit.register)(_stop_nodes)
 
@@ -162,7 +165,12 @@ def _stop_nodes() -> None:
 
 
 def configured(config: Any, handler: Any, fields: dict[str, Any]) -> Config:
-    """Return the configuration for the arguments of `Cluster`. Raises ConfigError, and TypeError for a wrong argument."""
+    """Build the configuration from the arguments of `Cluster`.
+
+    Raises:
+        ConfigError: A setting is invalid.
+        TypeError: `config` is not a Config, or a setting is unknown.
+    """
     if config is not None and not isinstance(config, Config):
         raise TypeError(
             f"{config!r:.80} is not a Config; use node_id={config!r:.80}" if isinstance(config, str) else f"{config!r:.80} is not a Config"
@@ -180,11 +188,11 @@ class Functions:
     """The functions of one cluster object.
 
     Args:
-        blocking: Whether `add_topic` waits until the node knows the function, so that it gets what the caller publishes next.
+        blocking: Whether `add_topic` waits until the node has registered the function, so that it receives the caller's next publish.
 
     Attributes:
-        registering: The answers that the node has not given yet. If `add_topic` doesn't wait for them, the next publish must.
-        forked: The functions began in the parent process, but not in this one.
+        registering: The registrations that the node has not answered yet. If `add_topic` doesn't wait for them, the next publish must.
+        forked: The functions were started in the parent process, but not in this one.
     """
 
     def __init__(self, blocking: bool = True) -> None:
@@ -239,7 +247,10 @@ class Functions:
             self.add_job(job)
 
     def configure(self, config: Config) -> Config:
-        """Return the configuration with a handler for each function. Raises InvalidRequest if a type is not defined."""
+        """Return the configuration with a handler for each topic function.
+
+        Raises InvalidRequest if an annotation refers to an undefined type.
+        """
         self.loop.use_running()
         self._configured = list(self.topics.values())
         if not self.topics:
@@ -251,8 +262,13 @@ class Functions:
         return attrs.evolve(config, app_handlers=[*others, *self._configured])
 
     def begin(self, node: str, ref: Any) -> None:
-        """Begin with the jobs, and with functions that were registered during the start. ref: The node's reference."""
-        self.end(gracefully=False)  # if the node before has failed
+        """Start the jobs, and register the functions that were added during the start.
+
+        Args:
+            node: The id of the node.
+            ref: The reference of the node.
+        """
+        self.end(gracefully=False)  # in case a previous node has failed
         self.close()
         self._node, self._ref, self.forked = node, ref, False
         _begun.add(self)
@@ -272,12 +288,18 @@ class Functions:
         running.add(self)
 
     def forget(self) -> None:
-        """Forget the actors of the parent process. A child runs jobs only if it starts the cluster, since it may be a worker for something else."""
+        """Forget the actors of the parent process after a fork.
+
+        A child runs jobs only if it starts the cluster, because it may be a worker for something else.
+        """
         self.forked, self._ref, self._runner = True, None, None
         self._handlers, self.registering = [], []
 
     def end(self, gracefully: bool = True) -> None:
-        """Give handlers and runs of this process time to end, and the remaining runs to other processes. Call this before the node stops."""
+        """Give this process's handlers and job runs time to finish.
+
+        Unfinished runs go to other processes. Call this before the node stops.
+        """
         runner, ref, self._runner, self._ref = self._runner, self._ref, None, None
         if runner is not None and gracefully:
             from coterie.jobs import leave
@@ -289,7 +311,10 @@ class Functions:
             finish_records((*ref.handlers(), *self._handlers), HANDLER_PATIENCE)
 
     def stop_node(self) -> None:
-        """Stop the node if it runs in a thread of this process. One in a process of its own may have other users."""
+        """Stop the node if it runs in a thread of this process.
+
+        A node in its own process may have other users.
+        """
         ref = self._ref
         if isinstance(ref, Ref):
             self.end()
@@ -304,13 +329,19 @@ class Functions:
 
 
 def _refuse_generator(function: Any) -> None:
-    """Raise InvalidRequest for a generator. A call would not run its code, so records and runs would wrongly count as handled."""
+    """Raise InvalidRequest for a generator function.
+
+    A call would not run its body, so records and runs would wrongly count as handled.
+    """
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise InvalidRequest(f"{getattr(function, '__qualname__', function)} must not be a generator; remove `yield`")
 
 
 def _check_name(before: Any, new: Any) -> None:
-    """Refuse two functions with the same name. A notebook may define the same function again."""
+    """Refuse two different functions with the same name.
+
+    Redefining the same function is allowed, because notebooks do that.
+    """
     if before is not None and _place(before.function) != _place(new.function):
         raise InvalidRequest(f"{new} and {before} have the same name; pass name=… to the decorator of one of them")
     if before is None or before.function == new.function:
@@ -337,16 +368,18 @@ class Decorators:
         def book(order: Order) -> None: ...
         ```
 
-        The type of the parameter decodes the record from JSON: a dataclass, an attrs, pydantic or msgspec class, `dict`, `list`, `str` or a number. With `bytes`, or
-        without a type, the function gets the record as it is. A parameter with the type `Record` gets the topic, the number and the headers. An `async` function
-        runs on the application's event loop.
+        The record is decoded from JSON into the type of the parameter: a dataclass, an attrs, pydantic or msgspec class, `dict`, `list`,
+        `str` or a number. With `bytes`, or without a type, the function gets the record as it is. A parameter with the type `Record` gets
+        the topic, the number and the headers. An `async` function runs on the application's event loop.
 
-        If the function raises, it is called again, up to `Config.repl_attempts` times. Then the record becomes a dead letter. A record that doesn't fit the type
-        becomes one at once, as after `RejectRecord`.
+        If the function raises, it is called again, up to `Config.repl_attempts` times. Then the record becomes a dead letter.
+        A record that doesn't fit the type becomes a dead letter at once, as after `RejectRecord`.
 
         Args:
             topic: A topic, or a pattern with the wildcards `*`, `?` and `[…]`.
-            each: `node`: once on each host, in one of its processes, which continues where the last one stopped. `process`: in each process.
+            each: How often the function gets each record.
+                `node`: once on each host, in one of its processes, which continues where the previous one stopped.
+                `process`: once in each process.
             start: Where a new function begins: `now`, or at the `oldest` record that the node still has.
             name: The name under which the node stores the function's position. By default, its own name and the topic.
         """
@@ -384,17 +417,18 @@ class Decorators:
         def report(run: Run) -> None: ...
         ```
 
-        Without `every` and `cron`, the function always runs, in one process. When it returns or raises, it starts again, after a growing pause.
+        Without `every` and `cron`, the function runs continuously, in one process.
+        When it returns or raises, it starts again after a growing pause.
 
-        A function runs in a thread, an `async` function on the application's event loop. It gets a `Run`, if it has a parameter.
+        A plain function runs in a thread, an `async` function on the application's event loop. If it has a parameter, it gets a `Run`.
 
         Args:
-            every: An interval on the clock, such as `15m` or `1h`. `1h` is on the hour, whenever the processes have started.
+            every: An interval on the clock, such as `15m` or `1h`. `1h` is on the hour, no matter when the processes started.
             cron: Minute, hour, day of month, month and day of week.
             tz: The time zone of `cron`.
-            name: The name of the job in the cluster. By default, that of the function.
-            repeat: Whether another process gets a run whose process has stopped or died. After a death, this happens only once.
-            grace: Time for a run to end when its process stops as planned.
+            name: The name of the job in the cluster. By default, the name of the function.
+            repeat: Whether another process repeats a run whose process has stopped or died. After a death, this happens only once.
+            grace: Time for a run to finish when its process stops gracefully.
             ttl: Time after which another process may repeat a run if its host has died or is cut off.
         """
         if function is not None:

@@ -18,7 +18,10 @@ T_co = TypeVar("T_co", covariant=True)
 
 
 class _Wakeups:
-    """Wakes the tasks of an event loop. One call into the loop wakes all tasks whose answers have arrived by then, since each call costs a system call."""
+    """Wakes the tasks of an event loop in batches.
+
+    Each call into the loop costs a system call, so one call wakes all tasks whose answers have arrived by then.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = weakref.ref(loop)
@@ -26,7 +29,7 @@ class _Wakeups:
         self._called = False
 
     def wake(self, waiter: asyncio.Future[None]) -> None:
-        """Any thread may call this."""
+        """Wake the task that awaits `waiter`. Any thread may call this."""
         self._waiters.append(waiter)
         if not self._called:
             self._called = True
@@ -62,7 +65,7 @@ async def resolved(future: LightFuture) -> Any:
 
 
 class Stream(Protocol[T_co]):
-    """What `AsyncStream` needs: `EventStream` has it, for example."""
+    """The interface that `AsyncStream` wraps. `EventStream` is an example."""
 
     @property
     def closed(self) -> bool: ...
@@ -75,9 +78,10 @@ class Stream(Protocol[T_co]):
 
 
 class AsyncStream(AsyncIterator[T], Generic[T]):
-    """A stream as an async iterator. It opens when you request the first item, or with `await`.
+    """A stream as an async iterator.
 
-    At the end, call `close()`, or use `async with`. Only one task may use the iterator.
+    It opens when you request the first item, or when you `await` it. At the end, call `close()`, or use `async with`.
+    Only one task may use the iterator.
     """
 
     def __init__(self, subscribe: Callable[[], Awaitable[Stream[T]]]) -> None:

@@ -1,7 +1,4 @@
-"""Starts a node in a thread or in a process of its own.
-
-`Config.isolation` decides that.
-"""
+"""Starts a node in a thread or in its own process, as `Config.isolation` says."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Runs jobs: each due time in one process of the whole cluster.
+"""Runs jobs, each due time in one process of the whole cluster.
 
-`JobRunner` registers the jobs of this process in the shared state, claims runs when they are due, and reports their end. The shared state decides which process gets
-a run (`actors.state`), so processes never talk to each other.
+`JobRunner` registers the jobs of this process in the shared state, claims runs when they are due, and reports their end.
+The shared state (`actors.state`) decides which process gets a run, so processes never talk to each other.
 """
 
 from __future__ import annotations
@@ -47,9 +47,9 @@ from coterie.actors.state.state import RUNNING
 from coterie.actors.state.state import Run as RunRow
 
 SPREAD: Final = 0.05  # seconds over which the processes spread their claims, so that most of them see that another one was faster
-CLOCK_CHECK: Final = 10.0  # seconds between looks at the clock, which may jump
-CLOCK_ERROR: Final = 0.5  # seconds by which the clock may change between two looks without an effect on due times
-RETRY: Final = 1.0  # seconds before a request is sent again that got no answer
+CLOCK_CHECK: Final = 10.0  # seconds between checks of the wall clock, which may jump
+CLOCK_ERROR: Final = 0.5  # seconds by which the clock may jump between two checks without an effect on due times
+RETRY: Final = 1.0  # seconds before an unanswered request is retried
 NOT_CARRIED_OUT: Final = (NoQuorum, Overloaded, DiskFull)
 LEASE_TIMEOUT: Final = 1.0  # seconds to wait for the node's answer about the lease
 LEASE_RETRY: Final = 0.2
@@ -68,7 +68,10 @@ class Flag(threading.Event):
 
 @attrs.frozen(eq=False)
 class Job:
-    """A function that runs on a schedule. schedule: See `schedules`. Times are in seconds."""
+    """A function that runs on a schedule.
+
+    See `schedules` for the format of `schedule`. `grace` and `ttl` are in seconds.
+    """
 
     function: Callable[..., Any]
     name: str
@@ -112,13 +115,16 @@ class Run:
     """One run of a job, which its function gets as its argument.
 
     Attributes:
-        id: The name of the run, such as `report@2026-05-04T01:00:00Z`. It is the same when the run is repeated, so use it to make effects idempotent.
+        id: The name of the run, such as `report@2026-05-04T01:00:00Z`.
+            It stays the same when the run is repeated, so use it to make effects idempotent.
         due: When the run was due, in the time zone of the job.
         attempt: 1, or more if an earlier process died or stopped during the run.
-        token: A number that rises with each run and attempt. A resource that refuses lower tokens is safe from a process that was paused, and doesn't know that
-            another one repeats its run.
-        lost: True once another process may repeat the run, because this host has lost the cluster. An `async` function is cancelled then.
-        stopping: True once the run should end soon: the process stops, or the run is lost. `run.stopping.wait(10)` sleeps until then, for at most ten seconds.
+        token: A fencing token, which rises with each run and attempt. A resource that refuses lower tokens is safe from a paused process
+            that doesn't know that another process repeats its run.
+        lost: True once another process may repeat the run, because this host has lost contact with the cluster.
+            An `async` function is then cancelled.
+        stopping: True once the run should end soon, because the process is stopping or the run is lost.
+            `run.stopping.wait(10)` sleeps until then, for at most ten seconds.
     """
 
     def __init__(self, job: Job, claim: Claim, granted: Granted, asked: float, renew: Callable[[Run], None]) -> None:
@@ -141,7 +147,10 @@ class Run:
         return f"<run {self.id}, attempt {self.attempt}>"
 
     def check(self) -> None:
-        """Raise RunLost if another process may repeat this run. Call this before each step that must not happen twice."""
+        """Raise RunLost if another process may repeat this run.
+
+        Call this before each step that must not happen twice.
+        """
         if time.monotonic() >= self._until and not self.lost:
             self._renew(self)
         if self.lost or time.monotonic() >= self._until:
@@ -168,7 +177,7 @@ class Run:
 
 @attrs.define(eq=False)
 class _Entry:
-    """A job of this process. Times without `next` are monotonic."""
+    """A job of this process. All times except `next` and `due` are monotonic."""
 
     job: Job
     revision: int = 0  # of its registration; 0: it is not registered
@@ -198,7 +207,9 @@ class _Leave:
 class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
     """Runs the jobs of this process.
 
-    ref: The reference of the node. loop: Calls the functions. See `functions.EventLoop`.
+    Args:
+        ref: The reference of the node.
+        loop: Calls the functions. See `functions.EventLoop`.
     """
 
     concern = "jobs"
@@ -210,7 +221,7 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
         self._entries = {job.name: _Entry(job) for job in jobs}
         self._runs: list[Run] = []
         self._numbers = itertools.count(1)
-        self._changed: set[str] = set()  # jobs to look at
+        self._changed: set[str] = set()  # jobs whose state must be read again
         self._reading = False
         self._skipped = 0  # see `OwnedChanges`
         self._clock = math.inf  # the wall clock minus the monotonic one
@@ -346,7 +357,7 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
                 self._entries[name].revision = 0
 
     def _look_at(self, entry: _Entry, row: dict[str, Any]) -> None:
-        """Find out what this process has lost, and whether a run is due."""
+        """Update a job from the shared state: detect lost runs, and schedule a claim."""
         known = max(row["revision"], self._skipped)  # after a restore, the cluster will never know more from the time before
         if entry.revision and known >= entry.revision and [self.node, self._process] not in [each[:2] for each in row["registrations"]]:
             entry.revision = 0
@@ -499,7 +510,7 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
 
 
 def leave(runner: Any) -> None:
-    """Let the runs of this process end, give the others away, and stop the runner."""
+    """Let this process's runs finish, hand over the rest, and stop the runner."""
     actor = runner.actor
     if actor is None or not runner.is_alive():
         return
@@ -510,7 +521,12 @@ def leave(runner: Any) -> None:
 
 
 def pause_before(runs: Sequence[RunRow], now: int) -> int:
-    """Return how many milliseconds a job that always runs must wait before it starts again. runs: The latest runs, the latest last."""
+    """Return the milliseconds to wait before a job that always runs starts again.
+
+    Args:
+        runs: The most recent runs, oldest first.
+        now: Milliseconds since the epoch.
+    """
     if not runs or runs[-1].outcome == STOPPED:
         return 0
     short = 0
@@ -540,7 +556,10 @@ running: Final[weakref.WeakSet[Any]] = weakref.WeakSet()  # the `functions.Funct
 
 
 def _at_exit() -> None:
-    """Give runs away when a process ends without stopping its cluster, such as a worker of gunicorn."""
+    """Hand over runs when a process exits without stopping its cluster.
+
+    A gunicorn worker does that, for example.
+    """
     for functions in tuple(running):
         functions.end()
 

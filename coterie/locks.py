@@ -1,7 +1,7 @@
-"""Locks: only one process of the whole cluster holds each of them at a time.
+"""Locks that only one process of the whole cluster holds at a time.
 
-An actor in this process, the `Keeper`, takes and releases the locks, and learns from the node when one is lost. The node renews the lease for all its processes.
-Ownership belongs to the object `held`, not to a thread.
+An actor in this process, the `Keeper`, acquires and releases the locks, and learns from the node when one is lost.
+The node renews the lease for all its processes. A lock belongs to the `held` object, not to a thread.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ from coterie.actors.state.messages import OwnedChanges, StateRead, WatchOwned, r
 from coterie.futures import resolved
 from coterie.proto.packing import pack
 
-FIRST_ANSWER: Final = 2.0  # seconds to wait at least for the first answer, so that `wait=0` gets one
+FIRST_ANSWER: Final = 2.0  # minimum seconds to wait for the first answer, so that `wait=0` gets one
 RETRY_PAUSE: Final = 0.2  # seconds before the next attempt after the cluster could not answer
-RELEASE_TIMEOUT: Final = 5.0  # seconds for the end of a block to wait for the cluster; then the release continues without it
+RELEASE_TIMEOUT: Final = 5.0  # seconds that the end of a block waits for the cluster; then the release continues in the background
 RETRYABLE: Final = (NoQuorum, NotLeader, Indeterminate, Overloaded, DiskFull)
 
 
@@ -65,7 +65,7 @@ class Claim:
         self.gone = LightFuture()
         self.why = ""
         self.over = False
-        # Of the keeper:
+        # The keeper's own state:
         self.began = time.monotonic()
         self.lease = HolderLease(ttl, self.began)
         self.entered: LightFuture | None = None  # resolved when the lock is granted
@@ -104,7 +104,10 @@ class _Take:
 
 @attrs.frozen(eq=False)
 class _Leave:
-    """Release a lock, or give up the place in its queue. Returns whether the process had the lock until now."""
+    """Release a lock, or leave its queue.
+
+    Returns whether the process held the lock until now.
+    """
 
     claim: Claim
 
@@ -185,7 +188,10 @@ class Keeper(Actor[_Take | _Leave | _Confirm | OwnedChanges]):
     # -- taking a lock --------------------------------------------------------------------------------------------------------
 
     def _ask(self, claim: Claim) -> None:
-        """Ask for the lock, or for a place in its queue. A repetition has the same number, so it keeps both."""
+        """Request the lock, or a place in its queue.
+
+        A retry has the same number, so it keeps the lock or the place.
+        """
         claim.asking, claim.retry_at, claim.sent = True, math.inf, time.monotonic()
         command = Acquire(claim.name, self._node_id, self._process, claim.number, claim.ttl, claim.wait != 0, _now())
         self.when_done(self._send(command), lambda asked: self._asked(claim, asked))
@@ -220,7 +226,7 @@ class Keeper(Actor[_Take | _Leave | _Confirm | OwnedChanges]):
             self._give_up(claim, Overloaded(f"lock {claim.name!r}: {getattr(result, 'text', result)}"))
 
     def _granted(self, claim: Claim, token: int) -> None:
-        """Hand the lock over, unless its lease might end before the next question."""
+        """Give the lock to the caller, unless its lease must be checked first."""
         if not claim.token:
             claim.token, claim.why = token, ""
         if claim.lease.fresh(time.monotonic()):
@@ -241,7 +247,7 @@ class Keeper(Actor[_Take | _Leave | _Confirm | OwnedChanges]):
         self._enter(claim, error)
 
     def _keep_waiting(self, claim: Claim, now: float) -> float:
-        """Return when to look at a waiting claim again."""
+        """Retry or time out a waiting claim. Returns when to check it again."""
         until = math.inf if claim.wait is None else claim.began + max(claim.wait, 0.0 if claim.revision else FIRST_ANSWER)
         if now >= until:
             why = claim.why or ("" if claim.revision else "the cluster has not answered; see `clusterctl status`")
@@ -256,7 +262,7 @@ class Keeper(Actor[_Take | _Leave | _Confirm | OwnedChanges]):
     # -- holding a lock -------------------------------------------------------------------------------------------------------
 
     def _watch_lease(self, claim: Claim, now: float) -> float:
-        """Ask the node in time how long the lease lasts. Returns when to look again."""
+        """Ask the node in time how long the lease lasts. Returns when to check again."""
         if claim.lost.is_set():
             return math.inf
         step = claim.lease.step(now)
@@ -291,12 +297,12 @@ class Keeper(Actor[_Take | _Leave | _Confirm | OwnedChanges]):
             answer.set(held)
 
     def _changed(self, message: OwnedChanges) -> None:
-        """Learn what this process has got or lost."""
+        """Process the locks that this process has acquired or lost."""
         owned = {number: (name, token) for kind, name, number, token in message.owned if kind == "lock"}
         gone = [number for kind, _, number in message.lost if kind == "lock"]
         if message.snapshot:  # a node that has just started may not know the latest claims yet
             if self._skipped is not None and message.skipped != self._skipped:
-                for each in self._claims.values():  # they are of the cluster before the restore, which counted its commands differently
+                for each in self._claims.values():  # they predate the restore, so their command indexes are no longer comparable
                     each.revision, each.lost_at = min(each.revision, 1), 0
             self._skipped = message.skipped
             known = {number: claim for number, claim in self._claims.items() if 0 < claim.revision <= message.revision}
@@ -334,7 +340,10 @@ class Keeper(Actor[_Take | _Leave | _Confirm | OwnedChanges]):
         return LATER
 
     def _release(self, number: int, name: str, answer: LightFuture | None = None) -> None:
-        """Release a lock, and try again until the cluster has answered. Otherwise the lock would stay taken as long as this process lives."""
+        """Release a lock, and retry until the cluster has answered.
+
+        Without retries, the lock could stay taken for as long as this process lives.
+        """
         if number in self._releasing and number not in self._release_at and answer is None:
             return
         self._releasing[number] = name
@@ -358,11 +367,11 @@ def _now() -> int:
     return int(time.time() * 1000)
 
 
-# -- what the application uses ----------------------------------------------------------------------------------------------------
+# -- public API -------------------------------------------------------------------------------------------------------------------
 
 
 class _Held:
-    """What `Held` and `AsyncHeld` have in common."""
+    """The base class of `Held` and `AsyncHeld`."""
 
     def __init__(self, claim: Claim) -> None:
         self._claim = claim
@@ -382,11 +391,17 @@ class _Held:
 
     @property
     def lost(self) -> threading.Event:
-        """An event that is set when this process may have lost the lock, before another one can get it."""
+        """An event that is set when this process may have lost the lock.
+
+        It is set before another process can get the lock.
+        """
         return self._claim.lost
 
     def on_loss(self, call: Callable[[], object]) -> None:
-        """Call `call()` when the lock is lost. Another thread calls it, so it must not block."""
+        """Call `call()` when the lock is lost.
+
+        Another thread calls it, so it must not block.
+        """
         self._claim.gone.on_done(call)
 
     def __repr__(self) -> str:
@@ -399,7 +414,7 @@ class Held(_Held):
     def check(self) -> None:
         """Raise LockLost if this process may have lost the lock.
 
-        Costs no I/O, unless this process was paused for long.
+        Costs no I/O, unless this process was paused for a long time.
         """
         claim = self._claim
         if not claim.valid and (claim.lost.is_set() or not _ask(claim.keeper, _Confirm(claim))):
@@ -407,7 +422,7 @@ class Held(_Held):
 
 
 class AsyncHeld(_Held):
-    """A lock that this process holds. The `async with` block is cancelled when it is lost."""
+    """A lock that this process holds. Losing it cancels the `async with` block."""
 
     def __init__(self, claim: Claim, canceller: _Canceller) -> None:
         super().__init__(claim)
@@ -434,7 +449,11 @@ class Locks:
         _all_locks.add(self)
 
     def claim(self, name: str, wait: float | None, ttl: float, task: object) -> Claim:
-        """Create a claim. Raises RuntimeError if the task holds the lock already, since it would wait for itself."""
+        """Create a claim.
+
+        Raises:
+            RuntimeError: The task already holds the lock, and would wait for itself.
+        """
         with self._starting:
             keeper = self._keeper
             if keeper is None or keeper.started_before_fork or not keeper.is_alive():
@@ -456,7 +475,7 @@ H = TypeVar("H", bound=_Held)
 
 
 class _Lock(Generic[H]):
-    """What `Lock` and `AsyncLock` have in common. Several tasks may use the same object."""
+    """The base class of `Lock` and `AsyncLock`. Several tasks may share one object."""
 
     def __init__(self, locks: Locks, name: str, wait: Any, ttl: Any) -> None:
         try:
@@ -473,9 +492,10 @@ class _Lock(Generic[H]):
         return f"{type(self).__name__}({self.name!r})"
 
     def _left(self) -> H:
-        """Return what the block that ends now has held. A generator may leave it in another task than it entered it.
+        """Remove and return the `held` object of the block that is ending.
 
-        If we can't tell, it is a lock that was lost, since only one of them can still be held.
+        A generator may leave the block in a different task than it entered it. If the context doesn't identify the block, choose a lost
+        lock, because only one of them can still be held.
         """
         here = _taken.get()
         found = next((held for held in self._inside if held._claim in here), None)
@@ -494,7 +514,12 @@ class Lock(_Lock[Held]):
     """
 
     def __enter__(self) -> Held:
-        """Wait for the lock. Raises LockTimeout, and RuntimeError if this thread holds it already."""
+        """Wait for the lock.
+
+        Raises:
+            LockTimeout: The lock was not free in time.
+            RuntimeError: This thread already holds the lock.
+        """
         claim = self._locks.claim(self.name, self._wait, self._ttl, threading.get_ident())
         try:
             _ask(claim.keeper, _Take(claim))
@@ -533,10 +558,18 @@ def _raise_lost(claim: Claim, error: BaseException | None) -> None:
 
 
 class AsyncLock(_Lock[AsyncHeld]):
-    """A lock for asyncio: `async with cluster.lock(name) as held`. The block is cancelled when the lock is lost, and then raises LockLost."""
+    """A lock for asyncio: `async with cluster.lock(name) as held`.
+
+    If the lock is lost, the block is cancelled and raises LockLost.
+    """
 
     async def __aenter__(self) -> AsyncHeld:
-        """Wait for the lock. Raises LockTimeout, and RuntimeError if this task holds it already."""
+        """Wait for the lock.
+
+        Raises:
+            LockTimeout: The lock was not free in time.
+            RuntimeError: This task already holds the lock.
+        """
         task = asyncio.current_task()
         assert task is not None
         claim = self._locks.claim(self.name, self._wait, self._ttl, task)
@@ -551,7 +584,10 @@ class AsyncLock(_Lock[AsyncHeld]):
         return held
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        """Release the lock, even if this task is cancelled meanwhile. Raises LockLost if it was lost during the block."""
+        """Release the lock, even if this task is cancelled meanwhile.
+
+        Raises LockLost if the lock was lost during the block.
+        """
         held = self._left()
         claim, left = held._claim, _leave(held._claim)
         only_ours = await held._canceller.end(error)
@@ -563,7 +599,7 @@ class AsyncLock(_Lock[AsyncHeld]):
 
 
 class _Canceller:
-    """Cancels the task when the lock is lost, as `asyncio.timeout` does at its deadline."""
+    """Cancels the task when the lock is lost, like `asyncio.timeout` at its deadline."""
 
     def __init__(self, claim: Claim, task: asyncio.Task[Any]) -> None:
         self._task, self._before = task, task.cancelling()
@@ -605,7 +641,7 @@ _all_locks: Final[weakref.WeakSet[Locks]] = weakref.WeakSet()
 
 
 def _after_fork() -> None:
-    """Let the child hold nothing. The locks belong to its parent."""
+    """Mark all locks as lost in the child, because they belong to its parent."""
     for locks in _all_locks:
         locks._starting = threading.Lock()  # another thread of the parent may have held it
     for claim in _claims:

@@ -6,7 +6,8 @@ They write each record as a readable line, or as a JSON object.
 
     coterie.logs.configure(level="info", style="json")  # the whole process, to standard error
 
-The library's loggers are named `coterie.<node id>.<concern>`, with a concern such as raft, membership or publisher. It never logs keys or the data of records.
+The library's loggers are named `coterie.<node id>.<concern>`, with a concern such as raft, membership or publisher.
+The library never logs keys or the data of records.
 """
 
 from __future__ import annotations
@@ -41,8 +42,8 @@ _STANDARD: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asc
 class JsonFormatter(logging.Formatter):
     """Formats a record as a JSON object on one line.
 
-    The fields are `time` (ISO 8601, UTC), `level`, `logger`, `message`, and every field of `extra`. If they are known, the object also contains `node`, `concern`,
-    `trace_id`, `span_id` and `exception`, which includes the traceback.
+    The fields are `time` (ISO 8601, UTC), `level`, `logger`, `message`, and every field of `extra`.
+    If they are known, the object also contains `node`, `concern`, `trace_id`, `span_id` and `exception`, which includes the traceback.
     """
 
     def format(self, record: logging.LogRecord) -> str:
@@ -88,11 +89,8 @@ class TextFormatter(logging.Formatter):
 def _line(document: dict[str, Any]) -> str:
     try:
         text = json.dumps(document, ensure_ascii=False, allow_nan=False, default=str)
-    except (
-        TypeError,
-        ValueError,
-        RecursionError,
-    ):  # a key that is not a string, a number that JSON does not support, or a circular reference
+    # A key that is not a string, a number that JSON does not support, or a circular reference.
+    except (TypeError, ValueError, RecursionError):
         text = json.dumps(
             {name: value if isinstance(value, (str, int)) else str(value) for name, value in document.items()}, ensure_ascii=False
         )
@@ -102,7 +100,7 @@ def _line(document: dict[str, Any]) -> str:
 class BackgroundHandler(logging.Handler):
     """Writes records to `stream` in a separate thread.
 
-    So a slow reader of the stream never delays the application.
+    A slow reader of the stream therefore never delays the application.
 
     If the queue is full, further records are dropped. The handler logs their number as soon as the stream accepts lines again.
     """
@@ -148,9 +146,8 @@ class QuietLibraries(logging.Filter):
         super().__init__()
         self._every, self._clock = every, clock
         self._lock = threading.Lock()
-        self._seen: dict[
-            tuple[str, int, str], tuple[float, int]
-        ] = {}  # {line: (when it last passed, number of lines suppressed since then)}
+        # {line: (when it last passed, number of lines suppressed since then)}
+        self._seen: dict[tuple[str, int, str], tuple[float, int]] = {}
 
     def filter(self, record: logging.LogRecord) -> bool:
         if record.name.partition(".")[0] not in QUIET:

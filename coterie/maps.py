@@ -1,6 +1,7 @@
 """Maps: settings, flags and other small state that all nodes share.
 
-`get`, `put` and `delete` ask the cluster. `view` and `watch` read this process's copy, which an actor keeps up to date with one stream of changes from the node.
+`get`, `put` and `delete` ask the cluster. `view` and `watch` read this process's copy.
+An actor keeps the copy up to date with one stream of changes from the node.
 """
 
 from __future__ import annotations
@@ -33,8 +34,8 @@ T = TypeVar("T")
 
 FIRST_PATIENCE: Final = 2.0  # seconds to wait for a quorum before the copy begins with what is on this node's disk
 RETRY_PAUSE: Final = 0.5  # seconds before the copy asks again whether the node has caught up
-ASK_INTERVAL: Final = 1.0  # seconds between questions to the node, while the age of a view is read
-SILENCE: Final = 0.5  # seconds without an answer after which the node has no contact
+ASK_INTERVAL: Final = 1.0  # minimum seconds between the probes that `View.age` sends to the node
+SILENCE: Final = 0.5  # seconds without an answer to a probe after which the view counts as stale
 PATIENCE: Final = 10.0  # seconds for the view to get a change, if the request has no timeout, and to get the first data on a new node
 MAX_WAITING: Final = 10_000  # changes that may wait for the reader of a watch, before it gets a Snapshot instead
 
@@ -45,8 +46,9 @@ MAX_WAITING: Final = 10_000  # changes that may wait for the reader of a watch, 
 class Values(Mapping[str, T]):
     """The keys and values of a map, read-only.
 
-    A wrong value, for example from `clusterctl map put`, does no harm to the others. If it doesn't fit the map's type, `get` returns the default, and `items` and
-    `values` leave it out. Only `values[key]` raises UndecodablePayload. A view also logs a warning with the remedy.
+    A value that doesn't fit the map's type, for example from `clusterctl map put`, doesn't affect the other keys.
+    `get` returns the default for it, and `items` and `values` leave it out. Only `values[key]` raises UndecodablePayload.
+    A view also logs a warning that says how to correct the value.
     """
 
     __slots__ = ("__weakref__", "_values")
@@ -59,7 +61,7 @@ class Values(Mapping[str, T]):
         return value
 
     def get(self, key: str, default: Any = None) -> T | Any:
-        """Return the value of a key. If there is none, or it doesn't fit the map's type, return `default`."""
+        """Return the value of a key, or `default` if it is absent or has the wrong type."""
         try:
             return self[key]
         except (KeyError, UndecodablePayload):
@@ -95,7 +97,10 @@ def _checked(value: Any) -> Any:
 
 @attrs.frozen
 class Snapshot(Generic[T]):
-    """The whole map. A watch begins with it, and sends another one if it has missed changes."""
+    """The whole map.
+
+    A watch begins with a snapshot, and yields another one if it has missed changes.
+    """
 
     values: Values[T]
     revision: int
@@ -103,7 +108,10 @@ class Snapshot(Generic[T]):
 
 @attrs.frozen(match_args=False, repr=False)
 class Put(Generic[T]):
-    """A key has got a value. Reading one that doesn't fit the map's type raises UndecodablePayload."""
+    """A key was set.
+
+    Reading `value` raises UndecodablePayload if it doesn't fit the map's type.
+    """
 
     __match_args__ = ("key", "value", "revision")
 
@@ -141,7 +149,11 @@ Change = Snapshot[T] | Put[T] | Deleted | Expired
 
 @attrs.frozen
 class Entry(Generic[T]):
-    """A value with its revision, for `put(..., if_revision=...)`. ttl: Seconds that the key lives after a `put`, or None."""
+    """A value with its revision, for `put(..., if_revision=...)`.
+
+    Attributes:
+        ttl: Seconds that the key lives after a `put`, or None.
+    """
 
     value: T
     revision: int
@@ -154,18 +166,23 @@ class Entry(Generic[T]):
 class View(Values[T]):
     """This process's copy of a map. Reading it needs no I/O, except the first time.
 
-    Treat the values as read-only, because all readers in this process get the same objects. If a stored value doesn't fit the map's type, `get` returns the
-    default, `items` and `values` leave it out, and `view[key]` raises UndecodablePayload.
+    Treat the values as read-only, because all readers in this process get the same objects. If a stored value doesn't fit the map's type,
+    `get` returns the default, `items` and `values` leave it out, and `view[key]` raises UndecodablePayload.
     """
 
     __slots__ = ("_ask", "_ask_at", "_asked", "_load", "_loaded", "_revision", "_stale_since")
 
     def __init__(self, load: Callable[[], object], ask: Callable[[], LightFuture]) -> None:
-        """Create an empty view. ask: Sends a question to the node, and returns its answer."""
+        """Create an empty view.
+
+        Args:
+            load: Blocks until the copy is loaded.
+            ask: Sends a probe to the node, and returns the future of its answer.
+        """
         super().__init__({})
         self._load, self._ask = load, ask
-        self._ask_at = 0.0  # when to ask the node again whether it still works
-        self._asked: float | None = None  # when the first question was sent that it has not answered
+        self._ask_at = 0.0  # when to probe the node again
+        self._asked: float | None = None  # when the first unanswered probe was sent
         self._loaded = False
         self._stale_since: float | None = None
         self._revision = 0
@@ -178,9 +195,12 @@ class View(Values[T]):
 
     @property
     def age(self) -> float:
-        """Seconds for which this process has had no contact with a quorum, so that the copy may be out of date. 0.0: it is up to date.
+        """Seconds for which this process has had no contact with a quorum.
 
-        The node needs about `heartbeat_timeout` to notice that it has lost the contact. If the node itself hangs, the first look asks it, and later ones show that.
+        The copy may be stale by that long. 0.0 means that it is up to date.
+
+        The node needs about `heartbeat_timeout` to notice that it has lost contact.
+        If the node itself hangs, the first read of `age` only probes it, and later reads show the delay.
         """
         self._current()
         since, now = self._stale_since, time.monotonic()
@@ -218,7 +238,7 @@ class View(Values[T]):
         return key in self._current()
 
     def copy(self) -> Values[T]:
-        """Return the present values, which later changes leave alone."""
+        """Return a copy of the current values, which later changes don't affect."""
         return Values(dict(self._current()))
 
     def items(self) -> ItemsView[str, T]:
@@ -233,15 +253,17 @@ class View(Values[T]):
         return self._values
 
     def _forget(self) -> None:
-        """Load the copy again when it is next used, because the process was forked or the cluster was stopped."""
+        """Discard the copy after a fork or a stop, so that the next use loads it again."""
         self._loaded, self._values, self._stale_since, self._revision, self._asked = False, {}, None, 0, None
 
 
 class Watch(Iterator[Change[T]], Generic[T]):
-    """The changes of a map, as an iterator that blocks until the next one. Close it at the end, or use `with`.
+    """The changes of a map, as an iterator that blocks until the next one.
 
-    It begins with a Snapshot. Then comes every Put, Deleted and Expired, once and in order. If changes were missed, because the reader was too slow or the node was
-    away for long, another Snapshot comes in their place. The iterator ends when it is closed or the cluster stops.
+    It yields a Snapshot, and then every Put, Deleted and Expired, once and in order. If the reader is too slow or the node is unavailable
+    for a long time, another Snapshot replaces the missed changes.
+
+    The iterator ends when it is closed or the cluster stops. Close it at the end, or use `with`.
     """
 
     def __init__(self, copy: Ref[Any]) -> None:
@@ -253,7 +275,7 @@ class Watch(Iterator[Change[T]], Generic[T]):
         self._follow()
 
     def _follow(self) -> None:
-        """Ask for the map and its changes. Ends the watch if the copy stops before it can answer."""
+        """Subscribe to the copy. Ends the watch if the copy stops before it answers."""
         asked = self._copy.ask(_Follow(self), block=False)
         asked.on_done(lambda: None if asked.error is None else self.close())
 
@@ -263,7 +285,10 @@ class Watch(Iterator[Change[T]], Generic[T]):
         return self._closed
 
     def on_change(self, wake: Callable[[], object]) -> None:
-        """Call `wake()` for each change, and at the end. Another thread calls it, so it must not block."""
+        """Call `wake()` for each change, and at the end.
+
+        Another thread calls it, so it must not block.
+        """
         self._wake = wake
         wake()
 
@@ -274,7 +299,10 @@ class Watch(Iterator[Change[T]], Generic[T]):
         return change
 
     def get(self, timeout: float | None = None) -> Change[T] | None:
-        """Return the next change, or None if there is none within `timeout` seconds, or the watch is closed."""
+        """Return the next change.
+
+        Returns None if no change arrives within `timeout` seconds, or if the watch is closed and has no changes left.
+        """
         if self._copy.started_before_fork:
             raise RuntimeError("this watch belongs to the parent process; open another one after the fork")
         with self._changed:
@@ -285,7 +313,10 @@ class Watch(Iterator[Change[T]], Generic[T]):
             return self._waiting.popleft() if self._waiting else None
 
     def offer(self, change: Change[T]) -> bool:
-        """Add a change. Returns False if the watch is full or closed. The copy calls this, so it must not block."""
+        """Add a change. Returns False if the watch is full or closed.
+
+        The copy calls this, so it must not block.
+        """
         with self._changed:
             self._behind = len(self._waiting) >= MAX_WAITING
             if self._behind or self._closed:
@@ -316,7 +347,7 @@ class _Load:
 
 @attrs.frozen
 class _Reach:
-    """Returns when the copy has this revision. until: When to give up, in monotonic seconds."""
+    """Returns when the copy has this revision, or fails at `until` (monotonic)."""
 
     revision: int
     until: float
@@ -362,7 +393,8 @@ class _Stream:
 class _Copy(Actor[_Load | _Reach | _Follow | _Received]):
     """Keeps a `View` up to date, and passes the changes to watches.
 
-    A node that has just started may not have all changes yet, and its copy could be older than ours. So a stream counts only after a linearizable read.
+    A node that has just started may not have all changes yet, so its copy could be older than ours.
+    We therefore trust a stream only after a linearizable read.
     """
 
     concern = "map"
@@ -394,7 +426,7 @@ class _Copy(Actor[_Load | _Reach | _Follow | _Received]):
             answer.fail(CoterieError(f"map {self._name!r}: the cluster was stopped"))
 
     def _catch_up(self) -> None:
-        """Wait until the node has everything that was acknowledged, and then open a stream."""
+        """Wait until the node has all acknowledged changes, then open a stream."""
         self._end_stream()
         caught_up = self._node.ask(StateRead("get", pack((self._name, "")), FIRST_PATIENCE), block=False)
         self.when_done(caught_up, self._open)
@@ -534,7 +566,7 @@ def _undecodable(name: str, key: str, error: UndecodablePayload) -> UndecodableP
 
 
 class _Requests(Generic[T]):
-    """What `Map` and `AsyncMap` have in common: the messages, their answers, and the copy."""
+    """The base class of `Map` and `AsyncMap`: messages, answers, and the copy."""
 
     def __init__(self, node: Callable[[], Any], name: str, kind: Any, same: dict[Any, Any]) -> None:
         commands.check(commands.Delete(name, "key"))
@@ -602,7 +634,10 @@ class _Requests(Generic[T]):
     # -- the copy -------------------------------------------------------------------------------------------------------------
 
     def _copied(self) -> Ref[Any]:
-        """Return the actor that keeps the copy. Starts it the first time, and after a fork or a restart of the cluster."""
+        """Return the actor that keeps the copy.
+
+        Starts the actor on first use, and again after a fork or a restart of the cluster.
+        """
         with self._starting:
             copy = self._copy
             if copy is None or copy.started_before_fork or not copy.is_alive():
@@ -613,7 +648,7 @@ class _Requests(Generic[T]):
         self._copied().ask(_Load())
 
     def _behind(self, revision: int, timeout: float | None) -> list[LightFuture]:
-        """Return futures that are resolved when all views in this process have reached a revision."""
+        """Return futures that resolve when this process's views have reached a revision."""
         return [
             each._copy.ask(_Reach(revision, time.monotonic() + (timeout or PATIENCE)), block=False)
             for each in tuple(self._same.values())
@@ -700,10 +735,16 @@ class Map(_Requests[T]):
 
 
 class AsyncMap(_Requests[T]):
-    """A map for asyncio, with the methods of `Map` as coroutines. Create it with `cluster.map(name)`."""
+    """A map for asyncio, with the methods of `Map` as coroutines.
+
+    Create it with `cluster.map(name)`.
+    """
 
     async def view(self) -> View[T]:
-        """Return this process's copy of the map. Only the first call waits. See `Map.view`."""
+        """Return this process's copy of the map.
+
+        Only the first call waits. See `Map.view`.
+        """
         if not self._view._loaded:
             await resolved(self._copied().ask(_Load(), block=False))
         return self._view
@@ -741,7 +782,10 @@ class AsyncMap(_Requests[T]):
         return self._items(await self._ask(self._read("items", prefix, timeout)))
 
     def watch(self) -> AsyncStream[Change[T]]:
-        """Return the map and then its changes: `async for change in flags.watch()`. See `Watch`."""
+        """Return the map and then its changes, as an async iterator.
+
+        Use it as `async for change in flags.watch()`. See `Watch`.
+        """
 
         async def opened() -> Watch[T]:
             return Watch(self._copied())

@@ -1,6 +1,7 @@
-"""Encodes values as JSON, and decodes JSON into a given type. Bytes stay unchanged.
+"""Encodes values as JSON, and decodes JSON into a given type.
 
-Maps and typed topics use it. Types can be dataclasses, attrs classes, msgspec structs, pydantic models, and built-in types such as `list[int]`.
+Maps and typed topics use this module. Bytes stay unchanged.
+Types can be dataclasses, attrs classes, msgspec structs, pydantic models, and built-in types such as `list[int]`.
 """
 
 from __future__ import annotations
@@ -23,10 +24,14 @@ def encode(value: Any) -> bytes:
 
 
 def to_json(value: Any) -> bytes:
-    """Return a value as JSON. Raises InvalidRequest, also for NaN and infinity, which JSON doesn't have."""
+    """Encode a value as JSON.
+
+    Raises:
+        InvalidRequest: JSON can't represent the value. This includes NaN and infinity.
+    """
     try:
         data = _ENCODER.encode(value)
-        if b"null" in data:  # perhaps from a NaN
+        if b"null" in data:  # msgspec writes NaN as null
             _STRICT.encode(msgspec.to_builtins(value, str_keys=True, enc_hook=_to_python))
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         text = f"a value of the type {type(value).__name__} can't be encoded as JSON: {error}"
@@ -35,9 +40,12 @@ def to_json(value: Any) -> bytes:
 
 
 def decoder(kind: Any = None) -> Callable[[bytes], Any]:
-    """Return a function that decodes values of a type. It ignores unknown fields, and raises UndecodablePayload, which names a missing field.
+    """Return a function that decodes values of a type.
 
-    kind: `bytes`: the function returns the data as they are. None: it returns any JSON.
+    The function ignores unknown fields. If the data doesn't fit, it raises UndecodablePayload, which names any missing field.
+
+    Args:
+        kind: The type. With `bytes`, the function returns the data unchanged. With None, it returns any JSON.
 
     Raises:
         InvalidRequest: The type does not describe JSON.
@@ -46,7 +54,7 @@ def decoder(kind: Any = None) -> Callable[[bytes], Any]:
         return bytes
     try:
         decode = _decoder(kind)
-    except (TypeError, RuntimeError) as error:  # RuntimeError: of pydantic
+    except (TypeError, RuntimeError) as error:  # pydantic raises RuntimeError
         raise InvalidRequest(f"{kind!r} does not describe JSON: {error}") from None
 
     def decoded(data: bytes) -> Any:
@@ -54,7 +62,7 @@ def decoder(kind: Any = None) -> Callable[[bytes], Any]:
             return decode(data)
         except (ValueError, TypeError, RecursionError) as error:  # msgspec's and pydantic's errors are ValueErrors
             raise UndecodablePayload(f"{' '.join(str(error).split())}; the data begin with {bytes(data[:80])!r}") from None
-        except Exception as error:  # noqa: BLE001 - of the application's type, for example in `__post_init__`
+        except Exception as error:  # noqa: BLE001 - raised by the application's type, for example in `__post_init__`
             raise UndecodablePayload(f"{describe(error)}; the data begin with {bytes(data[:80])!r}") from None
 
     return decoded
@@ -82,7 +90,7 @@ def _parts(kind: Any) -> Iterator[Any]:
 
 
 def _check(kind: Any) -> None:
-    """Raise TypeError for a class that only fails when its first value arrives."""
+    """Raise TypeError for a class that would otherwise fail on its first value."""
     if isinstance(msgspec.inspect.type_info(kind), msgspec.inspect.CustomType) and not _is_pydantic(kind):
         raise TypeError("use a dataclass, or an attrs, pydantic or msgspec type")
 
@@ -114,7 +122,10 @@ def _from_other(kind: type[Any], value: Any) -> Any:
 
 @functools.cache
 def _names() -> dict[str, Any]:
-    """Let pydantic also find fields by their names, since `encode` doesn't use aliases that are only for reading. Before version 2.11 it can't."""
+    """Return the options that let pydantic find fields by name as well as by alias.
+
+    `encode` doesn't use aliases that are only for validation. Before version 2.11, pydantic lacks these options.
+    """
     from pydantic import ConfigDict
 
     return {"by_alias": True, "by_name": True} if "validate_by_name" in ConfigDict.__annotations__ else {}

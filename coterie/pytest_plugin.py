@@ -1,8 +1,11 @@
-"""Fixtures for testing a service. To use them, add this line to `conftest.py`:
+"""Pytest fixtures for testing a service.
+
+To use them, add this line to `conftest.py`:
 
     pytest_plugins = ["coterie.pytest_plugin"]
 
-`coterie_cluster` is a `LocalCluster` of three nodes without a handler. `coterie_clusters(handler=Orders)` starts others. All clusters stop after the test.
+`coterie_cluster` is a `LocalCluster` of three nodes without a handler. `coterie_clusters(handler=Orders)` starts other clusters.
+All clusters stop after the test.
 """
 
 from __future__ import annotations

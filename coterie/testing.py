@@ -137,8 +137,10 @@ class LocalCluster(Decorators):
 
     Args:
         nodes: The number of nodes.
-        handler: A `HandlerActor` class, or a function that returns an object with some methods of a `HandlerActor`. Each node has its own handler.
-        directory: The directory for the state of the nodes, which then survives a restart. None means that the nodes keep their state in memory.
+        handler: A `HandlerActor` class, or a function that returns an object with some methods of a `HandlerActor`.
+            Each node has its own handler.
+        directory: The directory for the state of the nodes, which then survives a restart.
+            None means that the nodes keep their state in memory.
         config: Other fields of `Config`, for all nodes.
     """
 
@@ -207,7 +209,10 @@ class LocalCluster(Decorators):
         return self._any_node().publish(topic, data, **more)
 
     def publish_many(self, topic: str, data: Sequence[Any], **more: Any) -> PublishedMany:
-        """Publish several records through any running node. The arguments are the same as for `Cluster.publish_many`."""
+        """Publish several records through any running node.
+
+        The arguments are the same as for `Cluster.publish_many`.
+        """
         return self._any_node().publish_many(topic, data, **more)
 
     def map(self, name: str, type: Any = None) -> Map[Any]:  # noqa: A002 - as in `Cluster`
@@ -252,7 +257,8 @@ class LocalCluster(Decorators):
     def restart(self, name: str) -> LocalNode:
         """Restart a killed or stopped node, and wait until the cluster is healthy.
 
-        If the cluster has no `directory`, the node has lost its state. It then leaves the quorum and joins again, and its handler receives all retained records.
+        If the cluster has no `directory`, the node has lost its state.
+        It then leaves the quorum and joins again, and its handler receives all retained records.
         """
         if name in self.nodes or name not in self.names:
             raise ValueError(
@@ -363,8 +369,9 @@ class LocalCluster(Decorators):
         return node
 
     def _reserve_ports(self, name: str) -> None:
-        """Keep the ports of a stopped node for its restart. Otherwise, the system could give them to another process.
+        """Reserve the ports of a stopped node for its restart.
 
+        Otherwise, the system could give them to another process.
         On Linux, a node can still use the port of a bound socket, as long as that socket does not listen.
         """
         if sys.platform != "linux" or name in self._reserved:
@@ -399,13 +406,14 @@ class LocalCluster(Decorators):
 def in_memory(cluster: Cluster | AsyncCluster) -> Iterator[None]:
     """Test a service with its own cluster object.
 
-    Within the block, the object starts a single node that keeps its state in memory, with free ports. At the end of the block, a `Cluster` stops its node.
+    Within the block, the object starts a single node that keeps its state in memory, with free ports.
+    At the end of the block, a `Cluster` stops its node.
 
         with in_memory(service.cluster), service.cluster:
             service.cluster.publish("orders.created", {"order": 42})
 
     Raises:
-        RuntimeError: The object uses a node already, so the test would change its data.
+        RuntimeError: The object already uses a node, so the test would change its data.
     """
     before = cluster.config
     if cluster._ref is not None and cluster._ref.is_alive():

@@ -1,4 +1,4 @@
-"""Functions that get the records of topics, decoded by the type of their parameter."""
+"""Topic functions, which receive records decoded by their parameter's type."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ _NO_TYPE: Final = inspect.Parameter.empty
 
 
 def to_bytes(value: Any) -> bytes:
-    """Return the content of a record: bytes as they are, and everything else as JSON. Raises InvalidRequest."""
+    """Return the content of a record: bytes unchanged, everything else as JSON.
+
+    Raises InvalidRequest.
+    """
     if value.__class__ is bytes:
         content: bytes = value
         return content
@@ -26,7 +29,11 @@ def to_bytes(value: Any) -> bytes:
 
 
 def all_to_bytes(values: Any) -> list[bytes]:
-    """Return the contents of several records. Raises InvalidRequest, also for a single value, whose parts would become records."""
+    """Return the contents of several records.
+
+    Raises:
+        InvalidRequest: A value can't be encoded, or `values` is a single value, whose parts would otherwise become records.
+    """
     one = isinstance(values, (bytes, bytearray, memoryview, str, Mapping)) or not isinstance(values, Iterable)
     if one or hasattr(values, "model_dump_json"):  # a pydantic model, which iterates over its fields
         raise InvalidRequest(f"data={values!r:.80}: give a list of records, or use publish for a single one")
@@ -36,8 +43,9 @@ def all_to_bytes(values: Any) -> list[bytes]:
 class TopicFunction:
     """A function with its topics. It is one of the handlers in `Config.app_handlers`.
 
-    loop: Runs `async` functions. See `functions.EventLoop`.
-    names: The local variables where the function is defined, in which its types may be.
+    Args:
+        loop: Runs `async` functions. See `functions.EventLoop`.
+        names: The local variables of the scope that defines the function. Its annotations may refer to them.
     """
 
     def __init__(
@@ -61,7 +69,7 @@ class TopicFunction:
         self._decode: Callable[[bytes], Any] | None = None
         self._type: Any = bytes
         self._positional: list[str] | None = None  # what the function gets: `data` or `record`
-        self._named: dict[str, str] = {}  # the same for parameters that need their name
+        self._named: dict[str, str] = {}  # the same for parameters that must be passed by keyword
         try:
             self._prepare()
         except NameError:  # the type may be defined later in the module
@@ -71,7 +79,7 @@ class TopicFunction:
         return f"the function {getattr(self.function, '__qualname__', self.function)}"
 
     def prepare(self) -> None:
-        """Find out what the function wants. Raises InvalidRequest."""
+        """Work out which arguments the function takes. Raises InvalidRequest."""
         try:
             self._prepare()
         except NameError as error:
@@ -124,7 +132,7 @@ class TopicFunction:
         self._call({"data": value, "record": record})
 
     def handle_dead_letter(self, letter: DeadLetter) -> None:
-        """Pass dead letters to functions with the type `DeadLetter`. Other functions don't get them."""
+        """Pass a dead letter to the function, if its parameter has the type `DeadLetter`."""
         if self._type is DeadLetter:
             self._call({"data": letter, "record": None})
 

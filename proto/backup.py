@@ -112,7 +112,7 @@ class Backup:
     """
 
     def __init__(self, stream: IO[bytes], header: Header, snapshot: list[int], entries: list[int]) -> None:
-        """Create a backup. snapshot, entries: the positions of these frames in the file."""
+        """`snapshot` and `entries` are the file positions of the frames of each kind."""
         self.header = header
         self._stream, self._snapshot, self._entries = stream, snapshot, entries
 

@@ -1,9 +1,7 @@
 """Converts protobuf messages to and from the JSON of go-cluster's nodes.
 
-Supports the messages of `cluster.proto` and `client.proto`.
-
-The same gRPC methods accept JSON and protobuf. The JSON follows the rules of Go's `encoding/json`. We don't use protobuf's own JSON format, because it writes
-64-bit integers as strings, which Go's decoder refuses.
+Supports the messages of `cluster.proto` and `client.proto`, whose gRPC methods accept both JSON and protobuf. The JSON follows the rules of
+Go's `encoding/json`. We don't use protobuf's own JSON format, because it writes 64-bit integers as strings, which Go's decoder refuses.
 """
 
 from __future__ import annotations
@@ -23,9 +21,9 @@ _MAX_UINT64: Final = (1 << 64) - 1
 
 
 def is_json(body: bytes) -> bool:
-    """Return whether a request is JSON.
+    """Return whether a request is JSON rather than protobuf.
 
-    If not, it is protobuf, because these messages never begin with `{` in protobuf.
+    In protobuf, these messages never begin with `{`.
     """
     return body[:1] == b"{"
 
@@ -103,7 +101,7 @@ def _find(document: dict[str, Any], name: str) -> Any:
 
 
 def _value(field: Any, value: Any) -> Any:
-    """Convert a JSON value to the type of a field. field: the descriptor of the field."""
+    """Convert a JSON value to the type of the field with the descriptor `field`."""
     name = field.json_name
     match field.type:
         case FieldDescriptor.TYPE_STRING:

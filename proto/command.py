@@ -1,13 +1,13 @@
 """Encodes and decodes commands (docs/formats.md, "Command").
 
-Commands are records of a reserved topic, a *command channel*. `coterie.commands` has the commands for the application's handler, and `coterie.state` those for the
-node's own handler, which holds the maps, locks and jobs.
+Commands are records of a reserved topic, a *command channel*. `coterie.commands` has the commands for the application's handler.
+`coterie.state` has those for the node's own handler, which holds the maps, locks and jobs.
 
     command = [1, op, data, origin, ticket]                              without a session
             | [1, op, data, origin, ticket, session, number]             with a session; 1 is the version of the format
 
-origin: Eight random bytes that identify the node that proposed the command. Each start of a node creates new ones.
-ticket: The number of the proposal. With `origin` and `ticket`, the node finds the caller that waits for the result of the handler.
+    origin: Eight random bytes that identify the node that proposed the command. Each start of a node creates new ones.
+    ticket: The number of the proposal. With `origin` and `ticket`, the node finds the caller that waits for the result of the handler.
 """
 
 from __future__ import annotations

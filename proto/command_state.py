@@ -5,7 +5,8 @@ See docs/formats.md, "Handler state".
     block = [1, [row...]]        the rows of the command sessions, sorted by index; these blocks come first
           | [2, [chunk...]]      the chunks that `handle_snapshot` returned, in order
 
-    row   = [index, session, number, outcome, dropped]       outcome: [done, result], or nil if it has been dropped; dropped: always 0 in a snapshot
+    row   = [index, session, number, outcome, dropped]       outcome: [done, result], or nil if it has been dropped
+                                                             dropped: always 0 in a snapshot
 
 Chunks are never split, so `handle_restore` receives exactly the chunks that `handle_snapshot` returned.
 """

@@ -11,12 +11,12 @@ TLS_AT_PLAIN_PORT: Final = "TLS at a plain port"
 class WireError(Exception):
     """The data of a peer is invalid or exceeds a limit.
 
-    The message says what is wrong and where.
+    The message says what is wrong and where. After this error, a decoder cannot find the next message in the stream, so the connection must
+    be closed.
 
-    After this error, a decoder cannot find the next message in the stream, so the connection must be closed.
-
-    answerable: Whether the error is in the encryption or compression of a gossip stream. Go nodes send the text of such an error to the peer before they close
-        the connection. After other errors, they close the connection without an answer.
+    Attributes:
+        answerable: Whether the error is in the encryption or compression of a gossip stream. Go nodes send the text of such an error to the
+            peer before they close the connection. After other errors, they close it without an answer.
     """
 
     def __init__(self, text: str, answerable: bool = False) -> None:

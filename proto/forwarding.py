@@ -1,23 +1,16 @@
-"""Encodes and decodes the messages in which a follower forwards publishes.
+"""Encodes and decodes the messages with which a follower forwards publishes.
 
-A forward is a header of 10 bytes, followed by a record batch (`record_batch`) for one topic:
+A forward is a header of 10 bytes (big-endian), followed by a record batch (`record_batch`) for one topic:
 
-    format (1) | flags (1; bit 0: answer as soon as the leader has appended the records) | epoch (4) | wait (4, milliseconds)          big-endian
+    format (1) | flags (1) | epoch (4) | wait (4, milliseconds)
 
-epoch: After the leader has refused a batch, it refuses all later batches of that topic until the follower increases the epoch. This keeps records in order.
-wait: How long the leader may hold the batch if too many records of the topic are unacknowledged.
-The format is 3 for commands of the shared state, so that a leader of an earlier version refuses them.
+    format: 1, or 3 for commands of the shared state, so that a leader of an earlier version refuses them.
+    flags: Bit 0 tells the leader to answer as soon as it has appended the records.
+    epoch: After the leader has refused a batch, it refuses all later batches of that topic until the follower increases the epoch. This
+        keeps records in order.
+    wait: How long the leader may hold the batch if too many records of the topic are unacknowledged.
 
-The answer is msgpack `[index, first seq, [[position, seq, index]...]]`. The records have consecutive sequence numbers, starting at `first seq`. The list contains
-the records whose message id was published before: their positions in the batch, and the seq and index of the earlier records. These records get no new number.
-If bit 0 of the flags is set, `first seq` is 0.
-
-For a publish with acks="all", the follower asks which members have acknowledged a record. The question is:
-
-    format (2) | msgpack [topic, seq, wait (milliseconds), [member id…]]
-
-The answer is msgpack [seq…], with the last record that each member has acknowledged, or 0 if there is none.
-The leader answers when all these members have acknowledged `seq`, or after `wait`.
+`Answer` describes the leader's reply, and `Question` the extra request for a publish with acks="all".
 """
 
 from __future__ import annotations
@@ -51,12 +44,30 @@ class Forward(NamedTuple):
 
 
 class Answer(NamedTuple):
+    """The leader's answer to a forward.
+
+    It is msgpack `[index, first seq, [[position, seq, index]...]]`.
+
+    Attributes:
+        first_seq: The records have consecutive sequence numbers, starting here. 0 if bit 0 of the forward's flags is set.
+        duplicates: The records whose message id was published before. They get no new number. Maps each one's position in the batch to
+            the seq and index of the earlier record.
+    """
+
     index: int  # type: ignore[assignment]  # the Raft index; the field hides tuple.index(), which nobody calls here
     first_seq: int
     duplicates: Duplicates
 
 
 class Question(NamedTuple):
+    """Asks the leader which members have acknowledged a record, for acks="all".
+
+    The leader answers when all these members have acknowledged `seq`, or after `wait`.
+
+        question: format (the byte 2) | msgpack [topic, seq, wait (milliseconds), [member id…]]
+        answer:   msgpack [seq…], the last record that each member has acknowledged, or 0 if there is none
+    """
+
     topic: str
     seq: int
     members: tuple[str, ...]

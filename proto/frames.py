@@ -4,7 +4,8 @@
     frame: length (4 bytes), CRC-32 of the body (4 bytes), body; big-endian
     body: msgpack [kind, value, …]
 
-`backup` and `snapshot` define the kinds of frames. The last frame contains the number of frames before it, so that a reader notices an incomplete file.
+`backup` and `snapshot` define the kinds of frames. The last frame contains the number of frames before it, so that a reader notices an
+incomplete file.
 """
 
 from __future__ import annotations
@@ -30,9 +31,10 @@ class Frame(NamedTuple):
 class FileFormat(NamedTuple):
     """The format of a kind of file.
 
-    name: What error messages call the file.
-    first, last: The kinds of the first and the last frame. Each of them occurs only once.
-    shapes: {kind of frame: types of its values}
+    Attributes:
+        name: What error messages call the file.
+        first, last: The kinds of the first and the last frame. Each of them occurs only once.
+        shapes: {kind of frame: types of its values}
     """
 
     name: str
@@ -63,12 +65,7 @@ class FileFormat(NamedTuple):
             count += 1
 
     def read_frame(self, stream: IO[bytes], number: int) -> Frame:
-        """Read the next frame.
-
-        Raises WireError.
-
-        number: the number of the frame, for error messages.
-        """
+        """Read the next frame. Raises WireError, which calls the frame `number`."""
         start = stream.read(_START.size)
         if len(start) < _START.size:
             raise WireError(f"{self.name}: cut off after {number} frames")

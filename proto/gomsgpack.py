@@ -1,8 +1,8 @@
 """Reads and writes msgpack like go-msgpack, for the Raft and gossip protocols.
 
-A struct is a map with the field names as keys, sorted by their bytes. Strings and byte slices have the old raw format, never bin or str8. `Reader` accepts the
-same data as Go's decoder. `Reader` and `Frames` create no objects for unknown data. Unpacking everything first would let a peer use 60 times as much memory as it
-sends.
+A struct is a map with the field names as keys, sorted by their bytes. Strings and byte slices have the old raw format, never bin or str8.
+`Reader` accepts the same data as Go's decoder. `Reader` and `Frames` create no objects for unknown data. Unpacking everything first would
+let a peer use 60 times as much memory as it sends.
 """
 
 from __future__ import annotations
@@ -81,7 +81,8 @@ def pack_array_header(count: int) -> bytes:
 def pack_map(*pieces: bytes, fields: int) -> bytes:
     """Encode a struct from encoded pieces, in the order of the keys.
 
-    fields: the total number of fields, at most 15.
+    Args:
+        fields: The total number of fields, at most 15.
     """
     return b"".join((bytes((0x80 + fields,)), *pieces))
 
@@ -130,11 +131,10 @@ def feed(unpacker: Any, data: Data) -> None:
 
 
 class Reader:
-    """Reads structs from `data`, which must contain the whole struct.
+    """Reads a struct from `data`, which must contain all of it. Ignores later bytes.
 
-    Ignores any bytes after it.
-
-    A schema maps each known key to the method that reads its value. All methods raise WireError, with `where` and the name of the field in its message.
+    A schema maps each known key to the method that reads its value. All methods raise WireError, with `where` and the name of the field in
+    its message.
     """
 
     __slots__ = ("_data", "_unpacker", "_where")
@@ -334,7 +334,8 @@ Schema = Mapping[bytes, Callable[[Reader, bytes], Any]]
 class Frames:
     """Splits a stream into msgpack values and raw bytes.
 
-    Call `feed` with pieces of at most `PIECE` bytes, and read all complete values before you feed the next piece. An incomplete value has at most `limit` bytes.
+    Call `feed` with pieces of at most `PIECE` bytes, and read all complete values before you feed the next piece. An incomplete value has
+    at most `limit` bytes.
     """
 
     PIECE: Final = 1 << 18

@@ -1,9 +1,8 @@
-"""Encodes and decodes memberlist's messages, and the UDP packets with them.
+"""Encodes and decodes memberlist's messages and UDP packets, byte for byte.
 
-Produces the same bytes as hashicorp/memberlist.
-
-A packet has these layers, from the outside: label, encryption, CRC, compression, and one message or a compound of several. Compounds and compressed messages can
-contain each other, so the limits below apply to all layers of a packet together. If a part of a packet is invalid, the other parts are still used.
+A packet has these layers, from the outside: label, encryption, CRC, compression, and one message or a compound of several. Compounds and
+compressed messages can contain each other, so the limits below apply to all layers of a packet together. If a part of a packet is invalid,
+we still use the other parts.
 """
 
 from __future__ import annotations
@@ -54,7 +53,8 @@ _COMPRESS: Final[Schema] = {b"Algo": Reader.uint8, b"Buf": Reader.blob}
 class Packet(NamedTuple):
     """The messages of a packet, in order.
 
-    errors: A text for each part that could not be decoded.
+    Attributes:
+        errors: A text for each part that could not be decoded.
     """
 
     messages: tuple[Message, ...]
@@ -258,7 +258,8 @@ def _decode(kind: type[Any], data: bytes) -> Any:
 def _pack_ip(text: str) -> bytes:
     """Encode an IP address. Returns b"" for "". Raises ValueError.
 
-    Always encodes an IPv4 address in 4 bytes. If a Go node received the same address in 4 and in 16 bytes, it would report a conflict between two nodes.
+    An IPv4 address always takes 4 bytes. If a Go node received the same address in 4 and in 16 bytes, it would report a conflict between
+    two nodes.
     """
     if not text:
         return b""
@@ -298,8 +299,9 @@ def _check_vsn(vsn: bytes) -> bytes:
 class _Field(NamedTuple):
     """A field of a message.
 
-    zero: The value if the field is missing, or None if the field is required.
-    write: Converts the value for `pack`.
+    Attributes:
+        zero: The value if the field is missing, or None if the field is required.
+        write: Converts the value for `pack`.
     """
 
     attribute: str

@@ -3,7 +3,9 @@
 A label separates clusters that share a network. It is sent unencrypted, before each packet and at the start of each outgoing stream.
 Encryption is AES-GCM. The first key encrypts. Decryption tries all keys, so keys can be changed while the cluster is running.
 If there are keys, we refuse plain messages.
-An encrypted message is: version, nonce (12 bytes), ciphertext, tag (16 bytes). Version 0, which only old nodes send, also pads the plaintext to blocks of 16 bytes.
+
+    encrypted message: version, nonce (12 bytes), ciphertext, tag (16 bytes)
+    version 0: also pads the plaintext to blocks of 16 bytes; only old nodes send it
 """
 
 from __future__ import annotations

@@ -51,9 +51,9 @@ _Reading = Generator[None, None, StreamMessage]
 def encode_stream(message: StreamMessage | bytes, security: Security | None = None, answer: bool = False) -> bytes:
     """Encode a message for a stream.
 
-    An encoded message can be given as bytes.
-
-    answer: whether the message answers a stream that the peer has opened.
+    Args:
+        message: The message, or its bytes if it is already encoded.
+        answer: Whether the message answers a stream that the peer has opened.
     """
     guard = security or PLAIN
     plain = message if isinstance(message, bytes) else _encode_plain(message)
@@ -79,11 +79,10 @@ def _encode_plain(message: StreamMessage) -> bytes:
 
 
 class StreamDecoder:
-    """Decodes the message on a stream.
+    """Decodes the message on a stream. After a WireError, the stream must be closed.
 
-    After a WireError, the stream must be closed.
-
-    answer: whether we opened the stream, so that the message is an answer.
+    Args:
+        answer: Whether we opened the stream, so that the message is an answer.
     """
 
     def __init__(self, security: Security | None = None, answer: bool = False) -> None:

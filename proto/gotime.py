@@ -1,8 +1,11 @@
 """Encodes and decodes Go's `time.Time`, which is the `AppendedAt` of a log entry.
 
-Go's `Time.MarshalBinary` writes 15 bytes: version 1, signed seconds since 0001-01-01 (8 bytes, big endian), nanoseconds (4 bytes), and the offset of the time zone
-in minutes (2 bytes; -1 means UTC). If the offset is not a whole number of minutes, the version is 2, and one more byte contains the seconds.
-A sender with the new time format of go-msgpack writes a msgpack timestamp of 4, 8 or 12 bytes instead. This module converts such timestamps to the 15 bytes.
+Go's `Time.MarshalBinary` writes 15 bytes, big-endian:
+
+    version 1 (1) | signed seconds since 0001-01-01 (8) | nanoseconds (4) | offset of the time zone in minutes (2; -1 means UTC)
+
+If the offset is not a whole number of minutes, the version is 2, and one more byte contains the seconds.
+A sender with go-msgpack's new time format writes a msgpack timestamp of 4, 8 or 12 bytes instead. We convert it to the 15 bytes.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
-"""The messages of gRPC's standard services, health checks and reflection.
+"""The messages of gRPC's health checks and reflection (v1 and v1alpha).
 
-Reflection has the versions v1 and v1alpha.
-
-The messages are in a descriptor pool of their own, `POOL`, because the application may itself register `grpc.health.v1` in the default pool.
-We don't use grpcio-health-checking and grpcio-reflection, because they don't support reflection v1, and each release requires the latest grpcio and protobuf.
+They are in a descriptor pool of their own, `POOL`, because the application may itself register `grpc.health.v1` in the default pool.
+We don't use grpcio-health-checking and grpcio-reflection, because they don't support reflection v1, and each release requires the latest
+grpcio and protobuf.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ REFLECTION: Final = ("grpc.reflection.v1.ServerReflection", "grpc.reflection.v1a
 _STRING, _BYTES, _INT32 = Field.TYPE_STRING, Field.TYPE_BYTES, Field.TYPE_INT32
 
 # {message: (name of its oneof, fields, names of the fields outside of the oneof)}
-# A field is (name, number, type). If the type is a string, it is the name of a message in the same file. ("*", type) means a repeated field.
+# A field is (name, number, type). A string as the type names a message in the same file. ("*", type) means a repeated field.
 _REFLECTION_MESSAGES: Final[dict[str, tuple[str, list[tuple[str, int, Any]], str]]] = {
     "ServerReflectionRequest": (
         "message_request",

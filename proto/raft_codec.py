@@ -1,7 +1,8 @@
 """Encodes and decodes the messages of hashicorp/raft's network transport.
 
-A request is one byte for the type of the RPC, followed by a map. An answer is the error as a string, which is empty on success, followed by a map. Messages contain
-no length and no id, so `raft_stream` separates them. Keys that begin with `Coterie` are our own, and Go ignores them. docs/formats.md lists them.
+A request is one byte for the type of the RPC, followed by a map. An answer is the error as a string, which is empty on success, followed by
+a map. Messages contain no length and no id, so `raft_stream` separates them. Keys that begin with `Coterie` are our own, and Go ignores
+them. docs/formats.md lists them.
 """
 
 from __future__ import annotations
@@ -178,7 +179,8 @@ def usual_append_request(body: bytes | bytearray) -> AppendRequest | None:
 
     Returns None if the request does not have the usual form, so that `Reader` must decode or refuse it.
 
-    This is fast because a single publish waits for it twice. `Reader` takes 20 µs, or 80 µs if its code is not in the processor's cache.
+    This fast path exists because a single publish waits for it twice. `Reader` takes 20 µs, or 80 µs if its code is not in the processor's
+    cache.
     """
     try:
         fields = msgpack.unpackb(body, raw=True)
@@ -201,9 +203,9 @@ def usual_append_request(body: bytes | bytearray) -> AppendRequest | None:
 
 
 def _request_with_large_entry(body: bytes | bytearray) -> AppendRequest | None:
-    """Decode a request with one large entry, which contains many publishes. Copies the data of the entry only once.
+    """Decode a request with one large entry, copying the entry's data only once.
 
-    Returns None if the request does not have this form.
+    Such an entry contains many publishes. Returns None if the request does not have this form.
     """
     key = body.find(_DATA_KEY, 0, SMALL)
     length = _LENGTHS.get(body[key + len(_DATA_KEY)]) if key >= 0 else None
@@ -272,11 +274,11 @@ def decode_error(data: bytes | bytearray) -> str:
 
 # -- entries ------------------------------------------------------------------------------------------------------------------------
 #
-# This code runs for every log entry, so it must be fast. msgpack's C code decodes all entries in one call if they have the usual form. `Reader` decodes or refuses
-# entries in any other form, and is about four times slower. Go accepts only a short raw string as AppendedAt. msgpack does not report the type of a string,
-# so the fast path checks the encoded bytes.
+# This code runs for every log entry, so it must be fast. msgpack's C code decodes all entries in one call if they have the usual form.
+# `Reader` decodes or refuses entries in any other form, and is about four times slower. Go accepts only a short raw string as AppendedAt.
+# msgpack does not report the type of a string, so the fast path checks the encoded bytes.
 
-# Limits the memory that a request with tiny entries can use. Our leaders send at most 4096 entries in a request, and Go leaders at most 1024.
+# Limits the memory that a request with tiny entries can use. Our leaders send at most 4096 entries per request, Go leaders at most 1024.
 MAX_ENTRIES: Final = 16_384
 
 _ENTRIES_OF: Final = "AppendEntries.Entries"
@@ -309,7 +311,9 @@ def encode_entries(entries: Sequence[Entry] | None) -> bytes:
 def decode_entries(segment: Data) -> tuple[Entry, ...] | None:
     """Decode the array of entries. Returns None for nil.
 
-    Raises WireError if Go's decoder would refuse the data, if an entry is nil, which would crash a Go node, or if there are more than MAX_ENTRIES entries.
+    Raises:
+        WireError: Go's decoder would refuse the data, an entry is nil (which would crash a Go node), or there are more than MAX_ENTRIES
+            entries.
     """
     reader = Reader(segment, _ENTRIES_OF)
     if reader.is_nil(b""):
@@ -520,7 +524,8 @@ def _seen(reader: Reader, name: bytes) -> tuple[Seen, ...]:
 class _Field(NamedTuple):
     """A field of a message.
 
-    zero: The value if the field is missing. Fields whose key begins with `Coterie` are omitted if they have this value.
+    Attributes:
+        zero: The value if the field is missing. Fields whose key begins with `Coterie` are omitted if they have this value.
     """
 
     attribute: str
@@ -641,7 +646,8 @@ def encode_configuration(configuration: Configuration) -> bytes:
 def decode_configuration(data: bytes) -> Configuration:
     """Decode a configuration. Like Go, accepts unknown values of `suffrage`.
 
-    Raises WireError for data that would crash a Go follower. To protect Go followers, decode each configuration entry before you append it to the log.
+    Raises WireError for data that would crash a Go follower. To protect Go followers, decode each configuration entry before you append it
+    to the log.
     """
     fields = Reader(data, "configuration").struct(_CONFIGURATION)
     return Configuration(fields.get(b"Servers", ()))

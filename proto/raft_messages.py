@@ -30,8 +30,9 @@ STAGING: Final = 2
 class Entry(NamedTuple):
     """A log entry. It is a tuple because Python creates tuples quickly.
 
-    data, extensions: None means a nil slice of Go.
-    appended_at: When the leader appended the entry, in the format of Go's `Time.MarshalBinary` (15 or 16 bytes). b"" if unknown.
+    Attributes:
+        data, extensions: None means a nil slice of Go.
+        appended_at: When the leader appended the entry, in the format of Go's `Time.MarshalBinary` (15 or 16 bytes). b"" if unknown.
     """
 
     index: int  # type: ignore[assignment]  # the log index; the field hides tuple.index(), which nobody calls here
@@ -105,9 +106,11 @@ class Notes(NamedTuple):
 
     A coterie leader adds it to some AppendRequests.
 
-    token: The last token that the receiver has sent in `AppendResponse.doubt`, or 0.
-    settled_at: The receiver has all its lost entries again when its log matches the leader's up to this index. 0 while the leader does not know the index.
-    seen: The latest positions of the servers that the leader knows.
+    Attributes:
+        token: The last token that the receiver has sent in `AppendResponse.doubt`, or 0.
+        settled_at: The receiver has all its lost entries again when its log matches the leader's up to this index. 0 while the leader does
+            not know the index.
+        seen: The latest positions of the servers that the leader knows.
     """
 
     token: int = 0
@@ -119,8 +122,9 @@ class Notes(NamedTuple):
 class AppendRequest:
     """AppendEntries (Raft paper, 5.3).
 
-    entries: None in some heartbeats of Go leaders.
-    notes: Only coterie leaders send them.
+    Attributes:
+        entries: None in some heartbeats of Go leaders.
+        notes: Only coterie leaders send them.
     """
 
     header: Header
@@ -140,12 +144,14 @@ FULL: Final = 2
 class AppendResponse:
     """The answer to an AppendRequest.
 
-    last_index: The last index in the follower's log. On success, a Go follower sends the last index from *before* this request.
+    Only coterie followers send `conflict`, `doubt` and `room`.
 
-    Only coterie followers send these fields:
-    conflict: If the logs do not match, the term of the follower's entry at prev_index, and the first index of that term.
-    doubt: A token above 0 while the follower may lack entries that it has acknowledged earlier. Such an answer does not count towards a quorum.
-    room: LOW while the follower's disk has less free space than its reserve. FULL while the follower stores no entries for that reason.
+    Attributes:
+        last_index: The last index in the follower's log. On success, a Go follower sends the last index from *before* this request.
+        conflict: If the logs do not match, the term of the follower's entry at prev_index, and the first index of that term.
+        doubt: A token above 0 while the follower may lack entries that it has acknowledged earlier. Such an answer does not count towards a
+            quorum.
+        room: LOW while the follower's disk has less free space than its reserve. FULL while the follower stores no entries for that reason.
     """
 
     header: Header
@@ -162,7 +168,8 @@ class AppendResponse:
 class VoteRequest:
     """RequestVote (Raft paper, 5.2).
 
-    seen: The last position (term, index) of the voter that the candidate knows, or (0, 0) if it knows none. Go candidates send None.
+    Attributes:
+        seen: The last position (term, index) of the voter that the candidate knows, or (0, 0) if it knows none. Go candidates send None.
     """
 
     header: Header
@@ -177,8 +184,9 @@ class VoteRequest:
 class VoteResponse:
     """The answer to a VoteRequest.
 
-    doubt: as in AppendResponse.
-    peers: a deprecated field of Go, which is always nil.
+    Attributes:
+        doubt: As in AppendResponse.
+        peers: A deprecated field of Go, which is always nil.
     """
 
     header: Header
@@ -192,8 +200,9 @@ class VoteResponse:
 class PreVoteRequest:
     """Asks whether the receiver would vote for the sender.
 
-    term: the sender's current term plus one.
-    seen: as in VoteRequest.
+    Attributes:
+        term: The sender's current term plus one.
+        seen: As in VoteRequest.
     """
 
     header: Header
@@ -205,9 +214,12 @@ class PreVoteRequest:
 
 @attrs.define(frozen=True)
 class PreVoteResponse:
-    """The answer to a PreVoteRequest. doubt: as in AppendResponse.
+    """The answer to a PreVoteRequest.
 
-    seen: If the voter has seen the candidate's log at a later position (term, index) than it has now, that position. Only coterie voters send it.
+    Attributes:
+        doubt: As in AppendResponse.
+        seen: The position (term, index) at which the voter has seen the candidate's log, if that log now ends earlier. Only coterie voters
+            send it.
     """
 
     header: Header
@@ -221,9 +233,7 @@ class PreVoteResponse:
 class TimeoutNowRequest:
     """Asks the receiver to start an election immediately.
 
-    The leader sends this to transfer leadership.
-
-    term: Go leaders send 0.
+    The leader sends this to transfer leadership. Go leaders send `term` 0.
     """
 
     header: Header
@@ -235,13 +245,12 @@ class TimeoutNowResponse:
     header: Header
 
 
-# Values of SnapshotVersion, which is the format of the snapshot. hashicorp/raft accepts 0 and 1, and refuses other versions before it stores anything.
+# Values of SnapshotVersion, the format of the snapshot. hashicorp/raft accepts 0 and 1, and refuses others before it stores anything.
 # If we sent our format as version 1, a Go server would store the snapshot, and could then not start again.
 GO_SNAPSHOT: Final = 1
 OWN_SNAPSHOT: Final = 100
-OTHER_FORM: Final = (
-    "unsupported snapshot version"  # how hashicorp/raft's error for other versions begins; our servers answer in the same way
-)
+# How hashicorp/raft's error for other versions begins. Our servers answer in the same way.
+OTHER_FORM: Final = "unsupported snapshot version"
 
 
 @attrs.define(frozen=True)
@@ -273,7 +282,8 @@ class SnapshotResponse:
 class RpcError:
     """An answer that contains an error.
 
-    body: The message that was sent with the error, or None if Go sent nil.
+    Attributes:
+        body: The message that was sent with the error, or None if Go sent nil.
     """
 
     error: str

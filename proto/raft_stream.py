@@ -35,7 +35,8 @@ Item = TypeVar("Item")
 class SnapshotData(NamedTuple):
     """A part of the snapshot that follows a SnapshotRequest.
 
-    last: Whether the snapshot is complete. The last chunk may be empty.
+    Attributes:
+        last: Whether the snapshot is complete. The last chunk may be empty.
     """
 
     chunk: bytes
@@ -72,7 +73,10 @@ class _Decoder(ABC, Generic[Item]):
 
     @abstractmethod
     def _usual(self, data: bytes) -> Item | None:
-        """Decode `data` in one call if it is exactly one message of the most frequent kind, because a single publish waits for it. Otherwise return None."""
+        """Decode `data` if it is exactly one message of the most frequent kind.
+
+        Returns None otherwise. This fast path exists because a single publish waits for it.
+        """
 
     @abstractmethod
     def _next(self) -> Item | None:
@@ -82,7 +86,7 @@ class _Decoder(ABC, Generic[Item]):
 class RequestDecoder(_Decoder[Request | SnapshotData]):
     """Decodes the requests that a server receives, and the snapshots between them.
 
-    Raises WireError for all data after which a Go server closes the connection. Also raises WireError for a nil entry, which would crash a Go server.
+    Raises WireError for all data after which a Go server closes the connection, and for a nil entry, which would crash a Go server.
     """
 
     def __init__(self, max_message: int = MAX_MESSAGE) -> None:

@@ -1,6 +1,4 @@
-"""Encodes and decodes record batches.
-
-They contain published records in the Raft log, in the buffer and on streams.
+"""Encodes and decodes batches of records for the Raft log, buffer and streams.
 
 A Raft entry contains all records that were published together, as msgpack with one batch for each topic:
 
@@ -10,8 +8,9 @@ A Raft entry contains all records that were published together, as msgpack with 
     batch  = [topic, time, [record...]]         time: milliseconds since the epoch when the batch was created
     record = data | [data, message id | nil, headers | nil]
 
-The first byte of an entry's data shows its kind: an array (`90`-`9f`, `dc`, `dd`) is a record batch, and `{` is a roster command. Nodes skip unknown kinds.
-All nodes must agree which entries are valid, because sequence numbers depend on that. So the limits below are part of the format, and not settings.
+The first byte of an entry's data shows its kind: an array (`90`-`9f`, `dc`, `dd`) is a record batch or a topic command (format 3), and
+`{` is a roster command. Nodes skip unknown kinds. All nodes must agree which entries are valid, because sequence numbers depend on that.
+So the limits below are part of the format, and not settings.
 """
 
 from __future__ import annotations
@@ -52,8 +51,9 @@ class UnknownFormat(WireError):
 class Batch(NamedTuple):
     """The records of one topic in an entry.
 
-    data: The encoded batch.
-    plain: Whether no record has a message id or headers.
+    Attributes:
+        data: The encoded batch.
+        plain: Whether no record has a message id or headers.
     """
 
     topic: str
@@ -96,9 +96,9 @@ def encode_batch(topic: str, time: int, records: list[Record]) -> Batch:
 def encode_entry(batches: Sequence[bytes], log_time: int | None = None, shared: bool = False) -> bytes:
     """Encode a Raft entry from 1 to 65,533 encoded batches.
 
-    Uses format 1 if there is no log time.
-
-    shared: whether a batch has commands for the shared state.
+    Args:
+        log_time: If None, the entry has format 1, unless `shared` is set.
+        shared: Whether a batch has commands for the shared state.
     """
     timed = log_time is not None or shared
     length, form = len(batches) + 1 + timed, SHARED if shared else TIMED if timed else 1
@@ -179,9 +179,12 @@ def _ends(data: bytes, start: int, count: int) -> Iterator[int]:
 def decode_batch(data: bytes, most_headers: int = MAX_RECORDS) -> Batch:
     """Decode a single batch.
 
-    Raises WireError if the data is not exactly one valid batch.
+    Args:
+        most_headers: The maximum number of headers of a record. Keep the default for batches from the log, because all nodes must agree
+            which of them are valid.
 
-    most_headers: The maximum number of headers of a record. Keep the default for batches from the log, because all nodes must agree which of them are valid.
+    Raises:
+        WireError: The data is not exactly one valid batch.
     """
     try:
         value = _whole(data, most_headers)

@@ -7,8 +7,9 @@ Supports the log entries that add or remove a member, and the document in snapsh
               RemoveNode  {"id":"n1"}
     document  {"version":1,"members":[member, …]}      sorted by the bytes of the ids; each member has the same fields as in AddNode
 
-The encoder writes the same bytes as Go's encoding/json, and the decoder accepts everything that a Go node writes. All nodes, including later versions, must agree
-which entries are valid. So the limits below are part of the format, and the code must not depend on the interpreter's limits for nesting or digits.
+The encoder writes the same bytes as Go's encoding/json, and the decoder accepts everything that a Go node writes. All nodes, including
+later versions, must agree which entries are valid. So the limits below are part of the format, and the code must not depend on the
+interpreter's limits for nesting or digits.
 """
 
 from __future__ import annotations
@@ -28,16 +29,16 @@ VERSION: Final = 1  # the version of the document
 _STRING: Final = re.compile(r'"(?:[^"\\]|\\.)*+"?', re.DOTALL)  # this takes linear time, even if the string does not end
 _BASE64: Final = re.compile("(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?")
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")
-_ESCAPED: Final = {
-    ord(c): f"\\u{ord(c):04x}" for c in "<>&\u2028\u2029"
-}  # JSON does not require escapes for these characters, but Go writes them
+# JSON does not require escapes for these characters, but Go writes them.
+_ESCAPED: Final = {ord(c): f"\\u{ord(c):04x}" for c in "<>&\u2028\u2029"}
 
 
 class RosterRow(NamedTuple):
     """A member of the roster.
 
-    addr: its gossip address.
-    meta: its gossip metadata, or None for a nil map of Go.
+    Attributes:
+        addr: Its gossip address.
+        meta: Its gossip metadata, or None for a nil map of Go.
     """
 
     id: str
@@ -58,7 +59,9 @@ class RosterRow(NamedTuple):
 class RosterCommand(NamedTuple):
     """Adds or removes a member.
 
-    op: "add" adds `row`, or replaces the row with the same id. "remove" removes the row with the id of `row`, and ignores its other fields.
+    Attributes:
+        op: "add" adds `row`, or replaces the row with the same id. "remove" removes the row with the id of `row`, and ignores its other
+            fields.
     """
 
     op: Literal["add", "remove"]

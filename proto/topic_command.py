@@ -26,7 +26,8 @@ _DELETE, _RETAIN = 1, 2
 class Rule(NamedTuple):
     """The retention of topics that match `pattern`.
 
-    records, size, age: The limits. None means that another rule decides. The age is in milliseconds, and 0 means no limit.
+    Attributes:
+        records, size, age: The limits. None means that another rule decides. The age is in milliseconds, and 0 means no limit.
     """
 
     pattern: str

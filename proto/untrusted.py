@@ -1,9 +1,7 @@
-"""Decodes data from clients without blocking other threads for long.
+"""Decodes JSON, base64 and protobuf from clients without stalling other threads.
 
-Supports JSON, base64 and protobuf. Also encodes answers.
-
-The usual decoders are C functions, and no other thread can run until they return. So this module refuses large requests with too many parts before it decodes them,
-and decodes long strings in slices.
+The usual decoders are C functions, and no other thread can run until they return. So this module refuses large requests with too many parts
+before it decodes them, and decodes long strings in slices. It also encodes answers.
 """
 
 from __future__ import annotations
@@ -30,7 +28,8 @@ MAX_STRINGS: Final = 4096
 MAX_BESIDE: Final = 64 << 10  # bytes outside of strings
 MAX_SHORT: Final = 4 << 20  # total bytes of all strings with up to LONG bytes
 
-# Maximum number of fields in a protobuf message with more than SLICE bytes, including nested fields. In small nested messages, 32 bytes count as one field.
+# Maximum number of fields in a protobuf message with more than SLICE bytes, including nested fields.
+# In small nested messages, 32 bytes count as one field.
 MAX_FIELDS: Final = 1 << 18
 
 _CONSTANT: Final = re.compile(rb"NaN|Infinity")
@@ -220,7 +219,8 @@ def _weight(message: Any, body: bytes, at: int, end: int, most: int) -> int:
 
     Stops after about `most` fields, or at a malformed field.
 
-    message: The descriptor of the message.
+    Args:
+        message: The descriptor of the message.
     """
     weight = 0
     while at < end and weight <= most:

@@ -22,7 +22,7 @@ LOOPBACK: Final = "127.0.0.1"
 
 _NAME = re.compile(r"(?=.{1,253}\Z)[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?(\.[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?)*\.?\Z")
 _SIOCGIFADDR: Final = 0x8915
-# An address that is reserved for documentation. Connecting a UDP socket to it sends nothing, but reveals the interface of the default route.
+# An address reserved for documentation. Connecting a UDP socket to it sends nothing, but reveals the interface of the default route.
 _ELSEWHERE: Final = ("203.0.113.1", 9)
 
 
@@ -141,13 +141,14 @@ def leaves_machine(address: Address) -> bool:
 def advertised(bind: Address, port: int, advertise: str = "") -> Address:
     """Return the address at which other nodes can reach a server.
 
-    Raises AddressError if `advertise` is not the address of a single host.
-
     Args:
         bind: The configured address of the server.
         port: The port that the server has bound.
-        advertise: The configured address for other nodes. If it is "", uses the host in `bind`, or if that means all interfaces, `local_ipv4()`.
-            If its port is 0, uses `port`.
+        advertise: The configured address for other nodes. If its port is 0, we use `port`. If it is "", we use the host in `bind`, or
+            `local_ipv4()` if `bind` means all interfaces.
+
+    Raises:
+        AddressError: `advertise` is not the address of a single host.
     """
     if advertise:
         wanted = parse_address(advertise)

@@ -1,8 +1,8 @@
 """Limits the processor time that a port spends on each remote address.
 
-Reading any input costs processor time, and all threads of a node share one interpreter. So each address may use `SHARE` of a processor for the data that it sends,
-and up to `SAVED` seconds in a burst. If an address uses more, the server slows it down or refuses its requests. Clients on this machine are not limited, and on
-ports that require a certificate, no client is limited.
+Reading any input costs processor time, and all threads of a node share one interpreter. So each address may use `SHARE` of a processor for
+the data that it sends, and up to `SAVED` seconds in a burst. If an address uses more, the server slows it down or refuses its requests. The
+limit does not apply to clients on this machine, or to ports that require a certificate.
 """
 
 from __future__ import annotations

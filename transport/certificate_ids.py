@@ -1,8 +1,7 @@
-"""Reads the ids of nodes from certificates.
+"""Reads node ids from certificates whose chain the caller has verified.
 
-The caller must have verified the certificate's chain.
-
-The subject alternative names contain the id as a DNS name. If the id is not a DNS name, they contain the URI `coterie://node/<id>` (percent-encoded).
+The subject alternative names contain the id as a DNS name. If the id is not a DNS name, they contain the URI `coterie://node/<id>`
+(percent-encoded).
 """
 
 from __future__ import annotations
@@ -34,11 +33,9 @@ def node_uri(node_id: str) -> str:
 
 @functools.lru_cache(maxsize=1024)
 def is_client_only(certificate: bytes) -> bool:
-    """Return whether the extended key usage of a certificate excludes servers.
+    """Return whether the extended key usage of a DER certificate excludes servers.
 
     No node has such a certificate, because nodes are servers.
-
-    certificate: In DER.
     """
     from cryptography import x509
     from cryptography.x509.oid import ExtendedKeyUsageOID
@@ -77,7 +74,6 @@ def node_ids(certificate: bytes) -> frozenset[str]:
     found = {name for name in names.get_values_for_type(x509.DNSName) if is_dns_name(name)}
     uris = names.get_values_for_type(x509.UniformResourceIdentifier)
     others = (urllib.parse.unquote(uri.removeprefix(NODE_URI)) for uri in uris if uri.startswith(NODE_URI))
-    found.update(
-        node_id for node_id in others if not is_dns_name(node_id)
-    )  # if an id is a valid DNS name, gRPC accepts only the DNS name, so ignore the URI here too
+    # If an id is a valid DNS name, gRPC accepts only the DNS name, so we ignore the URI here too.
+    found.update(node_id for node_id in others if not is_dns_name(node_id))
     return frozenset(found)

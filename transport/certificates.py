@@ -21,14 +21,13 @@ def load(setting: str, path: str, data: bytes) -> list[x509.Certificate]:
     try:
         return x509.load_pem_x509_certificates(data)
     except ValueError as error:
-        broken = (
-            f": {error}" if b"-----BEGIN CERTIFICATE-----" in data else ""
-        )  # the library's error is useful only if the file contains a certificate
+        # The library's error is useful only if the file contains a certificate.
+        broken = f": {error}" if b"-----BEGIN CERTIFICATE-----" in data else ""
         raise TlsFileError(setting, path, f"contains no certificate in PEM ('-----BEGIN CERTIFICATE-----'){broken}") from None
 
 
 def check_ca(path: str, data: bytes, now: datetime.datetime) -> tuple[datetime.datetime, datetime.datetime]:
-    """Return from when to when the CA certificate that expires last is valid.
+    """Return the validity period of the CA certificate that expires last.
 
     During a rotation, the file may also contain expired certificates.
     """
@@ -95,9 +94,10 @@ def check_key(settings: TlsSettings, leaf: x509.Certificate, data: bytes) -> Non
 
 
 def authority_of(chain: list[x509.Certificate], ca: bytes) -> x509.Certificate | None:
-    """Return the authority in `ca` that issued the last certificate of a chain, or that is itself part of the chain.
+    """Return the authority in `ca` that vouches for a chain, or None.
 
-    If there are several, returns the one that expires last.
+    It either issued the last certificate of the chain, or is itself part of the chain. If there are several, we return the one that expires
+    last.
     """
     found = [authority for authority in x509.load_pem_x509_certificates(ca) if _issued(chain[-1], authority) or authority in chain]
     return max(found, key=lambda authority: authority.not_valid_after_utc, default=None)

@@ -1,7 +1,7 @@
 """Limits the connections to a port, so that idle ones cannot lock out real peers.
 
-A new connection is *unproven* until it has sent a complete, valid request. If the limit is reached, a new connection evicts the oldest unproven connection, unless
-that one is less than `GRACE` seconds old. Proven connections are never evicted. Legitimate peers connect again after an eviction.
+A new connection is *unproven* until it has sent a complete, valid request. At the limit, a new connection evicts the oldest unproven one,
+unless that is less than `GRACE` seconds old. Proven connections are never evicted. Legitimate peers reconnect after an eviction.
 This does not protect against attackers who send valid requests on every connection. Against them, use TLS with a CA.
 """
 
@@ -14,9 +14,8 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 GRACE: Final = 0.25  # seconds before a new connection can be evicted
-SHARE: Final = (
-    8  # a port uses at most 1/SHARE of the file descriptors, which leaves enough for files, outgoing connections and the application
-)
+# A port uses at most 1/SHARE of the file descriptors, which leaves enough for files, outgoing connections and the application.
+SHARE: Final = 8
 LEAST: Final = 64  # a port may always have this many connections
 ENOUGH: Final = 1 << 16  # open files that a node needs at most
 

@@ -36,7 +36,8 @@ class TlsError(OSError):
 class TlsFileError(ValueError):
     """A file with certificates or a key cannot be used.
 
-    setting: "ca", "cert" or "key", as in `TlsSettings`.
+    Attributes:
+        setting: "ca", "cert" or "key", as in `TlsSettings`.
     """
 
     def __init__(self, setting: str, path: str, remedy: str) -> None:

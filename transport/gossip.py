@@ -1,9 +1,8 @@
 """The gossip transport, compatible with hashicorp/memberlist.
 
-It uses UDP packets and TCP streams on one port.
-
-One thread receives all packets. Each incoming stream has its own thread. A stream contains one request and one answer, and both must arrive before one deadline.
-`connection_limit` limits the number of streams, and `budget` limits the processor time that each address can use.
+It uses UDP packets and TCP streams on one port. One thread receives all packets, and each incoming stream has its own thread. A stream
+contains one request and one answer, and both must arrive before one deadline. `connection_limit` limits the number of streams, and `budget`
+limits the processor time that each address can use.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ RECEIVE_BUFFER: Final = 2 << 20
 READ_BYTES: Final = 64 << 10
 LEAVING: Final = 32  # evicted streams whose threads have not ended yet
 FREE_PORT_ATTEMPTS: Final = 32
-# After we answer a stream with an error, we read the rest of the stream, within these limits. Otherwise, a TCP reset could discard the answer.
+# After we answer a stream with an error, we read its rest within these limits. Otherwise, a TCP reset could discard the answer.
 LINGER: Final = 0.5  # seconds
 LINGER_BYTES: Final = 4 << 20
 
@@ -56,8 +55,9 @@ class GossipTransport:
         advertise: The `host:port` at which other nodes reach this node. "" means the bound address.
         security: The label and the encryption keys. None means no label and no encryption.
         on_packet(messages, errors, source): Called for each datagram. `errors` describes the parts that could not be decoded.
-        on_stream(message, source): Called for each request on a stream. Returns the answer, or None for no answer. The answer to a PushPull is this node's state.
-        on_push_pull(message, source): Called with the state of the other node, to merge it. As in Go nodes, this happens after the answer was sent.
+        on_stream(message, source): Called for each request on a stream. Returns the answer, or None for no answer. The answer to a
+            PushPull is this node's state.
+        on_push_pull(message, source): Called with the other node's state, to merge it. As in Go nodes, we call it after sending the answer.
 
     Raises:
         AddressError, BindError.
@@ -86,7 +86,7 @@ class GossipTransport:
         self._counts = Counters()
         self._complain = Complaints(f"{name}/gossip", self._counts)
         self.budget = Budget(self._complain)
-        # Encrypted packets are not charged. Otherwise, an attacker could replay such a packet with a member's address, and use up the budget of that member.
+        # We don't charge encrypted packets. Otherwise, an attacker could replay one from a member's address and use up its budget.
         self._charges_packets = security is None or not security.encrypts
         self._lock = threading.Lock()
         self._streams: dict[_Stream, threading.Thread] = {}
@@ -139,8 +139,12 @@ class GossipTransport:
     def send(self, ip: str, port: int, messages: Sequence[Message | bytes], crc: bool = False) -> bool:
         """Send a datagram. Never blocks.
 
-        Returns False if the local socket refuses the datagram, for example because the address is unreachable. A probe can then fail immediately.
-        Raises ValueError if there are more than 255 messages.
+        Returns:
+            False if the local socket refuses the datagram, for example because the address is unreachable. A probe can then ask its helpers
+                at once.
+
+        Raises:
+            ValueError: There are more than 255 messages.
         """
         packet = encode_packet(messages, crc, self._security)
         try:

@@ -1,9 +1,8 @@
-"""Makes calls and opens streams to other nodes, over cached gRPC channels.
+"""Makes non-blocking calls and opens streams to other nodes over gRPC.
 
-Never blocks.
-
-There is one channel for each peer. gRPC cannot change the certificates of a channel, so when they change, the next call opens a new channel. The old channel is
-closed when its last call has ended. If certificates contain node ids, a channel accepts only the node that `NodeAddress` names.
+We cache one channel for each peer. gRPC cannot change the certificates of a channel, so when they change, the next call opens a new
+channel. The old channel closes when its last call has ended. If certificates contain node ids, a channel accepts only the node that
+`NodeAddress` names.
 """
 
 from __future__ import annotations
@@ -52,11 +51,13 @@ Metadata = tuple[tuple[str, str | bytes], ...]
 class Answer(NamedTuple):
     """The result of a call.
 
-    body: The reply, or None if the call failed.
-    code: The name of a `grpc.StatusCode`.
-    text: The details of the status.
-    trailing: The trailing metadata from the server.
-    sent: False only if the request cannot have reached the server. After a timeout or a lost connection, the server may have carried it out.
+    Attributes:
+        body: The reply, or None if the call failed.
+        code: The name of a `grpc.StatusCode`.
+        text: The details of the status.
+        trailing: The trailing metadata from the server.
+        sent: False only if the request cannot have reached the server. After a timeout or a lost connection, the server may have carried it
+            out.
     """
 
     body: bytes | None
@@ -67,7 +68,7 @@ class Answer(NamedTuple):
 
 
 class ChannelObserver(Protocol):
-    """Counts the channels of a pool, for the metrics. Any thread may call the methods."""
+    """Counts a pool's channels for the metrics. Any thread may call the methods."""
 
     def dialled(self) -> None: ...
     def reused(self) -> None: ...
@@ -290,7 +291,7 @@ class ChannelPool:
             if unused:
                 self._retired.discard(entry)
         if unused:
-            # Closing a channel waits for the thread of the call that has just ended. This is that thread, so close the channel in another one.
+            # Closing a channel waits for the thread of the call that has just ended. We are in that thread, so close it in another one.
             threading.Thread(target=entry.close, name=f"{self._name}-close", daemon=True).start()
 
     def _stream_ended(self, entry: _Channel, stream: ClientStream) -> None:

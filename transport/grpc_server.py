@@ -1,10 +1,8 @@
-"""A gRPC server whose methods receive and return bytes.
+"""A gRPC server whose methods receive and return bytes (protobuf or JSON).
 
-Clients may use protobuf or JSON.
-
-Three thread pools prevent one kind of call from blocking another: *control* for short calls such as health checks, *work* for calls that wait for the cluster or
-a handler, and *streams* with a thread for each open stream. The number of streams is limited, and the server refuses more immediately.
-gRPC starts a method, which occupies a thread, as soon as the headers of a call arrive. The request may never follow, so the number of such calls is limited too.
+Three thread pools keep one kind of call from blocking another. *Control* runs short calls such as health checks. *Work* runs calls that
+wait for the cluster or a handler. *Streams* has a thread for each open stream, up to a limit beyond which the server refuses new ones.
+A call occupies a thread as soon as its headers arrive. Its request may never follow, so we limit the number of such calls too.
 """
 
 from __future__ import annotations
@@ -36,7 +34,7 @@ CLIENT_STREAMS: Final = 256
 NODE_STREAMS: Final = 128
 STREAMS_PER_NODE: Final = 16  # enough for a change of leader, and for lost connections that this node has not noticed yet
 SPARE_STREAM_THREADS: Final = 8  # threads that refuse streams above the limit
-# Calls that may wait until their address is within its budget. This is less than HALF_CALLS, because all of them may continue at the same time.
+# Calls that may wait until their address is within its budget. Less than HALF_CALLS, because all of them may continue at once.
 WAITING: Final = 16
 LONGEST_WAIT: Final = 5.0  # maximum seconds that such a call waits
 # Bytes. Control methods always answer requests up to this size. Otherwise, a flood of requests could make the node look dead to probes.
@@ -59,22 +57,22 @@ OPTIONS: Final = (
     # Our clients send a ping every 10 s. By default, gRPC's server would close such connections with `too_many_pings`.
     ("grpc.http2.min_recv_ping_interval_without_data_ms", 5_000),
     ("grpc.http2.max_ping_strikes", 0),
-    (
-        "grpc.server_handshake_timeout_ms",
-        int(2 * HANDSHAKE_TIMEOUT * 1000),
-    ),  # for TLS and the first HTTP/2 frames; gRPC's default is two minutes
+    # For TLS and the first HTTP/2 frames. gRPC's default is two minutes.
+    ("grpc.server_handshake_timeout_ms", int(2 * HANDSHAKE_TIMEOUT * 1000)),
 )
 
 Kind = Literal["control", "work", "client_stream", "server_stream", "bidi"]
 
 
 class Method(NamedTuple):
-    """A method of a gRPC service. The signature of `serve` depends on `kind`:
+    """A method of a gRPC service.
 
-    "control", "work": (bytes, Call) -> bytes
-    "client_stream": (Iterator[bytes], Call) -> bytes
-    "server_stream": (bytes, Call) -> Iterator[bytes]
-    "bidi": (Iterator[bytes], Call) -> Iterator[bytes]
+    The signature of `serve` depends on `kind`:
+
+        "control", "work": (bytes, Call) -> bytes
+        "client_stream": (Iterator[bytes], Call) -> bytes
+        "server_stream": (bytes, Call) -> Iterator[bytes]
+        "bidi": (Iterator[bytes], Call) -> Iterator[bytes]
     """
 
     kind: Kind
@@ -86,8 +84,9 @@ class Method(NamedTuple):
 class Refused(Exception):
     """A method raises this to end its call with a status.
 
-    code: The name of a `grpc.StatusCode`.
-    trailing: Trailing metadata to send.
+    Attributes:
+        code: The name of a `grpc.StatusCode`.
+        trailing: Trailing metadata to send.
     """
 
     def __init__(self, code: str, text: str, trailing: tuple[tuple[str, str | bytes], ...] = ()) -> None:
@@ -132,11 +131,10 @@ class Call:
             callback()
 
     def wait(self, on_done: Callable[[Callable[[], Any]], Any], timeout: float | None) -> None:
-        """Block until `on_done` reports a result.
+        """Block until there is a result, the call ends, or `timeout` seconds pass.
 
-        Returns earlier if the call ends, or after `timeout` seconds.
-
-        on_done: Receives the callback that ends the wait.
+        Args:
+            on_done: Receives the callback that reports the result.
         """
         woken = threading.Event()
         on_done(woken.set)
@@ -173,7 +171,7 @@ class StreamLimits:
 
     Args:
         clients: Maximum number of streams for clients.
-        nodes: Maximum number of additional streams for nodes. An address can have `STREAMS_PER_NODE` of them for each member that gossip knows there.
+        nodes: Maximum number of additional streams for nodes. An address gets `STREAMS_PER_NODE` for each member that gossip knows there.
         per_host: Maximum number of streams for clients at one address. None means that there is no such limit.
     """
 
@@ -246,7 +244,7 @@ class GrpcServer:
         self._control = ThreadPoolExecutor(CONTROL_THREADS + HALF_CALLS + WAITING, thread_name_prefix=f"{prefix}grpc-control")
         self._work = ThreadPoolExecutor(work_threads + HALF_CALLS + WAITING, thread_name_prefix=f"{prefix}grpc-work")
         self._streams = ThreadPoolExecutor(streams, thread_name_prefix=f"{prefix}grpc-stream")
-        # There is no grace period, so that new calls are never refused. The request of a real client follows its headers immediately, long before an eviction.
+        # No grace period, so that we never refuse a new call. A real client's request follows its headers long before an eviction.
         self._half_calls = {kind: ConnectionLimit(HALF_CALLS, grace=0.0) for kind in ("control", "work", "server_stream")}
         options = (*OPTIONS, ("grpc.max_allowed_incoming_connections", allowed_connections(MAX_CONNECTIONS)))
         self._server = grpc.server(self._work, options=options, maximum_concurrent_rpcs=MAX_CALLS)
@@ -420,7 +418,10 @@ class GrpcServer:
 
 
 def credentials(tls: Tls) -> grpc.ServerCredentials:
-    """Return server credentials with the latest certificates of `tls`. gRPC's core calls `fetch` for each handshake."""
+    """Return server credentials that always use the latest certificates of `tls`.
+
+    gRPC's core calls `fetch` for each handshake.
+    """
     given = [tls.state]
 
     def fetch() -> grpc.ServerCertificateConfiguration | None:

@@ -1,8 +1,6 @@
 """Runs an ASGI application with uvicorn in a thread.
 
-Protects the port with limits.
-
-There are limits on the number of connections, the time to send a request and to read the answer, and the memory of all request bodies and unread answers.
+We limit the number of connections, the time to send a request or read an answer, and the memory for request bodies and unread answers.
 We don't run the server in the application's event loop, because the management API must answer even if the application blocks its loop.
 """
 
@@ -48,7 +46,7 @@ _WIRE_LOG.setLevel(logging.ERROR)
 
 
 def _is_not_a_cancellation(record: logging.LogRecord) -> bool:
-    """Return False for the error of a cancelled request, to hide it.
+    """Filter out the errors of cancelled requests.
 
     Requests are cancelled only when the server stops.
     """
@@ -339,11 +337,14 @@ class _BoundedProtocol(H11Protocol):
     # -- answers --------------------------------------------------------------------------------------------------------------
 
     def pause_writing(self) -> None:
-        """Start the timeout for a client that does not read its answer. uvicorn calls this when the write buffer is full."""
+        """Start the timeout for a client that does not read its answer.
+
+        uvicorn calls this when the write buffer is full.
+        """
         super().pause_writing()
         self.unread[self] = None
         while sum(one.transport.get_write_buffer_size() for one in self.unread) > UNREAD_BYTES:
-            # The longest wait, because a client that reads waits only for moments.
+            # Drop the client that has waited longest, because a client that reads waits only for moments.
             next(iter(self.unread))._drop_reader("the unread answers of all connections exceed the limit")
         if self in self.unread and self._unread_timer is None:
             self._unread_timer = self.loop.call_later(

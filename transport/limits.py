@@ -1,6 +1,7 @@
 """Counts what a transport refuses or drops, and logs it at a limited rate.
 
-For each reason, the log contains at most one line per period, with the number of suppressed lines. So a peer that keeps sending garbage cannot fill the disk.
+For each reason, we log at most one line per period, with the number of suppressed lines. So a peer that keeps sending garbage cannot fill
+the disk.
 """
 
 from __future__ import annotations

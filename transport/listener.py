@@ -40,7 +40,7 @@ def bind_socket(address: Address, kind: socket.SocketKind, setting: str) -> sock
     try:
         if family == socket.AF_INET6 and address.everywhere:
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
-        if kind == socket.SOCK_STREAM:  # with this option, two UDP sockets could share a port
+        if kind == socket.SOCK_STREAM:  # not for UDP, where this option would let two sockets share a port
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         sock.bind(target)
         if kind == socket.SOCK_STREAM:

@@ -1,8 +1,9 @@
 """Writes log records without ever blocking the caller.
 
-A log handler can block, for example on a full pipe or a hanging disk. An actor that waits for the handler can stop the whole cluster (etcd-io/etcd issue 22214).
-So `Log` only creates the record, and a daemon thread passes it to the application's logger. Levels, filters and handlers work as usual.
-We don't use `logging.handlers.QueueHandler`, because the application would have to install it in front of each of its handlers.
+A log handler can block, for example on a full pipe or a hanging disk. An actor that waits for the handler can stop the whole cluster
+(etcd-io/etcd issue 22214). So `Log` only creates the record, and a daemon thread passes it to the application's logger. Levels, filters and
+handlers work as usual. We don't use `logging.handlers.QueueHandler`, because the application would have to install it in front of each of
+its handlers.
 """
 
 from __future__ import annotations
@@ -28,7 +29,8 @@ Item = tuple[logging.Logger, logging.LogRecord]
 class Backlog:
     """The queue of log records, and the thread that writes them.
 
-    elsewhere: number of records that our own log handlers dropped. `dropped` includes them.
+    Attributes:
+        elsewhere: The number of records that our own log handlers dropped. `dropped` includes them.
     """
 
     def __init__(self, most: int = MAX_WAITING) -> None:

@@ -30,7 +30,8 @@ class Lookup(OSError):
 
     The message contains the reason, but not the name.
 
-    ttl: How many seconds this result is valid.
+    Attributes:
+        ttl: How many seconds this result is valid.
     """
 
     def __init__(self, text: str, ttl: float = 0.0) -> None:
@@ -58,7 +59,8 @@ class Target(NamedTuple):
 class Records(NamedTuple):
     """The records of a name.
 
-    ttl: How many seconds all records are valid, or 0 if unknown.
+    Attributes:
+        ttl: How many seconds all records are valid, or 0 if unknown.
     """
 
     values: tuple[Any, ...]
@@ -66,11 +68,12 @@ class Records(NamedTuple):
 
 
 class Resolver:
-    """Resolves names.
+    """Resolves names. All methods block for up to `LIFETIME` seconds.
 
-    All methods block for up to `LIFETIME` seconds, and raise Lookup.
+    They raise Lookup if they find no records.
 
-    servers: The DNS servers for all names. If there are none, uses the system's resolver and the servers in `/etc/resolv.conf`.
+    Args:
+        servers: The DNS servers for all names. If there are none, we use the system's resolver and the servers in `/etc/resolv.conf`.
     """
 
     def __init__(self, servers: Sequence[Address] = ()) -> None:

@@ -1,8 +1,7 @@
 """The client of the Raft transport, compatible with hashicorp/raft.
 
-It has one connection to a peer, and sends requests without waiting for answers.
-
-`RaftPeer` reconnects after each failure, with a back-off that only an answer resets. It never repeats a request, because Raft itself decides what to send again.
+`RaftPeer` has one connection to a peer, and sends requests without waiting for answers. It reconnects after each failure, with a back-off
+that only an answer resets. It never repeats a request, because Raft itself decides what to send again.
 """
 
 from __future__ import annotations
@@ -31,8 +30,8 @@ from coterie.transport.tls_stream import TlsReader, TlsSession, check_node, dial
 __all__ = ["RaftPeer", "identify"]
 
 ANSWER_TIMEOUT: Final = 5.0  # seconds
-# Seconds without a TCP acknowledgement after which a connection is closed. After a network failure, the kernel would otherwise wait longer and longer between its
-# retransmissions. The kernel of a slow or stopped process still acknowledges data. The connection to such a process lasts until ANSWER_TIMEOUT.
+# Seconds without a TCP acknowledgement after which we close a connection. After a network failure, the kernel would otherwise wait longer
+# and longer between retransmissions. The kernel of a slow or stopped process still acknowledges data, so ANSWER_TIMEOUT applies there.
 UNACKNOWLEDGED: Final = 1.5
 DIAL_TIMEOUT: Final = 1.0
 BACK_OFF_FIRST: Final = 0.05
@@ -56,16 +55,18 @@ class _Session:
 class RaftPeer:
     """Keeps a connection to the peer at `address` open until `close()`.
 
-    A thread of this object calls the callbacks, which must not block. It calls on_connected first, then on_response for each answer, and on_disconnected last.
+    The callbacks run in a thread of this object and must not block. For each connection, `on_connected` comes first, then `on_response` for
+    each answer, and `on_disconnected` last.
 
     Args:
-        on_response(token, response): Called once for each request that `send` accepted. `response` is None if the connection ended before the answer arrived.
+        on_response(token, response): Called once for each request that `send` accepted. `response` is None if the connection ended before
+            the answer arrived.
         peer: The id that the server must have, or "" for any server. If a server with another id answers, the connection is closed.
         timeout: The connection is closed if a request is unanswered for this many seconds.
         tls: The TLS configuration, or None for plain TCP.
 
     Raises:
-        AddressError.
+        AddressError: `address` is not valid.
     """
 
     def __init__(
@@ -115,7 +116,8 @@ class RaftPeer:
 
         Connection attempts alternate between both. Does not close an open connection. Raises AddressError.
 
-        instead: Whether to use only the new address.
+        Args:
+            instead: Whether to use only the new address.
         """
         other = parse_address(address) if address else None
         first = self._addresses[0]
@@ -289,9 +291,9 @@ class RaftPeer:
 
 
 def give_up_after(sock: socket.socket, seconds: float) -> None:
-    """Let the kernel close the connection if the peer stops acknowledging data.
+    """Let the kernel close the connection if data stays unacknowledged for `seconds`.
 
-    seconds: How long the peer's kernel may acknowledge nothing. Has no effect on systems without TCP_USER_TIMEOUT.
+    Has no effect on systems without TCP_USER_TIMEOUT.
     """
     if hasattr(socket, "TCP_USER_TIMEOUT"):
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(seconds * 1000))

@@ -1,8 +1,7 @@
 """The protocol of a Raft connection, without sockets.
 
-Converts received bytes to callbacks, and answers to bytes.
-
-`Serving` is the server's side, and `Calling` the client's side. Requests have no ids, so the server must send answers in the order of the requests.
+Converts received bytes to callbacks, and answers to bytes. `Serving` is the server's side, and `Calling` the client's side. Requests have
+no ids, so the server must send answers in the order of the requests.
 """
 
 from __future__ import annotations
@@ -73,7 +72,8 @@ class Serving:
 
     Only one thread may call `feed`. Any thread may answer requests.
 
-    send(bytes): Sends or queues all bytes, or ends the connection and returns False. Must not block or call this object, which holds a lock.
+    Args:
+        send: Sends or queues all bytes, or ends the connection and returns False. Must not block or call this object, which holds a lock.
     """
 
     def __init__(
@@ -143,9 +143,10 @@ class Serving:
     def wait_for_room(self, most: int, most_bytes: int) -> None:
         """Block while too many requests are unanswered.
 
-        Not reading meanwhile is back-pressure for the peer.
+        We don't read meanwhile, which is back-pressure for the peer.
 
-        most, most_bytes: The limits for the number of requests and their size.
+        Args:
+            most, most_bytes: The limits for the number of requests and their size.
         """
         with self._lock:
             while not self._ended and (len(self._unanswered) >= most or self._unanswered_bytes > most_bytes):
@@ -218,7 +219,7 @@ class Calling:
 
     Returns the token of each request exactly once, either with the answer or from `open_tokens`.
 
-    Any thread may call `asked`, but the order of the calls must be the order in which the requests are sent. Only the connection's thread may call other methods.
+    Any thread may call `asked`, but only in the order in which the requests are sent. Only the connection's thread may call other methods.
     """
 
     __slots__ = ("_asked", "_decoder", "_on_response", "_waiting", "answered")
@@ -240,7 +241,7 @@ class Calling:
 
         Raises WireError, and errors of the callback.
         """
-        # Only this thread may use the decoder. `asked` is called before a request is sent, so the decoder knows each request before the answer arrives.
+        # Only this thread may use the decoder. `asked` runs before a request is sent, so each request is queued here before its answer.
         while self._asked:
             self._decoder.expect(self._asked.popleft())
         for response in self._decoder.feed(data):

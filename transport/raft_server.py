@@ -1,8 +1,8 @@
-"""The server of the Raft transport, which is compatible with hashicorp/raft.
+"""The server of the Raft transport, compatible with hashicorp/raft.
 
-Each connection has a thread that decodes requests and calls `on_request`. Any thread may answer a request. The server sends answers in the order of the requests.
-If input cannot be decoded, or if the peer's TLS certificate does not belong to the sender of a request, the server closes the connection.
-All memory is limited. If a connection has too many unanswered requests, the server stops reading from it, which is back-pressure for the sender.
+Each connection has a thread that decodes requests and calls `on_request`. Any thread may answer, and the server sends the answers in the
+order of the requests. The server closes a connection if its input is invalid, or if its TLS certificate does not belong to the sender.
+All memory is limited. If a connection has too many unanswered requests, the server stops reading from it (back-pressure).
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ class RaftServer:
 
     Args:
         on_request(handle, request): Called in the connection's thread, in the order of the requests. Must not block.
-        on_snapshot_data(handle, data): Called for each part of the snapshot after a SnapshotRequest. `data` is None if the connection ends early.
-            May block, which delays only that connection. Without this callback, the data is dropped.
+        on_snapshot_data(handle, data): Called for each part of the snapshot after a SnapshotRequest. `data` is None if the connection
+            ends early. May block, which delays only that connection. Without this callback, the data is dropped.
         on_closed(header): Called when a connection has ended. `header` is the header of its last request, or None if there was none.
 
     Raises:

@@ -1,6 +1,6 @@
-"""Sends a snapshot (InstallSnapshot) on a separate connection.
+"""Sends a snapshot (InstallSnapshot) to a Raft server.
 
-So the snapshot delays neither heartbeats nor entries.
+It uses a separate connection, so that it delays neither heartbeats nor entries.
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ def send_snapshot(
     Blocks until the server has restored the state.
 
     Args:
-        timeout: Seconds without progress after which the transfer fails. The answer may take longer, so that a server with a slow disk does not receive the
-            snapshot again. We add the time that sending took, and a second for each `STORED` bytes.
+        timeout: Seconds without progress after which the transfer fails. For the answer we add the time that sending took, and a second
+            for each `STORED` bytes. Otherwise, a server with a slow disk would receive the snapshot again.
         opened: Called with the socket, so that another thread can close the connection.
         node_id: The node that must answer. This is checked if certificates contain node ids. None means any node.
 

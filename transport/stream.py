@@ -47,8 +47,9 @@ def hang_up(sock: socket.socket) -> None:
 def dial(address: Address, timeout: float, dialling: Callable[[socket.socket], None] = lambda sock: None) -> socket.socket:
     """Return a connected TCP socket in blocking mode. Raises DialError.
 
-    timeout: Maximum seconds for each IP address of the host.
-    dialling: Called with the socket before it connects, so that another thread can shut it down.
+    Args:
+        timeout: Maximum seconds for each IP address of the host.
+        dialling: Called with the socket before it connects, so that another thread can shut it down.
     """
     failure: OSError | None = None
     try:
@@ -77,8 +78,9 @@ def dial(address: Address, timeout: float, dialling: Callable[[socket.socket], N
 class OutStream:
     """The sending half of a connection. The caller must close it before the socket.
 
-    `send` writes to the socket in the caller's thread, which avoids a thread switch. A writer thread sends the data that the kernel does not accept immediately.
-    If more than `bound` bytes are queued, the stream closes the connection. The peer has then not read for so long that the data is stale.
+    `send` writes to the socket in the caller's thread, which avoids a thread switch. A writer thread sends the data that the kernel does
+    not accept immediately. If more than `bound` bytes are queued, the stream closes the connection. The peer has then not read for so long
+    that the data is stale.
     """
 
     def __init__(self, sock: socket.socket, name: str, bound: int = BACKLOG_BYTES) -> None:
@@ -105,11 +107,10 @@ class OutStream:
         return self._queued
 
     def secure(self, seal: Callable[[bytes], bytes]) -> None:
-        """Encrypt all data with `seal`.
+        """Encrypt all data with `seal`. Must be called before the first `send`.
 
-        Must be called before the first `send`.
-
-        seal: Returns the encrypted data. Raises OSError if the TLS session has ended.
+        Args:
+            seal: Returns the encrypted data. Raises OSError if the TLS session has ended.
         """
         self._seal = seal
 

@@ -1,9 +1,8 @@
-"""Creates the TLS contexts of a node.
+"""Creates the TLS contexts of a node, and reloads them when their files change.
 
-Reloads certificates and keys when their files change.
-
-If a CA is configured, servers require client certificates (mutual TLS). If not, clients verify servers with the CA certificates of the operating system.
-`certificates` checks each file when it is read, because OpenSSL reports many mistakes only when a handshake fails, and then with messages such as "PEM lib".
+If a CA is configured, servers require client certificates (mutual TLS). If not, clients verify servers with the CA certificates of the
+operating system. `certificates` checks each file when we read it. OpenSSL would report many mistakes only when a handshake fails, and with
+messages such as "PEM lib".
 """
 
 from __future__ import annotations
@@ -42,12 +41,14 @@ class TlsSettings:
     """Which files a node or client uses for TLS, and how it verifies its peers.
 
     Attributes:
-        ca: File with the CA certificates that verify peers. If empty, clients use the CAs of the operating system, and servers require no certificates.
+        ca: File with the CA certificates that verify peers. If empty, clients use the CAs of the operating system, and servers require no
+            certificates.
         cert: File with our own certificate. A client may have none.
         key: File with the private key of `cert`.
         server_name: The name that a server's certificate must contain, instead of the host to which we connect.
         skip_verify: Whether to accept any certificate of a server.
-        node_id: The id that the certificate of this node must contain. Other nodes' certificates must then contain their ids too. Empty: no check of ids.
+        node_id: The id that this node's certificate must contain. Other nodes' certificates must then contain their ids too. If empty, we
+            don't check ids.
     """
 
     ca: str = ""
@@ -87,7 +88,8 @@ class TlsFiles:
 class TlsState:
     """The contents of the files, and the TLS contexts that use them.
 
-    number: Increases with each change.
+    Attributes:
+        number: Increases with each change.
     """
 
     number: int
@@ -101,14 +103,16 @@ class TlsState:
 class Tls:
     """The TLS configuration of a node or client.
 
-    The constructor raises TlsFileError if the files cannot be used.
-
-    A thread checks once per second whether the files have changed. Checking at each handshake could block on a hanging disk. After a change, new connections use the
-    new files, and open connections continue. If the changed files cannot be used, the old ones remain in use, so you can replace them one by one.
+    A thread checks once per second whether the files have changed, because a check at each handshake could block on a hanging disk. After a
+    change, new connections use the new files, and open connections continue. If the changed files cannot be used, the old ones remain in
+    use, so you can replace them one by one.
 
     Args:
         role: "node" or "client". A client runs no server, and needs no certificate.
         watch: Whether to reload the files when they change, until `close`.
+
+    Raises:
+        TlsFileError: The files cannot be used.
     """
 
     def __init__(
@@ -178,9 +182,7 @@ class Tls:
         return bool(self.mutual and self.settings.node_id)
 
     def refusal(self, certificate: bytes, node_id: str | None = None) -> str:
-        """Return why this certificate does not prove that the peer is a node.
-
-        Returns "" if it does prove that.
+        """Return why this certificate does not prove that the peer is a node, or "".
 
         Args:
             certificate: The peer's verified certificate in DER, or b"" if it has none.

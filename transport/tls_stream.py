@@ -1,7 +1,8 @@
 """TLS for sockets that one thread reads while other threads write.
 
-Two threads must not use an `ssl.SSLSocket` at the same time, and `SSLSocket` does not support MSG_DONTWAIT. So `TlsSession` encrypts and decrypts in memory, and
-the socket itself remains a plain socket. A lock protects the session. No thread waits for the socket while it holds this lock.
+Two threads must not use an `ssl.SSLSocket` at the same time, and `SSLSocket` does not support MSG_DONTWAIT. So `TlsSession` encrypts and
+decrypts in memory, and the socket itself remains a plain socket. A lock protects the session. No thread waits for the socket while it holds
+this lock.
 """
 
 from __future__ import annotations
@@ -123,11 +124,10 @@ class TlsSession:
             self._incoming.write(data)
 
     def seal(self, data: bytes | memoryview) -> bytes:
-        """Encrypt `data`.
+        """Encrypt `data`. Raises ssl.SSLError.
 
-        The result starts with any pending TLS messages, such as alerts. Raises ssl.SSLError.
-
-        Encrypted bytes must be sent in the order in which they were created. So only this method returns them, and `OutStream.send` calls it under a lock.
+        The result starts with any pending TLS messages, such as alerts. Encrypted bytes must be sent in the order in which they were
+        created. So only this method returns them, and `OutStream.send` calls it under a lock.
         """
         with self._lock:
             rest = memoryview(data)
@@ -136,11 +136,13 @@ class TlsSession:
             return self._outgoing.read()
 
     def open(self, data: bytes | None) -> tuple[bytes, bool]:
-        """Decrypt received bytes.
+        """Decrypt received bytes. Raises ssl.SSLError.
 
-        Returns the plaintext, and whether there are TLS messages that the next `seal` must send. Raises ssl.SSLError.
+        Args:
+            data: The received bytes, or b"" at the end of the connection. None decrypts the bytes that arrived together with the handshake.
 
-        data: The received bytes, or b"" at the end of the connection. None decrypts the bytes that arrived together with the handshake.
+        Returns:
+            The plaintext, and whether there are TLS messages that the next `seal` must send.
         """
         with self._lock:
             if data:
@@ -154,10 +156,8 @@ class TlsSession:
                 self.ended = True
             except ssl.SSLWantReadError:
                 pass
-            except (
-                ssl.SSLZeroReturnError,
-                ssl.SSLEOFError,
-            ):  # an end without a close message is harmless, because the decoders notice incomplete messages
+            except (ssl.SSLZeroReturnError, ssl.SSLEOFError):
+                # An end without a close message is harmless, because the decoders notice incomplete messages.
                 self.ended = True
             return text[0] if len(text) == 1 else b"".join(text), self._outgoing.pending > 0
 

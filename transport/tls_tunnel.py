@@ -1,10 +1,8 @@
-"""A local TLS proxy for gRPC clients.
+"""A local TLS proxy for gRPC clients, which can verify a server only by DNS name.
 
-A gRPC client itself can verify a server only by its DNS name.
-
-The proxy is used if `tls_skip_verify` is on, and for nodes whose id is not a DNS name. gRPC connects to a Unix socket without TLS. For each connection,
-two threads forward the bytes over our own TLS connection. Anyone who can open the socket can use our certificate,
-so the socket is in a directory that only this user can open.
+We use the proxy if `tls_skip_verify` is on, and for nodes whose id is not a DNS name. gRPC connects to a Unix socket without TLS. For each
+connection, two threads forward the bytes over our own TLS connection. Anyone who can open the socket can use our certificate, so the socket
+is in a directory that only this user can open.
 """
 
 from __future__ import annotations

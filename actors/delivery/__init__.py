@@ -1,1 +1,1 @@
-"""Delivers records, commands and reads to the application's handler, and writes dead letters."""
+"""Delivers records, commands and reads to the handler, and writes dead letters."""

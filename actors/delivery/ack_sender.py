@@ -1,7 +1,8 @@
 """Sends this node's acknowledgements to the leader.
 
-Acknowledgements are cumulative: a sequence number covers all earlier records of the topic. Usually the node sends only the numbers that have changed. An
-*announcement* contains the numbers of all topics. The node sends one to each new leader, and repeats it regularly, because the leader may have dropped this node.
+Acknowledgements are cumulative: a sequence number covers all earlier records of the topic. Usually the node sends only the numbers that
+have changed. An *announcement* contains the numbers of all topics. The node sends one to each new leader, and repeats it regularly, because
+the leader may have dropped this node.
 """
 
 from __future__ import annotations
@@ -20,8 +21,8 @@ MAX_PAUSE: Final = 10  # the longest pause between announcements, as a multiple 
 FREQUENT_ANNOUNCEMENTS: Final = 3  # number of announcements to a leader after which those with many topics become less frequent
 ANNOUNCED_PER_SECOND: Final = 1000  # average number of topics per second in these less frequent announcements
 
-SendAcks = Callable[[str, dict[str, int], bool, Sequence[HandlerTrouble] | None], bool]
 # (leader id, {topic: seq}, whether this is an announcement, troubles as in `AcksArrived`) -> whether the acknowledgements were sent
+SendAcks = Callable[[str, dict[str, int], bool, Sequence[HandlerTrouble] | None], bool]
 
 
 class AckSender:
@@ -33,7 +34,7 @@ class AckSender:
         batch: Number of newly acknowledged records after which they are sent immediately, because a publisher may wait for them.
         to_subscriber: Receives the acknowledgements while this node leads.
         send: Sends the acknowledgements to a leader on another node. Must not block.
-        troubles(announce): Returns the problems of the handler. announce: whether an announcement will contain them.
+        troubles: Returns the problems of the handler. Its argument says whether they are for an announcement.
     """
 
     def __init__(
@@ -77,7 +78,11 @@ class AckSender:
         self.acked[topic], self._announce = seq, True
 
     def by_all(self, topic: str, seq: int) -> int:
-        """Return the last record that all handlers of this node have acknowledged. seq: That of the main handler."""
+        """Return the last record that all handlers of this node have acknowledged.
+
+        Args:
+            seq: The last record that the main handler has acknowledged.
+        """
         return (
             seq
             if topic in CHANNELS
@@ -85,18 +90,22 @@ class AckSender:
         )
 
     def others_changed(self, topics: Iterable[str], announce: bool) -> None:
-        """Another handler of this node has acknowledged records of these topics. announce: it has taken acknowledgements back."""
+        """Note that another handler of this node has acknowledged records in `topics`.
+
+        Args:
+            announce: Whether that handler has taken acknowledgements back.
+        """
         self._changed.update((topic, self.acked.get(topic, 0)) for topic in topics)
         self._announce |= announce
 
     def set_leader(self, leader: str, term: int) -> None:
-        """Set the leader. A new leader gets an announcement at the next `flush`. leader: "" if no leader is known."""
+        """Set the leader ("" if unknown). The next `flush` announces to a new leader."""
         if leader and (leader, term) != (self._leader, self._term):
             self._announce, self._announcements = True, 0
         self._leader, self._term = leader, term
 
     def flush(self) -> None:
-        """Send changes immediately if a publisher may wait for them. Otherwise collect changes for `ACK_PAUSE`."""
+        """Send changes now if a publisher may wait for them, else after `ACK_PAUSE`."""
         if self._announce or self._unsent >= self._batch:
             self._send_changes()
         elif self._send_at is None and (self._changed or self.troubles_changed):

@@ -1,8 +1,8 @@
-"""Delivers the committed records of each topic to the application's handler, in order.
+"""Delivers the committed records of each topic to the handler, in order.
 
-Each topic has a cursor, and at most one `Deliver` of a topic is at the handler. Therefore a topic whose records fail does not delay the others. After `attempts`
-failures, a record becomes a dead letter. Without a handler the cursor stays, but the node acknowledges the records that it stores, so that it does not block
-publishers.
+Each topic has a cursor, and at most one `Deliver` of a topic is at the handler. Therefore a topic whose records fail does not delay the
+others. After `attempts` failures, a record becomes a dead letter. Without a handler the cursor stays, but the node acknowledges the records
+that it stores, so that it does not block publishers.
 """
 
 from __future__ import annotations
@@ -59,16 +59,19 @@ RECALL_TIMEOUT: Final = 10.0  # seconds after which delivery starts without an a
 
 @attrs.define(frozen=True, kw_only=True)
 class DeliverySettings:
-    """Settings of the actors that deliver to the application's handler. Times are in seconds, sizes in bytes. The defaults are those of `Config`.
+    """Settings of the actors that deliver to the application's handler.
+
+    Times are in seconds, sizes in bytes. The defaults are those of `Config`.
 
     Attributes:
         limits: The publisher's limits. A handler call longer than `slow_member_timeout` is reported to the leader.
-        retry: Pause before the handler gets a record again that it failed to handle.
+        retry: Pause before the node retries a record that the handler failed to handle.
         attempts: Number of failures after which a record becomes a dead letter. 0: never.
         deliver_from: See `Config`.
         memory: Bytes of records that may wait for the handler in the memory of each actor.
         directory: Directory for temporary files. None: the system's temporary directory.
-        snapshot_every, snapshot_bytes: Number of commands, or bytes of commands, after which the next snapshot of the handler's state is due.
+        snapshot_every: Number of commands after which the next snapshot of the handler's state is due.
+        snapshot_bytes: The same limit, in bytes of commands.
     """
 
     limits: Limits = attrs.field(factory=Limits)
@@ -94,10 +97,11 @@ class CommandsMoved:
 
 
 class FollowRecords:
-    """An `AdditionalDelivery` asks the main `Delivery` for all messages about records, from now on.
+    """Subscribes an `AdditionalDelivery` to the main `Delivery`'s record messages.
 
-    topics: A pattern. The messages omit other topics.
-    acked: {topic: last acknowledged record} of that handler, which the leader must wait for. None: it need not.
+    Attributes:
+        topics: A pattern. The messages omit other topics.
+        acked: {topic: last acknowledged record} of the additional handler. None if the leader need not wait for that handler.
     """
 
     __slots__ = ("acked", "delivery", "topics")
@@ -107,7 +111,7 @@ class FollowRecords:
 
 
 class Followed:
-    """The answer to `FollowRecords`. ends: {topic: last record so far}."""
+    """The answer to `FollowRecords`, with {topic: last record so far} in `ends`."""
 
     __slots__ = ("ends", "topology")
 
@@ -116,9 +120,13 @@ class Followed:
 
 
 class OldRecords:
-    """The records that existed when this node had started and found the leader. They can still arrive, and handlers that begin `now` don't get them.
+    """Marks the records that existed when this node first found the leader.
 
-    index: Index of the last log entry. seqs: {topic: last record}, instead of the index on a node outside the quorum.
+    These records can still arrive. Handlers that begin `now` don't get them.
+
+    Attributes:
+        index: Index of the last log entry.
+        seqs: {topic: last record}. A node outside the quorum uses this instead of `index`.
     """
 
     __slots__ = ("index", "seqs")
@@ -144,7 +152,7 @@ class OthersAcknowledged:
 
 
 class HandlerPositions(Protocol):
-    """Stores the position of this node's handler on other nodes. The methods must not block."""
+    """Stores the handler's position on other nodes. The methods must not block."""
 
     def report(self, moved: Mapping[str, int], everything: Callable[[], Mapping[str, int]]) -> None:
         """Send positions to the other nodes.
@@ -170,7 +178,7 @@ _SHARED: Final = frozenset({NewBatches, Stored, Restored, Topology})  # messages
 
 
 def _about(message: Any, topics: str) -> Any:
-    """Return a message of `_SHARED` without topics that don't match a pattern. None if nothing is left."""
+    """Filter a `_SHARED` message by a topic pattern. Return None if nothing is left."""
     if topics == ALL_TOPICS or message.__class__ is Topology:
         return message
     if message.__class__ is NewBatches:
@@ -310,7 +318,7 @@ class Delivery(Actor[DeliveryMessage]):
         ends = self._acks.acked | {name: topic.last for name, topic in self._topics.items()}
         ends = {name: last for name, last in ends.items() if name not in CHANNELS and fnmatchcase(name, message.topics)}
         if message.acked is not None:
-            message.acked.update(ends)  # until that handler begins, the leader must not take it for one that has lost everything
+            message.acked.update(ends)  # until that handler begins, the leader must not conclude that it has lost all records
         self._others = {urn: other for urn, other in self._others.items() if other.delivery.is_alive()}
         self._others[message.delivery.actor_urn] = message
         self._acks.others = [(other.topics, other.acked) for other in self._others.values() if other.acked is not None]
@@ -353,7 +361,10 @@ class Delivery(Actor[DeliveryMessage]):
         self._acks.on_wake(now)
 
     def on_stop(self) -> None:
-        """Wait up to `STOP_TIMEOUT` for the records at the handler. Unfinished records are delivered again after the next start."""
+        """Wait up to `STOP_TIMEOUT` for the handler to finish its records.
+
+        The node delivers unfinished records again after its next start.
+        """
         until = time.monotonic() + STOP_TIMEOUT
         for topic in self._topics.values():
             if topic.outstanding is not None:
@@ -392,7 +403,10 @@ class Delivery(Actor[DeliveryMessage]):
                     self._acks.acknowledge(batch.topic, batch.last_seq)
 
     def _restored(self, message: Restored) -> None:
-        """Continue after the node has installed a snapshot. Its records are in the buffer. Missing records are reported as a gap."""
+        """Continue after the node has installed a snapshot.
+
+        The snapshot's records are in the buffer. Missing records are reported as a gap.
+        """
         for name, next_seq in message.next_seqs.items():
             if name in CHANNELS:
                 continue
@@ -406,14 +420,17 @@ class Delivery(Actor[DeliveryMessage]):
             self.log.warning("this node lacks the records in log entries %d to %d, and does not deliver them", *message.unknown)
 
     def _report_unknown(self) -> None:
-        """Report the log entries whose records are lost, once there is a handler. The topics are unknown, so no cursor moves."""
+        """Report log entries whose records are lost.
+
+        Their topics are unknown, so no cursor moves.
+        """
         unknown, self._unknown = self._unknown, []
         for first, last in unknown:
             self._counters["gaps"] += 1
             self._emit(ReplicationGap(time=time.time(), term=self._topology.term, first_index=first, last_index=last))
 
     def _stored(self, topics: dict[str, tuple[int, int]]) -> None:
-        """Process a change in the buffer. topics: {topic: (first retained seq, next seq)}."""
+        """Process a change in the buffer: {topic: (first retained seq, next seq)}."""
         self._ready.update(dict.fromkeys(topics))
         for name, (first, _) in topics.items():
             topic = self._topics.get(name)
@@ -423,7 +440,10 @@ class Delivery(Actor[DeliveryMessage]):
                 self._retries.pop(name, None)
 
     def _refill(self, topic: TopicQueue) -> None:
-        """Read the next batches from the buffer. If the buffer has not stored them yet, the buffer writer sends `Stored` later."""
+        """Read the next batches from the buffer.
+
+        If the buffer has not stored them yet, the buffer writer sends `Stored` later.
+        """
         before = topic.held
         while True:
             try:
@@ -496,7 +516,8 @@ class Delivery(Actor[DeliveryMessage]):
         if topic.topic == self._letters.topic:
             letters = [read_letter(seq, batch.time, record) for seq, record in enumerate(records, topic.cursor)]
         message = Deliver(topic.topic, topic.cursor, records, batch.index, batch.time, topic.attempt, self.node, batch.trace, letters)
-        # A round trip to a busy process takes several milliseconds. With few records, prefer exact positions, so that a crash repeats fewer records.
+        # A round trip to a busy process takes several milliseconds, so send several batches when far behind.
+        # With few records, prefer exact positions, so that a crash repeats fewer records.
         if topic.last - batch.last_seq >= FAR_BEHIND and letters is None and topic.attempt == 1:
             message.later = topic.after_front(MAX_RECORDS)
         topic.started = time.monotonic()
@@ -513,7 +534,8 @@ class Delivery(Actor[DeliveryMessage]):
         self._ready[name] = None
         if isinstance(future.error, pykka.ActorDeadError):
             if self._handler is not None and self._handler.actor_stopped.is_set():
-                self.log.info("the handler actor has stopped; records wait for a new one")  # also at each normal stop, and the status warns
+                # Only info: this also happens at each normal stop, and the status has a warning.
+                self.log.info("the handler actor has stopped; records wait for a new one")
                 self._set_handler(None, died=True)
             return
         result = Delivered.of(future)
@@ -526,7 +548,11 @@ class Delivery(Actor[DeliveryMessage]):
             self._failed(topic, result.error, by_handler=future.error is None and future.get() is result)
 
     def _failed(self, topic: TopicQueue, error: BaseException, by_handler: bool) -> None:
-        """Retry the record later, or write a dead letter. by_handler: The handler itself raised the error. Only these failures count towards a dead letter."""
+        """Retry the record later, or write a dead letter.
+
+        Args:
+            by_handler: Whether the handler itself raised the error. Only these failures count towards a dead letter.
+        """
         self._counters["delivery_errors"] += 1
         topic.attempt += 1
         topic.errors += 1
@@ -561,7 +587,10 @@ class Delivery(Actor[DeliveryMessage]):
         self._ready[name] = None
 
     def _log_seldom(self, key: Hashable, log: Callable[..., None], text: str, error: BaseException | None = None) -> None:
-        """Log a failure, unless one with the same key was logged recently. The first log line contains the traceback of `error`."""
+        """Log a failure, unless one with the same key was logged recently.
+
+        The first log line contains the traceback of `error`.
+        """
         held = self._repeats.held_back(key)
         if held is not None:
             log("%s%s", text, not_logged(held), exc_info=None if held else error)
@@ -569,7 +598,7 @@ class Delivery(Actor[DeliveryMessage]):
     # -- cursors --------------------------------------------------------------------------------------------------------------
 
     def _advance(self, topic: TopicQueue, count: int) -> None:
-        """Move the cursor past `count` records that were handled, skipped, or became dead letters."""
+        """Move the cursor past `count` handled, skipped or dead-lettered records."""
         self._move(topic, topic.cursor + count)
         self._metrics.delivered(topic.topic, count)
 
@@ -590,7 +619,10 @@ class Delivery(Actor[DeliveryMessage]):
         self._emit(ReplicationGap(time=time.time(), term=self._topology.term, topic=topic.topic, first_missing=first, last_missing=last))
 
     def _show_position(self, topic: str, seq: int) -> None:
-        """Update the position in the metrics. A node that never had a handler has no position, but a node whose handler died has one."""
+        """Update the position in the metrics.
+
+        A node that never had a handler has no position, but a node whose handler died has one.
+        """
         self._metrics.position(topic, seq if self._handler is not None or self._handler_died else None)
 
     def _store_cursors(self) -> None:
@@ -610,7 +642,7 @@ class Delivery(Actor[DeliveryMessage]):
         self._acks.set_leader(topology.leader_id, topology.term)
 
     def _recall(self, now: float) -> None:
-        """Ask the other nodes for the handler's position. This disk has none, because the node is new or its disk was replaced."""
+        """Ask the other nodes for the handler's position, which a new disk lacks."""
         assert self._positions is not None
         self._recall_at, self._recall_until = None, self._recall_until or now + RECALL_TIMEOUT
         self._positions.recall(self._from_end, lambda cursors: self.ref.send(Recalled(cursors)))
@@ -641,16 +673,17 @@ class Delivery(Actor[DeliveryMessage]):
         self._report_at = now + REPORT_INTERVAL
 
     def _all_cursors(self) -> dict[str, int]:
-        """Return {topic: sequence number of the next record}, for topics in which the handler has handled records."""
+        """Return {topic: next seq} for the topics in which the handler has progressed."""
         idle = {name: acked + 1 for name, acked in self._acks.acked.items() if name not in self._topics and name not in CHANNELS}
         return idle | {name: topic.cursor for name, topic in self._topics.items() if topic.cursor > 1}
 
     # -- reports --------------------------------------------------------------------------------------------------------------
 
     def _troubles(self, announce: bool) -> list[HandlerTrouble]:
-        """Return the topics in which the handler fails. For an announcement, also return topics in which the handler doesn't return.
+        """Return the topics in which the handler fails.
 
-        The current leader notices such topics itself, but a new leader doesn't know them yet.
+        An announcement also includes the topics in which the handler doesn't return. The current leader notices such topics itself, but a
+        new leader doesn't know them yet.
         """
         late = time.monotonic() - self._settings.limits.slow_member_timeout
         found = [topic for topic in self._topics.values() if topic.outstanding is not None and topic.since < late] if announce else []

@@ -1,7 +1,7 @@
 """Delivers records to the handlers of a node besides the main one.
 
-Each has a `Delivery` actor, with positions of its own. The main `Delivery` tells it where the topics end when it begins, and passes on all later messages about
-records. So both see the same records in the same order.
+Each handler has its own `Delivery` actor and its own positions. When that actor begins, the main `Delivery` tells it where the topics end,
+and then passes on all later messages about records. So both see the same records in the same order.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ class AdditionalDelivery(Delivery):
     """Delivers to one additional handler.
 
     Args:
-        handler: Its registration, with all fields set. For `each="node"` its positions are stored, and the leader waits for it like for the main handler. For
-            `each="process"` there are neither, and this actor ends with the handler.
-        old: None: not known yet. Then it arrives as a message, and a handler that begins `now` waits for it.
+        handler: Its registration, with all fields set. With `each="node"`, the node stores its positions, and the leader waits for it as
+            for the main handler. With `each="process"`, neither happens, and this actor ends with the handler.
+        old: None if not known yet. It then arrives as a message, and a handler that begins `now` waits for it.
         main: The main `Delivery`.
         cursors: Stores the positions. Only used for `each="node"`.
-        metrics: Those of this handler alone.
+        metrics: The metrics of this handler alone.
     """
 
     def __init__(
@@ -61,7 +61,7 @@ class AdditionalDelivery(Delivery):
     ) -> None:
         name = handler.name or ""
         self._old, self._skips_old = old, False
-        self._new = True  # whether it has no position from before
+        self._new = True  # whether the handler has no earlier position
         self._registration, self._main, self._cursors = handler, main, cursors
         self._counts = handler.each == "node"
         self._begun = False  # whether the main `Delivery` has answered
@@ -160,7 +160,7 @@ class AdditionalDelivery(Delivery):
     def _acknowledged(self, topics: Collection[str], announce: bool, troubles: object) -> bool:
         """Report progress and failures to the main `Delivery`.
 
-        It acknowledges what all handlers have handled.
+        The main `Delivery` acknowledges only the records that all handlers have handled.
         """
         view = self._view(()) if troubles is not None else None
         if view is not None:
@@ -170,7 +170,7 @@ class AdditionalDelivery(Delivery):
 
 
 class _Nowhere:
-    """Stands for the buffer writer, which keeps no records for a single process."""
+    """Replaces the buffer writer, which keeps no records for a single process."""
 
     def send(self, message: object) -> bool:
         return True
@@ -182,7 +182,7 @@ class _StoredPositions:
     def __init__(self, name: str, cursors: HandlerCursors) -> None:
         self._name, self._cursors = name, cursors
         self._moved: dict[str, int] = {}
-        self._known = False  # whether the handler has an entry, which it needs before the first record: it is not new after a restart
+        self._known = False  # whether the handler has an entry; without one, it would count as new after a restart
 
     def report(self, moved: Mapping[str, int], everything: Callable[[], Mapping[str, int]]) -> None:
         self._moved.update(moved)

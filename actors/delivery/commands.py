@@ -1,11 +1,9 @@
-"""Takes replicated commands from an `Apply` on this node through the log to this node's handler.
+"""Takes commands from an `Apply` through the log to this node's handler.
 
     Apply ──► Commands ──ProposeCommands──► publisher ──► the log ──NewBatches──► Commands ──► handler ──► Commands ──► reply
 
-A command is a record in a reserved topic, its *channel*. One channel is for the application's handler, and one for the node's own, which holds the maps, locks and
-jobs. Every node's handler applies all commands, in the order of the log. The caller gets the result from the handler of the node that received the `Apply`.
-Therefore nodes don't send results to each other, and a change of leader doesn't matter. The handler's state depends on every command, so the node never skips or
-retries one. If commands are missing, the handler gets a snapshot or stops.
+A command is a record in a reserved topic, its *channel*. One channel is for the application's handler, and one for the node's own, which
+holds the maps, locks and jobs. Every node's handler applies all commands, in the order of the log.
 """
 
 from __future__ import annotations
@@ -65,12 +63,17 @@ CommandsMessage = Apply | Traced | AwaitCommands | PendingCommand | NewBatches |
 class Commands(Actor[CommandsMessage]):
     """The actor that proposes commands, and passes committed commands to the handler.
 
+    The caller gets the result from the handler of the node that received the `Apply`. Therefore nodes don't send results to each other, and
+    a change of leader doesn't matter. The handler's state depends on every command, so the node never skips a command or retries a failed
+    one. If commands are missing, the handler gets a snapshot or stops.
+
     Args:
         writer: The buffer writer's reference.
         publisher, delivery: Send a message to that actor. Return False if the actor has stopped.
         fetch_state: Asks the other nodes for a snapshot of the handler's state. None: there is no way to ask them.
         channel: The topic of the commands.
-        catch_up(timeout): Returns a future that is resolved when the handler has applied all committed commands. None: retry without it.
+        catch_up: Takes a timeout, and returns a future that is resolved when the handler has applied all committed commands. None: retry
+            commands without catching up.
     """
 
     concern: ClassVar[str] = "commands"
@@ -107,7 +110,8 @@ class Commands(Actor[CommandsMessage]):
         self._trace: Any = None  # the trace context of that command
         self._snapshots = Snapshots(buffer, settings, channel)
         position = max(0, stored.cursor - 1) if stored is not None else 0
-        # Only the application's handler may store its state itself. So the buffer has no sessions for the other channel, whose snapshots contain them.
+        # Only the application's handler may store its state itself, so the buffer has sessions only for its channel.
+        # The other channel's sessions are in its snapshots.
         self._stores_sessions = channel == COMMANDS_TOPIC
         sessions = Sessions.load(buffer.results(), position) if self._stores_sessions else None
         self._knows_sessions = sessions is not None  # whether the sessions are known at the position of `_log`
@@ -179,7 +183,7 @@ class Commands(Actor[CommandsMessage]):
             self._report()
 
     def on_stop(self) -> None:
-        """Wait up to `STOP_TIMEOUT` for the commands at the handler, so that the callers get the results."""
+        """Wait up to `STOP_TIMEOUT` for the handler, so that callers get their results."""
         if isinstance(self._waits_for, LightFuture) and self._running and not self._missing:
             try:
                 answer = self._waits_for.get(timeout=STOP_TIMEOUT)
@@ -201,7 +205,7 @@ class Commands(Actor[CommandsMessage]):
         raise RuntimeError("the command actor lost its position; the node stops, since commands must stay in order")
 
     def _apply(self, message: Apply, headers: dict[str, str] | None = None) -> Any:
-        """Propose a command. headers: Trace headers for the command's record, None without tracing."""
+        """Propose a command, with trace `headers` for its record if tracing is on."""
         try:
             if isinstance(message, StateCommand) and message.again:  # the errors below would wrongly say that it was not applied
                 self._proposals.add(message, headers, self.reply_to, message.after, again=True)
@@ -246,7 +250,7 @@ class Commands(Actor[CommandsMessage]):
         self._report_soon()
 
     def _serve(self) -> Script:
-        """Bring the handler's state up to date, and then pass all new commands to the handler.
+        """Bring the handler's state up to date, then pass it all new commands.
 
         The generator yields what it waits for: a future, a monotonic time, or None for the next message. Then `_continue` resumes it.
         """
@@ -287,7 +291,7 @@ class Commands(Actor[CommandsMessage]):
                     part.close()
 
     def _begin(self) -> Script:
-        """Ask the handler for the last command in its state, and continue after that command."""
+        """Ask the handler for the last command in its state, and continue after it."""
         answer = yield from self._ask(BeginCommands(self.node))
         if answer.error is not None:
             self.log.error("applied_index failed; retrying in %g s: %s", self._settings.retry, describe(answer.error))
@@ -310,7 +314,11 @@ class Commands(Actor[CommandsMessage]):
             self._continue_after(0, self._snapshots.sessions(), applied)
 
     def _continue_after(self, position: int, sessions: Sessions, applied: int) -> None:
-        """Start to pass the commands after `position` to the handler. applied: Index of the last command in the handler's state."""
+        """Start to pass the commands after `position` to the handler.
+
+        Args:
+            applied: Index of the last command in the handler's state.
+        """
         self._log.begin(position, sessions, applied)
         self._queue.forget()
         self._queue.cursor = position + 1
@@ -346,7 +354,11 @@ class Commands(Actor[CommandsMessage]):
             self._advance()
 
     def _refill(self) -> tuple[int, int] | None:
-        """Read the next commands from the buffer if none are in memory. If commands are missing, return the first and last missing index."""
+        """Read the next commands from the buffer if none are in memory.
+
+        Returns:
+            The first and last index of missing commands, or None if none are missing.
+        """
         if not self._queue.batches and self._queue.behind:
             try:
                 self._queue.refill(self._buffer)
@@ -355,7 +367,7 @@ class Commands(Actor[CommandsMessage]):
         return self._queue.hole()
 
     def _decide_next(self) -> bool:
-        """Decide which of the next commands in the queue to apply. Returns False if there are none."""
+        """Decide which of the next commands to apply. Return False if none are queued."""
         front = self._queue.front(MAX_COMMANDS)
         if front is None:
             return False
@@ -403,7 +415,7 @@ class Commands(Actor[CommandsMessage]):
         self._refresh_snapshot()
 
     def _refresh_snapshot(self) -> None:
-        """Check for a newer snapshot in the buffer. A newer snapshot may replace missing commands."""
+        """Check the buffer for a newer snapshot, which may replace missing commands."""
         self._snapshots.refresh()
         self._report_soon()
         if self._missing and self._snapshots.index >= self._missing:
@@ -425,7 +437,7 @@ class Commands(Actor[CommandsMessage]):
         yield time.monotonic() + self._settings.retry
 
     def _replace_missing(self, first: int, last: int) -> Script:
-        """Replace missing commands with a snapshot from this node or another one. Wait until such a snapshot exists."""
+        """Wait for a snapshot from any node that covers missing commands, and restore it."""
         restores = self._support is not None and self._support.restores
         while not restores or self._snapshots.index < last:
             self._missing = last
@@ -470,7 +482,10 @@ class Commands(Actor[CommandsMessage]):
             self._report_at = time.monotonic() + REPORT_PAUSE
 
     def _report(self) -> None:
-        """Report the position to the buffer writer, which removes old commands, and to `Delivery`, which acknowledges commands to the leader."""
+        """Report the position to the buffer writer and to `Delivery`.
+
+        The buffer writer removes old commands. `Delivery` acknowledges commands to the leader.
+        """
         self._report_at = None
         position, present = self._log.position, self._handler is not None
         if present and self._running:
@@ -504,12 +519,13 @@ class Replaced(Exception):
 
 
 class Snapshots:
-    """Tracks the snapshot of the handler's state in the buffer, and when the next snapshot is due.
+    """Tracks the handler's snapshot in the buffer, and when the next one is due.
 
-    The handler writes its state into a file, in its own thread. Then the buffer writer replaces the old snapshot in one transaction. After that it may remove the
-    commands that the new snapshot contains.
+    The handler writes its state into a file, in its own thread. Then the buffer writer replaces the old snapshot in one transaction. After
+    that it may remove the commands that the new snapshot contains.
 
-    error: Why the latest attempt failed.
+    Attributes:
+        error: Why the latest attempt failed.
     """
 
     def __init__(self, buffer: ReplicationBuffer, settings: DeliverySettings, channel: str) -> None:
@@ -546,11 +562,14 @@ class Snapshots:
         return SnapshotCommands(self._settings.directory, log.sessions.blocks())
 
     def saves_commands(self, position: int) -> bool:
-        """Return whether to restore the snapshot instead of applying the commands after `position` one by one."""
+        """Return whether restoring is cheaper than applying commands after `position`."""
         return self.index - position >= self._settings.snapshot_every
 
     def failed(self, method: str, error: BaseException) -> str:
-        """Record an error of the handler. Returns the warning for the status. `management.access` recognizes the warning by its first words."""
+        """Record an error of the handler, and return the warning for the status.
+
+        `management.access` recognizes the warning by its first words.
+        """
         self.error = f"{method} fails, so all commands after number {self.index} are kept: {describe(error)}"
         return self.error
 
@@ -562,9 +581,14 @@ class Snapshots:
             self.error = f"the disk has no space for the handler's snapshot, so all commands after number {self.index} are kept"
 
     def read(self) -> tuple[int, Sessions, Iterator[bytes]]:
-        """Return the index of the snapshot's last command, the sessions at that point, and the chunks of `handle_snapshot`. Raises StorageError.
+        """Read the snapshot in the buffer.
 
-        The iterator reads the chunks one by one. It raises `Replaced` if a newer snapshot has replaced them.
+        Returns:
+            The index of its last command, the sessions at that point, and the chunks of `handle_snapshot`. The iterator reads the chunks
+                one by one, and raises `Replaced` if a newer snapshot has replaced them.
+
+        Raises:
+            StorageError: The snapshot is damaged.
         """
         while True:
             index, blocks = self.index, self._blocks(self._head)

@@ -1,7 +1,8 @@
-"""Writes, lists and requeues dead letters: records that a handler has failed to handle too often.
+"""Writes, lists and requeues dead letters: records that failed too often.
 
-A node publishes a dead letter as a record in the dead-letter topic, so every node receives it. The letter has the data and headers of the original record, and
-`dead-letter-…` headers that describe the failure. Each node whose main handler fails on a record writes its own letter. Handlers with names share one.
+A node publishes a dead letter as a record in the dead-letter topic, so every node receives it. The letter has the data and headers of the
+original record, and `dead-letter-…` headers that describe the failure. Each node whose main handler fails on a record writes its own
+letter. Handlers with the same name share one letter.
 """
 
 from __future__ import annotations
@@ -39,16 +40,22 @@ STORE_CHECK_INTERVAL: Final = 0.02  # seconds between checks whether the buffer 
 
 
 def letter_id(topic: str, seq: int, node: str) -> str:
-    """Return the message id of the letter that `node` writes about record `seq` of `topic`. For a handler with a name: "/" and that name.
+    """Return the message id of the letter about record `seq` of `topic`.
 
     The id is the same after a crash. If the node publishes the letter again, the cluster stores it only once.
+
+    Args:
+        node: The node that writes the letter. For a named handler, "/" followed by the name.
     """
     name = b"\0".join((topic.encode(), b"%d" % seq, node.encode()))
     return PREFIX + hashlib.sha256(name).hexdigest()
 
 
 def write_letter(letters: str, letter: DeadLetter) -> Publish:
-    """Return the `Publish` of a dead letter on the topic `letters`. Ignores the letter's number and time, which it does not have yet."""
+    """Return the `Publish` of a dead letter on the topic `letters`.
+
+    Ignores the letter's number and time, which it does not have yet.
+    """
     values = (letter.topic, str(letter.seq), str(letter.index), repr(letter.published), letter.node, str(letter.attempts), letter.reason)
     own = {PREFIX + name: value for name, value in zip(FIELDS, values, strict=True)}
     if letter.handler:
@@ -58,7 +65,11 @@ def write_letter(letters: str, letter: DeadLetter) -> Publish:
 
 
 def read_letter(seq: int, time: float, record: Record) -> DeadLetter | None:
-    """Decode record `seq` of the dead-letter topic. Returns None if the record is not a dead letter, because an application has published it there."""
+    """Decode record `seq` of the dead-letter topic.
+
+    Returns:
+        None if the record is not a dead letter, because an application has published it there.
+    """
     data, headers = content_of(record)
     if headers is None:
         return None
@@ -106,7 +117,7 @@ class _PendingLetter:
 
 
 class Letters:
-    """Writes the dead letters of this node's handler, and counts the dead letters of all nodes.
+    """Writes the dead letters of one handler, and counts those of all nodes.
 
     Args:
         handler: The name of the handler. "" for the main one.
@@ -115,7 +126,7 @@ class Letters:
         retry: Seconds before the node retries a letter that it could not publish.
         publish: Sends a `Publish` to the publisher.
         when_done: `Actor.when_done` of the delivery actor.
-        written(topic, number): Called when the letter for the record at the cursor of `topic` is committed. Delivery then skips the record.
+        written: Called with the record's topic and the letter's number when a letter is committed. Delivery then skips the record.
     """
 
     def __init__(
@@ -196,11 +207,11 @@ class Letters:
         return min((letter.due for letter in self._pending.values() if letter.future is None), default=None) if self._pending else None
 
     def withdraw(self) -> None:
-        """Drop the letters that wait for a retry, because the new handler gets their records."""
+        """Drop the letters that wait for a retry: the new handler gets their records."""
         self._pending = {topic: letter for topic, letter in self._pending.items() if letter.future is not None}
 
     def arrived(self, batch: NewBatch, term: int) -> Iterator[DeadLettered]:
-        """Count the letters in a batch of the dead-letter topic, and yield an event for each."""
+        """Count the dead letters in a batch, and yield an event for each."""
         for seq, record in enumerate(batch.records, batch.first_seq):
             letter = read_letter(seq, batch.time, record)
             if letter is not None:
@@ -209,7 +220,7 @@ class Letters:
                 yield DeadLettered(batch.time, term, letter.topic, letter.seq, letter.node, letter.reason, seq)
 
     def failing(self, queues: Iterable[TopicQueue]) -> tuple[Failing, ...]:
-        """Return the records that the handler fails to handle. Each of them blocks its topic."""
+        """Return the failing records, each of which blocks its topic."""
         now = time.monotonic()
         return tuple(
             Failing(
@@ -248,7 +259,12 @@ class Letters:
 
 
 class DeadLetterService(Actor[DeadLetters | Requeue]):
-    """Lists dead letters, and requeues their records. topic: The dead-letter topic. publish: Sends a `Publish` to the publisher."""
+    """Lists dead letters, and requeues their records.
+
+    Args:
+        topic: The dead-letter topic.
+        publish: Sends a `Publish` to the publisher.
+    """
 
     concern: ClassVar[str] = "letters"
 
@@ -262,9 +278,8 @@ class DeadLetterService(Actor[DeadLetters | Requeue]):
     ) -> None:
         super().__init__(node, on_crash)
         self._buffer, self._topic, self._publish = buffer, topic, publish
-        self._waiting: list[
-            tuple[Requeue, LightFuture | None, float]
-        ] = []  # requests for letters that are not stored yet, with their deadlines
+        # Requests for letters that are not stored yet, with their deadlines.
+        self._waiting: list[tuple[Requeue, LightFuture | None, float]] = []
 
     def on_receive(self, message: Any) -> Any:
         if isinstance(message, DeadLetters):
@@ -337,12 +352,12 @@ class DeadLetterService(Actor[DeadLetters | Requeue]):
         raise InvalidRequest(f"letter={number}: this node has no such dead letter; the numbers in {self._topic!r} are: {held}")
 
     def _bounds(self) -> tuple[int, int]:
-        """Return the number of the first retained letter, and the number after the last letter."""
+        """Return the numbers of the first retained letter and of the next new letter."""
         state = self._buffer.state(self._topic)
         return max(1, state.first_seq), max(1, state.next_seq)
 
     def _backwards(self, first: int, end: int) -> Iterator[tuple[int, DeadLetter | None, int]]:
-        """Yield (seq, letter, size in bytes) for the records from `end` - 1 down to `first`.
+        """Yield (seq, letter, bytes) for the records from `end` - 1 down to `first`.
 
         The letter is None for a record that an application published. Stops where retention has removed the older records.
         """

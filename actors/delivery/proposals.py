@@ -1,4 +1,4 @@
-"""Proposes the commands that callers have sent to this node, and answers the callers."""
+"""Proposes the commands that callers send to this node, and answers the callers."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class Proposals:
         channel: The topic of the commands.
         origin: Marks the commands that this node proposes until it stops.
         publisher: Sends a message to the publisher. Returns False if the publisher has stopped.
-        on_refused: Receives the commands that the publisher refuses, in any thread. Must pass them to `refused` in the thread of this object.
+        on_refused: Receives the commands that the publisher refuses, in any thread. Must pass them to `refused` in this object's thread.
     """
 
     def __init__(
@@ -146,7 +146,7 @@ class Proposals:
             self.answer([(pending.ticket, pending.doubt)])
 
     def answer(self, outcomes: Iterable[tuple[int, Applied | CoterieError]]) -> None:
-        """Answer the callers of commands. outcomes: (ticket, result or error) of each command."""
+        """Answer the callers, given the (ticket, result or error) of each command."""
         for ticket, outcome in outcomes:
             pending = self._pending.pop(ticket, None)
             if pending is None or pending.done:

@@ -2,8 +2,8 @@
 
     Read ──► leader: how many commands does the log have? ──► wait until this node's handler has applied them ──► handler ──► answer
 
-Reads that arrive together share one request to the leader and one message to the handler. A read waits until the handler has applied the commands, but not for
-published records, because a record that the handler fails to handle would block all reads. A local read waits for neither.
+Reads that arrive together share one request to the leader and one message to the handler. A read waits until the handler has applied the
+commands. It does not wait for published records, because one failing record would block all reads. A local read waits for neither.
 """
 
 from __future__ import annotations
@@ -41,7 +41,12 @@ There = Callable[[str, bool, float], LightFuture]
 
 
 class Asked(NamedTuple):
-    """A read that waits for its answer. trace: The context of its span, None without tracing. deadline: In monotonic seconds."""
+    """A read that waits for its answer.
+
+    Attributes:
+        trace: The context of its span, None without tracing.
+        deadline: In monotonic seconds.
+    """
 
     kind: str
     op: str
@@ -52,7 +57,7 @@ class Asked(NamedTuple):
 
 
 class ReadQueue:
-    """The reads that wait for the leader, for commands, or for the handler. limit: The maximum number of reads in the queue."""
+    """Up to `limit` reads that wait for the leader, for commands, or for the handler."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
@@ -86,7 +91,7 @@ class ReadQueue:
         return bool(self._unasked[kind]) and not self._asked[kind]
 
     def asking(self, kind: str) -> float:
-        """Record that the leader is being asked for all waiting reads. Returns their latest deadline."""
+        """Mark the waiting reads as sent to the leader, and return their latest deadline."""
         self._asked[kind], self._unasked[kind] = self._unasked[kind], []
         return max(read.deadline for read in self._asked[kind])
 
@@ -95,7 +100,7 @@ class ReadQueue:
         self._unasked[kind] = self._take_asked(kind) + self._unasked[kind]
 
     def point(self, kind: str, command: int) -> bool:
-        """Process the leader's answer. Returns whether the reads must wait until the handler has applied `command`."""
+        """Process the leader's answer. Return whether the reads must wait for `command`."""
         reads = self._take_asked(kind)
         if command <= self.handled:
             self._ready += reads
@@ -104,7 +109,7 @@ class ReadQueue:
         return True
 
     def _take_asked(self, kind: str) -> list[Asked]:
-        """Remove and return the reads for which the leader was asked. Omits reads that have timed out."""
+        """Remove the reads sent to the leader, and return those that have not timed out."""
         reads, self._asked[kind] = self._asked[kind], []
         wanted = _unanswered(reads)
         self.waiting -= len(reads) - len(wanted)
@@ -113,20 +118,23 @@ class ReadQueue:
     # -- commands -------------------------------------------------------------------------------------------------------------
 
     def applied(self, command: int) -> None:
-        """Note that the handler has applied all commands up to this one, and release the reads that waited for them."""
+        """Release the reads that waited for the handler to apply commands up to this one."""
         self.handled = max(self.handled, command)
         self._ready += [read for wanted, reads in self._parked if wanted <= self.handled for read in reads]
         self._parked = [(wanted, reads) for wanted, reads in self._parked if wanted > self.handled]
 
     def cannot_apply(self, command: int, error: CoterieError) -> None:
-        """Fail the reads that wait for this command or a later one, because the handler will not get these commands."""
+        """Fail the reads that wait for this or a later command, which the handler lacks."""
         failed = [read for wanted, reads in self._parked if wanted >= command for read in reads]
         self._parked = [(wanted, reads) for wanted, reads in self._parked if wanted < command]
         self.waiting -= len(failed)
         _fail(failed, error)
 
     def handler_replaced(self) -> None:
-        """Put back the reads that wait for the handler, so that the leader is asked again. The new handler may have applied fewer commands."""
+        """Requeue the reads that wait for the handler, to ask the leader again.
+
+        The new handler may have applied fewer commands.
+        """
         self.handled = 0
         waiting = [*(read for _, reads in self._parked for read in reads), *self._ready]
         self._parked, self._ready = [], deque(read for read in waiting if read.kind == LOCAL)
@@ -136,7 +144,7 @@ class ReadQueue:
     # -- the handler ----------------------------------------------------------------------------------------------------------
 
     def take(self, limit: int) -> list[Asked]:
-        """Return the next reads for the handler. Returns none while the handler is still answering other reads."""
+        """Return the next reads for the handler, or none while it is answering others."""
         if not self._at_handler:
             self._at_handler = [self._ready.popleft() for _ in range(min(limit, len(self._ready)))]
             return self._at_handler
@@ -155,7 +163,11 @@ class ReadQueue:
     # -- timeouts --------------------------------------------------------------------------------------------------------------
 
     def expire(self, now: float, reason: str) -> int:
-        """Fail the reads that have passed their deadline. Returns the number of failed reads. reason: Why the node could not ask a leader, if known."""
+        """Fail the reads that have passed their deadline, and return their number.
+
+        Args:
+            reason: Why the node could not ask a leader, if known.
+        """
         if now < self._next_deadline:
             return 0
         expired = 0
@@ -205,9 +217,9 @@ class Reads(Actor[Read | Traced | Topology | SetHandler]):
     """The actor that answers reads with a `consistency`.
 
     Args:
-        here(lease): Asks this node for the `ReadFrom`, while it leads. lease: Whether the leader may rely on its lease.
+        here: Asks this node for the `ReadFrom`, while it leads. Its argument says whether the leader may rely on its lease.
         there: Asks the leader on another node for the `ReadFrom`.
-        handled(n): Returns a future that is resolved when this node's handler has applied the first n commands.
+        handled: Takes n, and returns a future that is resolved when this node's handler has applied the first n commands.
         timeout: Timeout in seconds for reads that set none.
     """
 
@@ -394,7 +406,11 @@ class Reads(Actor[Read | Traced | Topology | SetHandler]):
 
 
 def read_from(raft: Ref[ReadIndex], publisher: Ref[CommandsUpTo], lease: bool, channel: str) -> LightFuture:
-    """Ask this node, which leads, up to which command of a channel a read must wait. Returns a future with a ReadFrom or NotLeader."""
+    """Ask this node, as the leader, which command of a channel a read must wait for.
+
+    Returns:
+        A future with a `ReadFrom`, or with the error `NotLeader`.
+    """
     answer = LightFuture()
     asked: LightFuture = raft.ask(ReadIndex(lease), block=False)
 

@@ -1,6 +1,7 @@
-"""Decides which commands in the log this node's handler applies, so that a retried command is applied only once.
+"""Decides which commands the handler applies, so a retry takes effect only once.
 
-All decisions depend only on the log and on the handler's results. Therefore all nodes remember the same sessions and make the same decisions.
+All decisions depend only on the log and on the handler's results. Therefore all nodes remember the same sessions and make the same
+decisions.
 """
 
 from __future__ import annotations
@@ -21,7 +22,8 @@ from coterie.proto.errors import WireError
 from coterie.proto.packing import pack
 from coterie.proto.record_batch import Record
 
-# These limits are part of the protocol, since nodes with other limits would make other decisions. They limit the number of results, not their size.
+# These limits are part of the protocol, since nodes with other limits would make other decisions.
+# Rows are limited by their number, not by their total size.
 PER_SESSION: Final = 128  # number of remembered results per session
 MAX_ROWS: Final = 65_536  # number of remembered results of all sessions together
 MAX_RESULT: Final = 4096  # bytes; a retry of a command with a larger result gets AlreadyApplied
@@ -57,7 +59,12 @@ class Row:
 
 
 class Verdict(NamedTuple):
-    """The decision about a command. row: The row of the first attempt, None if the session or number has expired. again: The command was applied before."""
+    """The decision about a command.
+
+    Attributes:
+        row: The row of the first attempt. None if the session or number has expired.
+        again: Whether the command was applied before.
+    """
 
     row: Row | None
     again: bool
@@ -67,14 +74,14 @@ EXPIRED: Final = Verdict(None, False)
 
 
 class Sessions:
-    """Remembers the results of commands with a session, so that a retry gets the result of the first attempt.
+    """Remembers the results of commands, so that a retry gets the first result.
 
     - A session starts with number 1. If an unknown session uses another number, it has expired, and no node applies the command.
     - The `PER_SESSION` highest numbers of each session are remembered. A lower number has expired.
     - When there are more than `MAX_ROWS` results, the session that has had no new command for the longest time is forgotten.
 
-    Dropped rows stay in a history for some time. A handler that stores its own state may be behind after a crash, and then gets some commands again. For these
-    commands, `at` returns the sessions as they were at the first decision.
+    Dropped rows stay in a history for some time. A handler that stores its own state may be behind after a crash, and then gets some
+    commands again. For these commands, `at` returns the sessions as they were at the first decision.
 
     Args:
         rows: Ordered by index. Dropped rows form the history.
@@ -85,7 +92,8 @@ class Sessions:
     max_history: ClassVar[int] = HISTORY
 
     def __init__(self, rows: Iterable[Row] = (), exact_from: int = 0) -> None:
-        # The session that has had no new command for the longest time comes first. In a plain dict, many removals make it slow to find the first key.
+        # The session that has had no new command for the longest time comes first.
+        # In a plain dict, many removals make it slow to find the first key.
         self._sessions: OrderedDict[str, dict[int, Row]] = OrderedDict()
         self._count = 0
         self._history: deque[Row] = deque()
@@ -105,7 +113,10 @@ class Sessions:
         return self._count
 
     def decide(self, index: int, session: str, number: int) -> Verdict:
-        """Decide whether to apply the command at `index`. For a new command, the caller must call `settle` on the row."""
+        """Decide whether to apply the command at `index`.
+
+        For a new command, the caller must call `settle` on the row.
+        """
         known = self._sessions.get(session)
         row = Row(index, session, number)
         if known is None:
@@ -134,7 +145,7 @@ class Sessions:
         return iter(sorted([row for known in self._sessions.values() for row in known.values()], key=attrgetter("index")))
 
     def at(self, index: int) -> Sessions | None:
-        """Return the sessions as they were after the command at `index`, or None if the history no longer reaches back that far."""
+        """Return the sessions as of command `index`, or None if the history is too short."""
         if index < self._exact_from:
             return None
         live = (row for row in self.rows() if row.index <= index)
@@ -164,7 +175,11 @@ class Sessions:
     # -- in the buffer and in snapshots ---------------------------------------------------------------------------------------
 
     def changes(self, settled: Iterable[Row]) -> dict[int, bytes | None]:
-        """Return what the buffer must change since the last call: {index: row, or None to remove it}. settled: Rows that have received their results since then."""
+        """Return the changes since the last call: {index: row, or None to remove it}.
+
+        Args:
+            settled: Rows that have received their results since the last call.
+        """
         rows: dict[int, bytes | None] = {row.index: pack(row.values()) for row in (*settled, *self._dropped)}
         rows.update(dict.fromkeys(self._gone))
         if rows:
@@ -182,12 +197,22 @@ class Sessions:
         return {0: self._first_row(), **{row.index: pack(row.values()) for row in (*self._history, *self.rows())}}
 
     def _first_row(self) -> bytes:
-        """Return a special row for index 0, which no command uses. It contains `exact_from`, and proves that the stored rows are complete."""
+        """Return the special row for index 0, which no command uses.
+
+        It contains `exact_from`, and proves that the stored rows are complete.
+        """
         return pack([0, "", self._exact_from, None, 0])
 
     @classmethod
     def load(cls, stored: list[tuple[int, bytes]], position: int) -> Sessions | None:
-        """Return the sessions as they were after the command at `position`, read from the buffer's rows. None if rows are missing. Raises StorageError."""
+        """Return the sessions as of command `position`, from the buffer's rows.
+
+        Returns:
+            None if rows are missing.
+
+        Raises:
+            StorageError: A row is damaged.
+        """
         if not stored or stored[0][0] != 0:
             return None
         try:
@@ -204,7 +229,10 @@ class Sessions:
 
 
 class StateSessions(Sessions):
-    """The sessions of the shared state, where most commands have a session of their own. Its handler never gets a command again, so it needs no history."""
+    """The sessions of the shared state, where most commands have their own session.
+
+    Its handler never gets a command again, so it needs no history.
+    """
 
     max_rows = STATE_ROWS
     max_history = 0
@@ -245,9 +273,11 @@ class CommandLog:
         self._steps: deque[Step] = deque()
 
     def begin(self, position: int, sessions: Sessions, applied: int) -> None:
-        """Continue after the command at `position`, with the sessions as they were after that command.
+        """Continue after command `position`, with the sessions as of that command.
 
-        applied: Index of the last command in the handler's own state. The handler does not get commands up to this index, but later decisions depend on them.
+        Args:
+            applied: Index of the last command in the handler's own state. The handler does not get commands up to this index, but later
+                decisions depend on them.
         """
         self.position, self.sessions, self._applied = position, sessions, applied
         self._steps.clear()
@@ -258,7 +288,13 @@ class CommandLog:
         return not self._steps
 
     def decide(self, first: int, records: Iterable[Record]) -> None:
-        """Decide the next records, numbered from `first`. Stops before a record that needs a later version. Raises UnknownCommand if nothing else waits."""
+        """Decide the next records, numbered from `first`.
+
+        Stops before a record that needs a later version of coterie.
+
+        Raises:
+            UnknownCommand: Such a record is next, and no earlier record waits.
+        """
         for index, record in enumerate(records, first):
             try:
                 command = decode_command(record if record.__class__ is bytes else record[0])
@@ -302,7 +338,7 @@ class CommandLog:
         return [(step.index, step.command.op, step.command.data) for step in self._steps if step.given and step.command is not None]
 
     def settle(self, results: Iterable[Result]) -> None:
-        """Process the handler's results for the first commands of `to_apply`. The handler may have applied only some of them."""
+        """Process the handler's results, which may cover only a prefix of `to_apply`."""
         for result in results:
             if not self._steps[0].given:
                 self._skip()

@@ -4,7 +4,8 @@
           | b | b | b | b |  . . . . . . . . |
           `-- in memory --'`- only on disk --'
 
-New batches stay in memory while there is space. After that the topic is *behind*: once the batches in memory are delivered, the next ones are read from the buffer.
+New batches stay in memory while there is space. After that the topic is *behind*: once the batches in memory are delivered, the next ones
+are read from the buffer.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ class TopicQueue:
 
     @property
     def idle(self) -> bool:
-        """Whether the handler has handled all records, so that `cursor` is the whole state of the topic."""
+        """Whether all records are handled, so that `cursor` is the topic's whole state."""
         return self.cursor > self.last and self.outstanding is None and self.attempt == 1 and not self.errors
 
     @property
@@ -65,7 +66,11 @@ class TopicQueue:
         return self.tail <= self.last
 
     def arrived(self, batch: NewBatch, keep: bool) -> bool:
-        """Add a committed batch. Returns False if the batch is already known. keep: Whether there is space in memory."""
+        """Add a committed batch. Return False if the batch is already known.
+
+        Args:
+            keep: Whether there is space in memory.
+        """
         last_seq = batch.last_seq
         if last_seq <= self.last:
             return False
@@ -75,7 +80,7 @@ class TopicQueue:
         return True
 
     def refill(self, buffer: ReplicationBuffer) -> None:
-        """Read the next batches from the buffer, as far as the buffer has already stored them. Raises Gap, StorageError."""
+        """Read the next batches that the buffer has stored. Raises Gap, StorageError."""
         for stored in buffer.read(self.topic, self.cursor, READ_BYTES, READ_BATCHES):
             batch = decode_stored(stored)
             self.refilled(NewBatch(stored.topic, stored.first_seq, stored.index, batch.time / 1000, batch.records, len(stored.data)))
@@ -92,13 +97,16 @@ class TopicQueue:
         self.held = 0
 
     def hole(self) -> tuple[int, int] | None:
-        """Return the sequence numbers (first, last) of records that are missing before the first batch in memory, or None."""
+        """Return the (first, last) seq missing before the batches in memory, or None."""
         if self.batches and self.batches[0].first_seq > self.cursor:
             return self.cursor, self.batches[0].first_seq - 1
         return None
 
     def front(self, limit: int) -> tuple[NewBatch, list[Record]] | None:
-        """Return the next batch, and up to `limit` of its records, starting at the cursor. Returns None if no batch is in memory."""
+        """Return the next batch and up to `limit` of its records from the cursor on.
+
+        Returns None if no batch is in memory.
+        """
         if not self.batches:
             return None
         batch = self.batches[0]

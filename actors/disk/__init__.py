@@ -1,1 +1,1 @@
-"""Storage: the data directory, LMDB environments, and the watch for slow and full disks."""
+"""The data directory, LMDB environments, and detection of slow and full disks."""

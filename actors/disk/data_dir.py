@@ -1,7 +1,8 @@
-"""The data directory of a node, its identity and its lock. docs/formats.md lists the files.
+"""A node's data directory, its identity and its lock (docs/formats.md).
 
-A new node writes `node.json` first. So if a directory has other files but no `node.json`, it does not belong to a node. The random `incarnation_id` in
-`node.json` is repeated in the LMDB environments. This shows whether a log or buffer is left over from an earlier directory of the same node.
+A new node writes `node.json` first. So if a directory has other files but no `node.json`, it does not belong to a node. The LMDB
+environments repeat the random `incarnation_id` of `node.json`. This shows whether a log or buffer is left over from an earlier directory of
+the same node.
 """
 
 from __future__ import annotations
@@ -101,7 +102,7 @@ class DataDir:
 
 
 def _close_locks_in_child() -> None:
-    """Close the lock files after a fork. Otherwise the child would keep the locks after the node has ended."""
+    """Close the lock files in a forked child, so that the locks end with the node."""
     for directory in list(_open_directories):
         directory._close_lock()
 
@@ -113,10 +114,12 @@ os.register_at_fork(after_in_child=_close_locks_in_child)
 
 
 def refuse_shared(directory: Path, setting: str = "data_dir") -> None:
-    """Raise StorageError if other users can change the directory. They could place a log there, or links that the node follows.
+    """Raise StorageError if other users can change the directory.
 
-    A directory that belongs to root is accepted. The top directory of a mounted volume is accepted too, because its provider sets the owner and the mode, and
-    inside a container nobody else can reach it.
+    They could place a log there, or links that the node follows.
+
+    Root may own the directory. For the top directory of a mounted volume we only warn. Its provider sets the owner and the mode, and inside
+    a container nobody else can reach it.
     """
     found = directory.stat()
     here, me, path = f"{setting}={str(directory)!r}", os.geteuid(), shlex.quote(str(directory))
@@ -152,7 +155,7 @@ def _refuse_foreign(directory: Path) -> None:
 
 
 def read_node(directory: Path) -> tuple[Identity, str]:
-    """Return the identity in `node.json`, and the time when the directory was created.
+    """Return the identity and the creation time from `node.json`.
 
     Raises:
         StorageError: `node.json` is damaged, or its format is newer.
@@ -219,7 +222,11 @@ def _flock(directory: Path, lock: int, mode: int, remedy: str) -> None:
 
 @contextlib.contextmanager
 def locked_for_reading(directory: Path) -> Iterator[None]:
-    """Keep nodes from starting in the directory while it is being read. Raises StorageError if a node is running there."""
+    """Keep nodes from starting in the directory while the caller reads it.
+
+    Raises:
+        StorageError: A node is running there.
+    """
     with contextlib.ExitStack() as stack:
         with storage_errors(directory), contextlib.suppress(FileNotFoundError):  # a copy may have no lock
             lock = os.open(directory / LOCK_FILE, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
@@ -233,10 +240,13 @@ def locked_for_reading(directory: Path) -> Iterator[None]:
 
 @contextlib.contextmanager
 def new_node_directory(path: str | os.PathLike[str], node_id: str) -> Iterator[Identity]:
-    """Create a data directory. The `with` block writes its files. `node.json` is written last, so no node can start in an incomplete directory.
+    """Create a data directory, whose files the `with` block writes.
+
+    `node.json` is written last, so no node can start in an incomplete directory. If the block fails, the subdirectories that it created are
+    deleted.
 
     Raises:
-        StorageError: The directory is not empty, or can't be written. The files of the `with` block are deleted.
+        StorageError: The directory is not empty, or can't be written.
     """
     directory = Path(path)
     with storage_errors(directory), contextlib.ExitStack() as stack:
@@ -265,7 +275,10 @@ def _refuse_full(directory: Path) -> None:
 
 
 def make_directory(directory: Path) -> None:
-    """Create a directory and its missing parents. They get the owner of the nearest existing parent. Raises OSError."""
+    """Create a directory and its missing parents. Raises OSError.
+
+    If this process runs as root, they get the owner of the nearest existing parent.
+    """
     new = [each for each in (directory, *directory.parents) if not each.exists()]
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     for each in reversed(new):
@@ -273,7 +286,7 @@ def make_directory(directory: Path) -> None:
 
 
 def keep_owner(directory: Path) -> None:
-    """Change the owner of all files in a directory to the owner of the directory, if this process runs as root. Raises OSError."""
+    """If running as root, give all files to the directory's owner. Raises OSError."""
     _own_as(directory, *directory.rglob("*"))
 
 
@@ -288,9 +301,13 @@ def _own_as(model: Path, *paths: Path) -> None:
 
 
 def room_in(directory: Path | None) -> int:
-    """Return how large a temporary file in the directory may become, in bytes. None: the system's temporary directory. Raises OSError.
+    """Return how many bytes a temporary file there may have. Raises OSError.
 
-    In a data directory the limit is half of the free space, because the content of the file becomes part of the node's state. A full disk would stop the node.
+    In a data directory the limit is half of the free space above `RESERVE`, because the content of the file becomes part of the node's
+    state. A full disk would stop the node.
+
+    Args:
+        directory: None means the system's temporary directory.
     """
     if directory is None:
         return shutil.disk_usage(tempfile.gettempdir()).free
@@ -298,12 +315,15 @@ def room_in(directory: Path | None) -> int:
 
 
 def least_free(directory: Path) -> int:
-    """Return how many bytes must stay free on the disk while a snapshot is installed without a temporary copy. Raises OSError."""
+    """Return how many bytes a streamed snapshot must leave free. Raises OSError.
+
+    A streamed snapshot is installed while it arrives, without a temporary copy.
+    """
     return min(RESERVE, shutil.disk_usage(directory).total // 8) // 2
 
 
 def write_durably(path: Path, content: bytes) -> None:
-    """Replace a small file. After a crash the file has either the old or the new content. Raises OSError."""
+    """Replace a small file atomically, even across a crash. Raises OSError."""
     temporary = path.with_name(path.name + ".tmp")
     temporary.unlink(missing_ok=True)  # may be left over from a crash, or be a link that an attacker placed
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)

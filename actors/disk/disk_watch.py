@@ -1,7 +1,8 @@
 """Detects disks that are full or don't answer, and describes them in the status.
 
-An actor that writes to a hanging disk can't report that, because it waits for the disk. So the supervisor checks the stores. While the disk of the Raft log
-hangs, the node does not count as the leader. Raft needs no extra rule: the heartbeats stop, so the other servers elect a new leader.
+An actor that writes to a hanging disk can't report that, because it waits for the disk. So the supervisor checks the stores. While the disk
+of the Raft log hangs, the node does not count as the leader. Raft needs no extra rule: the heartbeats stop, so the other servers elect a
+new leader.
 """
 
 from __future__ import annotations
@@ -47,7 +48,11 @@ class Room(NamedTuple):
 
 
 class Reserve:
-    """Measures the disk space of each store. Any thread may use it. `wanted` is `Config.disk_reserve`."""
+    """Measures the disk space of each store. Any thread may use it.
+
+    Args:
+        wanted: `Config.disk_reserve`.
+    """
 
     def __init__(self, stores: Mapping[str, LmdbStore], wanted: int) -> None:
         self._stores, self._wanted = stores, wanted
@@ -74,9 +79,8 @@ class Reserve:
         if free < reserve * ENOUGH:
             free += store.reusable()
         least, enough = max(reserve // SHARE, min(BURST, reserve // 2)), reserve
-        if (
-            before is not None and before.level
-        ):  # to leave a level, the free space must exceed the limit a little, so that the level does not change back and forth
+        # To leave a level, the free space must exceed the limit by a margin, so that the level does not flap.
+        if before is not None and before.level:
             least, enough = least * (2 if before.level == FULL else 1), int(reserve * ENOUGH)
         if store.full or free < least:
             return Room(free, reserve, FULL, 0)
@@ -128,7 +132,7 @@ class DiskWatch:
 
     @property
     def lacks_room(self) -> str:
-        """A description of the disks with less free space than their reserve, or "" if there are none."""
+        """The warning about disks with less free space than their reserve, or ""."""
         return self.warnings.get(ROOM, "")
 
     def look(self, now: float) -> None:

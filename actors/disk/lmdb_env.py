@@ -1,7 +1,7 @@
-"""An LMDB environment, which stores the Raft log or the replication buffer (docs/formats.md).
+"""An LMDB environment for the Raft log or replication buffer (docs/formats.md).
 
-One thread writes, and any thread may read. Values have checksums, since LMDB 0.9 has none. After a failed write the contents of the disk are uncertain. So
-no later write is allowed until the environment is opened again.
+One thread writes, and any thread may read. Values have checksums, since LMDB 0.9 has none. After a failed write the contents of the disk
+are uncertain. So no later write is allowed until the environment is opened again.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ CORRUPT: Final = (lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.InvalidError
 
 
 class Damaged(StorageError):
-    """The contents of the directory `path` are damaged. The next start keeps what is intact."""
+    """The files in directory `path` are damaged. The next start keeps what is intact."""
 
     def __init__(self, path: Path, text: str) -> None:
         super().__init__(text)
@@ -96,7 +96,11 @@ class Layout:
 
 
 class Usage(NamedTuple):
-    """The size of an environment. `growths` counts how often the map has grown since the environment was opened."""
+    """The size of an environment.
+
+    Attributes:
+        growths: How often the map has grown since the environment was opened.
+    """
 
     map_bytes: int
     used_bytes: int  # used part of the file, including free pages
@@ -104,7 +108,7 @@ class Usage(NamedTuple):
 
 
 def seal(key: bytes, body: bytes) -> bytes:
-    """Return the value to store under `key`: a CRC-32 of the key and the body (4 bytes, big-endian), followed by the body."""
+    """Return `body` prefixed with a CRC-32 of key and body (4 bytes, big-endian)."""
     return _CRC.pack(zlib.crc32(body, zlib.crc32(key))) + body
 
 
@@ -166,8 +170,9 @@ class LmdbEnvironment:
             raise StorageError(_describe(path, layout, "cannot be opened", error)) from error
         environment = cls(path, layout, engine, map_bytes, read_only)
         try:
-            # LMDB reads through a memory map, and a read beyond the end of the file kills the process. So we fill a short file with zeros, which LMDB reports
-            # as damage when it reads them. An intact file can be short too, if its last pages were freed before they were written.
+            # LMDB reads through a memory map, and a read beyond the end of the file kills the process. So we pad a short file with zeros,
+            # which LMDB reports as damage when it reads them. An intact file can be short too, if its last pages were freed before they
+            # were written.
             file = path / DATA_FILE
             missing = missing_bytes(file, engine)
             if read_only and (missing or engine.stat()["entries"] == 0):
@@ -200,7 +205,7 @@ class LmdbEnvironment:
         return Damaged(self.path, text) if isinstance(error, CORRUPT) else StorageError(text)
 
     def unpack(self, what: str, key: bytes, value: bytes | None, unpack: Callable[[bytes], T]) -> T:
-        """Check and unpack a value. Raises Damaged, naming `what`, if it is missing or damaged."""
+        """Check and unpack a value. Raises Damaged for `what` if it is missing or bad."""
         if value is None:
             raise self.damaged(what)
         try:
@@ -216,7 +221,9 @@ class LmdbEnvironment:
 
     @contextlib.contextmanager
     def read(self, end: Callable[[], object] | None = None) -> Iterator[Transaction]:
-        """Begin a read transaction. Keep it short, because during the transaction the map can't grow and pages can't be reused.
+        """Begin a read transaction.
+
+        Keep it short, because during the transaction the map can't grow and pages can't be reused.
 
         Args:
             end: Ends the read. Give it if the read takes long. It is called in another thread when a writer waits for the readers.
@@ -243,7 +250,12 @@ class LmdbEnvironment:
                     self._gate.notify_all()
 
     def give_way(self) -> None:
-        """Interrupt a long read if somebody waits for it. Raises Overloaded if the map must grow, and StorageError if the environment is being closed."""
+        """Interrupt a long read if another thread waits for it to end.
+
+        Raises:
+            Overloaded: The map must grow.
+            StorageError: The environment is being closed.
+        """
         if self._growing:
             raise Overloaded(f"{self._name}: reading was interrupted, because the file must grow; try again")
         self._check_open()
@@ -251,7 +263,9 @@ class LmdbEnvironment:
     # -- writing ----------------------------------------------------------------------------------------------------------------------
 
     def write(self, work: Callable[[Transaction], T]) -> T:
-        """Run `work` in a transaction and commit it. If the map is full, it grows, and `work` runs again.
+        """Run `work` in a transaction and commit it.
+
+        If the map is full, it grows, and `work` runs again.
 
         Raises:
             DiskFull: The disk is full, and nothing was written. A later write may succeed. Only raised after `survive_full_disk`.
@@ -292,7 +306,10 @@ class LmdbEnvironment:
             raise self._failure from error
 
     def raise_format(self, transaction: Transaction, version: int) -> None:
-        """Set the format, unless it is already higher. Versions of coterie that don't know the new format then refuse to open the environment."""
+        """Set the format version, unless it is already higher.
+
+        Versions of coterie that don't know the new format then refuse to open the environment.
+        """
         stored = transaction.get(KEY_FORMAT, db=self._databases[META])
         if self.unpack("its format version", KEY_FORMAT, stored, unpack_format)[1] < version:
             transaction.put(KEY_FORMAT, seal(KEY_FORMAT, self._pack_format(version)), db=self._databases[META])
@@ -327,7 +344,10 @@ class LmdbEnvironment:
     # -- a slow or full disk ----------------------------------------------------------------------------------------------------------
 
     def stalled(self, now: float) -> float:
-        """Return how many seconds the current write has taken, or for how long writes have failed on a full disk. 0.0 in other cases. Any thread may call this."""
+        """Return for how many seconds writing has been stuck, or 0.0 if it is idle.
+
+        That is the duration of the current write, or the time since writes began to fail on a full disk. Any thread may call this.
+        """
         since = self._full_since or self._busy_since
         return max(0.0, now - since) if since else 0.0
 
@@ -346,7 +366,10 @@ class LmdbEnvironment:
             return Usage(self._map_bytes, (self._environment.info()["last_pgno"] + 1) * page_bytes, self._growths)
 
     def reusable(self) -> int:
-        """Return how many bytes of the file the next writes can use: free pages, and space that is allocated after the last page."""
+        """Return how many bytes of the file the next writes can use.
+
+        These are free pages, and space that is allocated after the last page.
+        """
         with self.read() as transaction:
             tables = [self._environment.stat(), *(transaction.stat(database) for database in self._databases.values())]
             page_bytes, pages = tables[0]["psize"], self._environment.info()["last_pgno"] + 1
@@ -355,14 +378,17 @@ class LmdbEnvironment:
         return max(0, pages - used) * page_bytes + max(0, behind)
 
     def _release_space(self) -> None:
-        """Return the space that a failed write has allocated after the last page to the file system, because the node's other store may need it."""
+        """Free the space that a failed write has allocated after the last page.
+
+        The node's other store may need it.
+        """
         file = self.path / DATA_FILE
         used = self.usage().used_bytes
         if file.stat().st_size > used:
             os.truncate(file, used)
 
     def _reclaim_pages(self) -> None:
-        """Make the pages usable that the latest writes have freed. LMDB needs two commits for that."""
+        """Commit twice, so that LMDB can reuse the pages that the latest writes freed."""
         self._end_long_reads()  # long reads keep pages in use
         with contextlib.suppress(lmdb.Error):
             for _ in range(2):
@@ -388,10 +414,13 @@ class LmdbEnvironment:
         return self._released
 
     def close(self) -> None:
-        """Sync and close the files. Waits for readers and for the current write. May be called twice.
+        """Sync and close the files. May be called twice.
+
+        Waits for readers and for the current write.
 
         Raises:
-            StorageError: The sync failed, or the disk doesn't answer. In the second case a thread continues to wait, and `released` tells when the files are closed.
+            StorageError: The sync failed, or the disk doesn't answer. In the second case a thread continues to wait, and `released` tells
+                when the files are closed.
         """
         with self._gate:
             if self._closed:
@@ -424,7 +453,7 @@ class LmdbEnvironment:
     # -- format and owner -------------------------------------------------------------------------------------------------------------
 
     def identify(self, identity: Identity) -> None:
-        """Check format and owner, and open the databases. In an empty environment, create them."""
+        """Check format and owner and open the databases, or set up an empty environment."""
         if self._environment.stat()["entries"] == 0:
             self._create(identity)
             return
@@ -488,7 +517,7 @@ class LmdbStore(abc.ABC):
 
     @classmethod
     def open(cls, path: Path, identity: Identity, map_bytes: int = DEFAULT_MAP_BYTES) -> Self:
-        """Open or create the store in the directory `path`. Raises the errors of `LmdbEnvironment.open`."""
+        """Open or create the store in directory `path`, as `LmdbEnvironment.open` does."""
         return cls._loaded(LmdbEnvironment.open(path, cls.layout, identity, map_bytes))
 
     @classmethod
@@ -544,7 +573,10 @@ def unpack_format(body: bytes) -> tuple[str, int]:
 
 
 def sync_directory(path: Path) -> None:
-    """Make the names in a directory durable. Otherwise a power failure could remove a file whose content was synced."""
+    """Make the names in a directory durable.
+
+    Otherwise a power failure could remove a file whose content was synced.
+    """
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)
@@ -553,7 +585,11 @@ def sync_directory(path: Path) -> None:
 
 
 def _prepare(path: Path, layout: Layout) -> bool:
-    """Create the directory. Returns whether the environment is new. Raises StorageError if the directory contains other files."""
+    """Create the directory, and return whether the environment is new.
+
+    Raises:
+        StorageError: The directory can't be used, or contains other files.
+    """
     try:
         path.mkdir(mode=0o700, exist_ok=True)
         present = {entry.name for entry in path.iterdir()}
@@ -585,8 +621,9 @@ def open_engine(path: Path, layout: Layout, map_bytes: int, **more: Any) -> lmdb
         problem = lmdb_meta.damage(data)
         if problem:
             raise Damaged(path, f"{layout.kind} in {data}: {problem}, so its last transaction may be missing; remedy: {layout.remedy}")
-    # LMDB writes to its lock file even when it only reads. If the disk hangs, that stops the whole process, since py-lmdb holds the interpreter lock. So we create
-    # the lock file in memory, beside a link to the data. The name of the lock file is deleted at once. `DataDir` allows only one process to open the environment.
+    # LMDB writes to its lock file even when it only reads. If the disk hangs, that stops the whole process, since py-lmdb holds the
+    # interpreter lock. So we create the lock file in memory, beside a link to the data. The name of the lock file is deleted at once.
+    # `DataDir` allows only one process to open the environment.
     memory = "/dev/shm"
     with tempfile.TemporaryDirectory(prefix="coterie-", dir=memory if os.access(memory, os.W_OK | os.X_OK) else None) as directory:
         (Path(directory) / DATA_FILE).symlink_to(data)
@@ -600,7 +637,8 @@ def open_engine(path: Path, layout: Layout, map_bytes: int, **more: Any) -> lmdb
             metasync=layout.metasync,
             **more,
         )
-        # py-lmdb 3 has two engines, and an environment variable can select the newer one. Its versions since 1.6 all read the format of the older engine.
+        # py-lmdb 3 has two engines, and an environment variable can select the newer one. All py-lmdb versions since 1.6 read the format
+        # of the older engine.
         if hasattr(lmdb.Environment, "lib_version"):
             return opener(lib_version=0)
         if lmdb.version()[:2] != (0, 9):

@@ -1,7 +1,8 @@
 """Finds damaged meta pages of an LMDB file (LMDB 0.9, data format 1).
 
-LMDB has two meta pages and uses the one with the higher transaction number. These pages have no checksum, so one flipped bit can silently undo the latest
-transaction. But every transaction also stores its number with the list of pages that it freed. So this module compares the two numbers.
+LMDB has two meta pages and uses the one with the higher transaction number. These pages have no checksum, so one flipped bit can silently
+undo the latest transaction. But every transaction also stores its number with the list of pages that it freed. So this module compares the
+two numbers.
 """
 
 from __future__ import annotations
@@ -55,11 +56,14 @@ class _Unreadable(Exception):
 
 
 class _CutOff(Exception):
-    """The file ends before this page. LMDB itself reports that when it reads the page."""
+    """The file ends before this page. LMDB reports that when it reads the page."""
 
 
 def damage(path: Path) -> str:
-    """Return what is wrong with the meta pages. Returns "" if LMDB will use the latest transaction, or will refuse the file itself."""
+    """Return what is wrong with the meta pages.
+
+    Returns "" if LMDB will use the latest transaction, or will refuse the file itself.
+    """
     with path.open("rb") as file:
         try:
             return _Pages(file).damage()
@@ -92,7 +96,7 @@ class _Pages:
         return f"the meta page of transaction {hidden} has a wrong transaction number" if hidden > newer.transaction else ""
 
     def _compare(self, meta: _Meta) -> None:
-        """Check a meta page against the pages that it refers to. Raises _Unreadable if they contradict each other."""
+        """Raise _Unreadable if a meta page contradicts the pages that it refers to."""
         freed = self._latest_freed(meta)
         if freed != meta.transaction and meta.transaction > 1:  # the first transaction frees nothing
             raise _Unreadable(f"its pages belong to transaction {freed}")
@@ -105,7 +109,7 @@ class _Pages:
             raise _Unreadable(f"it says that there are {meta.last_page + 1} pages, but the tables have {used + 2}")
 
     def _latest_freed(self, meta: _Meta) -> int:
-        """Return the number of the latest transaction that freed pages, or 0 if there is none."""
+        """Return the number of the latest transaction that freed pages, or 0."""
         return max((_NUMBER.unpack(key)[0] for key, _, _ in self._nodes(meta, meta.free.root)), default=0)
 
     def _meta(self, offset: int) -> _Meta:
@@ -115,7 +119,7 @@ class _Pages:
         return _Meta((magic, version), free, main, *_END.unpack_from(data, _META.size + 2 * _TABLE.size))
 
     def _nodes(self, meta: _Meta, number: int, depth: int = 0) -> Iterator[tuple[bytes, int, bytes]]:
-        """Yield key, flags and value of all records below this page, in the order of the keys."""
+        """Yield key, flags and value of all records below this page, in key order."""
         if not depth and number == sys.maxsize * 2 + 1:
             return  # an empty table
         if number > meta.last_page or depth > MAX_DEPTH:

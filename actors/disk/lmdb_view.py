@@ -1,4 +1,4 @@
-"""Reads an LMDB environment that may be damaged, without changing anything in its directory.
+"""Reads a possibly damaged LMDB environment without changing its directory.
 
 Damaged LMDB pages can crash the process that reads them, so `clusterctl check` uses a child process.
 """
@@ -26,9 +26,9 @@ T = TypeVar("T")
 
 
 class LmdbView:
-    """The tables of an environment that may be damaged, all from the same transaction. A missing table is treated as empty.
+    """The tables of a possibly damaged environment, all from the same transaction.
 
-    All methods that read raise StorageError if the rest of the file can't be read.
+    A missing table is treated as empty. All methods that read raise StorageError if the rest of the file can't be read.
     """
 
     def __init__(self, path: Path, layout: Layout, cleanup: contextlib.ExitStack, engine: lmdb.Environment) -> None:
@@ -42,14 +42,17 @@ class LmdbView:
 
     @classmethod
     def open(cls, path: Path, layout: Layout) -> LmdbView:
-        """Open the environment in the directory `path`. Raises StorageError if the file is missing, or if LMDB can't read its beginning."""
+        """Open the environment in the directory `path`.
+
+        Raises:
+            StorageError: The file is missing, or LMDB can't read its beginning.
+        """
         file = path / DATA_FILE
         cleanup = contextlib.ExitStack()
         try:
             engine = _open(path, layout, cleanup)
-            if missing := missing_bytes(
-                file, engine
-            ):  # reading beyond the end would kill the process, so read a copy that is filled with zeros
+            # Reading beyond the end of the file would kill the process, so read a copy that is padded with zeros.
+            if missing := missing_bytes(file, engine):
                 copy = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="coterie-check-")))
                 shutil.copyfile(file, copy / DATA_FILE)
                 os.truncate(copy / DATA_FILE, file.stat().st_size + missing)
@@ -83,10 +86,10 @@ class LmdbView:
             yield from cursor
 
     def records(self, table: str, unpack: Callable[[bytes, bytes], T]) -> Iterator[tuple[bytes, T | ValueError]]:
-        """Yield all keys, each with its unpacked value, or with the reason why the value is damaged.
+        """Yield each key with its unpacked value, or with the reason for its damage.
 
         Args:
-            unpack(key, body): Raises ValueError, struct.error or WireError if the body is damaged.
+            unpack: Called with (key, body). Raises ValueError, struct.error or WireError if the body is damaged.
         """
         for key, value in self.rows(table):
             try:

@@ -1,7 +1,8 @@
-"""Lets nodes of the Go package go-cluster take part in a cluster. Importing this package enables the support.
+"""Lets nodes of the Go package go-cluster join a cluster. Enabled on import.
 
-To remove the support, delete this folder and its import in `actors/supervisor.py`. Some code for go-cluster is elsewhere, because other clients use it too, or
-because all servers must apply the log in the same way: `cluster.v1` over gRPC, the roster in the log, and the wire formats of hashicorp/raft and memberlist.
+To remove the support, delete this folder and its import in `actors/supervisor.py`. Some code for go-cluster lives elsewhere, because other
+clients use it too or because all servers must apply the log in the same way. That code is `cluster.v1` over gRPC, the roster in the log,
+and the wire formats of hashicorp/raft and memberlist.
 """
 
 from coterie.actors.gocluster.plugin import GoCluster

@@ -1,6 +1,7 @@
 """Sends requests to go-cluster nodes.
 
-go-cluster reports errors only as text. The text "not leader" becomes NotLeader, and the write is retried. Any other error of a write becomes HandlerFailed.
+go-cluster reports errors only as text. The text "not leader" becomes NotLeader, and the write is retried. Any other error of a write
+becomes HandlerFailed.
 """
 
 from __future__ import annotations
@@ -24,14 +25,22 @@ __all__ = ["ForeignClient"]
 
 
 class ForeignClient(NodeClient):
-    """Sends requests to the management API of go-cluster nodes. node_id: The name under which this node subscribes."""
+    """Sends requests to the management API of go-cluster nodes.
+
+    Args:
+        node_id: The name under which this node subscribes.
+    """
 
     def __init__(self, channels: JsonChannels, node_id: str) -> None:
         super().__init__(cast(ChannelPool, channels), node_id, forwarded=False, as_json=True)  # unary calls only use the method `call`
         self._channels = channels
 
     def write(self, address: str, op: str, data: bytes, timeout: float, trace: SpanContext | None = None) -> LightFuture:
-        """Send a write to the leader. Returns a future with bytes, NotLeader, HandlerFailed, Unreachable or Indeterminate."""
+        """Send a write to the leader.
+
+        Returns:
+            A future with bytes. It may fail with NotLeader, HandlerFailed, Unreachable or Indeterminate.
+        """
         asked, reply = super().write(address, op, data, timeout, trace), LightFuture()
 
         def answered() -> None:

@@ -1,8 +1,9 @@
-"""Subscribes to the records of a go-cluster leader, and passes them to this node's handler.
+"""Passes the records of a go-cluster leader to this node's handler.
 
-No quorum stores these records, and each leader restarts their sequence numbers. Therefore they are not written to the buffer. The handler gets them with `seq` and
-`index` 0, and with their origin in the header `FROM`. Duplicates are detected only until this node restarts or the leader changes.
-A node outside the quorum also asks the go-cluster nodes who leads, because it can't learn the leader from Raft.
+No quorum stores these records, and each leader restarts their sequence numbers, so we don't write them to the buffer. The handler gets them
+with `seq` and `index` 0, and with their origin in the header `FROM`. We detect duplicates only until this node restarts or the leader
+changes.
+A node outside the quorum can't learn the leader from Raft, so it also asks the go-cluster nodes which node leads.
 """
 
 from __future__ import annotations
@@ -37,12 +38,19 @@ _NOBODY: Final = ("", 0)
 
 
 class ForeignLink(Protocol):
-    """Sends requests to go-cluster nodes. None of the methods blocks. Callbacks may run in any thread."""
+    """Sends requests to go-cluster nodes.
+
+    No method blocks. Callbacks may run in any thread.
+    """
 
     def subscribe(
         self, address: str, on_record: Callable[[str, bytes, int], object], on_closed: Callable[[Exception | None], object]
     ) -> Any:
-        """Subscribe to a leader's records. Returns an object with `close()`, or None if there is no connection now."""
+        """Subscribe to a leader's records.
+
+        Returns:
+            An object with `close()`, or None if there is no connection now.
+        """
 
     def ack(self, address: str, subscriber: str, topic: str, seq: int, timeout: float) -> LightFuture: ...
 
@@ -51,9 +59,12 @@ class ForeignLink(Protocol):
 
 
 class Taken:
-    """Remembers the received sequence numbers of one topic. Numbers far below the highest one count as received, because they arrive roughly in order.
+    """Remembers the received sequence numbers of one topic.
 
-    handled: The highest number that the handler has handled. This number may be acknowledged.
+    Numbers far below the highest one count as received, because they arrive roughly in order.
+
+    Attributes:
+        handled: The highest number that the handler has handled. This number may be acknowledged.
     """
 
     __slots__ = ("_seen", "handled", "highest")
@@ -73,7 +84,7 @@ class Taken:
         return True
 
     def forget(self, seq: int) -> None:
-        """Forget a number whose record was not handled, so that the record is accepted again."""
+        """Forget the number of an unhandled record, so that we accept the record again."""
         self._seen.discard(seq)
 
 
@@ -200,7 +211,10 @@ class ForeignFollower(Actor[Topology | SetHandler | LinkClosed | _Record]):
             self._follow()
 
     def _follow(self) -> None:
-        """Subscribe if a go-cluster node leads. Without a handler, don't subscribe, because unhandled records must not be acknowledged."""
+        """Subscribe if a go-cluster node leads and this node has a handler.
+
+        Without a handler we don't subscribe, because we must not acknowledge unhandled records.
+        """
         topology = self._topology
         wanted = (topology.leader_id, topology.term) if topology.foreign_leader and self._handler is not None else _NOBODY
         if wanted == self._following:
@@ -228,7 +242,10 @@ class ForeignFollower(Actor[Topology | SetHandler | LinkClosed | _Record]):
             self._open_at = time.monotonic() + RETRY_PAUSE
 
     def _lost(self, error: Exception | None) -> None:
-        """Open the stream again later. If the leader's management API uses HTTP, it has no such stream, and only this warning shows the problem."""
+        """Schedule a new stream, and log the error once per leader and term.
+
+        A leader whose management API uses HTTP has no such stream, and only this warning reveals that.
+        """
         if error is not None:
             self.counters["foreign streams ended"] += 1
             if self._complained != self._following:
@@ -349,7 +366,10 @@ class ForeignFollower(Actor[Topology | SetHandler | LinkClosed | _Record]):
     # -- acknowledgements -----------------------------------------------------------------------------------------------------
 
     def _acknowledge(self) -> None:
-        """Send the acknowledgement for one topic. Only one may be on its way, because go-cluster crashes if two arrive at once."""
+        """Send the acknowledgement for one topic.
+
+        Only one may be in flight, because go-cluster crashes if two arrive at once.
+        """
         address = self._topology.foreign_leader
         if not address:
             self._acks.clear()

@@ -1,4 +1,7 @@
-"""The parts of grpclib that `json_client.py` uses. Imported at the first call to a go-cluster node, because grpclib is optional and slow to import."""
+"""The parts of grpclib that `json_client.py` uses.
+
+grpclib is optional and slow to import, so we import this module at the first call to a go-cluster node.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ __all__ = ["Bodies", "GRPCError", "StreamTerminatedError", "TooLarge", "UnaryStr
 
 
 class TooLarge(Exception):
-    """The peer has started to send a message above the size limit. This node does not read the message."""
+    """The peer announced a message above the size limit, which we don't read."""
 
 
 class Bodies(CodecBase):
@@ -33,7 +36,11 @@ class Bodies(CodecBase):
 
 
 def dial(where: Address, tls: Tls | None, node_id: str = "") -> Channel:
-    """Return a channel that connects at its first call. node_id: The id that the server's certificate must name, if certificates name ids."""
+    """Return a channel that connects at its first call.
+
+    Args:
+        node_id: The id that the server's certificate must name, if certificates name ids.
+    """
     if tls is None:
         return Channel(where.host, where.port, codec=Bodies())
     name = Configuration(ssl_target_name_override=(node_id if tls.verifies_ids else tls.settings.server_name) or None)
@@ -43,7 +50,8 @@ def dial(where: Address, tls: Tls | None, node_id: str = "") -> Channel:
 def limit(stream: Any) -> None:
     """Refuse messages above `MAX_MESSAGE` on a stream whose request has been sent.
 
-    grpclib has no such setting, and would read up to 4 GiB. It reads each message with one call of `recv_data`, which this function replaces.
+    grpclib has no such setting, and would read up to 4 GiB. It reads each message with one call of `recv_data`, which this function
+    replaces.
     """
     read = stream._stream.recv_data
 

@@ -1,7 +1,7 @@
 """Calls the gRPC servers of go-cluster, whose messages are JSON.
 
-These calls need the content type `application/grpc+json`, which grpcio can't send, so this module uses grpclib. It follows the rules of `transport/grpc_client.py`:
-nothing blocks the caller, and `Answer.sent` is False only if the request was certainly not sent.
+These calls need the content type `application/grpc+json`, which grpcio can't send, so this module uses grpclib. It follows the rules of
+`transport/grpc_client.py`: nothing blocks the caller, and `Answer.sent` is False only if the request was certainly not sent.
 """
 
 from __future__ import annotations
@@ -34,7 +34,12 @@ Work = Callable[["_Peer"], Coroutine[Any, Any, bytes]]
 
 
 class _Peer:
-    """A channel. state: The TLS state of the channel. When the TLS files change, new calls use a new channel, and this one closes after its last call."""
+    """A channel to one peer.
+
+    Attributes:
+        state: The TLS state of the channel. When the TLS files change, new calls use a new channel, and this one closes after its last
+            call.
+    """
 
     __slots__ = ("channel", "in_use", "last_used", "retired", "state")
 
@@ -54,9 +59,9 @@ class JsonStream:
 
 
 class JsonChannels:
-    """Keeps a channel for each address (host:port). The channels use an event loop in a separate thread. Any thread may call the methods.
+    """Keeps a channel for each address (host:port). Any thread may call the methods.
 
-    The event loop starts at the first call. A cluster without go-cluster nodes never starts its thread.
+    The channels use an event loop in a separate thread, which starts at the first call. A cluster without go-cluster nodes never starts it.
     """
 
     def __init__(
@@ -79,7 +84,7 @@ class JsonChannels:
     def call(
         self, address: str, method: str, request: bytes, timeout: float, on_done: Callable[[Answer], None], metadata: Metadata = ()
     ) -> None:
-        """Make a unary call. `on_done` is called exactly once, with the Answer. It must not block."""
+        """Make a unary call. `on_done` gets the Answer exactly once and must not block."""
 
         async def work(peer: _Peer) -> bytes:
             from coterie.actors.gocluster.json_channel import UnaryUnaryMethod, limit
@@ -123,7 +128,7 @@ class JsonChannels:
         return JsonStream(closed, running) if running is not None else None
 
     def evict_idle(self) -> None:
-        """Close the channels that have been idle for `idle_after` seconds. Called regularly."""
+        """Close channels that were idle for `idle_after` seconds. Call this regularly."""
         with self._lock:
             if self._loop is not None:
                 self._loop.call_soon_threadsafe(self._evict)

@@ -1,7 +1,8 @@
-"""Maintains a quorum that includes go-cluster nodes: writes the roster to the log, and takes over from a go-cluster leader.
+"""Maintains a quorum that includes go-cluster nodes.
 
-The roster is a list of members, and the only thing that go-cluster replicates. A coterie leader writes the voters of its quorum to the roster.
-A go-cluster leader accepts no publishes from coterie nodes, and never steps down by itself. Therefore this node starts an election while publishes wait.
+The roster is a list of members, and the only thing that go-cluster replicates. A coterie leader writes the voters of its quorum to it.
+A go-cluster leader accepts no publishes from coterie nodes, and never steps down by itself. So this node starts an election to take over
+while publishes wait.
 """
 
 from __future__ import annotations
@@ -26,7 +27,10 @@ TAKE_OVER_EVERY: Final = 5.0  # seconds between two attempts to take over
 
 
 def due(rows: Mapping[str, RosterRow], voters: Iterable[RosterMember]) -> list[RosterCommand]:
-    """Return the commands that make the roster equal to the voters. The row of a voter that gossip does not know stays unchanged."""
+    """Return the commands that make the roster equal to the voters.
+
+    If gossip does not know a voter, its row stays unchanged.
+    """
     wanted = {}
     for voter in voters:
         row = RosterRow.from_gossip(voter.id, voter.addr, voter.meta or {})
@@ -39,8 +43,8 @@ def due(rows: Mapping[str, RosterRow], voters: Iterable[RosterMember]) -> list[R
 class TakeOvers:
     """Decides when to start an election against a go-cluster leader.
 
-    A take-over costs an election of a few milliseconds. Therefore publishes must have waited for a while, and attempts are rare. Each node waits for
-    a different time, so that two nodes do not start an election at once.
+    A take-over costs an election of a few milliseconds, so we try rarely, and only after publishes have waited for a while. Each node waits
+    for a different time, so that two nodes do not start an election at once.
     """
 
     def __init__(self, node: str) -> None:
@@ -49,7 +53,10 @@ class TakeOvers:
         self._since = self._not_before = 0.0
 
     def due(self, topology: Topology, waiting: bool, now: float) -> bool:
-        """Return whether to start an election now. Call this regularly while a go-cluster node leads, even if no publish waits."""
+        """Return whether to start an election now.
+
+        Call this regularly while a go-cluster node leads, even if no publish waits.
+        """
         waits = waiting and bool(topology.foreign_leader) and topology.in_quorum
         waits_for = (topology.leader_id, topology.term) if waits else ("", 0)
         if waits_for != self._waits_for:
@@ -61,9 +68,12 @@ class TakeOvers:
 
 
 class SharedQuorum(Actor[Topology]):
-    """Writes the roster, and takes over from go-cluster leaders. takes_over: `Config.take_over_from_go`.
+    """Writes the roster, and takes over from go-cluster leaders.
 
-    Both tasks regularly compare the topology with the publisher's view. Therefore a change is not lost if the leader fails before it has written the change.
+    Both tasks regularly compare the topology with the publisher's view. So a change is not lost if the leader fails before writing it.
+
+    Args:
+        takes_over: `Config.take_over_from_go`.
     """
 
     concern: ClassVar[str] = "shared-quorum"

@@ -1,8 +1,7 @@
-"""Handles the snapshots of go-cluster leaders, which contain only the list of members, without topics, records or message ids.
+"""Handles the snapshots of go-cluster leaders.
 
-A node that installed only the list would number later records differently from the other coterie nodes. Therefore it fetches the whole state from another coterie
-node. Until a node sends its state, this node refuses the snapshot, and go-cluster sends it again after at most ten seconds. If no other node has ever stored
-anything, this node installs only the list, and reports the missing records as a `ReplicationGap`. If nodes are lost for good, remove them from the cluster.
+These contain only the roster, without topics, records or message ids. A node that installed only the roster would number later records
+differently from the other coterie nodes. So it fetches the whole state from another coterie node.
 """
 
 from __future__ import annotations
@@ -43,7 +42,12 @@ CHECK_EVERY: Final = 0.5  # seconds between checks of a transfer
 
 @attrs.define(frozen=True)
 class RosterSnapshot:
-    """The snapshot of the go-cluster leader `sender`, as of the entry (index, term). document: The encoded roster. servers: The servers of the quorum."""
+    """The snapshot of the go-cluster leader `sender`, as of the entry (index, term).
+
+    Attributes:
+        servers: The servers of the quorum.
+        document: The encoded roster.
+    """
 
     sender: str
     index: int
@@ -54,7 +58,12 @@ class RosterSnapshot:
 
 @attrs.define(frozen=True)
 class StateFound:
-    """The state of `node` as of the entry (index, term). content: As in `InstallSnapshot`. configuration: The encoded configuration of the quorum."""
+    """The state of `node` as of the entry (index, term).
+
+    Attributes:
+        content: As in `InstallSnapshot`.
+        configuration: The encoded configuration of the quorum.
+    """
 
     node: str
     content: IO[bytes]
@@ -71,7 +80,11 @@ class NothingStored:
 
 @attrs.define(frozen=True)
 class StateUnavailable:
-    """No node has sent its state. retry: Whether a later attempt may succeed. If not, the snapshot can't be used."""
+    """No node has sent its state.
+
+    Attributes:
+        retry: Whether a later attempt may succeed. If not, the snapshot can't be used.
+    """
 
     reason: str
     retry: bool = True
@@ -81,7 +94,15 @@ SearchOutcome = StateFound | NothingStored | StateUnavailable
 
 
 class GoSnapshots(ForeignSnapshots):
-    """Installs the snapshots of go-cluster leaders. Runs in the Raft actor's thread. search: Returns a future with a SearchOutcome."""
+    """Installs the snapshots of go-cluster leaders. Runs in the Raft actor's thread.
+
+    This node refuses the snapshot until another node sends its state, and go-cluster retries after at most ten seconds. The operator must
+    remove permanently lost nodes from the cluster, or the wait may never end. If no other node has ever stored anything, this node installs
+    only the roster, and reports the missing records as a `ReplicationGap`.
+
+    Args:
+        search: Returns a future with a SearchOutcome.
+    """
 
     def __init__(self, search: Callable[[RosterSnapshot], LightFuture], *args: Any) -> None:
         super().__init__(*args)
@@ -162,7 +183,11 @@ def _describe(sender: str, mark: SnapshotMark) -> str:
 
 
 def _mismatch(mark: SnapshotMark, found: SnapshotMark, sender: str, term: int) -> str:
-    """Return why the state `found` can't replace the snapshot `mark`, "" if it can. term: The term that this server has stored."""
+    """Return why the state `found` can't replace the snapshot `mark`, or "".
+
+    Args:
+        term: The term that this server has stored.
+    """
     if found.index < mark.index or found.term < mark.term or (found.index == mark.index and found.term != mark.term):
         return f"it ends at entry {found.index} of term {found.term}, but entry {mark.index} of term {mark.term} is needed"
     if found.term > term:  # after a crash, the log would be behind the state machine
@@ -175,7 +200,9 @@ def _mismatch(mark: SnapshotMark, found: SnapshotMark, sender: str, term: int) -
 
 
 class StateSearch:
-    """Fetches the whole replicated state from the first node whose state reaches far enough. `node.peers.StateForOthers` answers on that node.
+    """Fetches the replicated state from the first node that has applied enough.
+
+    `node.peers.StateForOthers` answers on that node.
 
     Args:
         topology: Returns the latest topology.
@@ -219,7 +246,11 @@ class StateSearch:
         return without_state(snapshot.index, replies)
 
     def _fetch(self, name: str, address: str, at_least: int) -> StateFound | StateReach | str:
-        """Fetch the state of a node. Returns how far the state reaches if that is not far enough, or why the state did not arrive."""
+        """Fetch the state of a node.
+
+        Returns:
+            The state, or a StateReach if the state ends before `at_least`, or a string that says why it did not arrive.
+        """
         content = tempfile.TemporaryFile(dir=self._directory, prefix="state-")  # noqa: SIM115 - the receiver closes a complete one
         download = _Download(content, room_in(self._directory))
         ended = threading.Event()
@@ -247,7 +278,11 @@ class StateSearch:
 
 
 class _Download:
-    """A state that another node is sending. free: Bytes of disk space that the state may use."""
+    """A state that another node is sending.
+
+    Args:
+        free: Bytes of disk space that the state may use.
+    """
 
     def __init__(self, content: IO[bytes], free: int) -> None:
         self.heard = time.monotonic()
@@ -283,10 +318,10 @@ class _Download:
 
 
 def possible_sources(me: str, servers: Iterable[str], rows: Iterable[RosterRow], makes: Mapping[str, bool]) -> list[str]:
-    """Return the ids of the other nodes that may have records, with the members of the quorum first.
+    """Return the ids of other nodes that may have records, quorum members first.
 
-    Every coterie node that has applied a part of the log has records, even if it is down or has left the quorum. A server counts as a coterie node unless gossip or
-    the roster shows that it runs go-cluster.
+    Every coterie node that has applied a part of the log has records, even if it is down or has left the quorum. A server counts as a
+    coterie node unless gossip or the roster shows that it runs go-cluster.
 
     Args:
         servers, rows: The quorum and the roster in the snapshot.

@@ -1,1 +1,1 @@
-"""Work on the data directories of stopped nodes: check, backup, restore and recover."""
+"""Check, back up, restore and recover the data directories of stopped nodes."""

@@ -1,7 +1,8 @@
-"""Takes a backup of a stopped node, verifies a backup, and restores it as the data directory of a node in a new cluster.
+"""Backs up a stopped node, verifies backups, and restores them for a new cluster.
 
-A backup (`proto/backup.py`) has a snapshot of the buffer, and the later log entries, because the node may have acknowledged these. A running node brings its buffer
-up to date first, so its backup has no such entries. Servers that restore the same backup with the same configuration have the same log, and form one cluster.
+A backup (`proto/backup.py`) has a snapshot of the buffer. It also has the later log entries, because the node may have acknowledged them. A
+running node brings its buffer up to date first, so its backup has no such entries. Servers that restore the same backup with the same
+configuration have the same log, and form one cluster.
 """
 
 from __future__ import annotations
@@ -112,7 +113,11 @@ class Verified:
 
 
 def verify(stream: IO[bytes]) -> Verified:
-    """Read the whole backup in `stream`, which must stay open as long as the result is used. Raises WireError if the backup is damaged."""
+    """Read and check a whole backup. Keep `stream` open while you use the result.
+
+    Raises:
+        WireError: The backup is damaged.
+    """
     found = backup.scan(stream)
     header = found.header
     content = snapshots.check(found.snapshot())
@@ -149,7 +154,7 @@ def restore(
     configuration: Configuration,
     keep_cursors: bool = True,
 ) -> Restored:
-    """Create a data directory for the node `node_id`, which must be a server of `configuration`.
+    """Create the data directory of `node_id`, which must be in `configuration`.
 
     Args:
         keep_cursors: Continue delivery at the position in the backup. Otherwise begin with the first retained record.
@@ -194,7 +199,7 @@ def restore(
 
 
 def _positions(verified: Verified, keep_cursors: bool) -> BufferWrite:
-    """Return the change that stores the positions of the main handler. keep_cursors: See `restore`."""
+    """Return the write that stores the main handler's positions (see `restore`)."""
     # The handler of a running node may be ahead of the snapshot. The new cluster uses the numbers of the records in between again.
     ends = {topic: next_seq for topic, (next_seq, _) in verified.content.topics.items()}
     cursors = {topic: min(cursor, ends.get(topic, 1)) for topic, cursor in verified.header.cursors.items()}

@@ -1,4 +1,7 @@
-"""Checks a replication buffer: reads all records, and compares them with each other (docs/formats.md, "Replication buffer")."""
+"""Checks that all records of a replication buffer are intact and consistent.
+
+See docs/formats.md, "Replication buffer".
+"""
 
 from __future__ import annotations
 
@@ -82,7 +85,7 @@ class _Topic:
 
 
 class BufferCheck:
-    """Checks one buffer. `run` raises StorageError if the rest of the file can't be read."""
+    """Checks one buffer. `run` raises StorageError if the rest is unreadable."""
 
     def __init__(self, view: LmdbView, report: Reporter) -> None:
         self._view, self._report = view, report
@@ -235,7 +238,10 @@ class BufferCheck:
             damage(f"there are {len(known)} message ids, but the limit is {DEDUPE_WINDOW}")
 
     def _check_blocks(self, channel: str) -> None:
-        """Check a handler's state. Blocks with results of commands come first, in the order of the commands. The handler's own blocks follow."""
+        """Check the blocks of a handler's state.
+
+        Blocks with command results come first, in the order of the commands. The handler's own blocks follow.
+        """
         report, head, (key_of_head, table), the_state = self._report, self._buffer.states.get(channel), STATES[channel], _state_of(channel)
         if head is None:
             if self._view.get(META, key_of_head) is None and (blocks := self._view.count(table)):

@@ -1,7 +1,8 @@
 """Checks everything that a stopped node has on disk, without changing anything.
 
-Damaged LMDB pages can crash the process that reads them. So `check_directory` starts `python -m coterie.actors.maintenance.check DIRECTORY [BUFFER]`. That process
-writes a line of JSON for each finding, for each report of progress, and for the summary.
+Damaged LMDB pages can crash the process that reads them. So `check_directory` starts a child process: `python -m
+coterie.actors.maintenance.check DIRECTORY [BUFFER]`. The child writes a line of JSON for each finding, each progress report, and the
+summary.
 """
 
 from __future__ import annotations
@@ -38,12 +39,8 @@ Document = dict[str, Any]
 WHERE: Final = "data directory"
 MOST_OF_A_KIND: Final = 20  # a badly damaged file can have a finding for each record
 KINDS: Final = {COMMAND: "commands", NOOP: "no-ops", BARRIER: "barriers", CONFIGURATION: "configurations"}
-READER: Final = [
-    sys.executable,
-    "-P",
-    "-m",
-    "coterie.actors.maintenance.check",
-]  # -P ignores a directory `coterie` in the working directory
+# -P ignores a directory `coterie` in the working directory.
+READER: Final = [sys.executable, "-P", "-m", "coterie.actors.maintenance.check"]
 
 
 @attrs.define

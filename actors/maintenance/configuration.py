@@ -1,6 +1,7 @@
-"""The configuration that an operator sets on stopped nodes, to recover from a lost quorum or to restore a backup.
+"""The configuration that an operator forces on stopped nodes.
 
-The configuration is appended to the log of each stopped server. All earlier entries in that log then count as committed.
+It serves to recover from a lost quorum or to restore a backup. We append it to the log of each stopped server. All earlier entries in that
+log then count as committed.
 """
 
 from __future__ import annotations
@@ -23,7 +24,9 @@ FORM: Final = 'give [{"id": "n1", "address": "10.0.0.1:9520", "non_voter": false
 
 
 def parse_peers(text: str | bytes) -> Configuration:
-    """Parse a list of servers in the format of hashicorp/raft's peers.json. Unknown fields are refused, since one may be a misspelled `non_voter`.
+    """Parse a list of servers in the format of hashicorp/raft's peers.json.
+
+    Unknown fields are refused, since one may be a misspelled `non_voter`.
 
     Raises:
         InvalidRequest: The message names the row, the field and the value.
@@ -79,30 +82,34 @@ def _server(where: str, row: Any) -> Server:
     return Server(name, str(address), NONVOTER if non_voter else VOTER)
 
 
-# The servers append this entry independently, and their logs may have different lengths. The terms are chosen so that Raft's rules still hold:
+# The servers append this entry independently, and their logs may have different lengths. We choose the terms so that Raft's rules hold:
 #
-# - The comparison of two logs does not change, since the new term grows with the term of the last entry. So the log with the latest entries wins an election
-#   (Raft paper, 5.4.1).
-# - Two entries with the same index and term are equal (5.3), since only logs that end with the same entry get the same new entry. The new term is also higher
-#   than that of any election that another server may have seen.
+# - The comparison of two logs does not change, since the new term grows with the term of the last entry. So the log with the latest
+#   entries wins an election (Raft paper, 5.4.1).
+# - Two entries with the same index and term are equal (5.3), since only logs that end with the same entry get the same new entry. The
+#   new term is also higher than that of any election that another server may have seen.
 # - No later leader uses the new term again, since the server's own term is increased by FORCED_TERMS twice.
 
 
 def forced_entry(last_index: int, last_term: int, configuration: Configuration) -> Entry:
-    """Return the entry that sets the configuration. The log must end with the given index and term."""
+    """Return the configuration entry for a log that ends at this index and term."""
     return Entry(last_index + 1, last_term + FORCED_TERMS, CONFIGURATION, encode_configuration(configuration))
 
 
 def skip_entry(forced: Entry) -> Entry:
-    """Return the entry after a forced configuration, if the log has commands for the shared state.
+    """Return the entry that makes the shared state skip ahead in its revisions.
 
-    The old cluster may have had more of them. The shared state must not use their revisions and fencing tokens again.
+    It follows a forced configuration if the log has commands for the shared state. The old cluster may have had more such commands, and the
+    shared state must not reuse their revisions and fencing tokens.
     """
     command = encode_command(*encode(SkipRevisions()), origin=bytes(ORIGIN_BYTES), ticket=0)
     return Entry(forced.index + 1, forced.term, COMMAND, encode_entry([encode_batch(STATE_TOPIC, 0, [command]).data], shared=True))
 
 
 def forced_state(before: HardState, last_term: int, me: str, configuration: Configuration) -> HardState:
-    """Return the new term and vote of the server `me`. If it is the only voter, it has voted for itself, so that it leads at once (`Node.decides_alone`)."""
+    """Return the new term and vote of the server `me`.
+
+    A sole voter has voted for itself, so that it leads at once (`Node.decides_alone`).
+    """
     alone = [server.id for server in configuration.voters()] == [me]
     return HardState(max(before.term + 1, last_term + 2 * FORCED_TERMS), me if alone else "")

@@ -1,4 +1,7 @@
-"""The findings of a check of stored data. A check continues after damage if possible, so that one run finds all problems."""
+"""The findings of a check of stored data.
+
+A check continues after damage if possible, so that one run finds all problems.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +55,10 @@ class Reporter:
         self._tell(self._where, done, total)
 
     def unpack(self, kind: str, what: str, key: bytes, value: bytes | None, unpack: Callable[[bytes], T]) -> T | None:
-        """Check and unpack a value. Returns None if the value is missing or damaged. Damage is reported as a finding."""
+        """Check and unpack a value. Return None if it is missing or damaged.
+
+        Damage is reported as a finding.
+        """
         if value is None:
             return None
         try:

@@ -1,4 +1,7 @@
-"""Checks a Raft log: reads all records, and compares them with each other (docs/formats.md, "Raft log")."""
+"""Checks that all records of a Raft log are intact and consistent.
+
+See docs/formats.md, "Raft log".
+"""
 
 from __future__ import annotations
 
@@ -60,7 +63,7 @@ class LogSummary:
 
 
 class LogCheck:
-    """Checks one log. `run` raises StorageError if the rest of the file can't be read."""
+    """Checks one log. `run` raises StorageError if the rest is unreadable."""
 
     def __init__(self, view: LmdbView, report: Reporter) -> None:
         self._view, self._report = view, report

@@ -1,6 +1,6 @@
-"""Sets a new configuration on a stopped node after the quorum is permanently lost.
+"""Sets a new configuration on a stopped node after a permanent loss of quorum.
 
-The new configuration becomes the last entry of the log. The module `configuration` explains why that is safe. The data directory is copied first.
+We copy the data directory first, then append the new configuration to the log. The module `configuration` explains why that is safe.
 """
 
 from __future__ import annotations
@@ -86,7 +86,9 @@ def plan(directory: Path, buffer_path: Path | None, configuration: Configuration
 
 
 def recover(directory: Path, buffer_path: Path | None, configuration: Configuration, copy_to: Path, tell: Tell) -> Plan:
-    """Copy the directory, then append the configuration to the log. Raises the errors of `plan`.
+    """Copy the directory, then append the configuration to the log.
+
+    Raises the same errors as `plan`.
 
     Args:
         copy_to: The new directory for the copy. If the buffer is outside of the data directory, it is copied there as `buffer-elsewhere`.

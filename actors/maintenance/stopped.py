@@ -1,4 +1,4 @@
-"""Opens the log and the buffer of a stopped node for reading. Backup, recovery and the check use this module.
+"""Opens a stopped node's log and buffer read-only for backup, recovery and check.
 
 Damaged pages can crash LMDB, so run `check_directory` first.
 """
@@ -46,7 +46,7 @@ class StoppedNode:
 
 @contextlib.contextmanager
 def stopped_node(directory: Path, buffer_path: Path | None) -> Iterator[StoppedNode]:
-    """Open a data directory for reading. No node can start there until the `with` block ends.
+    """Open a data directory for reading, and keep nodes from starting there.
 
     Args:
         buffer_path: The path of the replication buffer, if it is outside of the data directory.

@@ -1,1 +1,1 @@
-"""The HTTP and gRPC servers of the management API, and the client for other nodes."""
+"""The management API's HTTP and gRPC servers, and the client for other nodes."""

@@ -1,7 +1,7 @@
-"""Checks the roles of callers of the management API. `transport.tokens` defines roles and tokens.
+"""Checks the roles of callers of the management API.
 
-Every HTTP route and gRPC method declares the lowest `Role` that may call it. The server does not start if a gRPC method has no role.
-If no `auth_file` is configured, roles are not checked: every caller that TLS accepts may call everything.
+`transport.tokens` defines roles and tokens. Every HTTP route and gRPC method declares the lowest `Role` that may call it. The server does
+not start if a gRPC method has no role. Without an `auth_file`, we don't check roles: every caller that TLS accepts may call everything.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ class Access:
 
 
 def describe_caller(peer: str, role: Role, certificate: bytes = b"", on_behalf_of: object = b"") -> str:
-    """Return a description of the caller, for the log. Used for changes of the quorum.
+    """Describe a caller for the log entry of a quorum change.
 
     Args:
         peer: The caller's address.
@@ -135,7 +135,7 @@ def _guarded(access: Access, name: str, method: Method) -> Method:
     return method._replace(serve=checked)
 
 
-# -- hide exception texts, which can contain the application's data ----------------------------------------------------------------------
+# -- hide exception texts, which can contain the application's data -------------------------------------------------------------------
 
 
 def shown_error(error: CoterieError, role: Role) -> CoterieError:
@@ -146,7 +146,7 @@ def shown_error(error: CoterieError, role: Role) -> CoterieError:
 
 
 def shown_status(status: ClusterStatus, role: Role) -> ClusterStatus:
-    """Return the status, without the texts of exceptions if the role may not see them."""
+    """Return the status, without exception texts if the role may not see them."""
     if role >= Role.OPERATE:
         return status
     failing = tuple(attrs.evolve(one, error=HIDDEN) for one in status.failing)

@@ -99,11 +99,10 @@ class NodeClient:
         return self._call(address, _CLIENT + "Apply", request, timeout, client.ApplyReply, lambda r: Applied(r.index, r.result))
 
     def read_at(self, address: str, op: str, data: bytes, consistency: str, timeout: float) -> LightFuture:
-        """Read from the handler.
+        """Read from the handler. Returns the answer as bytes.
 
-        Returns the answer as bytes.
-
-        consistency: as in `Read`, or "" to read from the leader's handler.
+        Args:
+            consistency: As in `Read`, or "" to read from the leader's handler.
         """
         request = client.ClientReadRequest(op=op, data=data, consistency=consistency)
         return self._call(address, _CLIENT + "Read", request, timeout, client.ClientReadReply, lambda r: r.data, repeatable=True)
@@ -127,7 +126,10 @@ class NodeClient:
         return self._call(address, _NODE + "ReadIndex", request, timeout, node.ReadIndexReply, result, repeatable=True)
 
     def renew_lease(self, address: str, timeout: float) -> LightFuture:
-        """Renew this node's lease at the leader. Returns how many commands of the shared state this node must have applied before that counts."""
+        """Renew this node's lease at the leader.
+
+        Returns the number of shared-state commands that this node must have applied before the renewal counts.
+        """
 
         def result(reply: node.ReadIndexReply) -> int:
             if reply.topic != STATE_TOPIC:
@@ -143,22 +145,20 @@ class NodeClient:
         return self._call(address, _MANAGEMENT + "Join", request, timeout, cluster.JoinResponse, lambda _: Joined(member_id, raft_addr))
 
     def leave(self, address: str, member_id: str, timeout: float, by: str = "") -> LightFuture:
-        """Ask the leader to remove a member.
+        """Ask the leader to remove a member. Returns Left.
 
-        Returns Left.
-
-        by: a description of the original caller, which the other node logs.
+        Args:
+            by: A description of the original caller, which the other node logs.
         """
         more = ((ON_BEHALF_OF, by.encode()),) if by else ()
         request = cluster.LeaveRequest(id=member_id)
         return self._call(address, _MANAGEMENT + "Leave", request, timeout, cluster.LeaveResponse, lambda _: Left(member_id), metadata=more)
 
     def transfer(self, address: str, member_id: str | None, timeout: float) -> LightFuture:
-        """Ask the leader to transfer leadership.
+        """Ask the leader to transfer leadership. Returns True when another node leads.
 
-        Returns True when another node leads.
-
-        member_id: The next leader, or None for the most up-to-date voter.
+        Args:
+            member_id: The next leader, or None for the most up-to-date voter.
         """
         request = node.TransferRequest(id=member_id or "")
         return self._call(address, _NODE + "Transfer", request, timeout, node.TransferReply, lambda _: True)
@@ -172,7 +172,7 @@ class NodeClient:
         return self._call(address, _NODE + "ChangeTopics", request, timeout, node.ChangeTopicsReply, lambda _: True)
 
     def status(self, address: str, timeout: float) -> LightFuture:
-        """Returns a ClusterStatus.
+        """Ask a node for its status. Returns a ClusterStatus.
 
         If this client marks requests as `forwarded`, the status is the other node's own view.
         """
@@ -194,19 +194,20 @@ class NodeClient:
     def keep_positions(self, address: str, cursors: dict[str, int], timeout: float) -> LightFuture:
         """Store the position of this node's handler on another node.
 
-        Returns whether no position was stored there before.
+        Args:
+            cursors: {topic: next record}
 
-        cursors: {topic: next record}
+        Returns:
+            A future with True if that node had no position stored before.
         """
         request = node.HandlerPositions(node_id=self._node_id, cursors=_cursors(cursors))
         return self._call(address, _NODE + "KeepPositions", request, timeout, node.PositionsKept, lambda r: r.first, repeatable=True)
 
     def positions(self, address: str, ends: bool, timeout: float) -> LightFuture:
-        """Ask another node for the stored position of this node's handler.
+        """Ask another node for the stored position of this node's handler. Returns Kept.
 
-        Returns Kept.
-
-        ends: whether to return the ends of the topics if none is stored.
+        Args:
+            ends: Whether to return the ends of the topics if no position is stored.
         """
         request = node.PositionsRequest(node_id=self._node_id, ends=ends)
 
@@ -229,9 +230,9 @@ class NodeClient:
     ) -> LightFuture:
         """Call a gRPC method.
 
-        `result` converts the decoded reply to the result of the future.
-
-        repeatable: as in `from_answer`.
+        Args:
+            result: Converts the decoded reply to the result of the future.
+            repeatable: As in `from_answer`.
         """
         future = LightFuture()
 
@@ -252,14 +253,16 @@ class NodeClient:
         self._pool.call(address, method, body, max(0.001, timeout), done, (*self._metadata, *metadata, *context))
         return future
 
-    # -- streams: `on_closed` is called once, with None or the error that ended the stream. Opening one raises Unreachable if this node is stopping
+    # -- streams --------------------------------------------------------------------------------------------------------------
+    # `on_closed` is called once, with None or the error that ended the stream. Opening one raises Unreachable if this node is stopping.
 
     def open_link(self, address: str, on_reply: OnReply, on_closed: OnClosed) -> ForwardLink:
         """Open a session for forwarded publishes.
 
         If the session ends before a batch has its reply, the batch may or may not have been published.
 
-        on_reply(forward_id, payload, error): Called once for each batch.
+        Args:
+            on_reply: Called once for each batch, with (forward_id, payload, error).
         """
 
         def on_message(body: bytes) -> None:
@@ -308,7 +311,7 @@ class NodeClient:
     ) -> ClientStream:
         """Receive another node's whole state.
 
-        Calls on_part first with the StateReach. If the state reaches `at_least`, calls on_part also with the StateEnd, and then with each piece of the state.
+        `on_part` gets the StateReach first. If the state reaches `at_least`, the StateEnd follows, and then each piece of the state.
         """
 
         def on_message(body: bytes) -> None:
@@ -360,11 +363,9 @@ class AckStream:
         self._node_id = node_id
 
     def send(self, acks: Iterable[tuple[str, int]], announce: bool = False, troubles: Iterable[HandlerTrouble] | None = None) -> bool:
-        """Send acknowledgements (topic, seq).
+        """Send acknowledgements (topic, seq). Returns False if the stream has ended.
 
-        Never blocks. Returns False if the stream has ended.
-
-        announce, troubles: as in `NodePorts.acks`.
+        Never blocks. `announce` and `troubles` are as in `NodePorts.acks`.
         """
         report = None if troubles is None else node.HandlerReport(troubles=[node.HandlerTrouble(**one._asdict()) for one in troubles])
         batch = node.AckBatch(
@@ -392,8 +393,7 @@ def _decode(kind: type[M], body: bytes) -> M:
     reply: Any = cluster_json.read(kind, body)
     if hasattr(reply, "failure") and reply.HasField("failure"):
         raise from_failure(reply.failure)
-    if error := getattr(
-        reply, "error", ""
-    ):  # only go-cluster: our nodes also send the error in the metadata, which `from_answer` has checked
+    # Only go-cluster's errors get here. Our nodes also send the error in the metadata, which `from_answer` has checked.
+    if error := getattr(reply, "error", ""):
         raise NotLeader("", getattr(reply, "leader", "")) if error == "not leader" else CoterieError(error)
     return reply  # type: ignore[no-any-return]

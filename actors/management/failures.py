@@ -1,8 +1,6 @@
-"""Sends errors from one node to another.
+"""Carries errors between nodes, so that the caller gets the original exception.
 
-The caller receives the exception that the other node raised.
-
-A `Failure` message contains the error. It is a field of the reply, or if the reply has no such field, it is in the trailing metadata of the call.
+A `Failure` message contains the error. It is a field of the reply. If the reply has no such field, it is in the call's trailing metadata.
 """
 
 from __future__ import annotations
@@ -63,9 +61,9 @@ def grpc_code(error: CoterieError) -> str:
 
 
 def to_coterie_error(error: BaseException) -> CoterieError:
-    """Convert an exception to a CoterieError.
+    """Convert an exception to a CoterieError, unless it already is one.
 
-    The error tells the caller whether the request may take effect. Returns a CoterieError unchanged.
+    The error tells the caller whether the request may take effect.
     """
     if isinstance(error, CoterieError):
         return error
@@ -111,8 +109,9 @@ def from_failure(failure: Failure) -> CoterieError:
 def from_answer(answer: Answer, address: str, repeatable: bool) -> CoterieError | None:
     """Return the error of a finished call, or None if the call succeeded.
 
-    repeatable: Whether the request changes nothing. If the answer to such a request is lost, the error is Unreachable.
-        For other requests, the error is then Indeterminate, unless the request was never sent.
+    Args:
+        repeatable: Whether the request is safe to repeat. If the answer to such a request is lost, the error is Unreachable. For other
+            requests it is Indeterminate, unless the request was never sent.
     """
     trailer: Any = answer.trailing.get(TRAILER)
     if trailer:

@@ -1,10 +1,8 @@
 """The public gRPC services, `cluster.v1.Management` and `coterie.v1.Client`.
 
-Go-cluster has only the first. The second has all options of our requests.
-
-A request is protobuf, or JSON as go-cluster's nodes send it. The answer has the format of the request. We detect the format from the body, because gRPC's
-core hides the suffix of the content type. Most replies of `Management` have a field for the text of an error. All other methods end with a status code instead.
-In both cases, the trailing metadata `failures.TRAILER` contains the whole error.
+go-cluster has only the first. The second offers all options of our requests.
+Most replies of `Management` have a field for the text of an error. All other methods end with a status code instead. In both cases, the
+trailing metadata `failures.TRAILER` contains the whole error.
 """
 
 from __future__ import annotations
@@ -50,9 +48,9 @@ def decode(kind: type[M], body: bytes) -> M:
 
 
 class RequestCodec:
-    """Decodes a request from protobuf or JSON.
+    """Decodes a protobuf or JSON request, and encodes its answers in the same format.
 
-    Encodes the answers to the request in the same format.
+    go-cluster's nodes send JSON. We detect the format from the body, because gRPC's core hides the suffix of the content type.
     """
 
     __slots__ = ("_body", "_json")
@@ -116,10 +114,7 @@ def wait_for(future: LightFuture, call: Call, timeout: float) -> Any:
 
 @contextlib.contextmanager
 def refuse_errors() -> Iterator[None]:
-    """Convert a CoterieError in the `with` block to a status code.
-
-    The status ends the call.
-    """
+    """End the call with a status code if the `with` block raises a CoterieError."""
     try:
         yield
     except CoterieError as error:

@@ -1,9 +1,8 @@
 """The management API over HTTP: paths, methods and status codes.
 
-`requests` defines the JSON documents.
-
-All answers are JSON, except those of `/`, `/healthz`, `/livez`, `/readyz`, `/metrics` and `/backup`. Each kind of error has a status code, with one exception:
-a join, leave or similar change that fails because this node does not lead is answered with 200, because clients of go-cluster read `leader` only from a 200.
+`requests` defines the JSON documents. All answers are JSON, except those of `/`, `/healthz`, `/livez`, `/readyz`, `/metrics` and `/backup`.
+Each kind of error has a status code. The exception is a join, leave or similar change on a node that does not lead. It gets a 200, because
+go-cluster's clients read `leader` only from a 200.
 """
 
 from __future__ import annotations
@@ -105,10 +104,7 @@ def http_app(
 
 
 def _guarded(access: Access, role: Role, endpoint: Endpoint) -> Endpoint:
-    """Return `endpoint` with a check of the caller's role.
-
-    Also converts exceptions to answers.
-    """
+    """Wrap `endpoint` to check the caller's role and turn exceptions into answers."""
 
     async def serve(request: Request) -> Response:
         request.state.role = Role.PROBE
@@ -133,7 +129,7 @@ class _Endpoints:
         self._bodies = Bodies((service.max_payload * 4 + 2) // 3 + HEADROOM)
 
     async def page(self, request: Request) -> Response:
-        """Return the status page. It contains no data, and fetches everything with the token of its user."""
+        """Return the static status page, which fetches its data with the user's token."""
         text, headers = status_page()
         return Response(text, headers=headers)
 
@@ -168,9 +164,8 @@ class _Endpoints:
         return PlainTextResponse(reason or ok, status_code=503 if reason else 200)
 
     async def metrics(self, request: Request) -> Response:
-        text = await asyncio.to_thread(
-            self._service.metrics
-        )  # in a thread, because many topics make this slow, and other requests must not wait
+        # We use a thread because many topics make this slow, and other requests must not wait.
+        text = await asyncio.to_thread(self._service.metrics)
         return Response(text, headers={"content-type": METRICS_TYPE})
 
     async def dead_letters(self, request: Request) -> Response:
@@ -222,7 +217,7 @@ class _Endpoints:
 def _refusal(operation: Operation, error: BaseException, role: Role) -> Response:
     """Convert an error to an answer.
 
-    This is a function of its own because a variable with the error in `serve` would keep the request in memory until the next garbage collection.
+    This is a separate function because an error variable in `serve` would keep the request in memory until the next garbage collection.
     """
     ours = shown_error(to_coterie_error(error), role)
     document = operation.refuse(ours)
@@ -230,10 +225,7 @@ def _refusal(operation: Operation, error: BaseException, role: Role) -> Response
 
 
 def _with_caller(message: Any, request: Request) -> Any:
-    """Add a description of the caller to a message, for the log.
-
-    Does this only for messages that change the quorum or its leader.
-    """
+    """Add the caller, for the log, to messages that change the quorum or its leader."""
     if not isinstance(message, (Join, Leave, TransferLeadership)) or request.client is None:
         return message
     return attrs.evolve(message, by=describe_caller(f"{request.client.host}:{request.client.port}", role_of(request)))

@@ -1,4 +1,4 @@
-"""The HTTP answers that are streams: GET /events, GET /records and GET /backup."""
+"""The streaming HTTP answers: GET /events, /map-changes, /records and /backup."""
 
 from __future__ import annotations
 
@@ -72,8 +72,9 @@ def _camel_case(name: str) -> str:
 class EventFeed:
     """Sends the events of the cluster to HTTP clients, as lines of JSON.
 
-    Each listener has its own queue. When the queue of a slow listener is full, that listener loses events, and receives an `EventsMissed` in their place.
-    Other listeners are not delayed. A heartbeat at the start, and after each `heartbeat` seconds without an event, shows that the connection still works.
+    Each listener has its own queue, so a slow listener delays no other. When its queue is full, it loses events and receives an
+    `EventsMissed` in their place. A heartbeat at the start, and after each `heartbeat` seconds without an event, shows that the connection
+    still works.
     """
 
     def __init__(self, service: ClusterService, heartbeat: float = HEARTBEAT) -> None:
@@ -83,9 +84,11 @@ class EventFeed:
         self._closed = threading.Event()
 
     async def answer(self, request: Request) -> Response:
-        """Add a listener, and return its stream. For `follow=false`, return the latest events.
+        """Add a listener and return its stream, or the latest events if `follow=false`.
 
-        Raises Overloaded if there are `MAX_LISTENERS` already, and Unreachable if the node is stopping.
+        Raises:
+            Overloaded: There are `MAX_LISTENERS` already.
+            Unreachable: The node is stopping.
         """
         if request.query_params.get("follow") == "false":
             return await self._latest(role_of(request))
@@ -122,9 +125,8 @@ class EventFeed:
         try:
             stream = stream_of(await result_of(future, self._service.patience(message)))
         except BaseException:
-            future.on_done(
-                lambda: future.error is None and stream_of(future.get()).close()
-            )  # if the stream opens after the timeout, close it
+            # If the stream opens after the timeout, close it.
+            future.on_done(lambda: future.error is None and stream_of(future.get()).close())
             raise
         finally:
             self._opening -= 1
@@ -174,18 +176,25 @@ class EventFeed:
 
 
 class RecordFeed:
-    """Sends the stored and the new records of some topics to HTTP clients, as lines of JSON.
+    """Sends stored and new records of some topics to HTTP clients, as lines of JSON.
 
     A heartbeat at the start, and after each second without a record, shows that the connection still works.
 
-    open_tail: See `Subscriptions.tail`.
+    Args:
+        open_tail: See `Subscriptions.tail`.
     """
 
     def __init__(self, node_id: str, open_tail: Callable[[str, int | None], Tail]) -> None:
         self._node_id, self._open_tail, self._open = node_id, open_tail, 0
 
     async def answer(self, request: Request) -> Response:
-        """Return the stream. Raises InvalidRequest, Overloaded, and Unreachable or NotLeader if the node is starting or stopping."""
+        """Return the stream of records.
+
+        Raises:
+            InvalidRequest: The query is invalid.
+            Overloaded: There are `MAX_LISTENERS` already.
+            Unreachable, NotLeader: The node is starting or stopping.
+        """
         pattern, first = parse_tail(request.query_params)
         if self._open >= MAX_LISTENERS:
             raise Overloaded(f"this node already sends records to {MAX_LISTENERS} clients, which is the limit; ask another node")
@@ -260,9 +269,8 @@ class Backups:
             taken: TakenBackup = await result_of(future, message.timeout)
         except BaseException:
             self._end(complete=False)
-            future.on_done(
-                lambda: future.error is None and future.get().content.close()
-            )  # if the backup is ready after the timeout, close it
+            # If the backup is ready after the timeout, close it.
+            future.on_done(lambda: future.error is None and future.get().content.close())
             raise
         complete = False
 

@@ -17,8 +17,9 @@ from coterie.proto.backup import Header
 class StateReach:
     """How far a node's state reaches.
 
-    applied: the index of the last log entry in it.
-    empty: the node has never had a log or records.
+    Attributes:
+        applied: The index of the last log entry in the state.
+        empty: Whether the node has never had a log or records.
     """
 
     applied: int
@@ -42,7 +43,8 @@ class StateEnd(NamedTuple):
 class WholeState:
     """A node's state, with the Raft configuration that is valid at its end.
 
-    configuration_index: The index of the log entry with the configuration.
+    Attributes:
+        configuration_index: The index of the log entry with the configuration.
     """
 
     snapshot: Snapshot

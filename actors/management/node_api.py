@@ -1,8 +1,7 @@
 """The gRPC service `coterie.v1.Node`.
 
-Nodes call it to forward requests, to send acknowledgements, and to read each other's records and state.
-
-Each open stream occupies a thread of the server until the peer disconnects.
+Nodes call it to forward requests, to send acknowledgements, and to read each other's records and state. Each open stream occupies a thread
+of the server until the peer disconnects.
 """
 
 from __future__ import annotations
@@ -43,9 +42,9 @@ Batch = tuple[str, int, int, int, bytes]  # (topic, first seq, count, Raft index
 class Kept(NamedTuple):
     """The position of a node's handler, as another node has stored it.
 
-    cursors: {topic: next record}
-
-    known: Whether a position is stored. If not, `cursors` contains the ends of the topics if the request asked for them.
+    Attributes:
+        cursors: {topic: next record}
+        known: Whether a position is stored. If not, `cursors` contains the ends of the topics if the request asked for them.
     """
 
     cursors: dict[str, int]
@@ -85,20 +84,23 @@ class NodePorts:
     The server's threads call them, so they must not block. By default, the node serves nothing.
 
     Attributes:
-        forwarded(session, forward_id, batch, reply, trace): Publishes a batch that a follower has forwarded. Then `reply(forward_id, payload, error)` must be called
-            exactly once, from any thread. trace: The context of the follower's span, as text.
+        forwarded(session, forward_id, batch, reply, trace): Publishes a batch that a follower has forwarded. It must then call
+            `reply(forward_id, payload, error)` exactly once, from any thread. `trace` is the context of the follower's span, as text.
         session_closed(session): Called when the follower's stream has ended. Later replies to the session can be dropped.
-        acks(node_id, {topic: seq}, announce, reads, troubles): Handles a member's acknowledgements. announce: Whether they include all topics.
-            reads: The newest log format that the member reads. troubles: The problems of its handler, None if nothing has changed.
+        acks(node_id, {topic: seq}, announce, reads, troubles): Handles a member's acknowledgements. `announce` says whether they include
+            all topics. `reads` is the newest log format that the member reads. `troubles` lists its handler's problems, or is None if
+            nothing has changed.
         follow(node_id, {topic: next seq}): Returns the batches for that member. Raises a CoterieError if this node cannot serve the member.
-        read_from(lease, channel): Returns a future of ReadFrom, which tells another node when its handler for a command channel may answer a read.
-        renew(node_id): Renews the lease of that member. Returns a future of the number of commands that it must have applied before that counts.
+        read_from(lease, channel): Returns a future of ReadFrom, which tells another node when its handler for a command channel may answer
+            a read.
+        renew(node_id): Renews that member's lease. Returns a future of the number of commands that the member must have applied before the
+            renewal counts.
         state(at_least, channel): Returns the stored snapshot of a handler's state, or None if it does not contain the command `at_least`.
             The blocks end early if a newer snapshot replaces the stored one.
         reach(): Returns a future of StateReach.
         whole(): Returns a future of WholeState.
         keep_positions(node_id, {topic: next record}): Stores the position of that member's handler. Returns whether none was stored before.
-        positions(node_id, ends): Returns the stored position as `Kept`. ends: Whether to return the ends of the topics if no position is stored.
+        positions(node_id, ends): Returns the stored position as `Kept`. If there is none and `ends` is set, returns the ends of the topics.
     """
 
     forwarded: Callable[[ForwardSession, int, bytes, Reply, str], object] = lambda _, forward_id, batch, reply, trace: reply(
@@ -144,7 +146,9 @@ class ForwardSession:
 def node_service(service: ClusterService, ports: NodePorts, refusal: Refusal | None = None) -> Mapping[str, Mapping[str, Method]]:
     """Return the methods of `coterie.v1.Node`, for `GrpcServer`.
 
-    refusal: `Tls.refusal`, or None if TLS is off. If TLS is on, only nodes may call the methods with the role `node`, and each node only under its own id.
+    Args:
+        refusal: `Tls.refusal`, or None if TLS is off. With TLS, only nodes may call the methods with the role `node`, each only under its
+            own id.
     """
     api = _Node(service, ports, refusal)
     methods = {
@@ -197,9 +201,9 @@ class _Node:
         return method._replace(serve=serve)
 
     def _check_caller(self, call: Call, node_id: str | None) -> None:
-        """Raise Refused if the caller's certificate does not belong to `node_id`.
+        """Raise Refused unless the caller's certificate belongs to `node_id`.
 
-        None means any node.
+        A `node_id` of None accepts any node.
         """
         if self._refusal is not None and (refusal := self._refusal(call.certificate, node_id)):
             raise Refused("PERMISSION_DENIED", f"{self._service.node_id} refuses the call: {refusal}")

@@ -1,6 +1,7 @@
 """Converts between JSON documents and messages of the management API.
 
-Field names are the same as in go-cluster. Like Go's decoder, we ignore unknown fields and the case of names, and treat `null` as a missing field.
+Field names are the same as in go-cluster. Like Go's decoder, we ignore unknown fields and the case of names, and treat `null` as a missing
+field.
 """
 
 from __future__ import annotations
@@ -66,9 +67,10 @@ T = TypeVar("T")
 class Operation(NamedTuple):
     """A POST endpoint.
 
-    role: The lowest role that may call the endpoint.
-    parse: Converts a JSON object to a message. Raises InvalidRequest.
-    answer, refuse: Convert the reply, or the error, to a JSON object.
+    Attributes:
+        role: The lowest role that may call the endpoint.
+        parse: Converts a JSON object to a message. Raises InvalidRequest.
+        answer, refuse: Convert the reply, or the error, to a JSON object.
     """
 
     role: Role
@@ -88,7 +90,8 @@ def parse_object(body: bytes) -> Document:
 def _parser(kind: type[Message]) -> Callable[[Document], Any]:
     """Return a function that converts a JSON object to a message for the cluster.
 
-    kind: The protobuf request with the same fields.
+    Args:
+        kind: The protobuf request with the same fields.
     """
 
     def parse(document: Document) -> Any:
@@ -142,7 +145,7 @@ def check_id(text: str) -> str:
 
 
 def check_raft_addr(text: str) -> str:
-    """Check a Raft address. Raises InvalidRequest if other nodes cannot connect to it."""
+    """Check that other nodes can connect to a Raft address. Raises InvalidRequest."""
     try:
         address = parse_address(text)
     except AddressError as error:
@@ -194,7 +197,10 @@ def _check_consistency(consistency: str) -> Consistency | None:
 
 
 def named(*names: str) -> Callable[[Callable[[Document], T]], Callable[[Document], T]]:
-    """Let a function find its fields in a document whatever their case. An ignored `IfRevision` would overwrite a value."""
+    """Make a parser match these field names case-insensitively.
+
+    Otherwise it would ignore `IfRevision`, for example, and the request would overwrite a value unconditionally.
+    """
     known = {name.lower(): name for name in names}
 
     def decorate(parse: Callable[[Document], T]) -> Callable[[Document], T]:
@@ -302,7 +308,10 @@ def parse_letters(query: Mapping[str, str]) -> DeadLetters:
 
 
 def parse_tail(query: Mapping[str, str]) -> tuple[str, int | None]:
-    """Convert the query of GET /records to a pattern for topics, and the first record. Raises InvalidRequest."""
+    """Parse the query of GET /records into (topic pattern, first record).
+
+    Raises InvalidRequest.
+    """
     first = query.get("from", "")
     if first and not (first.isascii() and first.removeprefix("-").isdigit() and len(first) < 20):
         raise InvalidRequest(f"from={shown(first)}: give a sequence number, or -10 for the last 10 records")

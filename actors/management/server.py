@@ -1,6 +1,7 @@
 """The actor that runs the HTTP server and the gRPC server of a node.
 
-`mgmt_proto` names the server that listens on `mgmt_addr`. The other server listens on `http_addr` or `grpc_addr`, by default on the same host and the next port.
+`mgmt_proto` names the server that listens on `mgmt_addr`. The other server listens on `http_addr` or `grpc_addr`, by default on the same
+host and the next port.
 """
 
 from __future__ import annotations
@@ -59,11 +60,10 @@ class ManagementAddresses:
 
 @attrs.define(frozen=True)
 class ManagementSettings:
-    """The settings of both servers.
+    """The settings of both servers, as explained in `Config`.
 
-    They are explained in `Config`.
-
-    hosts: the value of `Config.management_hosts`.
+    Attributes:
+        hosts: The value of `Config.management_hosts`.
     """
 
     mgmt_addr: str

@@ -27,9 +27,9 @@ class ClusterService:
     Any thread may call the methods.
 
     Args:
-        ask: Sends a client's message, and returns the future of its reply. If this node does not lead, it forwards the message to the leader.
-        ask_here: Does the same for a message that another node has forwarded, but fails with NotLeader if this node does not lead. Otherwise, two nodes that
-            disagree about the leader could forward a request to each other forever.
+        ask: Sends a client's message, and returns the future of its reply. Forwards the message if this node does not lead.
+        ask_here: Does the same for a message that another node has forwarded, but fails with NotLeader if this node does not lead.
+            Otherwise, two nodes that disagree about the leader could forward a request to each other forever.
         timeout: Seconds that a request may take if it has no timeout of its own.
         max_payload: The maximum size of a record, in bytes.
         metrics: Returns the text of GET /metrics.
@@ -62,7 +62,8 @@ class ClusterService:
     def patience(self, message: Any, remaining: float | None = None) -> float:
         """Return how many seconds a server should wait for the answer to `message`.
 
-        remaining: seconds until the caller's deadline.
+        Args:
+            remaining: Seconds until the caller's deadline.
         """
         wait = (getattr(message, "timeout", None) or self.timeout) + GRACE
         return wait if remaining is None else min(wait, remaining)

@@ -20,7 +20,7 @@ Endpoint = Callable[[Request], Awaitable[Response]]
 
 
 def traced_endpoint(node: str, path: str, serve: Endpoint) -> Endpoint:
-    """Return a POST endpoint that creates a span for each request while tracing is on."""
+    """Wrap a POST endpoint to create a span for each request while tracing is on."""
 
     async def traced(request: Request) -> Response:
         if not TRACING.on:
@@ -65,9 +65,9 @@ def _parents(headers: Mapping[str, Any]) -> list[Any]:
 
 
 def keep_trace(message: Any, headers: Mapping[str, Any], max_payload: int = 1 << 20) -> Any:
-    """Return the message.
+    """Copy the caller's trace context into a Publish if tracing is off on this node.
 
-    If tracing is off on this node, copies the caller's trace context into the headers of a Publish, for handlers that trace. A context that is already there stays.
+    The context goes into the headers, for handlers that trace. An existing context stays, and other messages are returned unchanged.
     """
     if (
         TRACING.on

@@ -44,7 +44,7 @@ class HealthBoard:
 
     | service | SERVING while |
     |---|---|
-    | `cluster.v1.Management`, `coterie.v1.Client` | the node is ready, as for `/readyz`: it knows a leader, has caught up, and its disk responds |
+    | `cluster.v1.Management`, `coterie.v1.Client` | the node is ready (`/readyz`): it knows a leader, has caught up, its disk responds |
     | `cluster.v1.Replication` | the node leads, since only the leader has subscribers |
     | "" (the node as a whole) and all others | the node has not failed |
     """
@@ -78,9 +78,9 @@ class HealthBoard:
             self._changed.notify_all()
 
     def waits(self, waits: bool) -> None:
-        """Set whether the node is not up to date.
+        """Set whether the node is behind.
 
-        This is so while it catches up after its start, or waits for state that its leader cannot send.
+        It is behind while it catches up after its start, or waits for state that its leader cannot send.
         """
         with self._changed:
             self._waits = waits

@@ -1,4 +1,4 @@
-"""The maps and locks in the management API: converts between JSON documents and messages.
+"""Converts between JSON documents and messages for the maps and locks API.
 
 A value is JSON in the field `value`, or base64 in the field `data` if it is not JSON.
 """
@@ -85,7 +85,7 @@ def read_map(query: Mapping[str, str]) -> StateRead:
 def map_body(answer: bytes) -> bytes:
     """Convert the answer to the body of GET /map.
 
-    Item by item, because no other thread can run during a call of msgpack or `json`.
+    We convert item by item, because no other thread can run during a call of msgpack or `json`.
     """
     unpacker = msgpack.Unpacker(max_buffer_size=0)
     unpacker.feed(answer)
@@ -127,7 +127,10 @@ def changes_lines(changes: MapChanges) -> Iterator[bytes]:
 
 
 class MapStream:
-    """The changes of a map for one HTTP client. The node sends the next ones when the client has taken these."""
+    """The changes of a map for one HTTP client.
+
+    The node sends further changes only after the client has taken the previous ones.
+    """
 
     missed = 0
 
@@ -164,7 +167,7 @@ class MapStream:
             waiting[1].fail(pykka.ActorDeadError("the client has disconnected"))
         self._on_close(self)
 
-    # For the node, which sends to actors otherwise.
+    # The node treats this stream like an actor reference, and calls these two methods.
 
     def ask(self, message: MapChanges, block: bool = False) -> LightFuture:
         answer = LightFuture()
@@ -188,7 +191,7 @@ def _break(document: Document) -> StateCommand:
 
 
 def locks_document(answer: bytes) -> Document:
-    """Convert the locks to the answer of GET /locks. Times are in seconds since the epoch."""
+    """Convert the locks to the answer of GET /locks. `since` is in Unix seconds."""
     locks = []
     for name, places in sorted(msgpack.unpackb(answer).items()):
         (node, process, _, ttl, _, token, since), *queue = places

@@ -1,6 +1,7 @@
-"""The status page: one file without external resources, which the nodes and `clusterctl ui` serve.
+"""The status page that the nodes and `clusterctl ui` serve.
 
-The page is static. Its script fetches the data from the same address, and sends the token that its user enters.
+The page is one static file without external resources. Its script fetches the data from the same address, and sends the token that the user
+enters.
 """
 
 from __future__ import annotations

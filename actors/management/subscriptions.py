@@ -1,11 +1,7 @@
 """Sends records to subscribers that are not coterie nodes.
 
-These are go-cluster nodes, scripts and other services. `Tail` serves `clusterctl subscribe`.
-
-Subscribers call `cluster.v1.Replication/Subscribe` on the leader. A known subscriber continues after its last acknowledgement, and a new one starts with the
-oldest retained record. A subscriber without a name receives only new records. A slow subscriber never delays publishes, because its records are read from the
-buffer. The leader sends each subscriber's position to the other nodes (`take_moved`), so the next leader can continue from there. Positions are not on disk.
-One lock protects all positions. No thread holds the lock while it reads the buffer or sends records.
+These are go-cluster nodes, scripts and other services, which call `cluster.v1.Replication/Subscribe` on the leader. `Tail` serves
+`clusterctl subscribe`. A slow subscriber never delays publishes, because we read its records from the buffer.
 """
 
 from __future__ import annotations
@@ -52,9 +48,10 @@ class SentRecord(NamedTuple):
 class _Subscriber:
     """The position of a named subscriber.
 
-    acked: {topic: seq of the last acknowledged record}. The subscriber has also received all earlier records.
-    gone: When its last stream ended.
-    shown: Whether the metrics contain the subscriber.
+    Attributes:
+        acked: {topic: seq of the last acknowledged record}. The subscriber has also received all earlier records.
+        gone: When its last stream ended.
+        shown: Whether the metrics contain the subscriber.
     """
 
     __slots__ = ("acked", "gone", "shown", "stream")
@@ -69,8 +66,15 @@ class _Subscriber:
 class Subscriptions:
     """The subscribers of a node. Any thread may call the methods.
 
-    window: How many records of a topic may be sent to a subscriber before it acknowledges them.
-    retry: Seconds after which records without an acknowledgement are sent again.
+    A known subscriber continues after its last acknowledgement, and a new one starts with the oldest retained record. A subscriber without
+    a name receives only new records. Positions are not on disk. The leader sends them to the other nodes (`take_moved`), so that the next
+    leader can continue from there.
+
+    One lock protects all positions. No thread holds the lock while it reads the buffer or sends records.
+
+    Args:
+        window: How many records of a topic may be sent to a subscriber before it acknowledges them.
+        retry: Seconds after which records without an acknowledgement are sent again.
     """
 
     def __init__(
@@ -102,7 +106,8 @@ class Subscriptions:
     def open(self, node_id: str) -> Subscription:
         """Open a stream for a subscriber. Raises NotLeader, Overloaded.
 
-        node_id: The subscriber's name, or "" if it has none. If the name already has a stream, the older stream ends.
+        Args:
+            node_id: The subscriber's name, or "" if it has none. If the name already has a stream, the older stream ends.
         """
         with self.lock:
             if self._stopped or not self._topology.leads:
@@ -119,7 +124,10 @@ class Subscriptions:
         return stream
 
     def tail(self, pattern: str, first: int | None) -> Tail:
-        """Open a stream of records for an operator. Any node can serve it, also without a quorum. Raises Unreachable, InvalidRequest."""
+        """Open a stream of records for an operator. Raises Unreachable, InvalidRequest.
+
+        Any node can serve it, even without a quorum.
+        """
         if pattern == STATE_TOPIC:
             raise InvalidRequest(f"topic={pattern!r} has no records of your application; see `clusterctl map`, `locks` and `jobs`")
         with self.lock:
@@ -180,8 +188,8 @@ class Subscriptions:
     def ack(self, node_id: str, topic: str, seq: int) -> None:
         """Record that `node_id` has received every record of `topic` up to `seq`.
 
-        A `seq` after the end of the topic counts as the last record. An acknowledgement without a name, or for an unknown topic, only increases a counter.
-        Raises NotLeader, Overloaded.
+        A `seq` after the end of the topic counts as the last record. An acknowledgement without a name, or for an unknown topic, only
+        increases a counter. Raises NotLeader, Overloaded.
         """
         with self.lock:
             if not self._topology.leads:
@@ -217,7 +225,7 @@ class Subscriptions:
         return [(node_id, topic, seq) for (node_id, topic), seq in moved.items()]
 
     def take_repeated(self, most: int) -> list[tuple[str, str, int]]:
-        """Return up to `most` positions, whether or not they have changed, and the next ones at the next call.
+        """Return the next `most` positions in rotation, whether or not they changed.
 
         The leader sends them again, because a node forgets them when it restarts.
         """
@@ -229,7 +237,7 @@ class Subscriptions:
             taken, self._unrepeated = self._unrepeated[:most], self._unrepeated[most:]
             return [(node_id, topic, self._known[node_id].acked.get(topic, 0)) for node_id, topic in taken if node_id in self._known]
 
-    # -- metrics and memory ---------------------------------------------------------------------------------------------------------------
+    # -- metrics and memory ---------------------------------------------------------------------------------------------------
 
     def tidy(self) -> None:
         """Remove subscribers from the metrics `SHOWN` seconds after they disconnected.
@@ -275,7 +283,10 @@ class Subscriptions:
                 self._metrics.lag(node_id, topic, self._lag(known, topic))
 
     def _lag(self, known: _Subscriber, topic: str) -> int:
-        """Return how many retained records of a topic a subscriber has not acknowledged. It can never acknowledge removed ones."""
+        """Return how many retained records of a topic a subscriber has not acknowledged.
+
+        Removed records don't count, because it can never acknowledge them.
+        """
         return max(0, self.ends[topic] - max(known.acked.get(topic, 0) + 1, self._firsts[topic]))
 
     def _count_streams(self) -> None:
@@ -296,10 +307,11 @@ def decode_stored(stored: StoredBatch) -> Batch:
 class _Position:
     """The position of a stream in one topic.
 
-    next: The sequence number of the next record to send.
-    floor: The sequence number of the last record that retention has removed. It counts as acknowledged.
-    since: When the oldest unacknowledged record was last sent.
-    stuck: How often the oldest unacknowledged record was sent again.
+    Attributes:
+        next: The sequence number of the next record to send.
+        floor: The sequence number of the last record that retention has removed. It counts as acknowledged.
+        since: When the oldest unacknowledged record was last sent.
+        stuck: How often the oldest unacknowledged record was sent again.
     """
 
     __slots__ = ("floor", "next", "since", "stuck")
@@ -315,13 +327,15 @@ class Subscription:
 
     The thread that sends them calls `take`. Any thread may call `close`.
 
-    reason: why the node ended the stream.
+    Attributes:
+        reason: Why the node ended the stream.
     """
 
     def __init__(self, subscriptions: Subscriptions, node_id: str, acked: dict[str, int] | None) -> None:
         """Open the stream. The caller must hold the lock of `subscriptions`.
 
-        acked: The subscriber's positions, which `subscriptions` keeps up to date. None for a subscriber without a name.
+        Args:
+            acked: The subscriber's positions, which `subscriptions` keeps up to date. None for a subscriber without a name.
         """
         self.node_id = node_id
         self.reason: CoterieError | None = None
@@ -359,7 +373,7 @@ class Subscription:
         with self._changed:
             self._close()
 
-    # -- the caller must hold the lock -----------------------------------------------------------------------------------------------------
+    # -- the caller must hold the lock ----------------------------------------------------------------------------------------
 
     def end(self, reason: CoterieError) -> None:
         self.reason = reason
@@ -434,7 +448,7 @@ class Subscription:
         at = self._turn % len(wanted) if wanted else 0
         return wanted[at:] + wanted[:at]
 
-    # -- the caller must not hold the lock -----------------------------------------------------------------------------------------------------
+    # -- the caller must not hold the lock ------------------------------------------------------------------------------------
 
     def _read(self, wanted: list[tuple[str, int, int]]) -> list[SentRecord]:
         found: list[SentRecord] = []
@@ -479,7 +493,7 @@ class Subscription:
 
 
 class StoredRecord(NamedTuple):
-    """A record in the buffer. time: When it was published, in seconds since the epoch."""
+    """A record in the buffer. `time` is its publish time, in seconds since the epoch."""
 
     topic: str
     seq: int
@@ -512,11 +526,17 @@ class Tail:
         self._behind = dict.fromkeys(self._next)  # topics that may have records to read, in the order in which they get their turn
 
     def on_change(self, wake: Callable[[], object]) -> None:
-        """Call `wake()` when there are new records, and at the end. Another thread calls it, and it must not block."""
+        """Set the callback for new records and for the end of the stream.
+
+        `wake()` runs in another thread and must not block.
+        """
         self._wake = wake
 
     def take(self) -> list[StoredRecord]:
-        """Return the next records, at most about `READ_BYTES`. Doesn't wait for new ones. Raises StorageError."""
+        """Return about `READ_BYTES` of records at most, without waiting for new ones.
+
+        Raises StorageError.
+        """
         while True:
             with self._subscriptions.lock:
                 topic = next(iter(self._behind), None)
@@ -537,7 +557,10 @@ class Tail:
         self._wake()
 
     def stored(self, topics: Iterable[str]) -> None:
-        """The buffer has new records of these topics. The caller must hold the lock of `subscriptions`."""
+        """Wake the reader if the buffer has new records of a matching topic.
+
+        The caller must hold the lock of `subscriptions`.
+        """
         if matching := [topic for topic in topics if self._matches(topic)]:
             self._behind.update(dict.fromkeys(matching))
             self._wake()
@@ -590,14 +613,14 @@ class RecordSource(Protocol):
 class ReplicationPorts:
     """The functions that do the work of the service.
 
-    By default, they refuse every request.
+    By default, they refuse every request. `subscribe` and `ack` raise a CoterieError if this node cannot serve the request.
 
-    `subscribe` and `ack` raise a CoterieError if this node cannot serve the request.
-
-    subscribe(node_id): Returns the records for a subscriber. "" means a subscriber without a name.
-    ack(node_id, topic, seq, forwarded): Acknowledges all records up to `seq`. forwarded: Whether the leader sent this, about one of its subscribers.
-    is_member(node_id): Returns whether a node of the cluster has this id.
-    tail(pattern, first): Returns the records for an operator, see `Tail`.
+    Attributes:
+        subscribe(node_id): Returns the records for a subscriber. "" means a subscriber without a name.
+        ack(node_id, topic, seq, forwarded): Acknowledges all records up to `seq`. `forwarded` means that the leader sent this about one of
+            its subscribers.
+        is_member(node_id): Returns whether a node of the cluster has this id.
+        tail(pattern, first): Returns the records for an operator, see `Tail`.
     """
 
     subscribe: Callable[[str], RecordSource] = refuse
@@ -609,7 +632,8 @@ class ReplicationPorts:
 def replication_service(ports: ReplicationPorts, refusal_of: Refusal | None = None) -> Mapping[str, Mapping[str, Method]]:
     """Return the methods of `cluster.v1.Replication`, for `GrpcServer`.
 
-    refusal_of: `Tls.refusal`, or None if TLS is off. If TLS is on, only the member itself may subscribe and acknowledge under its own id.
+    Args:
+        refusal_of: `Tls.refusal`, or None if TLS is off. With TLS, only a member itself may subscribe and acknowledge under its id.
     """
 
     def check_caller(call: Call, node_id: str, forwarded: bool = False) -> None:

@@ -1,7 +1,8 @@
 """Refuses HTTP requests that come from the web pages of other sites.
 
-An operator's browser can reach loopback and private addresses. A malicious page can therefore send requests to the node. The page can also read the answers if
-it points its own host name at the node (DNS rebinding). Browsers send the page's site in `Origin` and the host name in `Host`, and a page can change neither.
+An operator's browser can reach loopback and private addresses. A malicious page can therefore send requests to the node. The page can also
+read the answers if it points its own host name at the node (DNS rebinding). Browsers send the page's site in `Origin` and the host name in
+`Host`, and a page can change neither.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Gossip (SWIM, compatible with memberlist): members, failure detection and discovery."""
+"""Membership, failure detection and discovery over memberlist's gossip (SWIM)."""

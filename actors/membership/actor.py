@@ -1,4 +1,4 @@
-"""The membership actor, which runs the gossip core with sockets, seeds and the stored members.
+"""The membership actor: connects the gossip core to sockets, seeds and disk.
 
 It sleeps until a packet arrives or a deadline is due. Blocking calls run in the threads of `Dialler` and `Workers`.
 """
@@ -58,7 +58,9 @@ MembershipMessage = SetMeta | GetMembership | LeaveGossip | _Packet | PushPull |
 
 
 class MembershipActor(Actor[MembershipMessage]):
-    """Runs the gossip protocol. Accepts `SetMeta`, `GetMembership` (the reply is a MembershipView) and `LeaveGossip` (the reply is True).
+    """Runs the gossip protocol.
+
+    Accepts `SetMeta`, `GetMembership` (replies with a `MembershipView`) and `LeaveGossip` (replies with True).
 
     Args:
         bind: The `host:port` for UDP and TCP. Port 0 means any free port.
@@ -100,9 +102,8 @@ class MembershipActor(Actor[MembershipMessage]):
         self._conflict_count, self._conflict_at = 0, 0.0
         self._left = False
         self._leaving: list[tuple[float, LightFuture]] = []  # (deadline, reply) of each LeaveGossip
-        self._states: tuple[
-            NodeState, ...
-        ] = ()  # our answer to a push/pull, kept ready because the threads of streams must not wait for this actor
+        # Our answer to a push/pull. We keep it ready because the transport's stream threads must not wait for this actor.
+        self._states: tuple[NodeState, ...] = ()
 
     # -- start and stop ---------------------------------------------------------------------------------------------------------------
 
@@ -248,7 +249,10 @@ class MembershipActor(Actor[MembershipMessage]):
         self.wake_at(min(self._core.deadline(), self._deadline()))
 
     def _perform(self, now: float) -> list[effects.Event]:
-        """Do what the core requests, and return its events. If a packet can't be sent, the core may have further requests."""
+        """Carry out the core's effects and return its events.
+
+        This loops because a failed send can cause further effects.
+        """
         events: list[effects.Event] = []
         while (wanted := self._core.take()) != effects.Effects():
             events += wanted.events
@@ -333,7 +337,7 @@ class MembershipActor(Actor[MembershipMessage]):
         )
 
     def _conflict_warnings(self, members: list[effects.PeerView]) -> tuple[str, ...]:
-        """Describe nodes that use the same id. A conflict is shown until a minute after its latest message."""
+        """Describe id conflicts, until a minute after the last conflicting message."""
         now, count = time.monotonic(), self._core.counters.get("address_conflict", 0)
         if count != self._conflict_count:
             self._conflict_count, self._conflict_at = count, now

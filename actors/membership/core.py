@@ -1,7 +1,8 @@
-"""The gossip protocol (SWIM with Lifeguard, compatible with memberlist) as a pure state machine.
+"""The gossip protocol as a pure state machine.
 
-The caller passes in packets, the results of streams and the time, and then performs what `take` returns. `deadline` says when to call `tick` next.
-Times are monotonic, in seconds. The same inputs and random numbers always give the same results.
+It implements SWIM with Lifeguard and is compatible with memberlist. The caller passes in packets, stream results and the time, then
+performs what `take` returns. `deadline` says when to call `tick` next. Times are monotonic seconds. The same inputs and random numbers
+always give the same results.
 """
 
 from __future__ import annotations
@@ -43,8 +44,8 @@ class MembershipCore:
         ip, port: The advertised address of this node.
         incarnation: The incarnation with which this node starts, at least 1.
 
-        Raises:
-            MetaTooLarge: The metadata exceeds the limit.
+    Raises:
+        MetaTooLarge: The metadata exceeds the limit.
     """
 
     def __init__(
@@ -94,7 +95,7 @@ class MembershipCore:
         return self._out.updates.serial + self._out.counters["forgotten"]
 
     def members(self) -> list[PeerView]:
-        """Return all known members, sorted by name. They include this node, and dead and left members."""
+        """Return all members sorted by name, including this node and dead or left ones."""
         return sorted(peer.view() for peer in self._members)
 
     def push_pull_state(self) -> tuple[NodeState, ...]:
@@ -170,7 +171,10 @@ class MembershipCore:
             self._updates.announce()
 
     def has_left(self) -> bool:
-        """Return whether the announcement was sent as often as any update, or there is no other member to send it to."""
+        """Return whether this node has finished announcing that it leaves.
+
+        That is the case once the announcement reaches the retransmit limit, or if no other member is present.
+        """
         if self._me.state != LEFT:
             return False
         return self._me.name not in self._out.updates or not any(peer.present for peer in self._members)
@@ -191,7 +195,7 @@ class MembershipCore:
         return min(due, self._next_gossip) if self._out.updates else due
 
     def _regular_deadline(self) -> float:
-        """Return the deadline of everything except gossip, which is only due while there are updates."""
+        """Return the next deadline, ignoring gossip (due only while updates are queued)."""
         return min(self._prober.deadline(), self._updates.deadline(), self._next_push_pull, self._next_reconnect)
 
     def tick(self, now: float) -> None:
@@ -236,7 +240,10 @@ class MembershipCore:
                 self._out.push_pull(peer.address)
 
     def _reconnect(self, now: float) -> None:
-        """Forget old members, and connect to a dead member, so that both halves of a cluster find each other after a long partition. In Consul, Serf does this."""
+        """Forget old members and try to reach a dead one.
+
+        This reunites the halves of a cluster after a long partition. In Consul, Serf does this job.
+        """
         self._next_reconnect = now + self._settings.reconnect_interval
         self._out.counters["forgotten"] += self._members.forget(now - self._settings.retention, self._updates.crowded())
         if self._me.state == ALIVE:
@@ -245,9 +252,10 @@ class MembershipCore:
             self._update_returned_member()
 
     def _update_returned_member(self) -> None:
-        """Exchange members with a member that has returned. It may have missed the message of a member that left, and that message is no longer repeated.
+        """Start a push/pull with a member that has returned.
 
-        In a large cluster each member does so less often, so that they don't all connect to the returned member at once.
+        While absent, it may have missed that another member left, and gossip has stopped repeating that message. In a large cluster each
+        member does this less often, so that they don't all connect to the returned member at once.
         """
         if self._rng.random() * self._members.present() < RETURNED_DIALS:
             for peer in self._members.choose(1, lambda other: other.state == ALIVE and other.returned):

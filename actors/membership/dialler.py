@@ -1,4 +1,4 @@
-"""Runs blocking calls of the membership actor in worker threads: push/pulls, pings over TCP, and the lookup of seeds."""
+"""Runs the membership actor's push/pulls, TCP pings and seed lookups in threads."""
 
 from __future__ import annotations
 
@@ -30,7 +30,8 @@ LOG: Final = Log("coterie.membership")
 class Workers:
     """A thread pool with a bounded queue.
 
-    We don't use `concurrent.futures` because it waits for its threads when the interpreter exits. A host that doesn't answer would then delay the exit.
+    We don't use `concurrent.futures` because it waits for its threads when the interpreter exits. A host that doesn't answer would then
+    delay the exit.
     """
 
     def __init__(self, name: str, threads: int, depth: int) -> None:
@@ -42,7 +43,11 @@ class Workers:
         self._closed = False
 
     def submit(self, job: Callable[[], object]) -> bool:
-        """Run a job in a thread. Returns False if too many jobs are waiting, or after `close`. Exceptions in jobs are logged."""
+        """Run a job in a thread and log any exception that it raises.
+
+        Returns:
+            False if too many jobs are waiting, or after `close`.
+        """
         with self._lock:
             if self._closed or self._busy >= self._depth + self._limit:
                 return False
@@ -55,7 +60,7 @@ class Workers:
         return True
 
     def close(self) -> None:
-        """Accept no more jobs, and wait for up to a second until the running jobs have ended."""
+        """Drop waiting jobs, refuse new ones, and wait up to a second for running ones."""
         with self._lock:
             self._closed = True
             threads = list(self._threads)
@@ -79,7 +84,7 @@ class Workers:
 
 @attrs.define(frozen=True)
 class PushPullDone:
-    """The result of a push/pull that the core requested. `answer` is None if the push/pull failed."""
+    """The result of a push/pull that the core requested. `answer` is None on failure."""
 
     address: tuple[str, int]
     answer: PushPull | None
@@ -117,7 +122,9 @@ Result = PushPullDone | StreamPingDone | SeedDialled | SeedsFound
 
 
 class Dialler:
-    """Starts connections for the membership actor. Each method returns False if too many jobs are waiting.
+    """Opens connections for the membership actor.
+
+    The methods that start a job return False if too many jobs are waiting.
 
     Args:
         tell: Sends a result to the membership actor.
@@ -125,7 +132,7 @@ class Dialler:
 
     def __init__(self, node: str, transport: GossipTransport, tell: Callable[[Result], object], timeout: float) -> None:
         self._node, self._transport, self._tell, self._timeout = node, transport, tell, timeout
-        # We use two pools, because a host that doesn't answer a push/pull for ten seconds must not delay a ping that could save a member from suspicion.
+        # Two pools: a push/pull can hang for ten seconds, and must not delay a ping that could save a member from suspicion.
         self._dials = Workers(f"{node}/gossip-dial", STREAM_THREADS, WAITING)
         self._pings = Workers(f"{node}/gossip-ping", PING_THREADS, WAITING)
 

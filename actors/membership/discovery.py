@@ -1,4 +1,4 @@
-"""Sources of seeds: a static list, files, an environment variable, and DNS (`dns_seeds`)."""
+"""Seed sources: a static list, files, an environment variable, DNS (`dns_seeds`)."""
 
 from __future__ import annotations
 
@@ -54,8 +54,8 @@ class StaticSeeds:
 class FileSeeds:
     """The seeds in files, or in an environment variable.
 
-    Files are read at each refresh, since network file systems don't report changes. If a file can't be read or contains no seed, its previous seeds stay in use,
-    because somebody may be rewriting the file, or its volume may not be mounted.
+    Each refresh reads the files again, since network file systems don't report changes. If a file is unreadable or contains no seed, its
+    previous seeds stay in use: somebody may be rewriting it, or its volume may not be mounted.
 
     Args:
         path: A file, or a pattern such as `/etc/cluster/*.seeds`. "" for none.
@@ -100,7 +100,7 @@ class FileSeeds:
 
 
 def _parse(text: str, source: str) -> Found:
-    """Return the seeds in `text`. A line may contain several seeds, separated by commas. `#` begins a comment."""
+    """Parse seeds separated by commas or line breaks. `#` begins a comment."""
     seeds: dict[str, None] = {}
     problems: list[str] = []
     for number, line in enumerate(text.splitlines(), 1):
@@ -142,7 +142,7 @@ def seed_problem(text: str) -> str:
 
 
 class _WithStaticSeeds:
-    """Combines the seeds of `seeds_csv` with the seeds of another source, and limits their number."""
+    """Combines `seeds_csv` with another source, up to `MAX_SEEDS` seeds in total."""
 
     def __init__(self, static: StaticSeeds, source: Discovery) -> None:
         self._static, self._source = static, source

@@ -1,7 +1,8 @@
-"""Finds seeds in DNS: through SRV records for names like `_service._proto.domain`, and through address records for other names.
+"""Finds seeds in DNS.
 
-`DnsSeeds.find` looks up a name again when its TTL has expired. If the lookup fails, for example because no pod of a headless service is ready, the previous
-addresses stay in use for ten more minutes, and a problem is reported.
+Names like `_service._proto.domain` use SRV records, and other names use address records. `DnsSeeds.find` looks up a name again when its TTL
+has expired. A lookup may fail, for example because no pod of a headless service is ready. `find` then reports a problem and keeps the
+previous addresses for ten more minutes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The output of the gossip core: packets and streams for the actor to send, and events."""
+"""The output of the gossip core: packets, streams and events."""
 
 from __future__ import annotations
 
@@ -29,7 +29,12 @@ class PeerView(NamedTuple):
 
 
 class Packet(NamedTuple):
-    """One datagram. `node` is the receiver's name, or "" if it is unknown. `crc` tells whether the receiver supports checksums."""
+    """One datagram.
+
+    Attributes:
+        node: The receiver's name, or "" if it is unknown.
+        crc: Whether the receiver supports checksums.
+    """
 
     ip: str
     port: int
@@ -39,7 +44,10 @@ class Packet(NamedTuple):
 
 
 class StreamPing(NamedTuple):
-    """A ping over TCP. Report the result to `MembershipCore.stream_pinged` within `timeout` seconds."""
+    """A ping over TCP.
+
+    Report the result to `MembershipCore.stream_pinged` within `timeout` seconds.
+    """
 
     ip: str
     port: int
@@ -49,7 +57,7 @@ class StreamPing(NamedTuple):
 
 @attrs.define(frozen=True)
 class MemberJoined:
-    """A member is alive that was unknown, dead or left before."""
+    """A previously unknown, dead or left member is now alive."""
 
     member: PeerView
 
@@ -87,7 +95,13 @@ class MemberLeft:
 
 @attrs.define(frozen=True)
 class SelfRefuted:
-    """This node refuted a false message about itself. `incarnation` is its new incarnation, and `accused` is the incarnation in the false message."""
+    """This node refuted a false message about itself.
+
+    Attributes:
+        incarnation: The new incarnation of this node.
+        accused: The incarnation in the false message.
+        reason: The kind of the false message: "alive", "suspect" or "dead".
+    """
 
     incarnation: int
     accused: int
@@ -96,7 +110,10 @@ class SelfRefuted:
 
 @attrs.define(frozen=True)
 class AddressConflict:
-    """Two nodes use the same name, or a member has moved before other nodes noticed that its old address is dead."""
+    """Two addresses claim the same member name.
+
+    Either two nodes use the name, or a member moved before the others noticed that its old address is dead.
+    """
 
     name: str
     held: tuple[str, int]
@@ -111,7 +128,8 @@ class Effects:
     """The actions that the core requests from the actor. Each list is in order.
 
     Attributes:
-        push_pulls: The addresses of nodes with which to exchange all members. Pass each answer to `MembershipCore.merge`, with the address as `partner`.
+        push_pulls: The addresses of nodes with which to exchange all members. Pass each answer to `MembershipCore.merge`, with the address
+            as `partner`.
     """
 
     packets: tuple[Packet, ...] = ()
@@ -121,7 +139,7 @@ class Effects:
 
 
 class MergeRefused(Exception):
-    """A push/pull was refused as a whole, because one of its members does not speak our protocol."""
+    """A whole push/pull was refused because one member speaks another protocol."""
 
     def __init__(self, name: str, vsn: bytes) -> None:
         super().__init__(
@@ -132,7 +150,7 @@ class MergeRefused(Exception):
 
 
 class MetaTooLarge(ValueError):
-    """The metadata exceeds the limit. A Go node would crash if it received such metadata."""
+    """The metadata exceeds the limit, and would crash a Go node that received it."""
 
     def __init__(self, size: int) -> None:
         super().__init__(f"meta has {size} bytes, but the limit is {META_MAX}; use less metadata")

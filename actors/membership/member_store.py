@@ -1,7 +1,7 @@
-"""Stores this node's incarnation and the addresses of the other members in `members.json`.
+"""Stores this node's incarnation and the members' addresses in `members.json`.
 
-Both only help after a restart. With the stored incarnation, the node needs no refutation, and the addresses help if no seed answers. So a damaged file is
-treated like an empty one.
+Both only help after a restart: the incarnation saves a refutation, and the addresses help if no seed answers. So we treat a damaged file
+like an empty one.
 """
 
 from __future__ import annotations
@@ -20,7 +20,12 @@ FORMAT: Final = 1
 
 @attrs.define(frozen=True)
 class StoredMembers:
-    """The contents of the file. `members` are pairs (id, "host:port"). `problem` says why the file could not be read, or is ""."""
+    """The contents of `members.json`.
+
+    Attributes:
+        members: Pairs of (id, "host:port").
+        problem: Why the file could not be read, or "".
+    """
 
     incarnation: int = 0
     members: tuple[tuple[str, str], ...] = ()

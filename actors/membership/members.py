@@ -1,4 +1,4 @@
-"""The other members that this node knows, its suspicions against them, and its own health."""
+"""The known members, suspicions against them, and this node's own health."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from coterie.proto.gossip_messages import ALIVE, DEAD, LEFT, SUSPECT, Alive, Nod
 class Awareness:
     """Lifeguard's local health score (section IV.A), from 0 (healthy) to `limit` - 1.
 
-    A node that receives no messages would wrongly accuse others. Signs that this node has the problem increase its score. The probe interval grows with
-    the score.
+    A node that receives no messages would wrongly accuse others. Each sign that this node is at fault raises the score, and the probe
+    interval grows with the score.
     """
 
     def __init__(self, limit: int) -> None:
@@ -31,7 +31,8 @@ class Awareness:
 class Suspicion:
     """The time after which a suspect is considered dead (Lifeguard, section IV.B).
 
-    The time is `longest` at first. Each of the `wanted` confirmations by other accusers reduces it, on a logarithmic scale, until it is `shortest`.
+    The timeout starts at `longest`. Each confirmation by another accuser reduces it on a logarithmic scale. It reaches `shortest` after
+    `wanted` confirmations.
     """
 
     def __init__(self, accuser: str, wanted: int, shortest: float, longest: float, now: float) -> None:
@@ -43,7 +44,7 @@ class Suspicion:
         self.deadline = now + (longest if wanted > 0 else shortest)
 
     def confirm(self, accuser: str) -> bool:
-        """Record a confirmation. Returns whether it is new and needed. Only then is it worth spreading."""
+        """Record a confirmation. Return True if it is new and needed, so worth spreading."""
         if self.confirmations >= self.wanted or accuser in self._accusers:
             return False
         self._accusers.add(accuser)
@@ -74,9 +75,8 @@ class Peer:
         self.conflict: tuple[str, int] | None = None  # the latest conflicting address that was reported
         self.heard = False  # whether the member has answered or pinged this node
         self.unsolicited = False  # whether this node learned of the member without asking, and has never heard from it
-        self.returned = (
-            False  # whether the member was suspect, dead or left since this node last updated it (`MembershipCore._update_returned_member`)
-        )
+        # Whether the member came back from suspect, dead or left and still needs a push/pull (`MembershipCore._update_returned_member`).
+        self.returned = False
 
     def adopt(self, alive: Alive) -> None:
         self.incarnation, self.meta, self.vsn = alive.incarnation, alive.meta, alive.vsn
@@ -165,7 +165,7 @@ class Members:
         return None
 
     def choose(self, count: int, eligible: Callable[[Peer], bool]) -> list[Peer]:
-        """Return `count` different random members, or all eligible members if there are fewer. This node is never included."""
+        """Return up to `count` different eligible members at random, never this node."""
         # memberlist picks members at random and gives up after some attempts. So in a cluster of three it sometimes misses the only helper.
         pool = [peer for peer in self if peer is not self.me and eligible(peer)]
         return self._rng.sample(pool, min(count, len(pool)))

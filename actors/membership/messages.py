@@ -32,7 +32,11 @@ class Member:
 
 @attrs.define(frozen=True)
 class MembershipView:
-    """The state of the membership actor. The actor sends it to the supervisor after each change. `counters` includes dropped packets by reason."""
+    """The membership state that the actor sends to the supervisor after each change.
+
+    Attributes:
+        counters: Counts of protocol events, including dropped packets by reason.
+    """
 
     members: tuple[Member, ...] = ()
     counters: dict[str, int] = attrs.field(factory=dict)
@@ -45,7 +49,7 @@ class MembershipView:
 
 @attrs.define(frozen=True)
 class MembershipEvent:
-    """A change of a member. The kind "update" means that its metadata or address has changed."""
+    """A change of a member. "update" means that its metadata or address changed."""
 
     kind: Literal["join", "leave", "failed", "update"]
     member: Member
@@ -53,7 +57,7 @@ class MembershipEvent:
 
 @attrs.define(frozen=True)
 class SetMeta:
-    """Tell the membership actor to spread this metadata. It may have at most 512 bytes as JSON."""
+    """Tell the membership actor to spread this metadata (at most 512 bytes as JSON)."""
 
     meta: dict[str, str]
 
@@ -65,13 +69,20 @@ class GetMembership:
 
 @attrs.define(frozen=True)
 class LeaveGossip:
-    """Ask the membership actor to announce that this node leaves. The reply is True when other members know, or after `timeout` seconds."""
+    """Ask the membership actor to announce that this node leaves.
+
+    The reply is True. It arrives once the announcement has spread, or after `timeout` seconds.
+    """
 
     timeout: float = 3.0
 
 
 def encode_meta(meta: Mapping[str, str]) -> bytes:
-    """Encode metadata as JSON. Raises InvalidRequest if it is too large, or if a key or value is not a string."""
+    """Encode metadata as JSON.
+
+    Raises:
+        InvalidRequest: The result is too large, or a key or value is not a string.
+    """
     if not all(isinstance(part, str) for item in meta.items() for part in item):
         raise InvalidRequest(f"meta={dict(meta)!r} has a key or value that is not a string; use only strings")
     data = json.dumps(dict(meta), separators=(",", ":"), ensure_ascii=False).encode()
@@ -81,7 +92,10 @@ def encode_meta(meta: Mapping[str, str]) -> bytes:
 
 
 def decode_meta(data: bytes) -> dict[str, str]:
-    """Return the strings in a member's metadata. Metadata of other programs may have any format. If it is not a JSON object, the result is empty."""
+    """Return the string values in a member's metadata.
+
+    Other programs may use any format. The result is empty if `data` is not a JSON object.
+    """
     try:
         document = json.loads(data)
     except (ValueError, RecursionError):

@@ -1,4 +1,7 @@
-"""Collects the output of the core. The free space in each packet is filled with updates about members (SWIM, section 4.1)."""
+"""Collects the output of the gossip core.
+
+Updates about members fill the free space in each packet (SWIM, section 4.1).
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ class _Broadcast:
 
 
 class Broadcasts:
-    """A queue of updates that are sent several times. There is at most one update for each member.
+    """A queue of updates to send several times, with at most one update per member.
 
     Args:
         encode: Encodes a message. Only the length of the result is used.
@@ -47,12 +50,14 @@ class Broadcasts:
         return name in self._queue
 
     def add(self, name: str, message: Message) -> None:
-        """Queue an update about the member `name`. This replaces an older update about the same member."""
+        """Queue an update about the member `name`, replacing any older one."""
         self.serial += 1
         self._queue[name] = _Broadcast(message, len(self._encode(message)), self.serial)
 
     def take(self, room: int, limit: int, parts: int = MAX_PARTS) -> list[Message]:
-        """Return the updates for one packet. Updates that were sent least often come first, then the longest, then the newest.
+        """Return the updates for one packet.
+
+        Updates that were sent least often come first, then the longest, then the newest.
 
         Args:
             room: How many bytes the updates may take.
@@ -76,7 +81,11 @@ class Broadcasts:
 
 
 class Outbox:
-    """Collects packets, streams and events until `take` is called. `counters` counts ignored messages by reason, and other events by name."""
+    """Collects packets, streams and events until `take` is called.
+
+    Attributes:
+        counters: Ignored messages by reason, and other events by name.
+    """
 
     def __init__(self, settings: Settings, members: Members, encode: Callable[[Message], bytes]) -> None:
         self.counters: Counter[str] = Counter()

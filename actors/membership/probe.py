@@ -1,7 +1,7 @@
 """Failure detection (SWIM, section 3.1; Lifeguard, section IV.A).
 
-A probe begins with a ping. After `probe_timeout`, this node also asks other members to ping the member, and pings it over TCP, as memberlist does.
-If there is no answer until the end of the probe interval, this node suspects the member.
+A probe begins with a ping. After `probe_timeout`, this node asks other members to ping the member, and also pings it over TCP, as
+memberlist does. If no answer arrives by the end of the probe interval, this node suspects the member.
 """
 
 from __future__ import annotations
@@ -45,7 +45,10 @@ class _Probe:
 
 @attrs.define
 class _Relay:
-    """A ping that another member has requested. If there is no answer until `deadline`, that member gets a nack if `nack` is set."""
+    """A ping that this node sends on behalf of another member.
+
+    If `nack` is set and no answer arrives by `deadline`, that member gets a nack.
+    """
 
     seq_no: int
     address: tuple[str, int]
@@ -107,11 +110,12 @@ class Prober:
         self._out.send(peer.address, peer.name, self._ping(self._probe.seq_no, peer.name), *self._suspicion_of(peer.name))
 
     def _ping_the_absent(self) -> None:
-        """Ping a suspected member, or else a dead one, and say what this node believes of it.
+        """Ping a suspect, or else a dead member, and include our suspicion of it.
 
-        Gossip may have passed this node by when the member refuted the suspicion. And a dead member that has restarted without its disk knows no other
-        member, and learns the address of this node from the ping.
-        In a large cluster each member does so less often, so that all absent members together receive about three pings in each interval.
+        This node may have missed the gossip in which the member refuted the suspicion. Also, a dead member that restarted without its disk
+        knows no other member, and learns our address from the ping.
+
+        In a large cluster each member does this less often, so that all absent members together receive about three pings per interval.
         """
         self._rounds += 1
         if self._rounds % max(1, self._members.present() // 3):
@@ -122,9 +126,8 @@ class Prober:
 
     def _ask_helpers(self, probe: _Probe, now: float) -> None:
         probe.indirect = True
-        probe.ends = max(
-            probe.ends, now + self._settings.probe_timeout
-        )  # if `tick` was called late, the helpers must still have time to answer
+        # If `tick` was called late, the helpers must still have time to answer.
+        probe.ends = max(probe.ends, now + self._settings.probe_timeout)
         me, peer = self._members.me, probe.peer
         for helper in self._members.choose(self._settings.indirect_checks, lambda other: other is not peer and other.state == ALIVE):
             nack = helper.protocol_max >= NACK_SINCE
@@ -162,7 +165,7 @@ class Prober:
         self._probe = None
         self._next = math.inf
 
-    # -- messages from other members -----------------------------------------------------------------------------------------------------------
+    # -- messages from other members --------------------------------------------------------------------------------------------------
 
     def ping(self, message: Ping, source: tuple[str, int]) -> None:
         if message.node and message.node != self._members.me.name:
@@ -206,7 +209,7 @@ class Prober:
     # -- common -----------------------------------------------------------------------------------------------------------------------
 
     def _suspicion_of(self, name: str) -> tuple[Suspect, ...]:
-        """Return a message that lets a member refute our suspicion, or nothing if we consider the member alive."""
+        """Return our suspicion of a member, so that it can refute it. Empty if alive."""
         me, peer = self._members.me, self._members.get(name)
         if peer is None or peer is me or peer.state == ALIVE:
             return ()

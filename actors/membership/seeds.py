@@ -1,4 +1,4 @@
-"""Finds other members through seeds, and through members that were known before a restart.
+"""Finds other members through seeds and through members from before a restart.
 
 `SeedSchedule` decides when to connect to which seed. `SeedSearch` makes the connections for the membership actor.
 """
@@ -56,8 +56,8 @@ class _Seed:
 class SeedSchedule:
     """Decides when to connect to which seed.
 
-    Each seed is due at the start, and again whenever no present member has its address. So if two halves of a cluster have forgotten each other, they reunite as
-    soon as one of them reaches a seed in the other half.
+    Each seed is due at the start, and again whenever no present member has its address. So two halves of a cluster that have forgotten each
+    other reunite as soon as one reaches a seed in the other.
 
     Args:
         me: The address of this node, to which it never connects.
@@ -78,7 +78,10 @@ class SeedSchedule:
                 self._seeds.setdefault(text, seed)
 
     def remember(self, texts: Iterable[str], now: float) -> None:
-        """Add members from before a restart. They are due after the seeds, and are dropped after a day or when gossip knows them."""
+        """Add members from before a restart.
+
+        They are due after the seeds. We drop them after a day, or as soon as gossip knows them.
+        """
         for text in texts:
             self._seeds.setdefault(text, _Seed(text, now, until=now + REMEMBER))
 
@@ -123,13 +126,13 @@ class SeedSchedule:
             seed.pause = min(pause * 2, LONGEST_PAUSE)
 
     def suspected(self, address: Address) -> None:
-        """Make the seed at the address of a suspect due soon, since its latest answer may be outdated."""
+        """Make the seed at a suspect's address due soon: its last answer may be stale."""
         for seed in self._seeds.values():
             if seed.heard and seed.address == address:
                 seed.heard, seed.state, seed.due = False, UNHEARD, min(seed.due, seed.tried + SHORTEST_PAUSE)
 
     def member_joined(self) -> None:
-        """Make all seeds due soon that have not answered, since the new member may be one of them."""
+        """Make the seeds that have not answered due soon: the new member may be one."""
         for seed in self._seeds.values():
             if not seed.heard and seed.address != self._me:
                 seed.due = min(seed.due, seed.tried + SHORTEST_PAUSE)
@@ -141,7 +144,7 @@ class SeedSchedule:
         return min((seed.due for seed in self._seeds.values() if not seed.dialling), default=math.inf)
 
     def states(self) -> dict[str, str]:
-        """Return the result of the latest attempt for each seed. Members from before a restart are not included."""
+        """Return the latest result for each seed, without members from before a restart."""
         return {seed.text: seed.state for seed in self._seeds.values() if not seed.remembered}
 
     def none_answers(self) -> bool:
@@ -224,14 +227,20 @@ class SeedSearch:
             self._reported |= {state.name: state for state in islice(absent, MAX_REPORTED - len(self._reported))}
 
     def unheard(self, members: Collection[PeerView]) -> Iterator[PeerView]:
-        """Yield members that a seed reported as dead or suspect, and that this node does not know. Gossip does not spread such members."""
+        """Yield unknown members that a seed reported as dead or suspect.
+
+        Gossip does not spread such members.
+        """
         known = {member.name for member in members}
         for name, state in self._reported.items():
             if name not in known:
                 yield PeerView(name, state.ip, state.port, state.meta, DEAD, state.incarnation, 0.0, state.vsn)
 
     def warnings(self, members: Collection[PeerView]) -> tuple[str, ...]:
-        """Return the problems of seed discovery. Seeds that don't answer are a problem only if this node knows no live member."""
+        """Return the problems of seed discovery.
+
+        Seeds that don't answer are a problem only if this node knows no other live member.
+        """
         problems = list(self.problems)
         if self.schedule.none_answers() and not any(m.state in (ALIVE, SUSPECT) and m.name != self._node for m in members):
             attempts = [f"{text}: {state}" for text, state in self.schedule.states().items()]

@@ -1,4 +1,4 @@
-"""The settings of the gossip protocol, and the formulas that adapt them to the size of the cluster.
+"""Gossip settings, and the formulas that scale them with the cluster size.
 
 The defaults are memberlist's defaults for a LAN, so that coterie nodes and Go nodes use the same timing. All times are in seconds.
 """
@@ -29,9 +29,8 @@ class Settings:
     # The following settings do not exist in memberlist.
     retention: float = 24 * 3600.0  # how long a dead or left member is remembered
     reconnect_interval: float = 10.0  # time between two attempts to reach a dead member
-    reclaim_after: float = (
-        0.0  # how long another address must wait before it can take the name of a dead member; a left member's name is free at once
-    )
+    # How long another address must wait before it can take the name of a dead member. A left member's name is free at once.
+    reclaim_after: float = 0.0
     incarnation_jump: int = 1 << 20  # the largest credible increase of an incarnation (see `Updates`)
     stall: float = 1.0  # if `tick` is called later than this, the process was suspended
     max_members: int = 65_536
@@ -45,18 +44,24 @@ class Settings:
         return self.retransmit_mult * math.ceil(math.log10(members + 1))
 
     def suspicion_bounds(self, members: int) -> tuple[float, float]:
-        """Return the shortest and the longest time between the suspicion of a member and its death."""
+        """Return the shortest and longest time until a suspect is declared dead."""
         scale = math.floor(max(1.0, math.log10(max(1, members))) * 1000) / 1000  # rounded as in Go
         shortest = self.suspicion_mult * scale * self.probe_interval
         return shortest, self.suspicion_max_mult * shortest
 
     def confirmations_wanted(self, members: int) -> int:
-        """Return how many further accusers reduce a suspicion to its shortest time. Returns 0 if the cluster has too few members for that."""
+        """Return how many further accusers reduce a suspicion to its shortest time.
+
+        Returns 0 if the cluster has too few members to supply them.
+        """
         wanted = self.suspicion_mult - 2
         return 0 if members - 2 < wanted else wanted
 
     def push_pull_every(self, members: int) -> float:
-        """Return the time between two push/pulls. It grows in clusters with more than 32 members, since each exchange contains all members."""
+        """Return the time between two push/pulls.
+
+        It grows in clusters with more than 32 members, since each exchange contains all members.
+        """
         if members <= 32:
             return self.push_pull_interval
         return self.push_pull_interval * (1 + math.ceil(math.log2(members) - 5))

@@ -1,7 +1,8 @@
 """Applies alive, suspect and dead messages to the members (SWIM, section 4.2).
 
-If the incarnations are equal, suspect overrides alive, and dead overrides suspect. A higher incarnation overrides both. Only the member itself increases its
-incarnation, to refute a false message. A `dead` message whose accuser is the member itself means that the member has left.
+If the incarnations are equal, suspect overrides alive, and dead overrides suspect. A higher incarnation overrides both. Only the member
+itself increases its incarnation, to refute a false message or to change its metadata. A `dead` message whose accuser is the member itself
+means that the member has left.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ HIGHEST: Final = 0xFFFFFFFF  # an incarnation has 32 bits
 
 
 def speaks_our_protocol(vsn: bytes) -> bool:
-    """Return whether we support the member's current protocol version, and the member supports ours."""
+    """Return whether the member and this node support each other's protocol version."""
     return len(vsn) == 6 and 1 <= vsn[0] <= VSN[2] <= vsn[1] and VSN[0] <= vsn[2] <= VSN[1]
 
 
@@ -42,9 +43,9 @@ class Updates:
     - A left or dead member returns only with a higher incarnation, even at another address. So old messages can't revive it. A member that
       restarts with incarnation 1 learns its previous incarnation from its first push/pull or ping, and then uses a higher one.
     - If another address claims the name of a member, the claim is kept. It is applied if the member at the known address dies.
-    - Incarnations may increase only in limited steps. Otherwise one forged message with the highest incarnation would exclude a member forever.
-      An accusation may exceed the known incarnation by `incarnation_jump`, and an alive message by twice as much, so that every credible accusation can be refuted.
-      After a larger jump, this node asks the member itself, and accepts any incarnation in its answer.
+    - Incarnations may increase only in limited steps. Otherwise one forged message with the highest incarnation would exclude a member
+      forever. An accusation may exceed the known incarnation by `incarnation_jump`. An alive message may exceed it by twice as much, so
+      that a member can refute every credible accusation. After a larger jump, this node asks the member itself and accepts its answer.
     """
 
     def __init__(self, settings: Settings, members: Members, outbox: Outbox, awareness: Awareness) -> None:
@@ -106,7 +107,10 @@ class Updates:
         self._out.event(MemberJoined(peer.view()))
 
     def crowded(self, requested: bool = False) -> bool:
-        """Return whether there are too many members that never contacted this node. A single forged message could name any number of such members."""
+        """Return whether too many members have never contacted this node.
+
+        A single forged message could name any number of such members.
+        """
         members, settings = self._members, self._settings
         count, limit = (members.unheard, settings.max_unheard) if requested else (members.unsolicited, settings.max_unsolicited)
         return count >= max(limit, len(members) - count)
@@ -197,7 +201,10 @@ class Updates:
             self.alive(claim, now)
 
     def _accused(self, message: Suspect | Dead, reason: str) -> Peer | None:
-        """Return the accused member if the accusation is new and credible, or None. If this node is accused, refute the accusation."""
+        """Return the accused member if the accusation is new and credible, else None.
+
+        If the accused is this node, refute the accusation.
+        """
         peer = self._members.get(message.node)
         if peer is None:
             self._counters["accusation_unknown"] += 1
@@ -233,10 +240,8 @@ class Updates:
                 self.alive(message, now, firsthand=partner == (state.ip, state.port), requested=partner is not None)
             elif state.state == LEFT:
                 self.dead(Dead(state.incarnation, state.name, state.name), now)
-            elif state.state in (
-                SUSPECT,
-                DEAD,
-            ):  # as in memberlist, we only suspect a member that others call dead, so that it can refute that
+            elif state.state in (SUSPECT, DEAD):
+                # As in memberlist, we only suspect a member that others call dead, so that it can refute the claim.
                 self.suspect(Suspect(state.incarnation, state.name, me), now)
             else:
                 self._counters["merge_unknown_state"] += 1
@@ -249,7 +254,7 @@ class Updates:
         self._out.updates.add(me.name, Dead(me.incarnation, me.name, me.name) if me.state == LEFT else me.alive())
 
     def raise_incarnation(self, above: int) -> None:
-        """Increase this node's incarnation beyond `above`, but by at most `incarnation_jump` (plus one)."""
+        """Raise our incarnation past `above`, by at most `incarnation_jump` + 1."""
         me = self._members.me
         reached = min(max(above, me.incarnation), me.incarnation + self._settings.incarnation_jump)
         if reached >= HIGHEST:

@@ -1,7 +1,8 @@
-"""Measures how long messages wait in the inbox of each actor, without extra work for each message.
+"""Measures how long messages wait in the inbox of each actor.
 
-The supervisor regularly asks each actor for an attribute, which pykka answers by itself. The time until the answer arrives is the age of the inbox. Without an
-answer, the age grows, so a hanging actor is visible. Timestamps on messages would cost more, and would not show a hanging actor.
+The supervisor regularly asks each actor for an attribute, which pykka answers by itself. The time until the answer arrives is the age of
+the inbox. Without an answer, the age grows, so a hanging actor is visible. Timestamps on messages would add work for each message, and
+would not show a hanging actor.
 """
 
 from __future__ import annotations
@@ -24,7 +25,12 @@ _QUESTION: Final = ProxyGetAttr(attr_path=("actor_urn",))
 
 
 class _Sample:
-    """The latest sample of one actor. sent: When the sample was sent, None once it is answered. age: Seconds that the last answer took."""
+    """The latest sample of one actor.
+
+    Attributes:
+        sent: When the sample was sent, None once it is answered.
+        age: Seconds that the last answer took.
+    """
 
     __slots__ = ("age", "concern", "ref", "sent")
 
@@ -35,7 +41,9 @@ class _Sample:
 
 
 class Inboxes(Collector):
-    """Measures the depth and age of the inboxes. If several actors have the same concern, the highest value is shown.
+    """Measures the depth and age of the inboxes.
+
+    If several actors have the same concern, the metrics show the highest value.
 
     Args:
         sampler: The `concern` of the actor that calls `sample`. If a call is overdue, the delay counts as the age of this actor's inbox.
@@ -48,7 +56,10 @@ class Inboxes(Collector):
         self._due: float | None = None
 
     def sample(self, actors: Iterable[tuple[str, pykka.ActorRef[Any]]]) -> None:
-        """Ask each of `actors`, given as (concern, reference), unless its last answer is still missing. Forget all other actors."""
+        """Sample `actors`, given as (concern, reference), and forget all others.
+
+        Skips an actor whose last answer is still missing.
+        """
         self._samples = {ref.actor_urn: self._samples.get(ref.actor_urn) or _Sample(concern, ref) for concern, ref in actors}
         for sample in self._samples.values():
             if sample.sent is None:

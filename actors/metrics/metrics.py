@@ -1,7 +1,8 @@
-"""Prometheus metrics of one node. Each node has its own registry, so that its metrics don't mix with those of other nodes or of the application.
+"""Prometheus metrics of one node.
 
-Dashboards made for go-cluster rely on the names, types and labels of `go_cluster_*`. Our own metrics begin with `coterie_`.
-The components update the values after each batch or change. A scrape reads the values without asking an actor or taking an actor's lock.
+Each node has its own registry, so that its metrics don't mix with those of other nodes or of the application. Dashboards made for
+go-cluster rely on the names, types and labels of `go_cluster_*`. Our own metrics begin with `coterie_`. The components update the values
+after each batch or change. A scrape reads the values without asking an actor or taking an actor's lock.
 """
 
 from __future__ import annotations
@@ -28,7 +29,9 @@ SAMPLE_EVERY: Final = 1.0  # seconds between samples of the inboxes
 
 
 class Metrics(ReplicationSeries):
-    """All metrics of a node. Any thread may update them, and no method blocks or raises.
+    """All metrics of a node.
+
+    Any thread may update them, and no method blocks or raises.
 
     Args:
         version, commit: The version and the commit of this package.
@@ -124,7 +127,7 @@ class Metrics(ReplicationSeries):
         self.leading(is_me)
 
     def quorum(self, member: bool, voters: int, live: int) -> None:
-        """Set the metrics of the quorum. member: Whether this node is in the quorum. voters, live: The number of voters, and of live voters."""
+        """Set whether this node is in the quorum, and the numbers of (live) voters."""
         self._in_quorum.set(1 if member else 0)
         self._voters.set(voters)
         self._voters_live.set(live)
@@ -151,7 +154,7 @@ class Metrics(ReplicationSeries):
         self.component_counters("replication", view.counters)
 
     def component_counters(self, component: str, counters: Mapping[str, int]) -> None:
-        """Set the current counters of a component. They have the same names as in the status."""
+        """Set the counters of a component, which have the names used in the status."""
         self._views.counters[component] = {what.removeprefix(component + " "): count for what, count in counters.items()}
 
     def events_missed(self, n: int) -> None:
@@ -178,7 +181,10 @@ class Metrics(ReplicationSeries):
         return _durations(self.fsync_seconds)
 
     def disk_times(self) -> DiskTimes:
-        """Return the durations of the Raft log's transactions. Median and p99 are upper bounds of histogram buckets."""
+        """Return statistics of the Raft log's transactions.
+
+        Median and p99 are upper bounds of histogram buckets.
+        """
         samples = [sample for family in self.fsync_seconds.collect() for sample in family.samples]
         count = next(sample.value for sample in samples if sample.name.endswith("_count"))
         total = next(sample.value for sample in samples if sample.name.endswith("_sum"))
@@ -189,12 +195,22 @@ class Metrics(ReplicationSeries):
         return DiskTimes(int(count), total / count, median, p99)
 
     def storage(self, store: str, map_bytes: int, used_bytes: int) -> None:
-        """Set the size of a store. store: raft or buffer. map_bytes: Reserved address space. used_bytes: Size of the file, including reusable pages."""
+        """Set the size of a store.
+
+        Args:
+            store: "raft" or "buffer".
+            map_bytes: Reserved address space.
+            used_bytes: Size of the file, including reusable pages.
+        """
         self._map_bytes.labels(store).set(map_bytes)
         self._used_bytes.labels(store).set(used_bytes)
 
     def disk(self, store: str, total_bytes: int, free_bytes: int) -> None:
-        """Set the size of a store's file system. free_bytes: Free space for a process without privileges."""
+        """Set the size and the free space of a store's file system.
+
+        Args:
+            free_bytes: Free space for a process without privileges.
+        """
         self._disk_bytes.labels(store).set(total_bytes)
         self._disk_free_bytes.labels(store).set(free_bytes)
 
@@ -210,7 +226,10 @@ def _durations(histogram: Histogram) -> Durations:
 
 
 class _WithoutCreated:
-    """The metrics of a registry without the `…_created` series. The client library can only switch off these series for the whole process."""
+    """The metrics of a registry without the `…_created` series.
+
+    The client library can only switch off these series for the whole process.
+    """
 
     def __init__(self, registry: CollectorRegistry) -> None:
         self._registry = registry
@@ -245,7 +264,7 @@ class ChannelMetrics:
         self._active.set(sum(self._open.values()))
 
     def second_pool(self) -> _SecondPool:
-        """Return an observer for another pool, whose channels are added to those of the first pool."""
+        """Return an observer that adds another pool's channels to the same metrics."""
         return _SecondPool(self)
 
 

@@ -1,7 +1,7 @@
 """Metrics about the progress of each member, and the labels for topics.
 
-`go_cluster_repl_ack_seq` of a topic is the lowest sequence number that every member has acknowledged, and `go_cluster_repl_lag` the largest lag, as in
-go-cluster.
+As in go-cluster, `go_cluster_repl_ack_seq` of a topic is the last sequence number that every member has acknowledged, and
+`go_cluster_repl_lag` is the largest lag.
 """
 
 from __future__ import annotations
@@ -24,9 +24,10 @@ LOG: Final = Log("coterie.metrics")
 
 
 class TopicLabels:
-    """Gives the first `most` topics their own label, and all other topics the label `OTHERS`. Any thread may call `of`.
+    """Gives the first `most` topics their own label, and all others `OTHERS`.
 
-    Each topic with its own label has about twenty series. A topic keeps its label, because a counter must not decrease.
+    Each topic with its own label has about twenty series. A topic keeps its label, because a counter must not decrease. Any thread may call
+    `of`.
     """
 
     def __init__(self, most: int = MOST_TOPICS) -> None:
@@ -68,7 +69,8 @@ class _Member:
 class MemberProgress:
     """The metrics that only a leader has. Any thread may call any method.
 
-    The series end when this node stops leading or the member leaves. Otherwise they would trigger alerts forever. Later reports are ignored.
+    The series end when this node steps down or the member leaves. Otherwise they would trigger alerts forever. Reports that arrive after
+    this node has stepped down are ignored.
     """
 
     def __init__(self, labels: TopicLabels) -> None:
@@ -91,7 +93,11 @@ class MemberProgress:
                 member.acks[label] = member.acks.get(label, 0) + n
 
     def lag(self, node: str, topic: str, n: int, slow: bool = False) -> None:
-        """Record that `node` lacks `n` records of `topic`. slow: Whether the leader no longer waits for the node."""
+        """Record that `node` lacks `n` records of `topic`.
+
+        Args:
+            slow: Whether the leader no longer waits for the node.
+        """
         label = self._labels.of(topic)
         with self._lock:
             member = self._member(node) if self._leads else None
@@ -146,7 +152,11 @@ class MemberProgress:
         return True
 
     def collect(self, last: int) -> Iterable[Metric]:
-        """Yield the metrics. last: The sum of the last sequence numbers of all topics without their own label."""
+        """Yield the metrics.
+
+        Args:
+            last: The sum of the last sequence numbers of all topics without their own label.
+        """
         acks: list[Row] = []
         acked: list[Row] = []
         lag: list[Row] = []

@@ -47,7 +47,10 @@ COUNTERS: Final = {  # name: (label, help)
 
 
 class ReplicationSeries(ReplicationMetrics):
-    """Collects the metrics of publishing and delivery. Any thread may call any method. No method blocks or raises."""
+    """Collects the metrics of publishing and delivery.
+
+    Any thread may call any method. No method blocks or raises.
+    """
 
     def __init__(self, registry: CollectorRegistry, topics: int = MOST_TOPICS) -> None:
         def histogram(name: str, text: str) -> Histogram:
@@ -171,7 +174,10 @@ class ReplicationSeries(ReplicationMetrics):
         yield seconds
 
     def _topics(self) -> Iterable[Metric]:
-        """Yield the metrics of the topics. Topics without their own label share the sum of their sequence numbers, and their largest lag."""
+        """Yield the metrics of the topics.
+
+        Topics without their own label share the sum of their sequence numbers, and their largest lag.
+        """
         seqs: dict[str, int] = {}
         lags: dict[str, int] = {}
         unlabelled = 0

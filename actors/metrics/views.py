@@ -1,4 +1,4 @@
-"""Turns the latest views of the components into metrics when a scrape asks for them.
+"""Turns the latest views of the components into metrics for a scrape.
 
 Views are immutable and replaced as a whole, so no lock is needed. When a server disappears from the view, its metrics disappear too.
 """
@@ -25,7 +25,13 @@ Row = tuple[tuple[str, ...], float]  # (label values, value)
 
 
 class Views(Collector):
-    """The latest views of the components. Any thread may replace the views or collect the metrics. me: This node's id."""
+    """The latest views of the components.
+
+    Any thread may replace the views or collect the metrics.
+
+    Args:
+        me: This node's id.
+    """
 
     def __init__(self, me: str) -> None:
         self._me = me
@@ -108,7 +114,10 @@ class Views(Collector):
 
 
 def packets_dropped(counters: Mapping[str, int]) -> dict[str, int]:
-    """Return {reason: number of dropped gossip packets}. Decoding errors are listed from the start, so that an alert notices the first one."""
+    """Return {reason: number of dropped gossip packets}.
+
+    Decoding errors are listed even while they are 0, so that an alert notices the first one.
+    """
     dropped = {"undecodable": 0, "undecodable part": 0, "inbox full": counters.get("inbox_full", 0)}
     for name, count in counters.items():
         for prefix, reason in (("packets dropped", "undecodable"), ("packet parts dropped", "undecodable part"), ("packets not sent", "")):

@@ -1,4 +1,7 @@
-"""The part of a backup's header that describes the node's handlers. Earlier versions of coterie ignore it."""
+"""The part of a backup's header that describes the node's handlers.
+
+Earlier versions of coterie ignore it.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,8 @@ class Handlers:
     Attributes:
         positions: {name: {topic: next record}}, for the handlers with names.
         next_command: The next command for a handler that stores its own state. 0 if there is none.
-        sessions: The sessions of commands, as they were before `next_command` or later. They are blocks of rows without results, which could be too large.
+        sessions: The sessions of commands, including at least all commands before `next_command`. They are blocks of rows. The rows
+            omit the results, which could be too large.
     """
 
     positions: dict[str, dict[str, int]] = attrs.field(factory=dict)
@@ -50,7 +54,10 @@ class Handlers:
 
     @classmethod
     def read(cls, stream: IO[bytes]) -> Handlers:
-        """Read the header of a backup that `proto.backup.scan` has checked. Raises WireError."""
+        """Read the handlers from a backup's header. Raises WireError.
+
+        `proto.backup.scan` must have checked the backup.
+        """
         stream.seek(len(backup.MAGIC))
         found = _FIRST_FRAME.read_frame(stream, 0).values[0].get("handlers", {})
         try:

@@ -1,7 +1,8 @@
-"""Decides whether this node has caught up with the cluster since it started. Until then the node is not ready, and a rolling restart waits.
+"""Decides whether this node has caught up with the cluster since it started.
 
-The goal is fixed when the node first learns the leader, so the node reaches it under any load. It is the end of the Raft log or, for a node outside the quorum, the
-end of each topic. The handler must have applied the replicated commands up to the goal, because reads depend on them. Published records may still wait.
+Until then the node is not ready, and a rolling restart waits. The goal is fixed when the node first learns the leader, so the node reaches
+it under any load. It is the end of the Raft log or, for a node outside the quorum, the end of each topic. The handler must have applied the
+replicated commands up to the goal, because reads depend on them. Published records may still wait.
 """
 
 from __future__ import annotations
@@ -24,7 +25,11 @@ PATIENCE: Final = 2.0  # seconds to wait for the leader's answer
 
 
 class CatchUp:
-    """Tracks the node's progress. Runs in the supervisor's thread. changed: Called when `done` becomes true."""
+    """Tracks the node's progress. Runs in the supervisor's thread.
+
+    Args:
+        changed: Called when `done` becomes true.
+    """
 
     def __init__(self, components: Components, observed: Observed, when_done: WhenDone, changed: Callable[[], None]) -> None:
         self._components, self._observed, self._when_done, self._changed = components, observed, when_done, changed
@@ -83,7 +88,10 @@ class CatchUp:
             self._when_done(gather(handled), lambda _: self._handled(goal))
 
     def _handled(self, goal: int) -> None:
-        """Finish, even if the handler has stopped applying commands. The status reports that problem, and waiting would not solve it."""
+        """Finish, even if the handler has stopped applying commands.
+
+        The status reports that problem, and waiting would not solve it.
+        """
         if goal == self._goal:
             self._finish()
 

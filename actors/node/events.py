@@ -1,4 +1,7 @@
-"""Derives events and log lines from the changes that a node sees in its cluster. Runs in the supervisor's thread."""
+"""Derives events and log lines from the changes that a node sees in its cluster.
+
+All code runs in the supervisor's thread.
+"""
 
 from __future__ import annotations
 
@@ -14,9 +17,10 @@ PATIENCE: Final = 5.0  # seconds without a leader after which a warning is logge
 
 
 class Journal:
-    """Logs each change of the leader, the quorum and the members, with its reason if this node knows it.
+    """Logs each change of the leader, the quorum and the members.
 
-    Changes are warnings, so that they show up without any configuration of logging. The state that a node finds when it starts does not count as a change.
+    The log line includes the reason if this node knows it. Changes are warnings, so that they show up without any configuration of logging.
+    The state that a node finds when it starts does not count as a change.
     """
 
     def __init__(self, me: str, log: Log) -> None:
@@ -29,7 +33,10 @@ class Journal:
         self._requests: dict[str, str] = {}  # {server: who asked for its next change}; the key "" stands for a change of the leader
 
     def requested(self, server: str, by: str) -> None:
-        """Remember who asked this leader to add or remove `server`. server: "" for a transfer of leadership."""
+        """Remember who asked this leader to add or remove `server`.
+
+        `server` is "" for a transfer of leadership.
+        """
         self._requests[server] = by
 
     def event(self, event: Event, raft: RaftView, now: float) -> None:
@@ -39,7 +46,10 @@ class Journal:
             self._member_changed(event)
 
     def update(self, raft: RaftView, now: float) -> None:
-        """Log changes of the quorum, and a missing leader. Called when `raft` changes, and once a second."""
+        """Log changes of the quorum, and a missing leader.
+
+        Called when `raft` changes, and once a second.
+        """
         if self._lost_at is not None and not self._warned and now - self._lost_at >= PATIENCE:
             self._warned = True
             self._log.warning("no leader for %.0f s%s", now - self._lost_at, self._reason(raft))
@@ -67,7 +77,7 @@ class Journal:
         self._lost_at, self._warned = None, False
 
     def _reason(self, raft: RaftView) -> str:
-        """Return why the last leadership ended, if this node's Raft server knows the reason."""
+        """Return why the last leadership ended, or "" if Raft doesn't know."""
         term, reason = raft.leader_lost
         by = self._requests.pop("", "")
         if not reason or term < self._term:
@@ -114,21 +124,29 @@ def _fields(event: Event) -> dict[str, Any]:
 
 
 class Elections:
-    """Derives the events about elections and leaders. `ElectionStart` and `ElectionEnd` always alternate."""
+    """Derives the events about elections and leaders.
+
+    `ElectionStart` and `ElectionEnd` always alternate.
+    """
 
     def __init__(self) -> None:
         self._known = ("", 0)  # the last known leader and its term
         self._running = False
 
     def campaigning(self, now: float, term: int) -> list[Event]:
-        """Return the events for an election that this node starts. term: The current term."""
+        """Return the events for an election that starts. `term` is the current term."""
         if self._running:
             return []
         self._running = True
         return [ElectionStart(now, term)]
 
     def update(self, now: float, leader: str, addr: str, term: int) -> list[Event]:
-        """Return the events for the current leader. leader: "" if there is none. addr: The leader's management address."""
+        """Return the events for the current leader.
+
+        Args:
+            leader: The leader's id, "" if there is none.
+            addr: The leader's management address.
+        """
         before, self._known = self._known, (leader, term) if leader else ("", 0)
         changed = self._known != before
         events: list[Event] = []

@@ -1,7 +1,7 @@
 """Decides whether a node without a Raft log may form a cluster now.
 
-`FirstNode` implements `bootstrap`: one node forms the cluster alone. `Founding` implements `bootstrap_expect`: several empty nodes form the cluster together.
-docs/quorum.md describes both for users, and docs/architecture.md explains why there is never a second cluster.
+`FirstNode` implements `bootstrap`: one node forms the cluster alone. `Founding` implements `bootstrap_expect`: several empty nodes form the
+cluster together. docs/quorum.md describes both for users, and docs/architecture.md explains why there is never a second cluster.
 """
 
 from __future__ import annotations
@@ -29,7 +29,8 @@ class Decision:
     """Whether this node forms a cluster now, and what it must store first.
 
     Attributes:
-        founder: The node that may form the cluster, with the id of its proposal. "" if there is none. Must be on disk before gossip publishes it.
+        founder: The node that may form the cluster, with the id of its proposal. "" if there is none. Must be on disk before gossip
+            publishes it.
         promises: Number of times that `founder` has changed. Must be on disk too.
         servers: The servers of the cluster to form now, as (id, Raft address). Empty: don't form a cluster.
         note: What this node waits for, to be shown in the status.
@@ -42,7 +43,9 @@ class Decision:
 
 
 class FirstNode:
-    """Implements `bootstrap` with seeds: this node forms a cluster alone, once every seed has answered that it knows no cluster.
+    """Implements `bootstrap` with seeds: this node forms a cluster alone.
+
+    It first waits until every seed has answered that it knows no cluster.
 
     Args:
         me, address: This node's id and Raft address.
@@ -82,9 +85,9 @@ class FirstNode:
 class Founding:
     """Implements `bootstrap_expect`: this many empty nodes form one cluster together.
 
-    The node with the smallest id proposes itself as the founder. Every other node promises to follow one founder, and keeps this promise until the founder gives up.
-    A proposal contains the founder's number of promises at that time. If gossip shows a higher number, the founder has given up. A lower number means that gossip
-    is older than the proposal.
+    The node with the smallest id proposes itself as the founder. Every other node promises to follow one founder, and keeps this promise
+    until the founder gives up. A proposal contains the founder's number of promises at that time. If gossip shows a higher number, the
+    founder has given up. A lower number means that gossip is older than the proposal.
 
     Args:
         me, address: This node's id and Raft address.
@@ -155,7 +158,7 @@ class Founding:
         return self.founder.rpartition("#")[0] == self._me
 
     def _gave_up(self, alive: dict[str, Member]) -> bool:
-        """Return whether the founder has given up the proposal that this node promised to follow."""
+        """Return whether the founder has given up the proposal that this node follows."""
         name, _, proposal = self.founder.rpartition("#")
         founder = alive.get(name)
         if founder is None:

@@ -1,7 +1,8 @@
-"""Tracks the addresses of the quorum's servers, and stores what this node knows about its cluster.
+"""Tracks the addresses of the quorum's servers, and stores `quorum.json`.
 
-Gossip reports the addresses of servers, and anyone with access to gossip can forge them. Therefore Raft uses the new address of a server only if the server still
-has the same data directory, and `may_follow` allows the address. The directory's id is public, so it protects against mistakes but not against attacks.
+Gossip reports the addresses of servers, and anyone with access to gossip can forge them. Therefore Raft uses the new address of a server
+only if the server still has the same data directory, and `may_follow` allows the address. The directory's id is public, so it protects
+against mistakes but not against attacks.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ CLOSE_PATIENCE = 1.0  # seconds to wait for the last write
 
 
 class Identities:
-    """Finds servers whose address has changed, and servers whose data directory was replaced.
+    """Finds servers whose address has changed or whose data directory was replaced.
 
     Args:
         me: This node's id.
@@ -86,7 +87,10 @@ class Identities:
 
 
 def may_follow(config: Config) -> Callable[[str], bool]:
-    """Return a function that tells whether Raft may use an address from gossip. It may if certificates prove the server's id, or the network is trusted."""
+    """Return a function that tells whether Raft may use an address from gossip.
+
+    It may if certificates prove the server's id, if the network is trusted, or if both nodes use loopback addresses.
+    """
     proven = bool(config.tls_ca) and config.tls_verify_ids and not config.tls_skip_verify
     if proven or config.insecure_network:
         return lambda address: True
@@ -106,18 +110,22 @@ def _dialable(text: str) -> bool:
 
 
 def cluster_ids(members: Iterable[Member]) -> dict[str, str]:
-    """Return {member: id of its cluster}, without members that are down or don't know their cluster."""
+    """Return {member: id of its cluster} for live members that know their cluster."""
     reported = {member.id: member.meta.get(META_CLUSTER, "") for member in members if member.state in LIVE}
     return {member: cluster for member, cluster in reported.items() if cluster not in ("", NO_CLUSTER, SOME_CLUSTER)}
 
 
 def strangers(cluster: str, members: Iterable[Member]) -> dict[str, str]:
-    """Return {member: id of its cluster} for the members of other clusters. cluster: This node's cluster, "" if unknown."""
+    """Return {member: id of its cluster} for the members of other clusters.
+
+    Args:
+        cluster: This node's cluster, "" if unknown.
+    """
     return {member: other for member, other in cluster_ids(members).items() if other != cluster} if cluster else {}
 
 
 def two_clusters(cluster: str, servers: Iterable[ServerView], strange: Mapping[str, str]) -> list[str]:
-    """Return a warning for each member of another cluster. strange: The result of `strangers`."""
+    """Return a warning for each member in `strange`, the result of `strangers`."""
     ours = {server.id for server in servers}
     return [
         f"{member} is a server of this cluster ({cluster}) but has the log of another one ({other}). It lost its disk and formed its own cluster. "
@@ -130,7 +138,10 @@ def two_clusters(cluster: str, servers: Iterable[ServerView], strange: Mapping[s
 
 
 def formed_alone(raft: RaftView, me: str) -> bool:
-    """Return whether this node is the only server, and formed its cluster itself. A far higher term shows that `clusterctl recover` was used instead."""
+    """Return whether this node is the only server, and formed its cluster itself.
+
+    A term of `FORCED_TERMS` or more shows that `clusterctl recover` formed the cluster instead.
+    """
     return [server.id for server in raft.servers] == [me] and raft.term < FORCED_TERMS
 
 
@@ -193,20 +204,30 @@ class QuorumFile:
             self._writer.put(None)
 
     def promise(self, founder: str, promises: int) -> None:
-        """Store which node may form the cluster. Returns when the file is on the disk. Raises StorageError."""
+        """Store which node may form the cluster.
+
+        Returns when the file is on the disk. Raises StorageError.
+        """
         if (founder, promises) != (self.now.founder, self.now.promises):
             now = attrs.evolve(self.now, founder=founder, promises=promises)
             self._write(now)
             self.now = now
 
     def belong(self, cluster: str, returns_to: str) -> None:
-        """Store which cluster this node belongs to. Returns when the file is on the disk. Raises StorageError."""
+        """Store which cluster this node belongs to.
+
+        Returns when the file is on the disk. Raises StorageError.
+        """
         # Clear the founder. It would prove that this node never had a log, so the node could vote before it has caught up.
         self.now = attrs.evolve(self.now, cluster=cluster, returns_to=returns_to, founder="")
         self._write(self.now)
 
     def leave_own_cluster(self, why: str, cluster: str = SOME_CLUSTER) -> StorageError:
-        """Make this node return to the other cluster at its next start. Returns the error with which the node must stop now."""
+        """Make this node return to the other cluster at its next start.
+
+        Returns:
+            The error with which the node must stop now.
+        """
         remedy = "Start this node with the other nodes as seeds"
         if self._path is not None:
             remedy = "Restart this node. It returns to that cluster, unless records were published here"
@@ -233,7 +254,7 @@ class QuorumFile:
 
 
 def read_quorum_file(path: Path) -> QuorumState:
-    """Read quorum.json. If the file doesn't exist, return an empty `QuorumState`. Raises StorageError."""
+    """Read quorum.json. A missing file counts as empty. Raises StorageError."""
     try:
         document = json.loads(path.read_bytes())
         if document["format"] != FORMAT:

@@ -1,7 +1,7 @@
-"""The interface for packages that support nodes of another implementation. Such a package registers itself with `Interop.use`.
+"""The interface for packages that support nodes of another implementation.
 
-A member is foreign if its gossip metadata has a management address, but no address for gRPC between nodes (`topology.is_foreign`). Raft treats a foreign member like
-any other server, but replication does not send records to it.
+Such a package registers itself with `Interop.use`. A member is foreign if its gossip metadata has a management address, but no address for
+gRPC between nodes (`topology.is_foreign`). Raft treats a foreign member like any other server, but replication does not send records to it.
 """
 
 from __future__ import annotations
@@ -27,7 +27,10 @@ class Interop:
     plugged_in: ClassVar[type[Interop]]
 
     def __init__(self, components: Components) -> None:
-        """Prepare the support. The storage and the management client are open, but Raft and the publisher have not started yet."""
+        """Prepare the support for foreign nodes.
+
+        The storage and the management client are open, but Raft and the publisher have not started yet.
+        """
 
     @staticmethod
     def use(interop: type[Interop]) -> None:
@@ -35,18 +38,22 @@ class Interop:
         Interop.plugged_in = interop
 
     def snapshots(self) -> Callable[..., ForeignSnapshots]:
-        """Return the factory for the object with which the Raft actor handles snapshots from foreign leaders."""
+        """Return a factory for Raft's handling of snapshots from foreign leaders."""
         return ForeignSnapshots
 
     def start(self, raft: Ref[Propose | TakeOver], publisher: Ref[GetReplicationView]) -> Mapping[str, Ref[Any]]:
-        """Start the package's own actors. Returns {concern: actor}. The node stops these actors."""
+        """Start the package's actors. Returns {concern: actor}; the node stops them."""
         return {}
 
     def tell(self, message: Topology | SetHandler) -> None:
         """Report a change of the topology or of the application's handler."""
 
     def write(self, address: str, op: str, data: bytes, timeout: float) -> LightFuture:
-        """Send a write to the foreign leader at this management address. Returns a future with bytes."""
+        """Send a write to the foreign leader at this management address.
+
+        Returns:
+            A future with bytes.
+        """
         return refused(Unreachable(f"the leader at {address} is not a coterie node, and this installation can't send writes to it"))
 
     def warnings(self, topology: Topology) -> tuple[str, ...]:

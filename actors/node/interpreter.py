@@ -1,6 +1,6 @@
 """Measures how long the node's threads wait for the Python interpreter.
 
-They wait if other threads of the application hold it.
+They wait while other threads of the application hold the global interpreter lock.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from typing import Final
 from coterie.transport.background import NodeThread
 
 PAUSE: Final = 0.1  # seconds between two measurements
-WINDOW: Final = 50  # latest measurements that count
-SLOW: Final = 0.0045  # seconds of a typical wait that need a warning. Python lets a thread keep the interpreter for 5 ms
-LONG: Final = 0.5  # seconds of a single wait that need a warning, because the node may lose its leadership
-BUSY: Final = 0.7  # processors that this process must use at least. Otherwise the machine is slow, and not the interpreter
+WINDOW: Final = 50  # number of latest measurements that count
+SLOW: Final = 0.0045  # seconds; a median wait this long causes a warning. Python lets a thread keep the interpreter for 5 ms
+LONG: Final = 0.5  # seconds; a single wait this long causes a warning, because the node may lose its leadership
+BUSY: Final = 0.7  # a wait counts only if this process used this many processors; otherwise the machine is slow, not the interpreter
 
 REMEDY: Final = 'run the node in a process of its own with Config(isolation="process"), or set Config(switch_interval=0.0005)'
 
@@ -45,7 +45,8 @@ class InterpreterWaits:
 class InterpreterWatch:
     """Measures the waits in a thread of its own.
 
-    observe: Receives each wait in seconds.
+    Args:
+        observe: Receives each wait in seconds.
     """
 
     def __init__(self, node: str, observe: Callable[[float], object]) -> None:

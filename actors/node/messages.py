@@ -1,4 +1,7 @@
-"""Messages to the supervisor that don't come from the application: reports from the node's components, and questions about the node."""
+"""Internal messages to the supervisor.
+
+They are reports from the node's components, and questions about the node.
+"""
 
 from __future__ import annotations
 
@@ -19,21 +22,32 @@ class GetReadiness(NamedTuple):
 
 
 class RaftChanged(NamedTuple):
-    """The Raft actor has a new role, term, leader or configuration. events: see `raft.ready.Event`."""
+    """The Raft actor has a new role, term, leader or configuration.
+
+    Attributes:
+        events: See `raft.ready.Event`.
+    """
 
     view: RaftView
     events: list[Any]
 
 
 class MembershipChanged(NamedTuple):
-    """Gossip has found a change. event: None if no member has joined, failed, left or changed its metadata."""
+    """Gossip has found a change.
+
+    Attributes:
+        event: None if no member has joined, failed, left or changed its metadata.
+    """
 
     view: MembershipView
     event: MembershipEvent | None
 
 
 class LeaderReported(NamedTuple):
-    """A go-cluster node says that `leader` leads in `term`. A node outside the quorum learns the leader this way."""
+    """A go-cluster node says that `leader` leads in `term`.
+
+    A node outside the quorum learns the leader this way.
+    """
 
     term: int
     leader: str

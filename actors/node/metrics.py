@@ -1,6 +1,7 @@
-"""Updates the node's metrics from the views of its components, so that a scrape never waits for an actor.
+"""Updates the node's metrics from the views of its components.
 
-The leader and the members are up to date. Other values are up to `REFRESH` seconds old. Runs in the supervisor's thread.
+So a scrape never waits for an actor. The leader and the members are up to date. Other values are up to `REFRESH` seconds old. All code runs
+in the supervisor's thread.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ class MetricsUpdater:
         self.metrics.raft(view)
 
     def on_wake(self, now: float) -> bool:
-        """Update the metrics that are due. Returns whether the components were asked for their views."""
+        """Update the metrics that are due. Returns whether it requested new views."""
         if now < self.next_time:
             return False
         self.next_time = now + SAMPLE_EVERY
@@ -82,7 +83,7 @@ class MetricsUpdater:
         self._when_done(asked, lambda asked: None if asked.error is not None else show(asked.get(timeout=0)))
 
     def raft_refreshed(self, view: RaftView) -> None:
-        """Update the metrics from the answer to a refresh, unless Raft has sent a newer view since."""
+        """Show the view from a refresh, unless Raft has sent a newer one since."""
         if (view.term, view.commit_index) >= (self._raft.term, self._raft.commit_index):
             self.raft_changed(view)
             self._show_quorum(self._observed.topology)

@@ -76,7 +76,10 @@ class Peers:
         )
 
     def connect(self, member: str, opener: Callable[[NodeClient, str], T]) -> T | None:
-        """Open a stream to `member` with `opener(client, address)`. Returns None if the member can't be reached now."""
+        """Open a stream to `member` with `opener(client, address)`.
+
+        Returns None if the member can't be reached now.
+        """
         address = self.topology.grpc_addr.get(member, "")
         if not address:
             return None
@@ -104,13 +107,19 @@ class Peers:
         return self._client.renew_lease(address, timeout) if address else refused(NotLeader())
 
     def _send_acks(self, leader_id: str, acks: dict[str, int], announce: bool, troubles: Sequence[HandlerTrouble] | None) -> bool:
-        """Send acknowledgements to a leader. Returns False if that failed. Delivery then sends an announcement later."""
+        """Send acknowledgements to a leader.
+
+        Returns False if that failed. Delivery then sends an announcement later.
+        """
         with self._lock:
             stream = self._ack_stream(leader_id, announce)
         return stream is not None and stream.send(acks.items(), announce, troubles)
 
     def _ack_stream(self, leader_id: str, announce: bool) -> AckStream | None:
-        """Return the stream to this leader. A new stream must begin with an announcement, because the leader forgets the old stream's acknowledgements."""
+        """Return the stream for acknowledgements to this leader, or None.
+
+        A new stream must begin with an announcement, because the leader forgets the old stream's acknowledgements.
+        """
         if self._acks is not None and self._acks[0] == leader_id:
             return self._acks[1]
         if self._acks is not None:
@@ -129,15 +138,22 @@ class Peers:
                 self._acks = None
 
     def tidy(self) -> None:
-        """Remove old subscribers from the metrics, and share the subscribers' positions. Called every few seconds, and when the topology changes."""
+        """Remove old subscribers from the metrics, and share subscribers' positions.
+
+        Called every few seconds, and when the topology changes.
+        """
         if self.replication is not None:
             self.replication.subscriptions.tidy()
             self._share_subscribers(self.replication, 0.0, REPEATED)
 
     def _share_subscribers(self, replication: Replication, pause: float, repeated: int = 0) -> None:
-        """Send the subscribers' positions to the other nodes, at most once in `pause` seconds. Later positions replace lost ones.
+        """Send the subscribers' positions to the other nodes.
 
-        repeated: How many positions to send again although they have not changed.
+        A lost report does no harm, because later positions replace it.
+
+        Args:
+            pause: Minimum number of seconds between two reports.
+            repeated: How many positions to send again although they have not changed.
         """
         now = time.monotonic()
         with self._lock:
@@ -263,7 +279,7 @@ class _LeaderLink:
 
 
 class StateFetch:
-    """Fetches a snapshot of the handler's state from another node. Asks the leader first.
+    """Fetches a snapshot of the handler's state from another node, the leader first.
 
     Args:
         topology: Returns the latest topology.
@@ -275,7 +291,11 @@ class StateFetch:
         self._log = Log(f"coterie.{node}.commands", node, "commands")
 
     def __call__(self, channel: str, at_least: int) -> LightFuture:
-        """Fetch a snapshot that includes command `at_least`. Returns a future with (StateHead, StateFile), or None if no node has one."""
+        """Fetch a snapshot that includes command `at_least`.
+
+        Returns:
+            A future with (StateHead, StateFile), or with None if no node has such a snapshot.
+        """
         topology = self._topology()
         names = sorted(topology.grpc_addr.keys() - {self._node}, key=lambda name: (name != topology.leader_id, name))
         fetched = LightFuture()
@@ -321,7 +341,7 @@ class _Download:
         self.error: Exception | None = None
 
     def take(self, head: tuple[int, int, int, int], block: bytes) -> None:
-        """Process a part of the snapshot. The first call brings only the head, and each later call brings a block."""
+        """Take a part of the snapshot: first only the head, then one block per call."""
         if self.error is not None:
             return
         try:
@@ -347,7 +367,9 @@ class _Download:
 
 
 class StateForOthers:
-    """Sends the whole replicated state of this node to a node that has received a go-cluster snapshot, which has no records.
+    """Sends the whole replicated state of this node to another node.
+
+    A node needs this after it has received a go-cluster snapshot, which has no records.
 
     Args:
         ask: Sends a question to the publisher. Returns a future, or None until publishing has started.

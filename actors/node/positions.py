@@ -1,6 +1,7 @@
-"""Stores the positions of handlers on other nodes, so that a node that lost its disk continues delivery where its handler was.
+"""Stores the positions of handlers on other nodes.
 
-The Raft log does not contain these positions, because it would then grow with every handled record.
+So a node that lost its disk continues delivery where its handler was. The Raft log does not contain these positions, because it would then
+grow with every handled record.
 """
 
 from __future__ import annotations
@@ -28,7 +29,13 @@ COMPACT_FROM: Final = 1 << 20  # bytes; a larger file is rewritten whenever its 
 
 
 class RemotePositions:
-    """Stores the positions of this node's handler on the servers of the quorum, or on some other nodes. topology: Returns the latest topology."""
+    """Stores the positions of this node's handler on other nodes.
+
+    These are the other servers of the quorum. If this node knows none, they are the leader and up to `OTHER_KEEPERS` further nodes.
+
+    Args:
+        topology: Returns the latest topology.
+    """
 
     def __init__(self, node: str, client: NodeClient, topology: Callable[[], Topology]) -> None:
         self._node, self._client, self._topology = node, client, topology
@@ -87,7 +94,10 @@ class RemotePositions:
 
 
 def _latest(calls: list[LightFuture]) -> dict[str, int] | None:
-    """Return the highest position of each topic. None if no answer contains positions of this node, and some nodes did not answer."""
+    """Return the highest position of each topic in the answers.
+
+    Returns None if no answer contains positions of this node, and some nodes did not answer.
+    """
     answers: list[Kept] = [call.get(timeout=0) for call in calls if call.error is None]
     known = [answer for answer in answers if answer.known]
     if not known and any(call.error is not None and not isinstance(call.error, VersionMismatch) for call in calls):
@@ -100,10 +110,12 @@ def _latest(calls: list[LightFuture]) -> dict[str, int] | None:
 
 
 class KeptPositions:
-    """Stores the positions of other nodes' handlers on this node, or of additional handlers of this node by name. Any thread may call any method.
+    """Stores the positions of handlers in a file on this node.
 
-    The file has lines of the form {"node": …, "cursors": {topic: next record}}. Later lines override earlier ones, so a change adds only one line. The file is not
-    synced, so a handler may get some records again after a power failure.
+    The positions belong to the handlers of other nodes, or to this node's additional handlers by name. Any thread may call any method.
+
+    The file has lines of the form {"node": …, "cursors": {topic: next record}}. Later lines override earlier ones, so a change adds only
+    one line. The file is not synced, so a handler may get some records again after a power failure.
 
     Args:
         path: The file. None: keep the positions in memory.
@@ -117,7 +129,10 @@ class KeptPositions:
         self._compact_at = 0
 
     def keep(self, node: str, cursors: Mapping[str, int]) -> bool:
-        """Store positions. Returns True if this node had no positions of that node before. Raises StorageError."""
+        """Store positions, and return whether they are the first ones of `node`.
+
+        Raises StorageError.
+        """
         try:
             with self._lock:
                 if self._known is None:
@@ -160,7 +175,10 @@ class KeptPositions:
         return Kept(_cut(found, here), known=True)
 
     def cut(self, ends: Mapping[str, int]) -> None:
-        """Lower all positions above `ends`. Later records are lost, and new records will get their sequence numbers. Raises OSError."""
+        """Lower all positions that are above `ends`. Raises OSError.
+
+        The later records are lost, and new records will get their sequence numbers.
+        """
         found = self._read()
         if found:
             self._replace({node: _cut(cursors, ends) for node, cursors in found.items()})

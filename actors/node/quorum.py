@@ -1,7 +1,8 @@
 """Changes the quorum automatically, and forms new clusters.
 
-The leader changes the quorum, one server at a time. `QuorumPolicy` decides on a change, and `QuorumManager` makes it. Nodes never add themselves, because two nodes
-that start at the same time could then decide about each other. The manager also notices when this node has formed a second cluster.
+The leader changes the quorum, one server at a time. `QuorumPolicy` decides on a change, and `QuorumManager` makes it. Nodes never add
+themselves, because two nodes that start at the same time could then decide about each other. The manager also notices when this node has
+formed a second cluster.
 """
 
 from __future__ import annotations
@@ -51,7 +52,12 @@ TWO_CLUSTERS: Final = "two clusters"  # the subject of the warning about a secon
 
 @attrs.define(frozen=True)
 class Step:
-    """A change of the quorum that concerns the server `id`. address: Its new Raft address, "" to keep the old one. why: The reason, for the log."""
+    """A change of the quorum that concerns the server `id`.
+
+    Attributes:
+        address: The server's new Raft address, "" to keep the old one.
+        why: The reason, for the log.
+    """
 
     kind: Literal["move", "promote", "leave", "learn"]
     id: str
@@ -65,16 +71,17 @@ class QuorumPolicy:
     The first rule that applies determines the change:
 
     1. Move: a server answers at an address that differs from the configured one.
-    2. Promote (`auto_join`): a learner becomes a voter when it has kept up for `STEADY` seconds. The number of live voters stays odd and within `max_voters`,
-       because an even number tolerates no more failures than one voter less.
-    3. Remove (`remove_dead_after`): neither Raft nor gossip has heard from a server for this long. Promotions come first, so a spare learner replaces the server
-       before it is removed.
+    2. Promote (`auto_join`): a learner becomes a voter when it has kept up for `STEADY` seconds. The number of live voters stays odd and
+       within `max_voters`, because an even number tolerates no more failures than one voter less.
+    3. Remove (`remove_dead_after`): neither Raft nor gossip has heard from a server for this long. Promotions come first, so a spare
+       learner replaces the server before it is removed.
     4. Add (`auto_join`): a member that asks for a place becomes a learner. If an operator has removed the member, it must restart first.
 
     Call `begin` when this node becomes the leader. All periods start at this time.
 
     Attributes:
-        conflicts: {member that asks for a place: server that has its Raft address}. The member may have replaced the server on the same machine.
+        conflicts: {member that asks for a place: server that has its Raft address}. The member may have replaced the server on the same
+            machine.
     """
 
     def __init__(self, config: Config) -> None:
@@ -184,7 +191,10 @@ def _answers(server: ServerView) -> bool:
 
 
 def wanted_voters(available: int, most: int) -> int:
-    """Return how many of the `available` servers should vote: an odd number, since an additional voter would only raise the majority."""
+    """Return how many of the `available` servers should vote, up to `most`.
+
+    The number is odd, since one more voter would only raise the majority.
+    """
     possible = min(most, available)
     return possible - (1 - possible % 2)
 
@@ -196,7 +206,7 @@ class QuorumManager:
         notes: {subject: warning}, for the status. This object adds and removes entries.
         fail: Called with the reason if this node must stop serving.
         requested: Called with the server's id and the reason before this leader changes the quorum.
-        changed: Called when `observed.removed` has become true.
+        changed: Called when `observed.removed` has become true, or when gossip must publish a new promise.
     """
 
     def __init__(
@@ -229,7 +239,10 @@ class QuorumManager:
         self._next: float | None = None
 
     def _choose_founding(self) -> Founding | FirstNode | None:
-        """Return the rules for forming a cluster, or None. With `bootstrap` but without seeds, Raft forms the cluster."""
+        """Return the rules for forming a cluster, or None.
+
+        With `bootstrap` but without seeds, Raft forms the cluster itself.
+        """
         config, stored = self._config, self._file.now
         if stored.cluster:
             return None
@@ -288,7 +301,10 @@ class QuorumManager:
             self._next = now  # the formation of the cluster may have waited for this change
 
     def _learn_cluster(self) -> None:
-        """Learn the cluster's id from the leader. A leader without an id takes the id from another server, or chooses a new one."""
+        """Learn the cluster's id from the leader.
+
+        A leader without an id takes the id from another server, or chooses a new one.
+        """
         raft, topology, ids = self._observed.raft, self._observed.topology, cluster_ids(self._observed.membership.members)
         if raft.leader_id != self._observed.me:
             cluster = ids.get(raft.leader_id, "")
@@ -300,7 +316,7 @@ class QuorumManager:
             self._file.keep(cluster=cluster)
 
     def _schedule(self, now: float) -> None:
-        """Start or stop the regular checks, depending on whether there is something to check."""
+        """Run the regular checks only while there is something to check."""
         raft = self._observed.raft
         leads_in = raft.term if self._observed.topology.leads else None
         if leads_in != self._leads_in:
@@ -324,7 +340,10 @@ class QuorumManager:
         self._policy.removed_by_operator(server, self._observed.membership.members)
 
     def file_failed(self, error: CoterieError) -> None:
-        """Warn that the quorum file could not be written. After a restart, the node learns the file's content again."""
+        """Warn that the quorum file could not be written.
+
+        After a restart, the node learns the file's content again.
+        """
         self._note("quorum file", str(error))
 
     # -- regular checks -------------------------------------------------------------------------------------------------------
@@ -406,7 +425,7 @@ class QuorumManager:
             self._changed()  # publishes the promise in gossip, where the other nodes wait for it
 
     def _is_second_cluster(self, raft: RaftView) -> bool:
-        """Return whether this node has formed a cluster alone while gossip shows another one.
+        """Return whether this node formed a cluster alone while gossip shows another.
 
         The node may have stopped leading, because Raft learned from a candidate that this node has lost its disk.
         """
@@ -438,7 +457,8 @@ class QuorumManager:
     def _unheard_leader(self) -> str:
         """Return the leader of this cluster that only gossip knows, "" if there is none.
 
-        A leader sends nothing to a server that was removed while it was down or cut off. So the server can't learn of its removal from Raft.
+        A leader sends nothing to a server that was removed while it was down or cut off. So the server can't learn of its removal from
+        Raft.
         """
         observed, cluster = self._observed, self._file.now.cluster
         if observed.raft.leader_id or observed.removed or observed.stalled or not self._was_server or not cluster:
@@ -451,7 +471,10 @@ class QuorumManager:
         return leader if same_history and leader in observed.topology.grpc_addr else ""
 
     def _ask_leader(self, leader: str) -> None:
-        """Ask the leader whether this node is still in the quorum. If not, this node follows the leader like any member outside the quorum."""
+        """Ask the leader whether this node is still in the quorum.
+
+        If not, this node follows the leader like any member outside the quorum.
+        """
         if not leader:
             return
         me = self._observed.me

@@ -1,7 +1,7 @@
 """The reference with which an application sends requests to a node.
 
-Publishes, commands and reads go straight to the actors that handle them, because a detour through the supervisor would take longer than all other steps.
-Everything else goes to the supervisor.
+Publishes, commands and reads go straight to the actors that handle them, because a detour through the supervisor would take longer than all
+other steps. Everything else goes to the supervisor.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ GRACE: Final = 1.0  # seconds that a blocking `ask` waits beyond the request's d
 
 
 class ClusterRef(Ref[SupervisorMessage]):
-    """A `pykka.ActorRef` of the supervisor that sends frequent requests straight to their actors.
+    """The supervisor's reference. Sends frequent requests straight to their actors.
 
     The supervisor sets the attributes. The references of actors are None until the node has started, and after it has failed.
     """
@@ -96,7 +96,10 @@ class ClusterRef(Ref[SupervisorMessage]):
         return ask(message, block=False)
 
     def _actor_for(self, message: Any) -> Ref[Any] | TracedPublisher | None:
-        """Return the actor that handles `message`, or None for the supervisor. After the actors have stopped, the supervisor answers with the reason."""
+        """Return the actor that handles `message`, or None for the supervisor.
+
+        After the actors have stopped, the supervisor answers with the reason.
+        """
         kind = message.__class__
         actor: Ref[Any] | TracedPublisher | None = None
         if kind is Publish or kind is PublishMany:
@@ -112,7 +115,10 @@ class ClusterRef(Ref[SupervisorMessage]):
         return actor if actor is not None and not actor.actor_stopped.happened else None
 
     def addresses(self) -> dict[str, str]:
-        """Return the addresses that other nodes dial, host:port each, for raft, gossip, mgmt, http and grpc."""
+        """Return the addresses that other nodes dial, each as host:port.
+
+        The keys are raft, gossip, mgmt, http and grpc.
+        """
         addresses: dict[str, str] = self.ask(GetAddresses())
         return addresses
 

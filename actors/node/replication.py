@@ -1,4 +1,4 @@
-"""Starts, connects and stops the actors that publish records and deliver them on one node."""
+"""Starts, connects and stops a node's actors for publishing and delivery."""
 
 from __future__ import annotations
 
@@ -51,7 +51,11 @@ STOP_PATIENCE: Final = 6.0  # seconds for each actor to stop; long enough for de
 
 @attrs.define(frozen=True, kw_only=True)
 class ReplicationSettings:
-    """Settings of publishing and delivery. write_pause: Seconds between two transactions of the buffer."""
+    """Settings of publishing and delivery.
+
+    Attributes:
+        write_pause: Seconds between two transactions of the buffer.
+    """
 
     delivery: DeliverySettings = attrs.field(factory=DeliverySettings)
     retention: RetentionPolicy = attrs.field(factory=RetentionPolicy)
@@ -59,7 +63,7 @@ class ReplicationSettings:
 
     @classmethod
     def of(cls, config: Config, directory: Path | None) -> ReplicationSettings:
-        """Return the settings in `config`. directory: The data directory. None if the node has none."""
+        """Return the settings in `config`. `directory` is the data directory, if any."""
         return cls(
             delivery=DeliverySettings(
                 limits=Limits(
@@ -162,7 +166,10 @@ class Replication:
 
     @property
     def applied(self) -> tuple[int, int]:
-        """(index, term) of the last entry in the state machine. Raft continues after this entry. Known before `start`."""
+        """(index, term) of the last entry in the state machine.
+
+        Raft continues after this entry. The value is known before `start`.
+        """
         return self._machine.applied
 
     def start(self, raft: Ref[Propose | EntriesApplied | ReadIndex]) -> Ref[PublisherMessage]:
@@ -277,7 +284,7 @@ class Replication:
         return self.commands_of[COMMANDS_TOPIC]
 
     def actors(self) -> Iterator[tuple[str, Ref[Any]]]:
-        """Yield each actor with its concern. A leader has one subscriber actor for each member."""
+        """Yield each actor with its concern, including a leader's subscriber actors."""
         yield from self._actors.items()
         for ref in self.subscribers.refs.values():
             yield "subscriber", ref
@@ -291,7 +298,7 @@ class Replication:
             self.follower.send(topology)
 
     def add_handler(self, handler: RegisterHandler) -> None:
-        """Deliver records to a handler besides the main one. All fields of `handler` are set."""
+        """Deliver records to an additional handler. `handler` must be complete."""
         place = handler.name or "", handler.each or "node"
         for other, (delivery, before) in tuple(self._additional.items()):
             if before.each == "node":
@@ -320,13 +327,17 @@ class Replication:
         self._additional[place] = started, handler
 
     def set_old_records(self, old: OldRecords) -> None:
-        """Say which records are older than this start of the node."""
+        """Tell the additional handlers which records predate this start of the node."""
         self._old_records = old
         for delivery, _ in self._additional.values():
             delivery.send(old)
 
     def set_handler(self, handler: Any) -> SetHandler:
-        """Deliver to `handler`, or to nobody if it is None. Returns the message for other actors that use the handler."""
+        """Make `handler` the main handler. None: deliver to no handler.
+
+        Returns:
+            The message for other actors that use the handler.
+        """
         actor: Any = handler.actor if handler is not None else None
         message = SetHandler(handler, getattr(actor, "command_support", CommandSupport()))
         for ref in (self.delivery, self.commands, self.reads):  # `Reads` last: it asks `Commands` about this handler
@@ -336,18 +347,22 @@ class Replication:
     # -- for any thread -------------------------------------------------------------------------------------------------------
 
     def read_from(self, lease: bool, channel: str = COMMANDS_TOPIC) -> LightFuture:
-        """Ask this node, which leads, up to which command of a channel a read must wait. Returns a future with a ReadFrom or NotLeader."""
+        """Ask this leader up to which command of a channel a read must wait.
+
+        Returns:
+            A future with a ReadFrom or NotLeader.
+        """
         return read_from(self._raft, self.publisher, lease, channel)
 
     def reads_log(self, member: str) -> bool:
-        """Return False if `member` has reported to this leader that its version cannot read the log."""
+        """Return False if `member` told this leader that it cannot read the log."""
         actor: Any = self.publisher.actor
         return actor is None or actor.reads_log(member)
 
     def handler_state(self, at_least: int, channel: str) -> tuple[StateHead, Iterator[bytes]] | None:
-        """Return the stored snapshot of a handler's state if it includes command `at_least`, else None.
+        """Return the stored snapshot of a handler's state.
 
-        The iterator ends early if a newer snapshot replaces this one.
+        Returns None unless the snapshot includes command `at_least`. The iterator ends early if a newer snapshot replaces this one.
         """
         head = self._buffer.state_head(channel)
         if head is None or head.index < at_least:
@@ -356,11 +371,14 @@ class Replication:
         return head, takewhile(lambda block: block is not None, blocks)  # type: ignore[arg-type]
 
     def handlers(self) -> Handlers:
-        """Return the stored positions of the handlers. They may be a second old. Raises StorageError."""
+        """Return the handlers' stored positions, up to 1 s old. Raises StorageError."""
         return Handlers.of(self._cursors, self._buffer)
 
     def read_counters(self) -> dict[str, int]:
-        """Return the number of reads of each kind, and how many the leader's lease or a round of heartbeats has confirmed."""
+        """Return the counters of the actor for reads.
+
+        They count the reads of each kind, and how many the leader's lease or a round of heartbeats has confirmed.
+        """
         actor: Any = self.reads.actor
         return dict(actor.counters) if actor is not None else {}
 
@@ -402,7 +420,10 @@ class Replication:
         return future
 
     def _stored(self, message: Stored) -> None:
-        """Report a transaction of the buffer to the other actors. Runs in the buffer writer's thread."""
+        """Report a transaction of the buffer to the other actors.
+
+        Runs in the buffer writer's thread.
+        """
         self.publisher.run(message)
         self.delivery.run(message)
         for channel, commands in self.commands_of.items():

@@ -1,8 +1,8 @@
 """Handles the application's writes and reads, and the operator's requests.
 
-The leader's handler answers writes and reads. Therefore `Router` forwards these requests to the leader, or waits until there is one. Requests to change the quorum
-are not forwarded. A node that doesn't lead answers them with NotLeader and the leader's address. All code runs in the supervisor's thread, unless a comment says
-otherwise.
+The leader's handler answers writes and reads. Therefore `Router` forwards these requests to the leader, or waits until there is one.
+Requests to change the quorum are not forwarded. A node that doesn't lead answers them with NotLeader and the leader's address. All code
+runs in the supervisor's thread, unless a comment says otherwise.
 """
 
 from __future__ import annotations
@@ -56,18 +56,20 @@ from coterie.transport.errors import AddressError
 
 CONFIRM_PATIENCE: Final = 2.0  # seconds that a call in the handler's thread waits for a quorum to confirm the leader
 RETRY_PAUSE: Final = 0.05  # seconds before a request that was refused is sent again
-LAST_TRY: Final = 0.25  # seconds; a request whose last refusal took long is not sent again this shortly before its deadline
+LAST_TRY: Final = 0.25  # seconds; a refused request is always retried while at least this much time is left (see `may_be_sent`)
 
 _SUFFRAGE: Final = {"voter": VOTER, "learner": NONVOTER, "staging": STAGING}
 
 
 class Requests:
-    """Checks requests, and passes them to the actors that carry them out. Each method resolves `reply`, or raises InvalidRequest.
+    """Checks requests, and passes them to the actors that carry them out.
+
+    Each method resolves `reply`, or raises InvalidRequest.
 
     Args:
         when_done: `Actor.when_done` of the supervisor.
         leaves: Called with the id of a server that an operator removes from the quorum.
-        requested: Called with the id of a server, and with who asked to add or remove the server. The id is "" for a transfer of leadership.
+        requested: Called with the id of a server, and with who asked to add or remove it. The id is "" for a transfer of leadership.
     """
 
     def __init__(
@@ -97,7 +99,11 @@ class Requests:
     # -- writes and reads -----------------------------------------------------------------------------------------------------
 
     def write(self, message: Write, reply: LightFuture, forwarded: bool = False) -> None:
-        """Resolve `reply` with bytes. forwarded: Another node has forwarded the request, so don't forward it again."""
+        """Resolve `reply` with the bytes that the leader's handler returns.
+
+        Args:
+            forwarded: Another node has forwarded the request, so don't forward it again.
+        """
         op, data, client, trace = message.op, message.data, self._components.client, current_context()
         self._route(
             HandleWrite(op, data, trace, self._observed.me),
@@ -109,7 +115,10 @@ class Requests:
         )
 
     def read(self, message: Read, reply: LightFuture, forwarded: bool = False) -> None:
-        """See `write`. Reads with a `consistency` arrive here only after the actor for such reads has stopped."""
+        """Like `write`, for a read.
+
+        Reads with a `consistency` arrive here only after the actor for such reads has stopped.
+        """
         if message.consistency is not None:
             raise NoQuorum(f"read {message.op!r}: this node is stopping, and nothing was read; ask another node")
         op, data, client, trace = message.op, message.data, self._components.client, current_context()
@@ -136,7 +145,10 @@ class Requests:
         self._router.place(RoutedRequest(name, reply, self._deadline(message), lambda: self._ask_handler(call), there, forwarded, foreign))
 
     def _ask_handler(self, call: HandleWrite | HandleRead) -> LightFuture:
-        """Confirm with a quorum that this node leads, then ask the handler. Otherwise a leader that was cut off could answer with stale data."""
+        """Confirm with a quorum that this node leads, then ask the handler.
+
+        Otherwise a leader that was cut off could answer with stale data.
+        """
         handler, me = self._handler, self._observed.me
         if handler is None:
             raise InvalidRequest(f"op={call.op!r}: no handler is registered on the leader {me!r}; register one there")
@@ -230,9 +242,10 @@ class Requests:
             self._pass_on(self._components.raft, change, Left(message.id), reply)
 
     def _hand_over_and_leave(self, change: ChangeQuorum, others: list[str], reply: LightFuture, by: str) -> None:
-        """Transfer the leadership, so that the new leader can remove this node without another election.
+        """Transfer the leadership, and ask the new leader to remove this node.
 
-        If no other voter takes over, this leader removes itself, and steps down when its removal is committed (Raft thesis, 4.2.2).
+        That saves an election. If no other voter takes over, this leader removes itself, and steps down when its removal is committed (Raft
+        thesis, 4.2.2).
         """
         raft, client, answer = self._components.raft, self._components.client, Left(change.id)
 
@@ -364,7 +377,7 @@ def _check_id(server: Any, what: str) -> None:
 
 
 def _with_value(future: LightFuture, value: Any) -> LightFuture:
-    """Return a future that is resolved with `value` if `future` succeeds, and otherwise with the error of `future`."""
+    """Return a future with `value` if `future` succeeds, else with its error."""
     other = LightFuture()
     future.on_done(lambda: other.set(value) if future.error is None else other.fail(future.error))
     return other
@@ -381,7 +394,9 @@ def _backup(me: str, replication: ReplicationView, raft: RaftReport, snapshot: S
 
 
 class _StillLeads:
-    """Checks for one call that this node still leads. While the call waited in the handler's inbox, the leader may have changed.
+    """Checks for one call that this node still leads.
+
+    The leader may have changed while the call waited in the handler's inbox.
 
     Args:
         by_lease: Whether the leader may rely on its lease.
@@ -392,7 +407,10 @@ class _StillLeads:
         self._raft, self._by_lease, self._leadership = raft, by_lease, leadership
 
     def confirm(self) -> int:
-        """Return the term in which this node leads. Runs in the handler's thread. Asks the Raft actor only if the lease has expired."""
+        """Return the term in which this node leads. Runs in the handler's thread.
+
+        Asks the Raft actor only if the lease has expired or can't be used.
+        """
         if self._by_lease and time.monotonic() < self._leadership.until:
             return self._leadership.term
         try:
@@ -428,7 +446,7 @@ class RoutedRequest:
     started: float = 0.0
 
     def may_be_sent(self, now: float) -> bool:
-        """Return whether the pause after a refusal is over, and an answer can still arrive in time."""
+        """Return whether the retry pause is over, and an answer can arrive in time."""
         if self.refusal is not None and self.deadline - now < min(max(RETRY_PAUSE, 2 * self.took), LAST_TRY):
             return False
         return now >= self.retry_at
@@ -504,7 +522,7 @@ class Router:
         return min(times, default=None)
 
     def expire(self, now: float) -> None:
-        """Fail the requests whose deadline has passed, and retry the requests whose pause is over."""
+        """Fail requests past their deadline, and retry those whose pause is over."""
         for request in [r for r in self._sent if r.deadline <= now]:
             self._sent.remove(request)
             request.fail(

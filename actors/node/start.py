@@ -1,7 +1,8 @@
 """Starts and stops the components of a node, and connects them.
 
-Storage opens first. Then come the components that bind ports, so that the node reports a port in use before it takes part in the cluster. Publishing starts last.
-If a step fails, `open` raises an error, and the caller must call `close`. Components close in reverse order, each within a time limit.
+Storage opens first. Then come the components that bind ports, so that the node reports a port in use before it takes part in the cluster.
+Publishing starts last. If a step fails, `open` raises an error, and the caller must call `close`. Components close in reverse order, each
+within a time limit.
 """
 
 from __future__ import annotations
@@ -109,7 +110,7 @@ class Components:
         self._tokens: TokenFile | None = None
         self.stores: dict[str, LmdbLog | LmdbBuffer] = {}
         self.reserve = Reserve(self.stores, config.disk_reserve)
-        self._others: dict[str, Ref[Any]] = {}  # {concern: actor}, for actors that have no own attribute
+        self._others: dict[str, Ref[Any]] = {}  # {concern: actor}, for actors without an attribute of their own
         self._closing: list[Callable[[], object]] = []  # functions that close the open components, in the order of opening
         self._closing_since = 0.0
         self._only_here: dict[str, str] = {}  # {setting: address that other machines can't reach}
@@ -161,7 +162,10 @@ class Components:
         return ref
 
     def _stop_application(self, ref: Ref[Any]) -> None:
-        """Stop an actor that runs the application's code, which may never return. All such actors together get `STOP_PATIENCE`."""
+        """Stop an actor that runs the application's code, which may never return.
+
+        All such actors together get `STOP_PATIENCE`.
+        """
         ref.stop(timeout=max(0.1, self._closing_since + STOP_PATIENCE - time.monotonic()))
 
     def _open_storage(self) -> tuple[RaftLog, ReplicationBuffer]:
@@ -181,7 +185,10 @@ class Components:
         return stores.log, stores.buffer
 
     def _open_quorum_file(self, directory: DataDir, buffer_path: Path) -> None:
-        """Read the quorum file. If this node formed a second cluster in its last run, leave that cluster now. Raises StorageError."""
+        """Read the quorum file. Raises StorageError.
+
+        If this node formed a second cluster in its last run, it leaves that cluster now.
+        """
         file = self.quorum_file = QuorumFile(
             directory.path / "quorum.json", self.config.node_id, lambda error: self._supervisor.send(QuorumFileFailed(error))
         )
@@ -193,7 +200,7 @@ class Components:
             file.belong(file.now.returns_to, "")
 
     def _unlock(self, directory: DataDir) -> None:
-        """Unlock the directory, unless an unfinished write of this process may still change it."""
+        """Unlock the directory, unless an unfinished write may still change it."""
         busy = [name for name, store in self.stores.items() if not store.released]
         if busy:
             raise StorageError(
@@ -328,7 +335,7 @@ class Components:
     # -- while it runs --------------------------------------------------------------------------------------------------------
 
     def leader_reported(self, term: int, leader: str) -> None:
-        """Tell the supervisor which leader a go-cluster node has reported. Any thread may call this."""
+        """Pass on the leader that a go-cluster node has reported. Thread-safe."""
         self._supervisor.send(LeaderReported(term, leader))
 
     def set_topology(self, topology: Topology) -> None:
@@ -343,18 +350,21 @@ class Components:
         self.interop.tell(self.replication.set_handler(handler))
 
     def tidy(self) -> None:
-        """Close unused connections, and share the subscribers' positions. Called every few seconds."""
+        """Close unused connections, and share the subscribers' positions.
+
+        Called every few seconds.
+        """
         self.peers.tidy()
         self.interop.tidy()
 
     def actors(self) -> Iterator[tuple[str, Ref[Any]]]:
-        """Yield each actor of this node with its concern. Includes the application's handler, but not the supervisor."""
+        """Yield each actor with its concern, with the handler but not the supervisor."""
         yield from (("raft", self.raft), ("membership", self.membership), ("events", self.events))
         yield from self._others.items()
         yield from self.replication.actors()
 
     def management_counters(self) -> dict[str, int]:
-        """Return how many requests the servers refused, and how many records subscribers missed."""
+        """Return counters such as refused requests and records subscribers missed."""
         tls = self.tls.counters.snapshot() if self.tls is not None else {}
         return {
             **self._management.counters(),
@@ -364,7 +374,10 @@ class Components:
         }
 
     def own_warnings(self) -> tuple[str, ...]:
-        """Return warnings that only this node can give: about its addresses, its certificates, its tokens, and foreign members."""
+        """Return the warnings that only this node can give.
+
+        They concern its addresses, its certificates, its tokens, and foreign members.
+        """
         unverified = unverified_ids(self.config)
         local = [f"{name}={value!r}" for name, value in self._only_here.items() if name != "raft_addr" or self.peers.topology.in_quorum]
         unreachable = (
@@ -385,9 +398,10 @@ class Components:
     # -- closing --------------------------------------------------------------------------------------------------------------
 
     def leave_gracefully(self, raft: RaftView, returns: bool) -> None:
-        """Transfer the leadership. If `leave_on_stop` is set, also leave the quorum and gossip, unless the node returns at once.
+        """Release the locks of ended processes, and transfer the leadership.
 
-        If a step fails, continue with the next one.
+        If `leave_on_stop` is set, also leave the quorum and gossip, unless the node `returns` at once. If a step fails, continue with the
+        next one.
         """
         self._try(lambda: self.replication.state.ask(ReleaseEnded(self._supervisor.process), timeout=RELEASE_PATIENCE), "releasing locks")
         others = self._other_voters(raft) if self.peers.topology.in_quorum else []
@@ -400,14 +414,15 @@ class Components:
             self._try(lambda: self.membership.ask(LeaveGossip(), timeout=STOP_PATIENCE), "leaving gossip")
 
     def _other_voters(self, raft: RaftView) -> list[str]:
-        """Return the voters of this node's quorum except itself. [] if it is in no quorum."""
+        """Return the other voters of this node's quorum, [] if it is in none."""
         voters = [server.id for server in raft.servers if server.id != self.config.node_id and server.suffrage == "voter"]
         return voters if any(server.id == self.config.node_id for server in raft.servers) else []
 
     def _leave_quorum(self) -> None:
-        """Ask the leader to remove this node. Without it, the last other voter would have no quorum, so try again if the leader changes meanwhile.
+        """Ask the leader to remove this node, and retry if the leader changes.
 
-        A leader that is stopping too removes nobody, so another voter must lead. If all of them are stopping, the quorum stays as it is.
+        If the removal failed, the last other voter would have no quorum. A leader that is stopping too removes nobody, so another voter
+        must lead. If all voters are stopping, the quorum stays as it is.
         """
         me, until = self.config.node_id, time.monotonic() + STOP_PATIENCE
         stopping: set[str | None] = set()
@@ -459,13 +474,18 @@ class Components:
 
 
 def _loopback_addresses(config: Config) -> dict[str, str]:
-    """Return {setting: address} for the addresses that only this machine can reach, although other nodes need them. Raises AddressError."""
+    """Return {setting: address} for loopback addresses that other nodes need.
+
+    Raises AddressError.
+    """
     names = ["raft_addr", "mem_adv" if config.mem_adv else "mem_bind", "grpc_addr" if config.grpc_addr else "mgmt_addr"]
     return {name: value for name in names if not leaves_machine(parse_address(value := getattr(config, name)))}
 
 
 def _check_own_address(config: Config) -> None:
-    """Refuse to announce a loopback address to other machines. Before its network is up, a machine has no other address.
+    """Refuse to announce a loopback address to other machines.
+
+    Before its network is up, a machine has no other address.
 
     Raises:
         BindFailed: The machine has no other address. A later start may find one.

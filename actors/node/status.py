@@ -1,6 +1,7 @@
-"""Answers requests for the status: combines the views of the components into one `ClusterStatus`.
+"""Combines the views of the components into one `ClusterStatus`.
 
-The status contains all members in gossip and in the quorum's configuration. A leader considers voters alive if they answer its requests. Other nodes use gossip.
+The status contains all members in gossip and in the quorum's configuration. A leader considers voters alive if they answer its requests.
+Other nodes use gossip.
 """
 
 from __future__ import annotations
@@ -256,7 +257,10 @@ class StatusReporter:
             self._waiting.popleft()[1]()
 
     def recent_warnings(self, now: float) -> list[str]:
-        """Return warnings about recent events. Call this regularly, so that it notices when a counter has grown."""
+        """Return warnings about recent events.
+
+        Call this regularly, so that it notices when a counter has grown.
+        """
         recent, me = self._recent, self._observed.me
         recent.counted(
             "log records",
@@ -273,7 +277,14 @@ class StatusReporter:
         return recent.warnings(now)
 
     def answer(self, message: Status, reply: LightFuture, failed: bool) -> None:
-        """Resolve `reply` with the leader's ClusterStatus, or this node's own if the leader can't answer. failed: This node has failed. Raises InvalidRequest."""
+        """Resolve `reply` with the leader's ClusterStatus, or else this node's own.
+
+        Args:
+            failed: Whether this node has failed. If so, it doesn't ask the leader.
+
+        Raises:
+            InvalidRequest: The timeout is not valid.
+        """
         topology = self._observed.topology
         leader, address = topology.leader_id, topology.grpc_addr.get(topology.leader_id, "")
         if message.local or leader in ("", self._observed.me) or not address or failed:
@@ -290,7 +301,7 @@ class StatusReporter:
         self._when_done(self._components.client.status(address, patience), answered)
 
     def _with_own(self, status: ClusterStatus, reply: LightFuture) -> None:
-        """Add this node's seeds, its warnings, the jobs, and the records that its handler fails to handle to the leader's status."""
+        """Add this node's seeds, warnings, jobs and failing records to `status`."""
         asks = [
             self._components.publisher.ask(GetReplicationView(most=0), block=False),
             self._components.replication.state.ask(GetJobs(), block=False),
@@ -312,7 +323,10 @@ class StatusReporter:
         return (*self._disks.values(), *self.recent_warnings(time.monotonic()), *self._components.own_warnings())
 
     def _local(self, reply: LightFuture, note: str = "") -> None:
-        """Resolve `reply` with this node's own view. If a component does not answer in time, use its last known view."""
+        """Resolve `reply` with this node's own view.
+
+        If a component does not answer in time, use its last known view.
+        """
         components, observed = self._components, self._observed
         asks = [
             components.raft.ask(GetRaftView(), block=False),

@@ -1,7 +1,8 @@
-"""Opens a node's Raft log and replication buffer, and repairs damage that needs no operator.
+"""Opens a node's Raft log and buffer, and repairs damage that needs no operator.
 
-If the node finds damage while it runs, it stops. `note_damage` records the damage, so that the node reads the whole store at its next start. A damaged store is
-moved to another directory. `raft/recovery.py` describes which part of the log is kept. The buffer's records are restored from the log or from a leader's snapshot.
+If the node finds damage while it runs, it stops. `note_damage` records the damage, so that the node reads the whole store at its next
+start. The node moves a damaged store to another directory. `raft/recovery.py` describes which part of the log it keeps. The buffer's
+records are restored from the log or from a leader's snapshot.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ def read_entries(log: LogReader, first: int, last: int) -> Iterator[Entry]:
 
 
 def note_damage(directory: Path, error: Damaged) -> None:
-    """Make the node read the whole store at `error.path` when it starts next. Raises OSError."""
+    """Make the next start read the whole store at `error.path`. Raises OSError."""
     write_durably(directory / DAMAGE_FILE, json.dumps(sorted({*_noted(directory), str(error.path)})).encode())
 
 
@@ -84,7 +85,9 @@ def open_stores(directory: DataDir, buffer_path: Path, opened: Callable[[LmdbLog
 
 
 def leave_second_cluster(directory: DataDir, buffer_path: Path, other: str) -> Path:
-    """Move away the log and buffer of a cluster that this node formed alone, so that the node starts empty.
+    """Move away the log and buffer of a cluster that this node formed alone.
+
+    The node then starts empty.
 
     Args:
         other: Describes the cluster to which the node belongs.
@@ -109,7 +112,7 @@ def leave_second_cluster(directory: DataDir, buffer_path: Path, other: str) -> P
 
 
 def _open_buffer(directory: DataDir, path: Path, noted: bool, notes: Log) -> tuple[LmdbBuffer, bool]:
-    """Open the buffer. Returns the buffer, and whether it is new because the old one was damaged."""
+    """Open the buffer. Returns it, and whether it replaces a damaged one."""
     try:
         buffer = LmdbBuffer.open(path, directory.identity)
         if not noted:
@@ -133,7 +136,10 @@ def _open_buffer(directory: DataDir, path: Path, noted: bool, notes: Log) -> tup
 
 
 def _read_cursors(path: Path) -> dict[str, int]:
-    """Return {topic: cursor} for the intact cursors of a damaged buffer. They are stored nowhere else."""
+    """Return {topic: cursor} for the intact cursors of a damaged buffer.
+
+    They are stored nowhere else on this node.
+    """
     cursors: dict[str, int] = {}
     with contextlib.suppress(StorageError), contextlib.closing(LmdbView.open(path, LmdbBuffer.layout)) as view:
         for name, topic in view.records("topics", lambda _, body: unpack_topic(body)[1]):

@@ -1,7 +1,7 @@
-"""Builds the `Topology`, which tells the components who leads and how to reach each member.
+"""Builds the `Topology`: which node leads, and how to reach each member.
 
-Raft tells its servers who leads. Other members learn this from gossip, where the leader publishes its term. The highest term wins. Addresses always come
-from gossip, because a node can change its address and keep its id.
+Raft tells its servers who leads. Other members learn this from gossip, where the leader publishes its term. The highest term wins.
+Addresses always come from gossip, because a node can change its address and keep its id.
 """
 
 from __future__ import annotations
@@ -29,9 +29,8 @@ META_FOUNDER = "founder"  # the node that this member allows to form the cluster
 META_PROMISES = "promises"  # number of times that META_FOUNDER of this member has changed
 NO_CLUSTER = "new"
 SOME_CLUSTER = "?"
-TRANSIENT = frozenset(
-    {META_LEADS, META_DIRECTORY, META_CLUSTER, META_WANTS, META_EXPECT, META_FOUNDER, META_PROMISES}
-)  # metadata that the roster does not contain
+# Metadata that the roster does not contain.
+TRANSIENT = frozenset({META_LEADS, META_DIRECTORY, META_CLUSTER, META_WANTS, META_EXPECT, META_FOUNDER, META_PROMISES})
 LIVE = ("alive", "suspect")
 
 
@@ -42,9 +41,11 @@ def topology(
 
     Args:
         me: This node's id.
-        reported: (term, leader), as reported by a go-cluster node. Used if this node is not a Raft server, and gossip knows no newer leader.
+        reported: (term, leader), as reported by a go-cluster node. Used if this node is not a Raft server, and gossip knows no newer
+            leader.
         stalled: Whether this node's Raft server waits for its disk. In that case the node learns the leader from gossip.
-        removed: Whether the leader has said that this node is in no quorum, although its own log lists it. This counts until Raft hears a leader.
+        removed: Whether the leader has said that this node is in no quorum, although its own log lists it. This counts until Raft hears
+            a leader.
     """
     live = {member.id: member.meta for member in membership.members if member.state in LIVE or member.id == me}
     servers = {server.id for server in raft.servers if server.id != me or not removed or raft.leader_id}
@@ -59,7 +60,8 @@ def topology(
             term, leader = claimed, claimant
         if reported[0] > claimed and reported[0] >= term and reported[1] in live and reported[1] != me:
             term, leader = reported
-    # After a short network failure, gossip may still report the leader as failed. This node still needs the leader's addresses to forward publishes.
+    # After a short network failure, gossip may still report the leader as failed. This node still needs the leader's addresses to forward
+    # publishes.
     reachable = live | {m.id: m.meta for m in membership.members if m.id == leader and m.state != "left"}
     return Topology(
         term=term,
@@ -82,7 +84,10 @@ def topology(
 
 
 def _dialable(address: str, gossip: str) -> str:
-    """Add the host of the gossip address to an address without a host. A go-cluster node may announce `:17946`."""
+    """Add the host of the gossip address to an address without a host.
+
+    A go-cluster node may announce `:17946`.
+    """
     try:
         parsed = parse_address(address)
         return str(Address(parse_address(gossip).host, parsed.port)) if parsed.everywhere else address
@@ -91,7 +96,10 @@ def _dialable(address: str, gossip: str) -> str:
 
 
 def members_by_host(membership: MembershipView) -> Counter[str]:
-    """Count the members at each host. A member counts at all of its addresses, because it may connect from any of them."""
+    """Count the members at each host.
+
+    A member counts at all of its addresses, because it may connect from any of them.
+    """
     hosts: Counter[str] = Counter()
     for member in membership.members:
         if member.state != "left":
@@ -106,7 +114,10 @@ def is_foreign(meta: Mapping[str, str]) -> bool:
 
 
 def _voter(server: ServerView, membership: MembershipView) -> RosterMember:
-    """Return the server's row in the roster, without metadata that changes at each election or start of a node."""
+    """Return the server's row in the roster, without `TRANSIENT` metadata.
+
+    That metadata changes at each election or start of a node.
+    """
     known = next((member for member in membership.members if member.id == server.id and member.state in LIVE), None)
     if known is None:
         return RosterMember(server.id, server.address, None)
@@ -114,7 +125,9 @@ def _voter(server: ServerView, membership: MembershipView) -> RosterMember:
 
 
 class Observed:
-    """The latest views of Raft and gossip, and the `Topology` that was last sent to the components. Only the supervisor's thread changes them.
+    """The latest views of Raft and gossip, and the last `Topology` that was sent.
+
+    Only the supervisor's thread changes them.
 
     Attributes:
         me: This node's id.
@@ -142,7 +155,7 @@ class Observed:
 
 
 def leader_by_gossip(live: dict[str, dict[str, str]]) -> tuple[int, str]:
-    """Return (term, id) of the member that claims to lead in the highest term, or (0, "") if none does."""
+    """Return (term, id) of the highest claim to lead, (0, "") if there is none."""
     claims = [(int(meta[META_LEADS]), name) for name, meta in live.items() if meta.get(META_LEADS, "").isdecimal()]
     return max(claims, default=(0, ""))
 

@@ -1,4 +1,4 @@
-"""A node in a process of its own, shared by all processes of a service.
+"""A node in its own process, shared by all processes of a service.
 
-`client` is the service's side, `server` and `node` are the node's.
+`client` is the service's side. `server` and `node` are the node's side.
 """

@@ -1,7 +1,8 @@
-"""The service's side: a reference to a node that runs in a process of its own.
+"""The service's side: a reference to a node that runs in its own process.
 
-`SharedRef` accepts the same messages as the reference of a supervisor in this process, and gives the same replies, errors and events. Its actor, `SharedNode`,
-finds the node that serves the data directory or starts it, and does so again after the node has crashed. After a fork, the child gets an actor of its own.
+`SharedRef` accepts the same messages as the reference of a supervisor in this process, and gives the same replies, errors and events.
+Its actor, `SharedNode`, finds or starts the node that serves the data directory, and does so again after the node has crashed.
+After a fork, the child gets its own actor.
 """
 
 from __future__ import annotations
@@ -75,7 +76,7 @@ from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 GRACE: Final = 1.0  # seconds that a blocking `ask` waits beyond the request's deadline, so that the typed error arrives first
 GREET_TIMEOUT: Final = 60.0  # seconds for a running node to accept this process, or to end
 GREETINGS: Final = 600  # attempts to find a node that does not end before it has accepted this process
-MAX_EVENTS: Final = 1 << 20  # that may wait for the callbacks
+MAX_EVENTS: Final = 1 << 20  # events that may wait for the callbacks
 MAX_UNSENT: Final = 256 << 20  # bytes of requests that the node has not taken yet
 RETRY_PAUSE: Final = 0.05  # seconds before the next attempt after a node has ended
 FIRST_PAUSE: Final = 0.1  # seconds between two attempts to reach the node; doubles up to `LAST_PAUSE`
@@ -91,7 +92,7 @@ HANDLER_TIMEOUT: Final = 6.0  # seconds for all handlers and callbacks to stop, 
 
 
 class _Lost(NamedTuple):
-    """A connection has ended. unanswered: requests that the node may have received."""
+    """A connection has ended. The node may have received the `unanswered` requests."""
 
     connection: Connection | DirectConnection
     unanswered: Unanswered
@@ -107,7 +108,7 @@ class _HandlerEnded(NamedTuple):
 
 
 class _Waiting(NamedTuple):
-    """A request that waits for a node. sent: an earlier node may have received it."""
+    """A request that waits for a node. If `sent`, an earlier node may have got it."""
 
     message: Any
     answer: LightFuture
@@ -122,11 +123,13 @@ _WITH_ACTORS: Final = (RegisterHandler, Subscribe, WatchMap, WatchOwned, StopWat
 class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | StopWatch | _Lost | _HandlerEnded]):
     """Keeps a connection to the node.
 
-    `started` is resolved once the node has accepted this process.
+    Args:
+        forked: This process is a child of one that uses the node, and no caller waits for `started`.
+        may_start: False if something else starts the node.
+        guest: This process is not part of the service, so it never starts the node, and has no settings for it.
 
-    forked: This process is a child of one that uses the node, and no caller waits for `started`.
-    may_start: False: something else starts the node.
-    guest: This process is not part of the service, so it never starts the node, and has no settings for it.
+    Attributes:
+        started: Resolved once the node has accepted this process.
     """
 
     concern = "shared-node"
@@ -136,11 +139,10 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
         self.config, self._forked, self.may_start, self._guest = config, forked, may_start and not guest, guest
         self.started = LightFuture()
         self.addresses: dict[str, str] = {}
-        self.process = (
-            f"{os.getpid()}-{secrets.token_hex(6)}"  # names this process as an owner of locks and runs, also after the node has restarted
-        )
+        # Names this process as an owner of locks and runs, even across restarts of the node.
+        self.process = f"{os.getpid()}-{secrets.token_hex(6)}"
         self._connection: Connection | None = None  # for requests
-        self._latest: Connection | None = None  # the same, or that to a node that is ending
+        self._latest: Connection | None = None  # the same, or the connection to a node that is ending
         self._direct: DirectConnection | None = None  # to the same node
         self._leaving = False  # whether that node is ending
         self._waiting: list[_Waiting] = []
@@ -151,8 +153,8 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
         self._traced = False  # whether the node knows that this process has a tracer provider
         self._unheard = Repeats(FAILURES_EVERY)
         self._failed_tells: dict[str, int] = {}  # {reason: number of failed publishes} that the node doesn't know yet
-        self._events_came = False  # since the last look for missed ones
-        self._missed = 0  # events that the node knows to be missed
+        self._events_came = False  # since the last check for missed events
+        self._missed = 0  # missed events that were already reported to the node
         self._unreached = Repeats(FAILURES_EVERY)
         self._pause = FIRST_PAUSE
         self._connect_at: float | None = None
@@ -229,9 +231,13 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
         connection.ask(message, answer, at_once)
 
     def ask(self, message: Any, answer: LightFuture, timeout: float) -> float:
-        """Send a request for a thread that waits `timeout` seconds. Returns how many of them are left.
+        """Send a request for a thread that waits up to `timeout` seconds.
 
-        If the node has answered all earlier requests, the thread reads the answer itself. Otherwise the new request might overtake them.
+        If the node has answered all earlier requests, the thread uses the direct connection and reads the answer itself.
+        Otherwise it uses the shared connection, so that the new request can't overtake the earlier ones.
+
+        Returns:
+            The seconds of `timeout` that are left.
         """
         connection, direct, until = self._connection, self._direct, time.monotonic() + timeout
         if connection is not None and direct is not None and not connection.busy:
@@ -250,7 +256,10 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
         self._waiting_bytes += request.size
 
     def _track(self, command: StateCommand, answer: LightFuture) -> None:
-        """Record how far the log was before a command, so that a restarted node knows where to look for it."""
+        """Record the log position before a command.
+
+        A restarted node searches for the command from there.
+        """
         command.after = self._last_command
         answer.on_done(partial(self._command_answered, answer))
 
@@ -259,7 +268,10 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
             self._last_command = answer.get().index
 
     def tell(self, message: Any) -> None:
-        """Send a request whose answer nobody reads, and log its failure. Any thread may call this."""
+        """Send a request whose answer nobody reads, and log its failure.
+
+        Any thread may call this.
+        """
         answer = LightFuture()
         answer.on_done(partial(self._told, type(message), answer))
         self.request(message, answer)
@@ -275,7 +287,7 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
             self.log.warning("a %s sent with tell failed: %s%s", kind.__name__, describe(answer.error), not_logged(held))
 
     def _report_losses(self, connection: Connection) -> None:
-        """Report what only this process has noticed, for the node's metrics."""
+        """Report losses that only this process has noticed, for the node's metrics."""
         with self._lock:
             lost, self._failed_tells = self._failed_tells, {}
         if lost:
@@ -294,7 +306,10 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
         return pykka.ActorDeadError(f"the node {self.node} was stopped before it got the {type(_untraced(message)).__name__}")
 
     def _traces(self) -> bool:
-        """Return whether the application has a tracer provider, which it may set at any time."""
+        """Return whether the application has a tracer provider.
+
+        The application may set one at any time.
+        """
         now = time.monotonic()
         if now >= self._tracer_at:  # the check takes longer than the rest of a publish here
             self._tracer_at = now + TRACER_INTERVAL
@@ -359,9 +374,10 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
             )
 
     def _expire(self, connection: Connection) -> None:
-        """Fail requests that the node should have answered long ago, because its process hangs.
+        """Fail requests that are long overdue because the node's process hangs.
 
-        Their age is counted in calls of this method. So a pause of this process doesn't count, after which the answers may wait in the socket.
+        Their age is counted in calls of this method, so a pause of this process doesn't count.
+        After such a pause, the answers may be waiting in the socket.
         """
         before, self._ages = self._ages, {}
         for number, (message, answer) in connection.unanswered().items():
@@ -409,7 +425,10 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
         raise Unreachable(f"the node {self.node} accepts no process: {problem}; see {OUTPUT} in its data_dir")
 
     def _connect_directly(self) -> DirectConnection | None:
-        """Open a second connection to the node. Returns None if that fails, since this process can do without it."""
+        """Open a second connection to the node.
+
+        Returns None if that fails, because the connection is optional.
+        """
         try:
             sock = connect(Path(self.config.data_dir))
         except (OSError, StorageError):
@@ -417,7 +436,7 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
         return DirectConnection(sock, self._closed) if sock is not None else None
 
     def _closed(self, connection: Connection | DirectConnection, unanswered: Unanswered) -> None:
-        """Runs in the connection's thread."""
+        """Handle the end of a connection. Runs in the connection's thread."""
         greetings = [answer for message, answer in unanswered if isinstance(message, Hello)]
         for answer in greetings:
             answer.fail(Unreachable(f"the node {self.node} has ended"))
@@ -508,12 +527,12 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
             self._send_waiting(self._connection)
         for request, answer in failed:
             if isinstance(request, (OfferHandler, OpenWatch, CloseWatch)):
-                answer.set(True)  # the next node gets the present ones
+                answer.set(True)  # the next node gets the current handlers and watches anyway
             else:
                 answer.fail(_unknown_outcome(request, self.node))
 
     def _all_answered(self) -> LightFuture:
-        """Return a future that is resolved when the node has answered all present requests."""
+        """Return a future that resolves when the node has answered all open requests."""
         connection, direct = self._latest, self._direct
         requests = [*connection.unanswered().values()] if connection is not None else []
         requests += direct.unanswered() if direct is not None else ()
@@ -587,7 +606,10 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
         connection.ask(OpenWatch(number, attrs.evolve(self._watches[number], ref=None)), LightFuture())
 
     def _changed(self, message: CallWatch, reply: LightFuture) -> Any:
-        """Pass changes on. If the actor has stopped, the node gets an ActorDeadError, and ends the watch. Runs in the connection's thread."""
+        """Pass changes on to the watching actor. Runs in the connection's thread.
+
+        If the actor has stopped, the node gets an ActorDeadError and ends the watch.
+        """
         watch = self._watches.get(message.number)
         if watch is None:
             return None  # `CloseWatch` is on its way
@@ -632,11 +654,14 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
                 seen.setdefault(topic, cursor)  # the handler may have got records already
         elif isinstance(call, Deliver) and handler.each == "process":
             reply.on_done(partial(self._note_position, message.number, call, reply))
-        handler.ref.ask_for(call, reply)  # of a stopped actor, the reply is an ActorDeadError
+        handler.ref.ask_for(call, reply)  # if the actor has stopped, the reply is an ActorDeadError
         return LATER
 
     def _note_position(self, number: int, call: Deliver, answer: LightFuture) -> None:
-        """Remember the position of a handler for each process, which continues there after a crash of the node."""
+        """Remember the position of a handler with `each="process"`.
+
+        The handler continues there after a crash of the node.
+        """
         self._seen.setdefault(number, {})[call.topic] = call.first_seq + Delivered.of(answer).count
 
 
@@ -727,7 +752,7 @@ def _no_answer(message: Any, timeout: float) -> DeadlineExceeded:
 class SharedRef(pykka.ActorRef[Any]):
     """A reference to a node in another process, with the methods of `ClusterRef`.
 
-    Raises the errors of the node's start. guest: See `SharedNode`.
+    The constructor raises the errors of the node's start. See `SharedNode` for `guest`.
     """
 
     def __init__(self, config: Config, guest: bool = False) -> None:
@@ -864,7 +889,7 @@ def ask_node(directory: Path, message: Any, timeout: float) -> Any:
 def replacing(directory: Path) -> Iterator[None]:
     """End the node that a service has started in a data directory.
 
-    The service starts no other one before the end of the `with` block, and then uses the node that runs.
+    The service can't start another node during the `with` block. Afterwards, it uses whichever node is running.
     """
     with contextlib.ExitStack() as stack:
         with contextlib.suppress(OSError, CoterieError):  # there is none, something else runs it, or the start will report the problem
@@ -877,9 +902,9 @@ _refs: Final[weakref.WeakSet[SharedRef]] = weakref.WeakSet()
 
 
 def _after_fork() -> None:
-    """Give each reference an actor of its own in the child.
+    """Give each reference its own actor in the child.
 
-    It starts now if it has a handler or callbacks to serve, and otherwise at the first request.
+    The actor starts now if it has a handler or callbacks to serve, and otherwise at the first request.
     """
     for ref in tuple(_refs):
         if ref._node.actor_stopped.happened:

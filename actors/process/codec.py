@@ -1,7 +1,7 @@
 """Encodes messages for the socket between a node and its service.
 
-The two sides may run different versions. An object travels as the name of its class and its fields by name. The reader ignores fields that it does not know, and
-uses the defaults of missing ones.
+The two sides may run different versions. An object is sent as the name of its class and its fields by name.
+The reader ignores unknown fields, and uses the defaults of missing ones.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ _ERRORS: Final = {
 
 
 class Unreadable(VersionMismatch):
-    """Stands for an object of a class that this version does not know, or for a file that this process can't open."""
+    """Replaces an object of an unknown class, or a file that this process can't open."""
 
 
 def encoder() -> msgpack.Packer:
@@ -142,7 +142,8 @@ def _error(names: tuple[str, ...], text: str, attributes: dict[str, Any], trace:
 def _foreign(names: tuple[str, ...]) -> type[BaseException]:
     """Return a class for an error of the application or of Python.
 
-    It has the name of the original class, and inherits from the nearest base that exists here. A group of errors can't be created without its errors.
+    It has the name of the original class, and inherits from the nearest base that exists here.
+    Exception groups are skipped as bases, because they can't be created without their errors.
     """
     known = _ERRORS | {name: made for name, made in vars(builtins).items() if isinstance(made, type) and issubclass(made, BaseException)}
     base = next((known[name] for name in names if name in known and not issubclass(known[name], BaseExceptionGroup)), Exception)

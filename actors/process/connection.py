@@ -1,7 +1,8 @@
 """One connection between a node and a process of its service.
 
-Both sides send requests and answer them. A frame has its length, and msgpack arrays: a kind, the number of the request (0 if nobody waits for an answer), and
-the content. All that waits goes into one frame, so load makes the batches.
+Both sides send requests and answer them. A frame is a length followed by msgpack arrays.
+Each array has a kind, the number of the request (0 if nobody waits for an answer), and the content.
+All waiting messages go into one frame, so batches grow with the load.
 """
 
 from __future__ import annotations
@@ -33,9 +34,8 @@ BATCH_BYTES: Final = 1 << 22  # a frame ends with the array that exceeds this
 MAX_ITEM: Final = MAX_BYTES - BATCH_BYTES  # bytes of one array
 BATCH_ITEMS: Final = 1024
 DRAIN_INTERVAL: Final = 0.01  # seconds
-NO_SIGNAL: Final = getattr(
-    socket, "MSG_NOSIGNAL", 0
-)  # the application may have restored the default action of SIGPIPE, which ends the process
+# The application may have restored the default action of SIGPIPE, which ends the process.
+NO_SIGNAL: Final = getattr(socket, "MSG_NOSIGNAL", 0)
 AT_ONCE: Final = int(socket.MSG_DONTWAIT) | NO_SIGNAL
 RUN_LENGTH: Final = 256  # publishes in a run
 RUN_DATA: Final = 4096  # bytes of a publish in a run; a larger one gains little
@@ -56,10 +56,11 @@ class Connection:
     """Sends requests and answers those of the other side.
 
     Args:
-        respond: Called in the reader's thread with each request and the future for its answer. Must not block. Returns the answer, or LATER if it resolves
-            the future later.
-        closed: Called with this connection and the unanswered requests when it has ended, and again for requests that come later. Any thread.
-        on_garbage: Called before the connection closes because the other side has sent something else than messages.
+        respond: Called in the reader's thread with each request and the future for its answer. Must not block.
+            Returns the answer, or LATER if it resolves the future later.
+        closed: Called with this connection and the unanswered requests when it has ended, and again for requests that come later.
+            May run in any thread.
+        on_garbage: Called before the connection closes because the other side has sent invalid data.
 
     Attributes:
         unsent: Bytes of memory in messages that the other side has not taken yet. The sender must limit them.
@@ -82,8 +83,8 @@ class Connection:
         self._lock = threading.Lock()  # guards the fields below, and `_asked` against requests after the end
         self._waiting: list[Item] = []  # not sent yet
         self.unsent = 0
-        self._run: list[Any] | None = None  # the last of them, if it is a run that further publishes may join
-        self._rest = b""  # of a frame that is sent in part
+        self._run: list[Any] | None = None  # the last waiting item, if it is a run that further publishes may join
+        self._rest = b""  # the remainder of a partly sent frame
         self._idle, self._closed = True, False  # idle: no thread sends
         self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._writer = threading.Thread(target=self._write, name=f"{name}-writer", daemon=True)
@@ -114,7 +115,7 @@ class Connection:
         return len(self._waiting)
 
     def unanswered(self) -> dict[int, tuple[Any, LightFuture]]:
-        """Return the requests without an answer, and the futures of their answers, by number."""
+        """Return {number: (request, future of its answer)} for all unanswered requests."""
         return dict(self._asked)
 
     def give_up(self, number: int) -> bool:
@@ -144,7 +145,10 @@ class Connection:
             self._on_closed(self, [(message, answer)])
 
     def _join_run(self, message: Publish, answer: LightFuture) -> bool:
-        """Send a publish with those that wait already. Returns False if none waits, or if it has options."""
+        """Batch a publish with the messages that are already waiting.
+
+        Returns False if the connection is idle or closed, or if the publish is large or has options.
+        """
         topic, data = message.topic, message.data
         if (
             self._idle
@@ -186,9 +190,9 @@ class Connection:
     # -- sending --------------------------------------------------------------------------------------------------------------
 
     def _send(self, item: Item, at_once: bool = False) -> bool:
-        """Send a message, or add it to those that wait. Returns False after the end.
+        """Send a message, or queue it. Returns False if the connection has ended.
 
-        A signal handler may raise an error in here, each time that a call has returned. The connection must continue then.
+        A signal handler may raise an exception here after any call returns. The connection must keep working then.
         """
         frame, sending = b"", False
         sent: list[int] = []
@@ -203,7 +207,7 @@ class Connection:
                     if self._idle:
                         self._idle = False
                         self._wake.put(None)
-                    return True  # whoever sends now looks for more afterwards
+                    return True  # the thread that is sending checks for more afterwards
                 self._idle, sending = False, True
             data = item if item.__class__ is bytes else encode(item)
             frame = HEAD.pack(len(data)) + data
@@ -237,9 +241,8 @@ class Connection:
                     if size > BATCH_BYTES:
                         break
                 try:
-                    self._sock.sendall(
-                        b"".join((rest, HEAD.pack(size), *parts)), NO_SIGNAL
-                    )  # without parts, an empty frame follows the rest
+                    # If there are no parts, an empty frame follows the rest.
+                    self._sock.sendall(b"".join((rest, HEAD.pack(size), *parts)), NO_SIGNAL)
                 except OSError:
                     self.close()
                     return
@@ -248,7 +251,7 @@ class Connection:
                     self.unsent -= sum(map(_memory, batch[: len(parts)]))
 
     def answer(self, number: int, value: Any, error: BaseException | None) -> None:
-        """Send the answer of a request. number: 0 if nobody waits for it."""
+        """Send the answer of a request. `number` is 0 if nobody waits for it."""
         if not number:
             return
         at_once = number == self._latest
@@ -416,9 +419,10 @@ class _RunReply(RunReply):
 
 
 class DirectConnection:
-    """Carries one request at a time. The thread that waits for the answer reads it itself.
+    """Carries one request at a time, whose answer the waiting thread reads itself.
 
-    So no other thread of this process takes part. That matters if threads compute, since each thread then waits several milliseconds for the interpreter.
+    No other thread of this process takes part.
+    That matters if the application has CPU-bound threads, because each thread switch then waits several milliseconds for the GIL.
 
     Args:
         closed: Called with this connection and the unanswered request if the connection ends during a request.
@@ -451,14 +455,17 @@ class DirectConnection:
             self._sock.close()
 
     def expire(self) -> None:
-        """Close the connection if its request is overdue. Call this regularly, because each signal to this process lets the timeout begin again."""
+        """Close the connection if its request is overdue.
+
+        Call this regularly, because each signal to this process restarts the socket's timeout.
+        """
         if self._asked and time.monotonic() > self._until + 1:
             self.close()
 
     def ask(self, message: Any, answer: LightFuture, timeout: float) -> bool:
-        """Send a request, and return when `answer` is resolved or `timeout` seconds have passed.
+        """Send a request, and wait for `answer` for up to `timeout` seconds.
 
-        Returns False without sending it while another thread uses this connection, or if it is too large or invalid.
+        Returns False without sending if another thread uses this connection, or if the request is too large or invalid.
         """
         if not self._lock.acquire(blocking=False):
             return False
@@ -493,11 +500,14 @@ class DirectConnection:
         return True
 
     def _send(self, frame: bytes, timeout: float) -> bool:
-        """Send a frame. Returns False if the node has ended or reads nothing. It ignores an incomplete frame."""
+        """Send a frame. Returns False if the node has ended or is not reading.
+
+        The node ignores an incomplete frame.
+        """
         if timeout != self._timeout:
             self._timeout = timeout
             seconds = max(timeout, 0.001)  # 0 would mean forever
-            # `settimeout` would wait for the interpreter twice.
+            # With `settimeout`, each read would wait for the GIL twice.
             self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", int(seconds), int(seconds % 1 * 1e6)))
         try:
             return self._sock.send(frame, AT_ONCE) == len(frame)
@@ -505,7 +515,10 @@ class DirectConnection:
             return False
 
     def _receive(self) -> Any:
-        """Return the answer of the latest request, or None after the timeout. Skips answers that came too late."""
+        """Return the answer to the latest request, or None after the timeout.
+
+        Skips late answers to earlier requests.
+        """
         while (head := self._stream.read(HEAD.size)) is not None:
             (length,) = HEAD.unpack(head) if len(head) == HEAD.size else (MAX_BYTES + 1,)
             data = self._stream.read(length) if length <= MAX_BYTES else None
@@ -522,7 +535,7 @@ _connections: Final[weakref.WeakSet[Connection | DirectConnection]] = weakref.We
 
 
 def drain(timeout: float) -> None:
-    """Wait until the connections of this process have sent everything, for example before it ends."""
+    """Wait until this process's connections have sent everything, as before an exit."""
     until = time.monotonic() + timeout
     while time.monotonic() < until and any(connection.backlog for connection in tuple(_connections)):
         time.sleep(DRAIN_INTERVAL)
@@ -532,7 +545,7 @@ def _after_fork() -> None:
     for connection in _connections:
         number = connection._sock.detach()  # `close` would wait for the reader's file, which no thread closes here
         if number >= 0:
-            os.close(number)  # the copy of a child would hide the end of its parent from the node
+            os.close(number)  # otherwise the child's copy would hide the parent's exit from the node
 
 
 os.register_at_fork(after_in_child=_after_fork)

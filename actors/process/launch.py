@@ -1,6 +1,7 @@
 """Finds the node of a data directory, or starts it in its own process.
 
-The node listens on the socket `node.sock` in its data directory. While it starts, a lock on the directory keeps other processes from starting it too.
+The node listens on the socket `node.sock` in its data directory.
+While it starts, a lock on the directory keeps other processes from starting it too.
 """
 
 from __future__ import annotations
@@ -25,13 +26,13 @@ from coterie.actors.errors import ConfigError, StorageError, Unreachable
 from coterie.actors.process.codec import decode, encode
 
 SOCKET: Final = "node.sock"
-OUTPUT: Final = "node.log"  # what the node's process writes, from its start on
-LOCAL: Final = frozenset(
-    {"app_handlers", "on_leader_change", "on_election_start", "on_election_end", "isolation", "switch_interval"}
-)  # the process's own settings
+OUTPUT: Final = "node.log"  # the output of the node's process, once it has started
+# Settings that concern only the service's process, not the node.
+LOCAL: Final = frozenset({"app_handlers", "on_leader_change", "on_election_start", "on_election_end", "isolation", "switch_interval"})
 _PATHS: Final = ("data_dir", "repl_buffer_dir", "file_path", "tls_ca", "tls_cert", "tls_key", "auth_file")
 
-# `ps` shows it, so the node's name comes first. `main` answers on standard output. Until then, `sitecustomize` and `.pth` files may print there.
+# `ps` shows this code, so the node's name comes first. `main` answers on standard output.
+# The pipe becomes standard output only just before `main`, because `sitecustomize` and `.pth` files may print there.
 _MAIN: Final = (
     "{name!a}; import os, sys; sys.path[:] = {path!r}; from coterie.actors.process.node import main; "
     "sys.stdout.flush(); os.dup2({answer}, 1); os.close({answer}); main()"
@@ -44,7 +45,7 @@ def node_settings(config: Config) -> dict[str, Any]:
 
 
 def with_absolute_paths(config: Config) -> Config:
-    """Return a configuration that means the same files after the application has changed its working directory."""
+    """Make all paths absolute, so that a change of working directory has no effect."""
     paths: dict[str, Any] = {name: str(Path(path).absolute()) for name in _PATHS if (path := getattr(config, name))}
     return attrs.evolve(config, **paths)
 
@@ -111,8 +112,8 @@ def _interpreter() -> str:
 def _start(config: Config, lock: int) -> None:
     """Start a node, and wait until it serves.
 
-    The node keeps `lock` until then, even if this process ends. The messages have a length, because another thread may fork now. The child would keep the pipes
-    open, so they might not end.
+    The node keeps `lock` until then, even if this process ends.
+    The messages have a length prefix because another thread may fork now. Its child would keep the pipes open, so EOF might never come.
     """
     if getattr(sys, "frozen", False):  # `sys.executable` is the application, which would start itself again and again
         remedy = "a frozen application can't start another process for the node; use 'thread', or run the node with `clusterctl run`"
@@ -181,7 +182,10 @@ def same_user(sock: socket.socket) -> bool:
 
 
 def lock_directory(directory: Path) -> int:
-    """Wait while another process starts the node of `directory`, and then keep others from that. Returns the lock for `unlock`."""
+    """Lock `directory`, so that no other process starts its node.
+
+    Waits while another process holds the lock. Returns the lock for `unlock`.
+    """
     lock = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -192,7 +196,7 @@ def lock_directory(directory: Path) -> int:
 
 
 def unlock(lock: int) -> None:
-    """Release the lock on a directory, even if a child of this process has a copy of the descriptor."""
+    """Release the lock on a directory, even if a child has a copy of the descriptor."""
     fcntl.flock(lock, fcntl.LOCK_UN)
     os.close(lock)
 
@@ -207,7 +211,7 @@ def read_with_length(stream: IO[bytes]) -> bytes:
 
 
 def _memory_file() -> IO[bytes]:
-    """Return a temporary file that needs no writable directory, if the system has such files."""
+    """Return a temporary file, which needs no writable directory if memfd exists."""
     return os.fdopen(os.memfd_create("coterie"), "w+b") if hasattr(os, "memfd_create") else tempfile.TemporaryFile()
 
 

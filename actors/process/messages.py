@@ -13,10 +13,12 @@ from coterie.actors.state.messages import WatchMap, WatchOwned
 
 @attrs.define(eq=False)
 class Hello:
-    """The first message of a process. Returns Welcome, after events with the present leader and members.
+    """The first message of a process.
+
+    Returns Welcome, after events for the current leader and members.
 
     Attributes:
-        settings: Those of its `Config` that concern the node.
+        settings: The fields of its `Config` that concern the node.
         log_level: The lowest level of the log records that it wants.
         process: Its name as an owner of locks and runs. "": an earlier version, which owns none.
     """
@@ -65,7 +67,8 @@ class OfferHandler:
 class CallHandler:
     """The node sends `message` to the handler `number` of the process.
 
-    check: the number for `ConfirmLeadership`, 0 for none.
+    Attributes:
+        check: The number for `ConfirmLeadership`, or 0 for none.
     """
 
     number: int
@@ -131,7 +134,10 @@ class Restart:
 
 @attrs.define(eq=False)
 class Leaving:
-    """The node ends. Processes keep new requests for the next one. Returns None when all earlier ones are answered."""
+    """The node is stopping, so processes keep new requests for the next node.
+
+    Returns None when all earlier requests are answered.
+    """
 
 
 @attrs.define(eq=False)

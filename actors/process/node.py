@@ -32,7 +32,7 @@ MAX_OUTPUT: Final = 1 << 20  # bytes; a larger file of an earlier node is replac
 def main() -> None:
     """Run a node until no process uses it, it fails, or signals arrive.
 
-    Writes the error of the start to standard output, or None.
+    Writes the outcome of the start to standard output: the error, or None.
     """
     lock = int(sys.argv[1])
     over: queue.SimpleQueue[bool] = queue.SimpleQueue()  # whether a signal asks for the end. A signal handler may call only its `put`
@@ -77,7 +77,10 @@ def _signalled(over: queue.SimpleQueue[bool]) -> bool:
 
 
 def _keep_output(path: Path) -> None:
-    """Append what this process writes to a file, which may say why an earlier node has crashed."""
+    """Append this process's standard error to a file.
+
+    The file's earlier content may explain why a previous node crashed.
+    """
     with contextlib.suppress(OSError):  # the disk may be full
         small = path.exists() and path.stat().st_size < MAX_OUTPUT
         with path.open("ab" if small else "wb") as file:

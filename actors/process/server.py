@@ -1,7 +1,7 @@
 """The node's side: serves the processes that share the node.
 
-`ServiceServer` uses only the supervisor's public messages. The application's handlers run in the other processes. `RemoteHandler` stands for the handler of one
-process, and another process takes over when that one ends.
+`ServiceServer` uses only the supervisor's public messages. The application's handlers run in the other processes.
+`RemoteHandler` is the proxy for the handler of one process. When that process ends, another one takes over.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, gather, run_i
 from coterie.actors.state.messages import ProcessEnded, ProcessStarted, StopWatch
 from coterie.actors.tracing import Traced
 
-MAX_EVENTS: Final = 1 << 16  # that may wait for the server, or for one process
+MAX_EVENTS: Final = 1 << 16  # events that may wait for the server, or for one process
 FIRST_LINGER: Final = 10.0  # seconds for the first process to connect, after it has started the node
 LEAVE_PATIENCE: Final = 1.0  # seconds to answer the requests of all processes, before the node stops
 MAX_UNREAD: Final = 10_000  # unsent messages to a process; above this number, log records and spans for it are dropped
@@ -153,7 +153,7 @@ class ServiceProcess:
 
 
 class _Watcher:
-    """Stands for an actor in another process that watches the shared state."""
+    """A proxy for an actor in another process that watches the shared state."""
 
     def __init__(self, connection: Connection, number: int) -> None:
         self._connection, self._number = connection, number
@@ -168,7 +168,10 @@ class _Watcher:
 
 
 class _RemoteRef(Ref[Any]):
-    """The reference of a `RemoteHandler`. It sends records directly, which saves a thread switch for each batch."""
+    """The reference of a `RemoteHandler`.
+
+    It sends records directly, which saves a thread switch for each batch.
+    """
 
     def ask_for(self, message: Any, reply: LightFuture) -> None:
         actor = self.actor
@@ -182,10 +185,13 @@ class _RemoteRef(Ref[Any]):
 
 
 class RemoteHandler(Actor[Any]):
-    """Stands for a handler actor in another process.
+    """A proxy for a handler actor in another process.
 
-    directory: for snapshots of the handler's state, which pass through files.
-    latest: Resolved when the handler has answered its latest call.
+    Args:
+        directory: The directory for snapshots of the handler's state, which are passed as files.
+
+    Attributes:
+        latest: Resolved when the handler has answered its latest call.
     """
 
     concern = "handler"
@@ -386,7 +392,8 @@ class ServiceServer(Actor[_Received | _Closed | Retire | Leaving | Event]):
     def _closed(self, process: ServiceProcess, unanswered: Unanswered) -> None:
         hello = self._processes.pop(process, None)
         self._detaching.pop(process, None)
-        # First the next handler, then the errors. Otherwise the node would have no handler for a moment, and acknowledge records that nobody has handled.
+        # Register the next handler before failing the requests. Otherwise the node would briefly have no handler,
+        # and would acknowledge records that nobody has handled.
         gather(self._withdraw(process)).on_done(partial(_fail, unanswered))
         if hello is None:
             return
@@ -414,7 +421,10 @@ class ServiceServer(Actor[_Received | _Closed | Retire | Leaving | Event]):
         self._end()
 
     def _retire(self) -> None:
-        """Serve until the service has stopped, because systemd sends SIGTERM to the node and the service together."""
+        """Keep serving until the service has stopped.
+
+        systemd sends SIGTERM to the node and the service at the same time.
+        """
         if not self._processes:
             self._end()
             return
@@ -425,9 +435,9 @@ class ServiceServer(Actor[_Received | _Closed | Retire | Leaving | Event]):
         self.log.info("SIGTERM: this node ends after the processes that use it, or in %g s; another signal ends it now", RETIRE_PATIENCE)
 
     def _leave(self) -> Any:
-        """Prepare for the end of the node. Responds once it has answered all requests. The processes keep new ones for the next node.
+        """Prepare for the end of the node. Responds once all requests are answered.
 
-        New processes wait until their connections close, and then start the next node.
+        The processes keep new requests for the next node. New processes wait until their connections close, and then start the next node.
         """
         self._leaving = True
         answers = [LightFuture() for _ in self._processes]
@@ -480,7 +490,10 @@ class ServiceServer(Actor[_Received | _Closed | Retire | Leaving | Event]):
     # -- the handlers ---------------------------------------------------------------------------------------------------------
 
     def _withdraw(self, process: ServiceProcess) -> list[LightFuture]:
-        """Let other processes take over the handlers of this one. Returns the futures of their registrations."""
+        """Let other processes take over the handlers of this one.
+
+        Returns the futures of their registrations.
+        """
         registered = []
         for name, offers in tuple(self._offers.items()):
             if offers.pop(process, None) is not None:
@@ -520,7 +533,7 @@ def stop_node(node: ClusterRef, server: Ref[Leaving]) -> None:
 
 
 def _fail(unanswered: Unanswered) -> None:
-    """Answer what a process that has ended has not answered."""
+    """Fail the requests that an ended process left unanswered."""
     for request, answer in unanswered:
         if answer.done:
             continue

@@ -1,6 +1,7 @@
 """Passes log records and spans of the node's process to the service.
 
-There they reach the application's log handlers and exporters. In the other direction, processes report their losses for the node's metrics.
+There they reach the application's log handlers and exporters.
+In the other direction, processes report their losses for the node's metrics.
 """
 
 from __future__ import annotations
@@ -26,7 +27,8 @@ _FORMATTER: Final = logging.Formatter()
 class Logged:
     """A log record of the node.
 
-    fields: the attributes of the record, with its final text.
+    Attributes:
+        fields: The attributes of the record, with its final text.
     """
 
     fields: dict[str, Any]
@@ -36,7 +38,9 @@ class Logged:
 class Spanned:
     """A finished span of the node.
 
-    links: (context, attributes) of each. start, end: in nanoseconds since the epoch.
+    Attributes:
+        start, end: Nanoseconds since the epoch.
+        links: (context, attributes) of each link.
     """
 
     name: str
@@ -70,9 +74,11 @@ class Losses:
 class LogForwarder(logging.Handler):
     """Passes log records to the service.
 
-    `start` begins with those of the node's start.
+    Records from before `start` are kept, and forwarded first.
 
-    otherwise: Gets the records of the start, which explain a failure, and those that no process of the service has received when the node ends.
+    Args:
+        otherwise: The fallback handler. It gets the records from before `start`, which may explain a failed start.
+            When the node ends, it also gets the records that no process of the service has received.
     """
 
     def __init__(self, otherwise: logging.Handler) -> None:
@@ -82,9 +88,9 @@ class LogForwarder(logging.Handler):
         self._waiting: collections.deque[tuple[Logged, logging.LogRecord]] = collections.deque(maxlen=MAX_WAITING)
 
     def start(self, forward: Callable[[Any], bool]) -> None:
-        """Pass records on with `forward`.
+        """Forward records with `forward` from now on.
 
-        It returns False while no process can take them.
+        `forward` returns False while no process can take them.
         """
         self._forward = forward
 

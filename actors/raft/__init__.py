@@ -1,1 +1,1 @@
-"""Consensus (Raft, compatible with hashicorp/raft): elections, the log, quorum changes and snapshots."""
+"""Raft, compatible with hashicorp/raft: elections, log, quorum and snapshots."""

@@ -1,11 +1,8 @@
 """The Raft actor, which performs what `RaftCore` decides.
 
-The actor owns the log, the listening server and the connections to the peers. It processes each `Ready` in the order that `Ready` documents. It writes the log
-itself, so if the disk hangs, its heartbeats and votes stop too, and the other servers can elect a new leader. Quorum changes and leadership
-transfers take several steps, and wait in `PendingChanges`.
-
-Proposals that wait in the inbox together become consecutive entries. The actor stores them in one transaction and sends them in one message to each
-follower. So batches grow with the load.
+The actor owns the log, the listening server and the connections to the peers. It writes the log itself. So if the disk hangs, its
+heartbeats and votes stop too, and the other servers can elect a new leader. Proposals that wait in the inbox together share one transaction
+and one message to each follower, so batches grow with the load.
 """
 
 from __future__ import annotations
@@ -75,15 +72,16 @@ _POLL: Final = 0.05  # seconds between two attempts to continue a quorum change
 
 
 class RaftActor(Actor[RaftMessage]):
-    """One Raft server.
+    """One Raft server. It processes each `Ready` in the order that `Ready` documents.
 
-    Errors at the start, such as a port in use or a damaged log, go to the future `started`. Otherwise it resolves to the advertised address.
+    The future `started` resolves to the advertised address. It fails on errors at the start, such as a port in use or a damaged log. Quorum
+    changes and leadership transfers take several steps, and wait in `PendingChanges`.
 
     Args:
         applied: Index of the last entry that the state machine has applied.
         bootstrap: Form a new cluster of this server alone, if it has no Raft state.
-        wait_for_sink: Keep committed entries until `SetSink` names the state machine. Otherwise, as long as there is no state machine, entries count as
-            applied when they are committed.
+        wait_for_sink: Keep committed entries until `SetSink` names the state machine. Otherwise, as long as there is no state machine,
+            entries count as applied when they are committed.
         observe: Called with a view and the events of the core when role, term, leader or configuration have changed. Must not block.
         on_stored: Called after each transaction of the log with its duration in seconds. Must not block.
         snapshots: The directory for incoming snapshots. None: the system's directory for temporary files.
@@ -181,7 +179,8 @@ class RaftActor(Actor[RaftMessage]):
     def _request_arrived(self, handle: ReplyHandle, request: Request) -> None:
         """Handle a request from a peer, in a thread of the transport.
 
-        A small request that arrives alone is handled in that thread if the actor is idle. Other requests wait in the inbox, so that one transaction stores them all.
+        A small request that arrives alone is handled in that thread if the actor is idle. Other requests wait in the inbox, so that one
+        transaction stores them all.
         """
         send = self.ref.run if handle.alone and handle.bytes < SMALL else self.ref.send
         send(PeerRequest(handle, request, self._snapshots.begins(handle, request)))
@@ -192,7 +191,7 @@ class RaftActor(Actor[RaftMessage]):
         )
 
     def on_stop(self) -> None:
-        """Answer all waiting requests before closing the connections, which may take a while."""
+        """Answer all waiting requests first, since closing the connections can be slow."""
         contexts = [context for _, context, _, _ in self._proposals]
         self._proposals = []
         self._sink.fail(contexts, NotLeader())
@@ -296,7 +295,7 @@ class RaftActor(Actor[RaftMessage]):
             change = self.core.connected if isinstance(message, PeerConnected) else self.core.disconnected
             change(message.peer, time.monotonic())
 
-    # -- after each batch of messages -------------------------------------------------------------------------------------------------------------
+    # -- after each batch of messages -----------------------------------------------------------------------------------------
 
     def on_wake(self, now: float) -> None:
         if self._upkeep_at is not None and now < self._upkeep_at and (self._proposals or self.core.commit < self.core.last_index):
@@ -306,9 +305,10 @@ class RaftActor(Actor[RaftMessage]):
         self._upkeep_at = now
 
     def flush(self) -> None:
-        """Do everything that the core wants done. While callers are waiting, the upkeep is delayed by up to `UPKEEP_PAUSE`.
+        """Pass the waiting proposals to the core, and process its output.
 
-        Only one thread at a time can run Python code, so the upkeep would delay the threads that answer the callers.
+        While callers are waiting, the upkeep is delayed by up to `UPKEEP_PAUSE`. Only one thread at a time can run Python code, so the
+        upkeep would delay the threads that answer the callers.
 
         The publisher's thread only sends new entries to the followers. This actor's own thread then writes them to the disk.
         """
@@ -353,8 +353,9 @@ class RaftActor(Actor[RaftMessage]):
     def _propose(self) -> None:
         """Pass the waiting proposals to the core.
 
-        During a leadership transfer the proposals wait here, so that they stay in order. They are appended if the transfer fails, and refused if it succeeds. If
-        they were refused at once, their senders would retry at once. Some of these retries could then arrive after newer proposals.
+        During a leadership transfer the proposals wait here, so that they stay in order. They are appended if the transfer fails, and
+        refused if it succeeds. If they were refused at once, their senders would retry at once. Some of these retries could then arrive
+        after newer proposals.
         """
         if self.core.transferring:
             return
@@ -371,12 +372,18 @@ class RaftActor(Actor[RaftMessage]):
                     self._sink.want_appended(context, index)
 
     def _refuse(self, contexts: Sequence[Any]) -> None:
-        """Fail proposals that were not appended. If this server leads, they were meant for an earlier leadership, so the error names no leader."""
+        """Fail proposals that were not appended.
+
+        If this server leads, they were meant for an earlier leadership, so the error names no leader.
+        """
         self._counts["proposals refused"] += len(contexts)
         self._sink.fail(contexts, not_leader(self.core.leader if self.core.role is not Role.LEADER else None))
 
     def _upkeep(self) -> None:
-        """Do the work for which no caller waits: quorum changes, compaction, checks of the disk space, and calls of `observe`. Set the next wake-up time."""
+        """Do the work for which no caller waits, and set the next wake-up time.
+
+        That work is quorum changes, compaction, checks of the disk space, and calls of `observe`.
+        """
         now, core, changes = time.monotonic(), self.core, self._changes
         self._upkeep_at = None
         if now >= self._measure_at:
@@ -392,11 +399,11 @@ class RaftActor(Actor[RaftMessage]):
         self.wake_at(deadline if step is None else min(deadline, step))
 
     def _observable(self, silent: frozenset[str]) -> tuple[object, ...]:
-        """Return the values that can change without an event of the core. For example, a peer falls silent as time passes."""
+        """Return the values that can change without an event, such as the silent peers."""
         return self.core.serving, self.core.catch_up_to, silent, self._waits_for(), self._refuses
 
     def _measure(self, now: float) -> None:
-        """Check the free disk space. If too few voters have enough, refuse publishes and commands."""
+        """Check the disk space, and refuse publishes and commands if voters lack it."""
         self._measure_at = now + UPKEEP_PAUSE
         self.core.set_room(*self._room(), now)
         short = self.core.short_of_room(now)
@@ -405,7 +412,7 @@ class RaftActor(Actor[RaftMessage]):
             self._refuses = f"publishes and commands are refused, since the disks of {', '.join(sorted(short))} have less free space than their reserve: {MAKE_ROOM}"
 
     def _begin(self) -> Ready | None:
-        """Return the next `Ready`, after doing everything that comes before the write to this server's disk."""
+        """Take the next `Ready`, do the steps that precede the disk write, and return it."""
         ready, links = self.core.ready(), self._links
         assert links is not None
         if ready is None:
@@ -442,7 +449,10 @@ class RaftActor(Actor[RaftMessage]):
             self._tell_events(ready.events)
 
     def _pass_on(self, ready: Ready) -> None:
-        """Give committed entries to the state machine. Publishing may wait until all members have the records of large ones, so tell the followers at once."""
+        """Give committed entries to the state machine.
+
+        If they are large, send the commit index at once, because publishing may wait until all members have their records.
+        """
         if not self._sink.committed(ready.committed, self.core.applied_to):
             self.core.announce_commit()
 
@@ -483,7 +493,10 @@ class RaftActor(Actor[RaftMessage]):
         return now - started
 
     def _write(self, write: Callable[[], object]) -> None:
-        """Write to the log. If the disk is full, wait until there is space. The other servers see this server as one whose disk does not answer."""
+        """Write to the log. If the disk is full, wait until there is space.
+
+        To the other servers, the wait looks like a disk that does not answer.
+        """
         began = time.monotonic()
         while True:
             try:
@@ -531,7 +544,10 @@ class RaftActor(Actor[RaftMessage]):
     # -- identifying a server -----------------------------------------------------------------------------------------------------------
 
     def _identify(self, change: QuorumChange) -> None:
-        """Ask the server at `change.ask_at` for its id. This uses a separate thread, because connecting to an unknown server may block until the timeout."""
+        """Ask the server at `change.ask_at` for its id.
+
+        This uses a separate thread, because connecting to an unknown server may block until the timeout.
+        """
         threading.Thread(target=self._ask_identity, args=(change,), name=f"{self.node}/raft-identify", daemon=True).start()
 
     def _ask_identity(self, change: QuorumChange) -> None:
@@ -561,9 +577,9 @@ class RaftActor(Actor[RaftMessage]):
 
 
 def _applies_at_once(ready: Ready) -> bool:
-    """Return whether the state machine gets the committed entries before this server writes, so that their callers get an answer early.
+    """Return whether to apply the committed entries before this server writes.
 
-    A follower answers its leader before that. Entries that came with this `Ready` must be stored before they are applied. Otherwise a crash could leave the
-    replication buffer ahead of the log.
+    Their callers then get an answer early. But a follower answers its leader first. And entries that came with this `Ready` must be stored
+    before they are applied. Otherwise a crash could leave the replication buffer ahead of the log.
     """
     return not ready.replies and (not ready.entries or ready.committed[-1][0].index < ready.entries[0].index)

@@ -1,6 +1,7 @@
-"""The log as the core uses it: the stored entries, and the entries that are not stored yet.
+"""The core's view of the log: stored entries and those not stored yet.
 
-Recent entries stay in memory, so that sending and committing them reads nothing from the disk. If they need too much memory, stored entries are evicted.
+Recent entries stay in memory, so that sending and committing them reads nothing from the disk. If they need too much memory, stored entries
+are evicted.
 """
 
 from __future__ import annotations
@@ -17,7 +18,9 @@ ENTRY_OVERHEAD: Final = 64  # bytes added to the size of each entry's data, roug
 
 
 class LogCache:
-    """The server's log. Only one thread may use it. Indexes start at 1, and index 0 has term 0.
+    """The server's log, for use by one thread.
+
+    Indexes start at 1, and index 0 has term 0.
 
     Attributes:
         stored_index: The last entry that is durable.
@@ -50,7 +53,7 @@ class LogCache:
 
     @property
     def total_bytes(self) -> int:
-        """Total size of all entries that were appended since the start, without the truncated ones."""
+        """Total size of the entries appended since the start, except truncated ones."""
         return self._ends[-1] if self._ends else self._total_before
 
     @property
@@ -58,7 +61,7 @@ class LogCache:
         return self._ends[-1] - self._total_before if self._ends else 0
 
     def term(self, index: int) -> int:
-        """Return the term at `index`. Raises KeyError if the log does not have that entry."""
+        """Return the term at `index`. Raises KeyError if the log lacks that entry."""
         if index == self.last_index:
             return self.last_term
         if index >= self._first:
@@ -76,7 +79,10 @@ class LogCache:
         return self.term(index) == term
 
     def first_of_term(self, index: int) -> int:
-        """Return the first index with the same term as entry `index`. This is a binary search, because terms never decrease along a log."""
+        """Return the first index with the same term as entry `index`.
+
+        A binary search works because terms never decrease along a log.
+        """
         term, low, high = self.term(index), max(self.first_index, 1), index
         while low < high:
             middle = (low + high) // 2
@@ -87,7 +93,7 @@ class LogCache:
         return low
 
     def last_not_above(self, index: int, term: int) -> int:
-        """Return the highest index <= `index` whose term is <= `term`, or first_index - 1 if there is none."""
+        """Return the highest index <= `index` with a term <= `term`, or first_index - 1."""
         low, high = self.first_index - 1, index
         while low < high:
             middle = (low + high + 1) // 2
@@ -98,7 +104,10 @@ class LogCache:
         return low
 
     def entries(self, first: int, last: int, max_bytes: int) -> list[Entry]:
-        """Return at least one entry, beginning with `first`. The result ends at `last`, at the byte limit, or at the last entry that is only on disk."""
+        """Return at least one entry, beginning with `first`.
+
+        The result ends at `last`, at the byte limit, or at the last entry that is only on disk.
+        """
         if first < self._first:
             return self._reader.entries(first, min(last, self._first - 1), max_bytes)
         start, stop = first - self._first, last - self._first + 1
@@ -143,7 +152,7 @@ class LogCache:
         self.stored_index = min(self.stored_index, self.last_index)
 
     def reset(self, index: int, term: int) -> None:
-        """Replace the whole log with a snapshot that ends with this entry. This also drops entries that are not stored yet."""
+        """Replace the whole log, stored or not, with a snapshot that ends at this entry."""
         self._total_before = self.total_bytes
         self._entries.clear()
         self._ends.clear()
@@ -159,7 +168,7 @@ class LogCache:
         return self._unsaved_from <= self.last_index or self._truncate_from is not None
 
     def take_unsaved(self) -> tuple[int | None, list[Entry]]:
-        """Return `truncate_from` and the entries that must be stored. Each change is returned only once."""
+        """Return `truncate_from` and the entries to store, each change only once."""
         truncate_from, self._truncate_from = self._truncate_from, None
         entries = self._entries[self._unsaved_from - self._first :] if self._unsaved_from <= self.last_index else []
         self._unsaved_from = self.last_index + 1
@@ -168,7 +177,8 @@ class LogCache:
     def stored(self, index: int, generation: int) -> None:
         """Record that all entries up to `index` were durable in `generation`.
 
-        This has no effect if the log was truncated since then. The same index may have been truncated and appended again, and the new entry may not be stored yet.
+        This has no effect if the log was truncated since then. The same index may have been truncated and appended again, and the new entry
+        may not be stored yet.
         """
         if generation == self.generation and index > self.stored_index:
             self.stored_index = index
@@ -176,7 +186,10 @@ class LogCache:
                 self._evict()
 
     def _evict(self) -> None:
-        """Evict entries until the cache has three quarters of its maximum size. Evicting many at once avoids frequent copying of the list."""
+        """Evict stored entries until the cache has three quarters of its maximum size.
+
+        Evicting many at once avoids frequent copying of the list.
+        """
         target = self._ends[-1] - self._max_bytes * 3 // 4
         count = min(bisect_left(self._ends, target) + 1, self.stored_index - self._first + 1)
         if count > 0:

@@ -19,7 +19,7 @@ from coterie.actors.raft.ready import TransferFailed
 from coterie.actors.runtime import LightFuture
 from coterie.proto.raft_messages import Configuration, Header, Server
 
-CAUGHT_UP: Final = 64  # a learner may vote when its log is at most this many entries behind the leader's
+CAUGHT_UP: Final = 64  # a learner may vote when it lacks fewer than this many entries of the leader's log
 
 Outcome = CoterieError | bool | None  # True: done, None: not finished yet
 
@@ -31,8 +31,8 @@ def not_leader(leader: Server | None) -> NotLeader:
 class QuorumChange:
     """One change of the quorum.
 
-    - join: Ask the server at `address` for its id, add it as a learner, and make it a voter when it has caught up. A small cluster could stop if a new voter were
-      dead or had an empty log. A server at a wrong address must never get a vote.
+    - join: Ask the server at `address` for its id, add it as a learner, and make it a voter when it has caught up. A small cluster could
+      stop if a new voter were dead or had an empty log. A server at a wrong address must never get a vote.
     - learn, promote: The two halves of a join.
     - leave: Remove the server.
     - move: Change the address of a server, after the server at the new address has sent the same id. If the leader itself has moved, check
@@ -83,7 +83,7 @@ class QuorumChange:
         return None
 
     def identified(self, header: Header | None, error: CoterieError | None) -> Outcome:
-        """Continue with the answer of the server at `ask_at`, or with the reason why there is no answer."""
+        """Continue with the answer of the server at `ask_at`, or with the error."""
         if self.kind == "move" and self._own:
             if header is not None and header.id == self.id:
                 return AlreadyMember(
@@ -99,7 +99,7 @@ class QuorumChange:
         return None
 
     def advance(self, core: RaftCore, now: float) -> Outcome:
-        """Propose the next step of the change if that is possible now. Returns the outcome if the change has ended."""
+        """Propose the next step if possible. Returns the outcome once the change ends."""
         if now >= self.deadline:
             return self._too_late()
         if self.asks:
@@ -136,7 +136,7 @@ class QuorumChange:
         return AddVoter(self.id, server.address) if server is not None and _has_caught_up(core, self.id) else None
 
     def _is_proposed(self, configuration: Configuration) -> bool:
-        """Return whether the latest configuration contains this change, even if it is not committed yet."""
+        """Return whether the latest configuration, committed or not, has this change."""
         server = configuration.get(self.id)
         if self.kind == "leave":
             return server is None
@@ -147,7 +147,10 @@ class QuorumChange:
         return configuration.is_voter(self.id)
 
     def is_done(self, core: RaftCore) -> bool:
-        """Return whether the committed configuration contains this change. This method can't tell whether a returning voter has caught up."""
+        """Return whether the committed configuration contains this change.
+
+        Always False for a returning voter, since the configuration doesn't tell whether it has caught up.
+        """
         return not self._returns and self._is_proposed(core.configuration) and core.commit >= core.configuration_index
 
     def _too_late(self) -> CoterieError:
@@ -185,7 +188,10 @@ class PendingChanges:
     # -- quorum changes ----------------------------------------------------------------------------------------------------------
 
     def change(self, request: ChangeQuorum, reply: Any) -> bool:
-        """Begin a change. Returns True if there is nothing to do, or False if `reply` gets the outcome later.
+        """Begin a change.
+
+        Returns:
+            True if there is nothing to do, or False if `reply` gets the outcome later.
 
         Raises:
             NotLeader, UnknownMember, AlreadyMember: This server cannot make the change.
@@ -268,7 +274,7 @@ class PendingChanges:
         self._transfers.append((reply, core.term))
 
     def settle_transfers(self, events: list[Any]) -> None:
-        """Answer the transfers that have succeeded or failed. `events` are the latest events of the core."""
+        """Answer the transfers that have ended, given the latest `events` of the core."""
         core = self._core
         failed = next((event for event in events if isinstance(event, TransferFailed)), None)
         for future, term in list(self._transfers):

@@ -1,7 +1,7 @@
 """Plans how much of the log to remove, in steps.
 
-After a restart only the entries that the state machine lacks are necessary. We keep more of them, so that a follower that was offline needs no snapshot.
-There are limits for the number, the size and optionally the age of the kept entries. The strictest limit applies.
+After a restart only the entries that the state machine lacks are necessary. We keep more of them, so that a follower that was offline needs
+no snapshot. There are limits for the number, the size and optionally the age of the kept entries. The strictest limit applies.
 """
 
 from __future__ import annotations
@@ -16,7 +16,9 @@ MARKS_OF_AGE: Final = 32  # the age of an entry is known to this fraction of the
 
 
 class Compaction:
-    """Decides which entries to remove. It does not read the log, so it knows the sizes and ages only of entries that were appended after the start.
+    """Decides which entries to remove.
+
+    It does not read the log, so it knows the sizes and ages only of entries that were appended after the start.
 
     Attributes:
         until: Entries up to this index may be removed now.
@@ -24,7 +26,14 @@ class Compaction:
     """
 
     def __init__(self, entries: int, size: int, first: int, last: int, age: float = 0.0) -> None:
-        """Start with the limits for applied entries (`age` in seconds, 0.0 means no limit), and with the current first and last index of the log."""
+        """Start with the limits and the current extent of the log.
+
+        Args:
+            entries: How many applied entries to keep.
+            size: How many bytes to keep.
+            first, last: The first and last index of the log.
+            age: How long to keep an entry, in seconds. 0.0 means no limit.
+        """
         self._entries, self._size, self._age = entries, size, age
         self._now = 0.0
         self._came: deque[tuple[int, float]] = deque()  # (index, a time when the log ended there), in ascending order
@@ -35,7 +44,12 @@ class Compaction:
         self.squeezed = False
 
     def appended(self, last: int, total: int, now: float = 0.0) -> None:
-        """Record the current end of the log. `total` is `LogCache.total_bytes`. `now` is in monotonic seconds, and only used with an age limit."""
+        """Record that the log now ends at index `last`.
+
+        Args:
+            total: `LogCache.total_bytes`.
+            now: Monotonic seconds. Only used with an age limit.
+        """
         if self._age:
             self._now = now
             self._note_time(last, now)
@@ -46,12 +60,15 @@ class Compaction:
             self._marks.append((last, self._bytes))
 
     def wanted(self, applied: int) -> bool:
-        """Return whether there are enough entries to remove. If so, the caller must ask the state machine which entries are durable, and call `allowed`."""
+        """Return whether there are enough entries to remove.
+
+        If so, the caller must ask the state machine which entries are durable, and call `allowed`.
+        """
         keep_from = self._keep_from(applied)
         return self.until < self._first and keep_from - self._first >= max(1, (applied + 1 - keep_from) // SURPLUS)
 
     def allowed(self, durable: int, applied: int) -> None:
-        """Allow the removal of entries up to `durable`, which the state machine has on disk."""
+        """Allow removing entries up to `durable`, which the state machine has on disk."""
         self.until = min(durable, self._keep_from(applied) - 1)
 
     def step(self) -> int | None:
@@ -61,7 +78,7 @@ class Compaction:
         return min(self.until, self._first + STEP - 1)
 
     def replaced(self, first: int, total: int) -> None:
-        """Start again after a snapshot has replaced the log, which is now empty and begins at `first`."""
+        """Start again after a snapshot has emptied the log, which now begins at `first`."""
         self._first, self.until, self._bytes = first, 0, total
         self._came.clear()
         self._marks = deque([(first - 1, total)])

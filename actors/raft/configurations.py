@@ -1,8 +1,8 @@
-"""Cluster configurations in the log, and single-server changes (Raft thesis, chapter 4).
+"""Configurations in the log, and single-server changes (Raft thesis, chapter 4).
 
-A configuration is in force as soon as its entry is appended, even if it is not committed yet. If a new leader truncates that entry, the previous configuration
-is in force again. We don't use joint consensus because the wire format of hashicorp/raft has only single-server changes.
-Single-server changes are safe together with the rule in `refusals.NoEntryInTerm`.
+A configuration is in force as soon as its entry is appended, even if it is not committed yet. If a new leader truncates that entry, the
+previous configuration is in force again. We don't use joint consensus because the wire format of hashicorp/raft has only single-server
+changes. These are safe together with the rule in `refusals.NoEntryInTerm`.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class AddVoter:
 
 @attrs.define(frozen=True)
 class AddNonvoter:
-    """Add a learner, or give a learner a new address. A learner receives the log but has no vote."""
+    """Add a learner, which gets the log but has no vote, or give it a new address."""
 
     id: str
     address: str
@@ -40,7 +40,11 @@ Change = AddVoter | AddNonvoter | RemoveServer
 
 
 def changed(configuration: Configuration, change: Change) -> Configuration:
-    """Return the configuration after `change`. Raises AlreadyMember, AddressInUse, UnknownServer or LastVoter."""
+    """Return the configuration after `change`.
+
+    Raises:
+        Refusal: AlreadyMember, AddressInUse, UnknownServer or LastVoter.
+    """
     present = configuration.get(change.id)
     if isinstance(change, RemoveServer):
         if present is None:
@@ -73,7 +77,11 @@ class Configurations:
     """
 
     def __init__(self, latest: tuple[int, Configuration], before: Callable[[int], tuple[int, Configuration]]) -> None:
-        """Start with the `latest` configuration and its index. `before(index)` reads the last configuration below `index` from storage."""
+        """Start with the `latest` configuration and its index.
+
+        Args:
+            before: Reads the last configuration below an index from storage.
+        """
         self._history: list[tuple[int, Configuration]] = [latest]
         self._before = before
         self._update()
@@ -84,7 +92,7 @@ class Configurations:
         self.quorum = quorum(len(self.voters))
 
     def lists(self, server_id: str) -> bool:
-        """Return whether the server is in the configuration in force, or in one that a truncation can restore."""
+        """Return whether the server is in the current or a restorable configuration."""
         return any(configuration.get(server_id) is not None for _, configuration in self._history)
 
     def has_voter(self, server_id: str) -> bool:
@@ -92,7 +100,7 @@ class Configurations:
         return any(configuration.is_voter(server_id) for _, configuration in self._history)
 
     def started(self, commit: int) -> None:
-        """Load the previous configuration if the latest one is not known to be committed when the server starts."""
+        """At the start, load the previous configuration if the latest may be uncommitted."""
         if self.index > commit:
             self._history.insert(0, self._before(self.index))
 
@@ -101,7 +109,7 @@ class Configurations:
         self._update()
 
     def truncate(self, index: int) -> bool:
-        """Forget the configurations from `index` on. Returns True if the configuration in force has changed."""
+        """Drop the configurations from `index` on. Returns True if there were any."""
         if self.index < index:
             return False
         while self._history and self._history[-1][0] >= index:
@@ -117,7 +125,10 @@ class Configurations:
         self._update()
 
     def committed(self, commit: int) -> None:
-        """Forget the configurations that can no longer be restored, since a truncation never removes committed entries."""
+        """Drop the configurations that a committed one has replaced.
+
+        A truncation never removes committed entries, so it cannot restore them.
+        """
         while len(self._history) > 1 and self._history[1][0] <= commit:
             del self._history[0]
 

@@ -1,8 +1,8 @@
-"""A Raft server as a pure state machine.
+"""A Raft server as a pure state machine, after the design of etcd-io/raft.
 
-Every call passes in a message and the time. `RaftCore.ready` returns what the caller must do. The design follows etcd-io/raft, and the rules on the wire
-are those of hashicorp/raft. `Node` holds the state, and the functions in `election`, `leader` and `follower` handle the messages. The core returns all
-effects together in `Ready`, not from each call, so that the caller can store them in batches.
+Every call passes in a message and the time. `RaftCore.ready` returns all effects together, so that the caller can store them in batches.
+`Node` holds the state, and the functions in `election`, `leader` and `follower` handle the messages. The rules on the wire are those of
+hashicorp/raft.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class RaftCore(Node):
         me: Id and advertised Raft address of this server.
         log: The stored log. The core only reads it.
         applied: Index of the last entry that the state machine has applied durably.
-        now: Monotonic time in seconds. All other methods take it too.
+        now: Monotonic time in seconds, as in every method that takes it.
         random: The source of random numbers, for example for election timeouts.
         doubt: Describes which entries this server may have lost, as returned by `doubt.at_start`.
 
@@ -97,10 +97,13 @@ class RaftCore(Node):
     # -- messages ----------------------------------------------------------------------------------------------------------------
 
     def request(self, handle: object, message: Request, now: float) -> bool:
-        """Handle a request from another server. `Ready.replies` returns the answer with the same `handle`, in the order of the calls.
+        """Handle a request from another server.
+
+        `Ready.replies` returns the answer with the same `handle`, in the order of the calls.
 
         Returns:
-            True if the request announces a snapshot and the caller must receive its content. The caller must then call `installed` or `not_installed`.
+            True if the request announces a snapshot and the caller must receive its content. The caller must then call `installed` or
+                `not_installed`.
         """
         self.now = now
         answer = self._answer(message)
@@ -129,7 +132,7 @@ class RaftCore(Node):
                 return follower.on_snapshot_request(self, message)
 
     def installed(self, handle: object, mark: SnapshotMark, now: float) -> None:
-        """Continue after the state machine has installed a snapshot durably, or no longer needs it."""
+        """Report that the state machine has a snapshot on disk, or no longer needs it."""
         self.now = now
         if follower.install(self, mark):
             self._applying.reset(mark.index)
@@ -141,7 +144,10 @@ class RaftCore(Node):
         self.replies.append((handle, RpcError(reason, SnapshotResponse(self.header, self.term, success=False))))
 
     def response(self, peer: str, token: Token, message: Response | RpcError | None, now: float) -> None:
-        """Handle the answer to a request. `message` is None if there was no answer. Answers to an earlier session or term are dropped."""
+        """Handle the answer to a request. `message` is None if there was no answer.
+
+        Answers from an earlier session or term are dropped.
+        """
         self.now = now
         message = self._from(peer, message)
         if isinstance(token, VoteToken):
@@ -159,7 +165,7 @@ class RaftCore(Node):
         self.counters["late_answers"] += 1
 
     def snapshot_sent(self, peer: str, token: SnapshotToken, index: int, message: Response | RpcError | None, now: float) -> None:
-        """Handle the answer to a snapshot up to `index`. `message` is None if there was no answer. Answers to an earlier session or term are dropped."""
+        """Handle the answer to a snapshot up to `index`, as `response` does for requests."""
         self.now = now
         progress = self.followers.get(peer)
         if progress is None or (progress.session, self.term) != token:
@@ -168,7 +174,10 @@ class RaftCore(Node):
             leader.on_snapshot_sent(self, progress, index, self._from(peer, message))
 
     def _from(self, peer: str, message: Response | RpcError | None) -> Response | RpcError | None:
-        """Return `message`, or None if another server answered at the peer's address. Otherwise one server could count as two."""
+        """Return `message`, or None if another server answered at the peer's address.
+
+        Without this check, one server could count as two.
+        """
         if message is not None and answerer(message) not in ("", peer):
             self.counters["answers_of_others"] += 1
             return None
@@ -191,8 +200,8 @@ class RaftCore(Node):
     def disconnected(self, peer: str, now: float) -> None:
         """Handle a connection that broke or could not be made.
 
-        When the leader's process dies, its connections break at once. A follower then starts an election sooner, unless the leader reconnects within
-        `Settings.disconnect_grace`.
+        When the leader's process dies, its connections break at once. A follower then starts an election sooner, unless the leader
+        reconnects within `Settings.disconnect_grace`.
         """
         self.now = now
         self.links.pop(peer, None)
@@ -213,7 +222,9 @@ class RaftCore(Node):
         appended_at: bytes = b"",
         extensions: Iterable[bytes | None] = repeat(None),
     ) -> int:
-        """Append commands to the log. `Ready` returns each context with its committed entry, or in `abandoned`.
+        """Append commands to the log.
+
+        `Ready` returns each context with its committed entry, or in `abandoned`.
 
         Returns:
             The index of the first command.
@@ -236,10 +247,11 @@ class RaftCore(Node):
         return first
 
     def change(self, change: Change, context: object, now: float) -> int:
-        """Propose a single-server change (Raft thesis, 4.1). Returns the index of its entry.
+        """Propose a single-server change (Raft thesis, 4.1) and return its log index.
 
         Raises:
-            Refusal: NotLeading, TransferInProgress, NoEntryInTerm, ChangeInProgress, NotCaughtUp, UnknownServer, AlreadyMember, AddressInUse or LastVoter.
+            Refusal: NotLeading, TransferInProgress, NoEntryInTerm, ChangeInProgress, NotCaughtUp, UnknownServer, AlreadyMember,
+                AddressInUse or LastVoter.
         """
         self.now = now
         self._must_lead()
@@ -256,7 +268,10 @@ class RaftCore(Node):
         return leader.append_configuration(self, configuration, context)
 
     def _must_have_quorum(self, voters: Sequence[Server]) -> None:
-        """Raise NotCaughtUp if fewer than a quorum of `voters` can store entries now. A voter in doubt does not count, since it must catch up first."""
+        """Raise NotCaughtUp if fewer than a quorum of `voters` can store entries now.
+
+        A voter in doubt does not count, since it must catch up first.
+        """
         unfit = self.silent(self.now) | {peer for peer, progress in self.followers.items() if progress.doubt}
         missing = [server.id for server in voters if server.id in unfit]
         if len(voters) - len(missing) < quorum(len(voters)):
@@ -269,7 +284,9 @@ class RaftCore(Node):
             raise TransferInProgress(self.transferring.target)
 
     def bootstrap(self, configuration: Configuration, now: float) -> None:
-        """Start a new cluster. As in hashicorp/raft, `configuration` becomes entry 1 of term 1.
+        """Start a new cluster with `configuration` as entry 1 of term 1.
+
+        hashicorp/raft bootstraps in the same way.
 
         Raises:
             NotEmpty: This server already has Raft state.
@@ -290,15 +307,19 @@ class RaftCore(Node):
     def agree_to_founding(self) -> None:
         """Let this server vote if it is empty.
 
-        Call this if the data directory records that this node lets another node form a new cluster. The record proves that the disk was not emptied since then.
+        Call this if the data directory records that this node lets another node form a new cluster. The record proves that the disk was not
+        emptied since then.
         """
         if not self.term and not self.log.last_index:
             self.doubt, self.doubt_stored = None, True
 
     def transfer(self, target: str | None, now: float) -> None:
-        """Hand leadership to `target`, or to the best prepared voter if `target` is None (Raft thesis, 3.10).
+        """Hand leadership to another voter (Raft thesis, 3.10).
 
         Proposals are refused until the transfer succeeds or fails. It fails after an election timeout, with the event TransferFailed.
+
+        Args:
+            target: The id of the voter. None picks the best prepared one.
 
         Raises:
             Refusal: NotLeading, TransferInProgress or UnknownServer.
@@ -308,14 +329,18 @@ class RaftCore(Node):
         leader.begin_transfer(self, target)
 
     def take_over(self, leader_id: str, now: float) -> bool:
-        """Campaign against the leader `leader_id`, although it is alive. Returns False if this server does not campaign: see `election.take_over`."""
+        """Campaign against the leader `leader_id`, although it is alive.
+
+        Returns:
+            False if this server does not campaign: see `election.take_over`.
+        """
         self.now = now
         return election.take_over(self, leader_id)
 
     def read_index(self, context: object, now: float, lease: bool = False) -> None:
-        """Request the index that must be applied before a linearizable read (ReadIndex, Raft thesis, 6.4).
+        """Request the index to apply before a linearizable read (Raft thesis, 6.4).
 
-        `Ready.confirmed` returns `context` with the index. If this server loses its leadership first, `Ready.unconfirmed` returns `context`.
+        `Ready.confirmed` returns `context` with the index. If this server steps down first, `Ready.unconfirmed` returns `context`.
 
         Args:
             lease: Whether the leader's lease is enough to prove that this server still leads.
@@ -329,7 +354,7 @@ class RaftCore(Node):
         leader.ask_read(self, context, lease)
 
     def set_room(self, room: int, spare: int, now: float) -> None:
-        """Report the free space on this server's disk. A leader whose disk fills up hands its leadership over.
+        """Report this server's free disk space. A leader that is short of it hands over.
 
         Args:
             room: 0 if there is enough space, LOW, or FULL.
@@ -350,7 +375,10 @@ class RaftCore(Node):
             election.election_timeout(self)
 
     def announce_commit(self) -> None:
-        """Tell the followers what is committed, without a pause for new entries that could carry it. Does nothing on a follower."""
+        """Send the commit index now, without waiting for new entries to carry it.
+
+        Does nothing on a follower.
+        """
         self.committed_at = float("-inf")
         self.pump_wanted = True
 
@@ -359,13 +387,16 @@ class RaftCore(Node):
         return leader.deadline(self) if self.role is Role.LEADER else self.election_deadline
 
     def stood_still(self, since: float, now: float) -> None:
-        """Report that the caller waited for its disk from `since` to `now`, and read no messages during that time."""
+        """Report that the caller read no messages during a disk wait from `since` on."""
         self.standstill = (since, now)
 
     # -- output ------------------------------------------------------------------------------------------------------------------
 
     def ready(self) -> Ready | None:
-        """Return everything that must be done now, or None if there is nothing. Call this until it returns None, since committed entries come in chunks."""
+        """Return everything that the caller must do now, or None if there is nothing.
+
+        Call this until it returns None, since committed entries come in chunks.
+        """
         if self.role is Role.LEADER:
             if self.reads.asked or self.reads.waiting:
                 leader.advance_reads(self)
@@ -408,7 +439,9 @@ class RaftCore(Node):
         return ready
 
     def stored(self, last_index: int, last_term: int) -> None:
-        """Report that the next Ready with `must_store` is durable. Call this once for each such Ready, in order.
+        """Report that the next Ready with `must_store` is durable.
+
+        Call this once for each such Ready, in order.
 
         Args:
             last_index, last_term: Index and term of the last entry that the log now has.
@@ -434,7 +467,7 @@ class RaftCore(Node):
             election.own_vote_stored(self)
 
     def applied_to(self, index: int) -> None:
-        """Report that the state machine has applied all entries up to `index`. `ready` can then return more committed entries."""
+        """Report entries up to `index` as applied, so that `ready` can return more."""
         self._applying.applied_to(index)
 
     # -- views: these change nothing ---------------------------------------------------------------------------------------------
@@ -445,7 +478,10 @@ class RaftCore(Node):
 
     @property
     def handed_out(self) -> int:
-        """Index of the last committed entry that `ready` has returned. Later entries must stay in the log until `ready` has returned them."""
+        """Index of the last committed entry that `ready` has returned.
+
+        The caller must not compact later entries.
+        """
         return self._applying.handed_out
 
     @property
@@ -462,41 +498,59 @@ class RaftCore(Node):
 
     @property
     def configuration_is_news(self) -> bool:
-        """Whether the configuration in force was appended after this server had started. Older ones were already in the log of the first leader it heard."""
+        """Whether the configuration in force was appended after this server started.
+
+        An older configuration was already in the log of the first leader that this server heard.
+        """
         return self.configurations.index > self.first_leader_end
 
     @property
     def serving(self) -> bool:
-        """Whether this server leads and has committed an entry of this leadership. It then knows all entries that earlier leaders acknowledged."""
+        """Whether this server leads and has committed an entry of this leadership.
+
+        It then knows all entries that earlier leaders acknowledged.
+        """
         return leader.serves(self)
 
     @property
     def catch_up_to(self) -> int:
-        """Index up to which this server must apply entries to have all that were acknowledged before it first heard the current leader. 0: not known yet."""
+        """Index up to which this server must apply entries to catch up, or 0 if unknown.
+
+        The index covers all entries that were acknowledged before this server first heard the current leader.
+        """
         if self.role is Role.LEADER:
             return self.first_of_leadership if self.serving else 0
         return self.leader_end_when_heard
 
     @property
     def leads_alone_until(self) -> float:
-        """Time before which no other server can be elected. Minus infinity if this server does not lead, or has offered its leadership to another server."""
+        """Time before which no other server can be elected.
+
+        Minus infinity if this server does not lead, or has offered its leadership to another server.
+        """
         return leader.lease_until(self)
 
     @property
     def may_be_succeeded(self) -> bool:
-        """Whether another server could be elected at any moment. If so, this server has no valid lease."""
+        """Whether another server could be elected at any moment, so no lease is valid."""
         return self.role is not Role.LEADER or self.reads.lease_void
 
     def pending(self) -> list[object]:
-        """Return the contexts of the proposals that the state machine has not received, so that the caller can fail them when the node stops."""
+        """Return the contexts of the proposals that the state machine has not received.
+
+        The caller fails them when the node stops.
+        """
         return [context for context in self.contexts if context is not None]
 
     def reading(self) -> list[object]:
-        """Return the contexts of the unanswered reads, so that the caller can fail them when the node stops."""
+        """Return the contexts of unanswered reads, for the caller to fail when it stops."""
         return [*self.reads.asked, *self.reads.waiting]
 
     def doubtful(self) -> frozenset[str]:
-        """Return the voters that this server knows to be in doubt. Followers tell a leader in their answers, and voters tell a candidate when they refuse."""
+        """Return the voters that this server knows to be in doubt.
+
+        A leader learns this from the answers of its followers, and a candidate from refused votes.
+        """
         if self.role is Role.LEADER:
             known = {peer for peer, progress in self.followers.items() if progress.in_doubt}
         else:
@@ -516,9 +570,10 @@ class RaftCore(Node):
         )
 
     def short_of_room(self, now: float) -> frozenset[str]:
-        """Return the voters that are short of disk space, if the other voters are too few for a quorum or this server's disk is full.
+        """Return the voters that are short of disk space, if that blocks writes.
 
-        Only a leader knows the disk space of other servers.
+        It blocks writes if the other voters are too few for a quorum, or if this server's disk is full. Only a leader knows the disk space
+        of other servers.
         """
         self.now = max(self.now, now)
         short, able = set(), 0
@@ -532,7 +587,10 @@ class RaftCore(Node):
         return frozenset(short) if short and (able < self.quorum or self.room == FULL) else frozenset()
 
     def followers_have(self) -> int:
-        """Return the index up to which all followers that accept entries have them, or the end of the log if there are no such followers."""
+        """Return the lowest match index of the followers that accept entries.
+
+        If there are no such followers, return the end of the log.
+        """
         taking = [
             progress.match
             for progress in self.followers.values()
@@ -541,17 +599,26 @@ class RaftCore(Node):
         return min(taking, default=self.log.last_index)
 
     def silent(self, now: float) -> frozenset[str]:
-        """Return the followers that are not connected, or have not answered any request sent within the last `lease_timeout`. Only a leader has followers."""
+        """Return the followers that are disconnected or have stopped answering.
+
+        A follower must have answered a request sent within the last `lease_timeout`. Only a leader has followers.
+        """
         since = now - self.settings.lease_timeout
         return frozenset(peer for peer, progress in self.followers.items() if not progress.connected or progress.contact < since)
 
     def servers(self) -> tuple[Server, ...]:
-        """Return the servers of the configuration. A leader adds the removed servers that do not know of their removal yet."""
+        """Return the servers of the configuration.
+
+        A leader adds the removed servers that do not know of their removal yet.
+        """
         followers = self.followers.values()
         return (*self.configuration.servers, *(Server(each.id, each.address) for each in followers if each.removal_index))
 
     def peers(self) -> tuple[Server, ...]:
-        """Return the servers to connect to. A leader connects to all other servers, and a voter connects to the other voters."""
+        """Return the servers to connect to.
+
+        A leader connects to all other servers, and a voter connects to the other voters.
+        """
         if self.role is Role.LEADER:
             return tuple(server for server in self.servers() if server.id != self.me.id)
         return tuple(self.other_voters()) if self.may_campaign else ()
@@ -560,8 +627,8 @@ class RaftCore(Node):
 class Applying:
     """Returns committed entries for the state machine in chunks.
 
-    A node that was offline may have millions of entries to apply. If the state machine received them all at once, they would fill the memory and delay
-    everything else. So `take` returns nothing while too many entries or bytes are not applied yet.
+    A node that was offline may have millions of entries to apply. If the state machine received them all at once, they would fill the
+    memory and delay everything else. So `take` returns nothing while too many entries or bytes are not applied yet.
     """
 
     def __init__(self, node: Node, applied: int) -> None:
@@ -605,7 +672,10 @@ class Applying:
         return list(zip(entries, self._take_contexts(first, len(entries)), strict=True))
 
     def _take_contexts(self, first: int, count: int) -> Sequence[object | None]:
-        """Remove and return the contexts of `count` entries, starting at index `first`. Entries that `Node.contexts` does not cover have the context None."""
+        """Remove and return the contexts of `count` entries, starting at index `first`.
+
+        Entries that `Node.contexts` does not cover have the context None.
+        """
         node = self._node
         unknown = min(max(0, node.contexts_from - first), count) if node.contexts else count
         taken = node.contexts[: count - unknown]

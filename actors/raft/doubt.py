@@ -1,7 +1,8 @@
 """Keeps a server *in doubt* while it may lack entries that it once acknowledged.
 
-A server in doubt grants no votes and does not campaign, and its answers count towards no quorum. "A server that forgot" in `docs/architecture.md` explains why.
-This module contains the part of the server in doubt, and the positions that its peers remember. `leader.on_doubt_changed` is the leader's part.
+A server in doubt grants no votes and does not campaign, and its answers count towards no quorum. "A server that forgot" in
+`docs/architecture.md` explains why. This module contains the part of the server in doubt, and the positions that its peers remember.
+`leader.on_doubt_changed` is the leader's part.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from coterie.proto.raft_messages import AppendRequest, AppendResponse, Notes, Pr
 
 
 class Outgrown(StorageError):
-    """This server is the only voter in its own log, but it is also a voter in a larger cluster."""
+    """This server is the only voter in its own log, but a voter in a larger cluster."""
 
 
 EMPTY: Final = Doubt(0, 0)  # the doubt of a server without any Raft state: it is new, or its disk was emptied
@@ -28,12 +29,18 @@ EMPTY: Final = Doubt(0, 0)  # the doubt of a server without any Raft state: it i
 
 
 def at_start(stored: Doubt | None, hard_state: HardState, last_index: int) -> Doubt | None:
-    """Return the doubt with which a server starts, or None. A server without any Raft state may have lost its disk, so it starts in doubt."""
+    """Return the doubt with which a server starts, or None.
+
+    A server without any Raft state may have lost its disk, so it starts in doubt.
+    """
     return stored or (EMPTY if hard_state == HardState() and not last_index else None)
 
 
 def begin(node: Node, lost: Doubt) -> None:
-    """Put this server in doubt, because it has lost entries. The doubt is stored before this server sends another answer."""
+    """Put this server in doubt, because it has lost entries.
+
+    The doubt is stored before this server sends another answer.
+    """
     node.doubt, node.doubt_token, node.settled_at = lost, 0, 0
     node.doubt_stored = False
     node.events = [event for event in node.events if not isinstance(event, DoubtSettled)]  # such an event would delete the stored doubt
@@ -44,7 +51,7 @@ def begin(node: Node, lost: Doubt) -> None:
 
 
 def judge(node: Node, peer: str, seen: tuple[int, int] | None) -> None:
-    """Put this server in doubt if `peer` has seen it at a later position (term, index) than its log has now.
+    """Put this server in doubt if `peer` has seen it at a later (term, index).
 
     Call this before the peer's message changes the term.
     """
@@ -56,9 +63,9 @@ def judge(node: Node, peer: str, seen: tuple[int, int] | None) -> None:
 
 
 def _outgrow(node: Node, peer: str, seen: tuple[int, int]) -> None:
-    """Report that this server must stop, because it elected itself although it is a voter in the cluster of `peer`.
+    """Report that this server must stop: it elected itself, but has fellow voters.
 
-    This server may have committed entries alone, so it must not follow the leader of that cluster.
+    It is a voter in the cluster of `peer`. It may have committed entries alone, so it must not follow the leader of that cluster.
     """
     begin(node, Doubt(last=seen[1], term=seen[0]))
     node.set_term(max(node.term, seen[0]) + 1)
@@ -67,7 +74,7 @@ def _outgrow(node: Node, peer: str, seen: tuple[int, int]) -> None:
 
 
 def judge_alone(node: Node, request: AppendRequest) -> None:
-    """Stop this server if its log is an old copy, from a time when the cluster had no other voters.
+    """Stop this server if its log is an old copy from when it was the only voter.
 
     Call this on a server that elects itself, when an unknown leader sends a request. The leader's notes tell whether it knows this server.
     """
@@ -84,7 +91,10 @@ def judge_alone(node: Node, request: AppendRequest) -> None:
 
 
 def token(node: Node) -> int:
-    """Return the token that identifies the current doubt, or 0 without a doubt. A leader's confirmation for an earlier token does not count."""
+    """Return the token that identifies the current doubt, or 0 without a doubt.
+
+    A leader's confirmation for an earlier token does not count.
+    """
     if node.doubt is None:
         return 0
     if not node.doubt_token:
@@ -98,7 +108,10 @@ def marked(node: Node, answer: AppendResponse | RpcError) -> AppendResponse | Rp
 
 
 def heed(node: Node, request: AppendRequest, notes: Notes) -> None:
-    """Process the notes that a coterie leader adds to a request. Call this before the request changes the term."""
+    """Process the notes that a coterie leader adds to a request.
+
+    Call this before the request changes the term.
+    """
     for server, term, index in notes.seen:
         if server == node.me.id:
             judge(node, request.header.id, (term, index))
@@ -110,7 +123,7 @@ def heed(node: Node, request: AppendRequest, notes: Notes) -> None:
 
 
 def matched(node: Node, index: int) -> None:
-    """End the doubt if the log has caught up. The log matches the leader's log up to `index`."""
+    """End the doubt if matching the leader's log up to `index` is enough to catch up."""
     doubt = node.doubt
     if doubt is None:
         return
@@ -128,10 +141,11 @@ def settle(node: Node, index: int) -> None:
 
 
 def _over_without_help(node: Node, doubt: Doubt, index: int) -> bool:
-    """Return whether the doubt ends under a leader that does not support doubts (hashicorp/raft, coterie before 0.9).
+    """Return whether the doubt ends under a leader that does not support doubts.
 
-    The doubt ends when the log has the lost entries again, or has a committed entry of a later term. That is safe if the server kept its term and vote.
-    After the loss of a whole disk a risk remains: see docs/guarantees.md.
+    Such leaders are hashicorp/raft and coterie before 0.9. The doubt ends when the log has the lost entries again, or has a committed entry
+    of a later term. That is safe if the server kept its term and vote. After the loss of a whole disk a risk remains: see
+    docs/guarantees.md.
     """
     if node.term < doubt.term or not 0 < node.leader_commit <= index:  # a heartbeat of hashicorp/raft has no commit index
         return False
@@ -142,7 +156,7 @@ def _over_without_help(node: Node, doubt: Doubt, index: int) -> bool:
 def may_found(node: Node, request: VoteRequest | PreVoteRequest) -> bool:
     """Return whether a Go server is asking an empty server for its first vote.
 
-    In that case the candidate's log has only the first configuration, and the request does not say at which position the candidate has seen this server.
+    In that case the candidate's log has only the first configuration. Its request does not say at which position it has seen this server.
     """
     return request.seen is None and (request.last_index, request.last_term) == (1, 1) and not node.log.last_index and node.doubt == EMPTY
 
@@ -161,6 +175,9 @@ def notes(node: Node, progress: Progress) -> Notes:
 
 
 def is_behind_itself(node: Node, candidate: str, request: VoteRequest | PreVoteRequest) -> bool:
-    """Return whether the candidate was seen at a later position than it has now. A candidate asks for votes in the term after its own, so we subtract 1."""
+    """Return whether the candidate was seen at a later position than it has now.
+
+    A candidate asks for votes in the term after its own, so we subtract 1.
+    """
     seen = node.seen.get(candidate)
     return seen is not None and (request.term - 1, request.last_index) < seen

@@ -1,8 +1,8 @@
 """Elections: timeouts, pre-votes and votes.
 
-A server that no longer hears its leader first asks for pre-votes, which change nothing (Raft thesis, 9.6). It starts an election only if a quorum grants them.
-A server whose leader is alive grants no vote and no pre-vote (thesis, 4.2.3), except when the leader hands over or is taken over. So a server that was
-cut off, paused or removed cannot depose the leader when it returns.
+A server that no longer hears its leader first asks for pre-votes, which change nothing (Raft thesis, 9.6). It starts an election only if a
+quorum grants them. A server whose leader is alive grants no vote and no pre-vote (thesis, 4.2.3), except when the leader hands over or is
+taken over. So a server that was cut off, paused or removed cannot depose the leader when it returns.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ from coterie.proto.raft_messages import (
 # Part of the error with which a hashicorp/raft server answers pre-vote requests if its pre-votes are disabled.
 WITHOUT_PRE_VOTE: Final = "unexpected command"
 
-# hashicorp/raft before 1.7 does not know pre-vote requests, and closes the connection within SOON seconds. If a peer does so HANG_UPS times in a row, the
-# peer must prove that it is a Raft server (see `_lacks_pre_vote`).
+# hashicorp/raft before 1.7 does not know pre-vote requests, and closes the connection within SOON seconds. If a peer does so HANG_UPS
+# times in a row, the peer must prove that it is a Raft server (see `_lacks_pre_vote`).
 SOON: Final = 0.5
 HANG_UPS: Final = 2
 
-# The term of a vote request that only tests whether the peer is a Raft server. No server campaigns in term 0, so every Raft server refuses its vote.
+# The term of a vote request that only tests whether the peer is a Raft server. No server campaigns in term 0, so every server refuses.
 NO_TERM: Final = 0
 
 # For this many heartbeat timeouts after this server last heard a leader, a candidate must be a voter in our configuration.
@@ -46,7 +46,10 @@ PATIENCE: Final = 4
 
 
 def election_timeout(node: Node) -> None:
-    """Start a campaign if this server may (Raft paper, 5.2). Only a voter that has a working disk and is not in doubt may."""
+    """Start a campaign if this server may (Raft paper, 5.2).
+
+    It must be a voter, have a working disk and not be in doubt.
+    """
     node.lost_leader(f"was not heard for {node.now - node.leader_seen:.1f} s")
     node.set_leader(None)
     if not node.may_campaign or node.disk_is_stuck() or node.doubt is not None:
@@ -62,7 +65,7 @@ def election_timeout(node: Node) -> None:
 
 
 def _pre_campaign(node: Node) -> None:
-    """Ask the other voters whether they would vote for this server in the next term (Raft thesis, 9.6)."""
+    """Ask the other voters for a pre-vote for the next term (Raft thesis, 9.6)."""
     _end_round(node)
     node.role = Role.PRE_CANDIDATE
     node.votes = {node.me.id: True}
@@ -70,7 +73,10 @@ def _pre_campaign(node: Node) -> None:
 
 
 def campaign(node: Node, transfer: bool = False) -> None:
-    """Start an election in the next term (Raft paper, 5.2). This server's own vote counts only when it is on disk, like every other vote."""
+    """Start an election in the next term (Raft paper, 5.2).
+
+    This server's own vote counts only when it is on disk, like every other vote.
+    """
     if node.role is Role.LEADER:
         node.become_follower(node.term, None, "asked to campaign")
     _end_round(node)
@@ -84,7 +90,7 @@ def campaign(node: Node, transfer: bool = False) -> None:
 
 
 def _end_round(node: Node) -> None:
-    """Report that the previous round ended without a leader, so that each ElectionStarted is followed by an ElectionEnded."""
+    """End a round that elected nobody, so each ElectionStarted has an ElectionEnded."""
     if node.role in (Role.PRE_CANDIDATE, Role.CANDIDATE):
         node.events.append(ElectionEnded(node.term, None))
 
@@ -97,7 +103,10 @@ def _ask_all(node: Node, term: int) -> None:
 
 
 def ask(node: Node, peer: Server) -> None:
-    """Ask a voter for its vote or pre-vote. If the voter is not connected, `RaftCore.connected` asks later."""
+    """Ask a voter for its vote or pre-vote.
+
+    If the voter is not connected, `RaftCore.connected` asks later.
+    """
     link = node.links.get(peer.id)
     if link is None or peer.id in node.votes:
         return
@@ -115,12 +124,12 @@ def ask(node: Node, peer: Server) -> None:
 
 
 def take_over(node: Node, leader_id: str) -> bool:
-    """Campaign against a leader that is alive. Returns False if this server does not campaign.
+    """Campaign against a live leader. Returns False if this server does not campaign.
 
-    A leader that is a node of go-cluster accepts no publishes from nodes of coterie, so one of these takes over (see `gocluster/quorum`). The vote request has
-    the flag of a leadership transfer, so that the other servers vote although their leader is alive. This is always safe, because all other rules for votes still
-    apply (Raft paper, 5.4.1). But each election interrupts the cluster. So a server campaigns only if it is a voter, is in contact with the leader, and has stored
-    all entries that it knows of.
+    A go-cluster leader accepts no publishes from coterie nodes, so one of these takes over (see `gocluster/quorum`). The vote request has
+    the flag of a leadership transfer, so that the other servers vote although their leader is alive. This is always safe, because all other
+    rules for votes still apply (Raft paper, 5.4.1). But each election interrupts the cluster. So a server campaigns only if it is a voter,
+    is in contact with the leader, and has stored all entries that it knows of.
     """
     if node.role is not Role.FOLLOWER or node.leader is None or node.leader.id != leader_id or not node.leader_is_alive():
         return False
@@ -133,10 +142,11 @@ def take_over(node: Node, leader_id: str) -> bool:
 
 
 def on_timeout_now(node: Node, request: TimeoutNowRequest) -> TimeoutNowResponse:
-    """Campaign at once, without pre-votes, because the leader hands its leadership over (Raft thesis, 3.10).
+    """Campaign without pre-votes, because the leader hands over (Raft thesis, 3.10).
 
-    Only the leader that this server follows may request this, and only in its current term. The votes of this election ignore every lease, but the leader has
-    given up only the lease of its current leadership. Requests without a term come from hashicorp/raft or an earlier version of coterie.
+    Only the leader that this server follows may request this, and only in its current term. The votes of this election ignore every lease,
+    but the leader has given up only the lease of its current leadership. Requests without a term come from hashicorp/raft or an earlier
+    version of coterie.
     """
     hands_over = _leads(node, node.server_of(request.header)) and request.term in (0, node.term)
     able = node.is_voter and node.doubt is None and not node.disk_is_stuck()
@@ -152,7 +162,7 @@ def on_timeout_now(node: Node, request: TimeoutNowRequest) -> TimeoutNowResponse
 
 
 def on_vote_response(node: Node, peer: str, token: VoteToken, message: Response | RpcError | None) -> None:
-    """Handle the answer to RequestVote or RequestPreVote (Raft paper, 5.2; thesis, 9.6)."""
+    """Handle the answer to a vote or pre-vote request (Raft paper, 5.2; thesis, 9.6)."""
     if token.term == NO_TERM:
         _on_proof(node, peer, token, message)
         return
@@ -186,17 +196,21 @@ def on_vote_response(node: Node, peer: str, token: VoteToken, message: Response 
 
 
 def _retry_after_its_start(node: Node, peer: str) -> None:
-    """Start the next round early if the peer may have refused only because it had just started (see `Node.is_bound`)."""
+    """Retry early if the peer may have refused only because it had just started.
+
+    See `Node.is_bound`.
+    """
     free_at = node.connected_at.get(peer, float("-inf")) + node.settings.voters_hold / (1.0 - CLOCK_MARGIN)
     if node.now < free_at:
         node.election_deadline = min(node.election_deadline, free_at)
 
 
 def _lacks_pre_vote(node: Node, peer: str, token: VoteToken) -> bool:
-    """Return whether the peer closed the connection because it does not know pre-votes.
+    """Return whether the peer hung up because it does not know pre-votes.
 
-    Such a peer must count as willing. Otherwise a quorum that needs its vote could never elect a leader. But a server with an expired certificate, or a proxy
-    without a backend, also closes the connection. So the peer counts only if it has answered another request on the same connection. `ask` sends that request.
+    Such a peer must count as willing. Otherwise a quorum that needs its vote could never elect a leader. But a server with an expired
+    certificate, or a proxy without a backend, also closes the connection. So the peer counts only if it has answered another request on the
+    same connection. `ask` sends that request.
     """
     if node.now - node.pre_vote_asked.get(peer, float("-inf")) >= SOON:
         return False
@@ -219,7 +233,7 @@ def own_vote_stored(node: Node) -> None:
 
 
 def count_votes(node: Node) -> None:
-    """Start the election, or become the leader, if a quorum has voted for this server."""
+    """Start the election, or become the leader, once a quorum has granted its votes."""
     granted = sum(node.votes.get(voter.id, False) for voter in node.configuration.voters())
     if granted < node.quorum:
         return
@@ -267,9 +281,10 @@ def on_vote_request(node: Node, request: VoteRequest) -> VoteResponse:
 
 
 def on_pre_vote_request(node: Node, request: PreVoteRequest) -> PreVoteResponse:
-    """Handle RequestPreVote (Raft thesis, 9.6): answer whether we would grant RequestVote. This changes neither our vote nor our term.
+    """Answer whether we would grant our vote (RequestPreVote, Raft thesis, 9.6).
 
-    If both servers ask for pre-votes at the same time, only one of them goes on. Otherwise both would vote for themselves, and nobody would win.
+    This changes neither our vote nor our term. If both servers ask for pre-votes at the same time, only one of them goes on. Otherwise both
+    would vote for themselves, and nobody would win.
     """
     candidate = node.server_of(request.header)
     forgot = _forgot(node, candidate, request)
@@ -287,25 +302,30 @@ def on_pre_vote_request(node: Node, request: PreVoteRequest) -> PreVoteResponse:
 
 
 def _goes_first(node: Node, candidate: Server, request: PreVoteRequest) -> bool:
-    """Return whether this server campaigns before a candidate that has the same log, and that was asked for its pre-vote a moment ago."""
+    """Return whether this server wins the tie with a simultaneous pre-candidate.
+
+    It is a tie if the candidate has the same log and we asked for its pre-vote a moment ago. The higher id wins.
+    """
     asked = node.role is Role.PRE_CANDIDATE and node.now - node.pre_vote_asked.get(candidate.id, -math.inf) < SOON
     same_log = (request.last_term, request.last_index) == (node.log.last_term, node.log.last_index)
     return asked and same_log and node.me.id > candidate.id
 
 
 def _log_suffices(node: Node, request: VoteRequest | PreVoteRequest) -> bool:
-    """Return whether the candidate's log is at least as up-to-date as ours (Raft paper, 5.4.1)."""
+    """Return whether the candidate's log is up-to-date enough (Raft paper, 5.4.1)."""
     log = node.log
     return (request.last_term, request.last_index) >= (log.last_term, log.last_index)
 
 
 def _may_stand(node: Node, candidate: Server) -> bool:
-    """Return whether we accept this candidate. Usually the candidate must be a voter in our configuration.
+    """Return whether we accept this candidate, which usually must be a known voter.
 
-    A server without a configuration accepts every candidate, since it is being added to a cluster. hashicorp/raft never votes for a server that is not a voter in
-    its own configuration. But our configuration may be older than the candidate's, and the candidate may need our vote for its quorum. If we always refused, the
-    cluster could never elect a leader again. That is why the Raft thesis (4.1) ignores the voter's configuration. So we refuse such a candidate only for a
-    while after we last heard a leader.
+    A server without a configuration accepts every candidate, since it is being added to a cluster.
+
+    hashicorp/raft never votes for a server that is not a voter in its own configuration. But our configuration may be older than the
+    candidate's, and the candidate may need our vote for its quorum. If we always refused, the cluster could never elect a leader again.
+    That is why the Raft thesis (4.1) ignores the voter's configuration. So we refuse such a candidate only for a while after we last heard
+    a leader.
     """
     if not node.configuration.servers or node.configuration.is_voter(candidate.id):
         return True
@@ -313,7 +333,10 @@ def _may_stand(node: Node, candidate: Server) -> bool:
 
 
 def _forgot(node: Node, candidate: Server, request: VoteRequest | PreVoteRequest) -> bool:
-    """Return whether we must refuse our vote, because this server or the candidate may lack entries that it acknowledged."""
+    """Return whether we or the candidate may lack acknowledged entries.
+
+    We must then refuse our vote.
+    """
     doubt.judge(node, candidate.id, request.seen)
     if node.doubt is not None:
         return not doubt.may_found(node, request)

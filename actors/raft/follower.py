@@ -1,7 +1,8 @@
-"""The work of a follower: it accepts entries and snapshots from the leader (Raft paper, 5.3 and 7).
+"""The follower: accepts the leader's entries and snapshots (Raft paper, 5.3, 7).
 
-A follower skips the entries that it already has, and truncates its log only at an entry with a different term. So delayed, duplicated and reordered
-requests do no harm. A follower refuses a whole request, before it stores anything, if the entries have gaps, obsolete types or an invalid configuration.
+A follower skips the entries that it already has, and truncates its log only at an entry with a different term. So delayed, duplicated and
+reordered requests do no harm. A follower refuses a whole request, before it stores anything, if the entries have gaps, obsolete types or an
+invalid configuration.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ _kinds = itemgetter(2)
 
 
 class Unacceptable(Exception):
-    """The request cannot come from a correct leader. The text of the exception is sent as the answer."""
+    """The request cannot come from a correct leader. The message is the answer."""
 
 
 def on_append_request(node: Node, request: AppendRequest) -> AppendResponse | RpcError:
@@ -91,9 +92,9 @@ def _append(node: Node, request: AppendRequest) -> AppendResponse | RpcError:
 
 
 def _check_committed(node: Node, index: int, term: int) -> None:
-    """Raise Unacceptable if a log with an entry of `term` at `index` cannot contain our committed entries. This server must then stop.
+    """Raise Unacceptable if entry (index, term) contradicts our committed entries.
 
-    Terms never decrease along a log, so an entry before or after ours can contradict them too.
+    This server must then stop. Terms never decrease along a log, so an entry before or after ours can contradict them too.
     """
     start = node.log.first_index - 1
     nearest = max(start, min(index, node.commit))  # the closest committed entry whose term we know
@@ -116,13 +117,14 @@ def _refuse_second_leader(node: Node) -> RpcError:
 def _is_strange(node: Node, sender: Header) -> bool:
     """Return whether to refuse a sender that is in none of our configurations.
 
-    We refuse such a sender while our own leader is alive. The sender may be a legitimate leader whose configuration we do not have yet. Then our own leader falls
-    silent, and we follow the sender one heartbeat timeout later. But the sender may also be a removed server, a server of another cluster, or an attacker. None
-    of these may depose a leader, although hashicorp/raft lets them.
+    We refuse such a sender while our own leader is alive. The sender may be a legitimate leader whose configuration we do not have yet.
+    Then our own leader falls silent, and we follow the sender one heartbeat timeout later. But the sender may also be a removed server, a
+    server of another cluster, or an attacker. None of these may depose a leader, although hashicorp/raft lets them.
 
-    The only voter of a cluster never follows an unknown server, not even before it has elected itself, because its cluster can have no other leader. An operator
-    may have added such a server to another cluster without emptying its log. If the terms happened to agree, Raft would treat the two logs as one. The
-    answer is an error without a term field, because a higher term would depose the leader of the other cluster.
+    The only voter of a cluster never follows an unknown server, not even before it has elected itself. Its cluster can have no other
+    leader. An operator may have added such a server to another cluster without emptying its log. If the terms happened to agree, Raft would
+    treat the two logs as one. The answer is an error without a term field, because a higher term would depose the leader of the other
+    cluster.
     """
     if node.is_outgrown:
         return True
@@ -134,7 +136,7 @@ def _is_strange(node: Node, sender: Header) -> bool:
 
 
 def _follow(node: Node, header: Header, term: int) -> None:
-    """Accept the sender as the leader of this term. A term has only one leader (Raft paper, 5.2)."""
+    """Accept the sender as the one leader of this term (Raft paper, 5.2)."""
     leader = node.leader
     node.leader_seen = node.now
     node.bound_until = node.now + node.settings.voters_hold
@@ -145,12 +147,15 @@ def _follow(node: Node, header: Header, term: int) -> None:
             node.set_leader(node.server_of(header))
         node.reset_election_timer()
     if node.voted_for == node.me.id:
-        # This server lost its own election. Record a vote for the leader, because `decides_alone` would take a vote for itself as a won election.
+        # This server lost its own election. Record a vote for the leader, or `decides_alone` would take the own vote for a won election.
         node.vote_for(header.id or header.address)
 
 
 def _above_the_start(node: Node, request: AppendRequest) -> AppendRequest:
-    """Remove the entries from the request that this log has already compacted. They are committed, so they must not differ from ours."""
+    """Remove the entries from the request that this log has already compacted.
+
+    They are committed, so they must not differ from ours.
+    """
     entries, start = request.entries or (), node.log.first_index - 1
     if request.prev_index >= start or not (request.prev_index or entries):
         return request
@@ -163,7 +168,7 @@ def _above_the_start(node: Node, request: AppendRequest) -> AppendRequest:
 
 
 def _mismatch(node: Node, request: AppendRequest) -> AppendResponse | None:
-    """Return a refusal if the log does not match the leader's log at `prev_index`, or None if it does.
+    """Return a refusal if our log does not match the leader's at `prev_index`.
 
     The refusal contains the term of the conflicting entry, so that the leader can skip that whole term (Raft paper, end of 5.3).
     """
@@ -178,7 +183,10 @@ def _mismatch(node: Node, request: AppendRequest) -> AppendResponse | None:
 
 
 def _take(node: Node, request: AppendRequest) -> None:
-    """Store the new entries, then advance the commit index up to the last entry of the request (Raft paper, figure 2, steps 3 to 5)."""
+    """Append the new entries and advance the commit index (Raft paper, figure 2).
+
+    These are steps 3 to 5. The commit index goes at most to the last entry of the request.
+    """
     entries = request.entries
     if entries:
         configurations = _check(request, entries)
@@ -197,7 +205,7 @@ def _take(node: Node, request: AppendRequest) -> None:
 
 
 def _check(request: AppendRequest, entries: tuple[Entry, ...]) -> list[tuple[int, Configuration]]:
-    """Validate the entries. Returns the configurations among them, each with its index.
+    """Validate the entries and return their configurations, each with its index.
 
     This runs for every replicated entry, so it works on whole lists, which is faster than a loop.
     """
@@ -225,7 +233,7 @@ def _decoded(entry: Entry) -> Configuration:
 
 
 def _cut_conflict(node: Node, entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
-    """Truncate our log at the first entry that conflicts with `entries`. Returns the entries that our log lacks."""
+    """Truncate our log at the first conflict, and return the entries that it lacks."""
     log = node.log
     if entries[0].index == log.last_index + 1:
         return entries
@@ -247,13 +255,18 @@ def truncate(node: Node, index: int) -> None:
 
 # -- snapshots ---------------------------------------------------------------------------------------------------------------------------
 #
-# The Raft actor first replaces the state machine with the snapshot, durably. Then it calls `install`, which replaces the log. After a crash between the two
-# steps, the state machine is ahead of the log, and `recovery` finishes the installation at the next start. In the opposite order, a crash could lose both.
+# The Raft actor first replaces the state machine with the snapshot, durably. Then it calls `install`, which replaces the log. After a
+# crash between the two steps, the state machine is ahead of the log, and `recovery` finishes the installation at the next start. In the
+# opposite order, a crash could lose both.
 # A snapshot contains only committed entries, so this server may install it even if the leader has changed meanwhile.
 
 
 def on_snapshot_request(node: Node, request: SnapshotRequest) -> SnapshotResponse | RpcError | None:
-    """Return the answer, or None if this server needs the content. In the second case the answer follows when the snapshot is installed."""
+    """Handle InstallSnapshot (Raft paper, 7).
+
+    Returns:
+        The answer, or None if this server needs the content. The answer then follows when the snapshot is installed.
+    """
     if _is_strange(node, request.header):
         node.counters["snapshots_of_strangers"] += 1
         return _refuse_stranger(node, request.header)
@@ -266,7 +279,8 @@ def on_snapshot_request(node: Node, request: SnapshotRequest) -> SnapshotRespons
         node.counters["snapshots_refused"] += 1
         return RpcError(refusal, SnapshotResponse(node.header, node.term, success=False))
     if request.term > node.term and node.doubt is None:
-        # A snapshot must not raise the term. This server may not know yet that it has lost entries: only an AppendEntries request tells it (see `doubt.judge`).
+        # A snapshot must not raise the term. This server may not know yet that it has lost entries: only an AppendEntries request tells
+        # it (see `doubt.judge`).
         return SnapshotResponse(node.header, node.term, success=False)
     _follow(node, request.header, request.term)
     try:
@@ -296,10 +310,13 @@ def _unusable(request: SnapshotRequest) -> str | None:
 
 
 def install(node: Node, mark: SnapshotMark) -> bool:
-    """Continue after the state machine has installed a snapshot. Returns True if the snapshot replaces the log and the applied state.
+    """Update the log after the state machine has installed a snapshot.
 
-    If the log already has the last entry of the snapshot, it keeps the entries after that one. A snapshot does not end the doubt of this server (see `doubt`),
-    because the leader that sent the snapshot may have been deposed long ago. Only an AppendEntries request can end the doubt.
+    If the log already has the last entry of the snapshot, it keeps the entries after that one. A snapshot does not end the doubt of this
+    server (see `doubt`), because its sender may have been deposed long ago. Only an AppendEntries request can end the doubt.
+
+    Returns:
+        True if the snapshot replaces the log and the applied state.
     """
     if mark.index <= node.commit or node.role is Role.LEADER:  # a leader already has every committed entry
         return False

@@ -1,7 +1,8 @@
-"""The work of a leader: replication, commitment, the lease, reads and leadership transfers.
+"""The leader: replication, commitment, the lease, reads and leadership transfers.
 
-A proposal is not sent at once. `pump` runs once for each `Ready`, so that proposals that arrive together are sent together. The commit index is sent with
-new entries if there are any. Followers at the same index get the same tuple of entries, so that the caller encodes it only once.
+A proposal is not sent at once. `pump` runs once for each `Ready`, so that proposals that arrive together are sent together. The commit
+index is sent with new entries if there are any. Followers at the same index get the same tuple of entries, so that the caller encodes it
+only once.
 """
 
 from __future__ import annotations
@@ -47,13 +48,16 @@ Reached = TypeVar("Reached", int, float)
 
 
 def become_leader(node: Node) -> None:
-    """Become the leader (Raft paper, 5.2). Appends a no-op, which commits the entries of earlier terms (5.4.2)."""
+    """Become the leader (Raft paper, 5.2).
+
+    Appends a no-op, which commits the entries of earlier terms (5.4.2).
+    """
     node.role = Role.LEADER
     node.votes.clear()
     node.transferring_to_me = False
     node.set_leader(node.me)
     node.events.append(BecameLeader(node.term))
-    # Entries of an earlier leadership keep their contexts if they are committed but the state machine has not received them yet. All later entries have none.
+    # Committed entries of an earlier leadership keep their contexts until the state machine receives them. All later entries have none.
     if not node.contexts:
         node.contexts_from = node.log.last_index + 1
     node.contexts += [None] * (node.log.last_index + 1 - node.contexts_from - len(node.contexts))
@@ -71,7 +75,10 @@ def append(node: Node, kind: int, data: bytes | None, context: object | None) ->
 
 
 def append_configuration(node: Node, configuration: Configuration, context: object | None) -> int:
-    """Append a configuration, which takes effect at once (Raft thesis, 4.1). Returns the index of its entry."""
+    """Append a configuration and return its log index.
+
+    The configuration takes effect at once (Raft thesis, 4.1).
+    """
     index = append(node, CONFIGURATION, encode_configuration(configuration), context)
     node.configurations.append(index, configuration)
     node.configuration_changed()
@@ -80,7 +87,10 @@ def append_configuration(node: Node, configuration: Configuration, context: obje
 
 
 def sync_progress(node: Node) -> None:
-    """Track the servers of the configuration. A removed server still gets entries until it knows of its removal, for at most an election timeout."""
+    """Make `node.followers` match the servers of the configuration.
+
+    A removed server still gets entries until it knows of its removal, for at most an election timeout.
+    """
     present = {server.id: server.address for server in node.configuration.servers if server.id != node.me.id}
     for peer, address in present.items():
         progress = node.followers.get(peer)
@@ -107,7 +117,7 @@ def _forget_removed(node: Node) -> None:
 
 
 def tick(node: Node) -> None:
-    """Step down if the lease has ended. Otherwise send the entries and heartbeats that are due."""
+    """Step down if the lease has ended, or else send due entries and heartbeats."""
     if not _keeps_lease(node):
         return
     if node.transferring is not None:
@@ -176,16 +186,20 @@ def _fill_window(node: Node, progress: Progress, shared: Shared) -> None:
 
 
 def _needs_snapshot(node: Node, progress: Progress) -> bool:
-    """Return whether entries can't help this follower, because our log no longer has them, or because its disk has been full for a while.
+    """Return whether this follower needs a snapshot instead of entries.
 
-    The entries that the follower lacks may delete topics or lower the retention. A snapshot does the same before it needs space.
+    It does if our log no longer has the entries, or if its disk has been full for a while. The entries that it lacks may delete topics or
+    lower the retention. A snapshot frees that space before it needs any.
     """
     lacks_entries = progress.next <= node.log.last_index
     return progress.next < node.log.first_index or (lacks_entries and node.now >= progress.full_since + FULL_PATIENCE)
 
 
 def _probe(node: Node, progress: Progress, shared: Shared) -> None:
-    """Send one request. The first probe assumes that the logs match, so it carries new entries. Later probes only search for the last common entry."""
+    """Send one request to find the last common entry.
+
+    The first probe assumes that the logs match, so it carries new entries. Later probes carry none.
+    """
     if _needs_snapshot(node, progress):
         _send_snapshot(node, progress)
     elif progress.optimistic and progress.room < FULL and progress.next <= node.log.last_index:
@@ -195,7 +209,10 @@ def _probe(node: Node, progress: Progress, shared: Shared) -> None:
 
 
 def _batch(node: Node, first: int, shared: Shared) -> tuple[tuple[Entry, ...], int]:
-    """Return entries from index `first` on, and their total size. Followers at the same index get the same objects."""
+    """Return entries from index `first` on, and their total size.
+
+    Followers at the same index get the same objects.
+    """
     settings = node.settings
     most = settings.max_append_entries if first >= node.log.first_in_memory else settings.max_catch_up_entries
     last = min(node.log.last_index, first + most - 1)
@@ -217,8 +234,8 @@ def _send_entries(node: Node, progress: Progress, entries: tuple[Entry, ...], si
 def _send_heartbeat(node: Node, progress: Progress) -> None:
     """Send a request without entries, which also carries the commit index.
 
-    While we search for the last common entry, `match` is the previous index of the request. If `match` is 0, the request looks like a heartbeat of
-    hashicorp/raft.
+    While we search for the last common entry, `match` is the previous index of the request. If `match` is 0, the request looks like a
+    heartbeat of hashicorp/raft.
     """
     if progress.unanswered_heartbeats >= node.settings.max_unanswered_heartbeats:
         return
@@ -228,8 +245,8 @@ def _send_heartbeat(node: Node, progress: Progress) -> None:
 
 
 def _send(node: Node, progress: Progress, prev: int, entries: tuple[Entry, ...], size: int) -> None:
-    # A follower of hashicorp/raft commits up to its own last entry, even where its log may differ from ours. So we never send a commit index beyond the
-    # entries that this request compares.
+    # A follower of hashicorp/raft commits up to its own last entry, even where its log may differ from ours. So we never send a commit
+    # index beyond the entries that this request compares.
     commit = min(node.commit, prev + len(entries))
     notes = None
     if node.now >= progress.tell_at:
@@ -244,7 +261,7 @@ def _send(node: Node, progress: Progress, prev: int, entries: tuple[Entry, ...],
 
 
 def _heartbeat_at(node: Node, progress: Progress) -> float:
-    """Return when the follower must get a heartbeat if no other request is sent to it before."""
+    """Return when the follower needs a heartbeat, if it gets no other request first."""
     if not _lacks_commit(node, progress) or progress.unanswered_heartbeats >= node.settings.max_unanswered_heartbeats:
         return progress.last_sent + node.settings.heartbeat_interval
     if progress.inflight:
@@ -260,7 +277,7 @@ def _lacks_commit(node: Node, progress: Progress) -> bool:
 
 
 def on_append_response(node: Node, progress: Progress, token: AppendToken, message: Response | RpcError | None) -> None:
-    """Handle the answer to an AppendEntries request of this session and term (Raft paper, 5.3)."""
+    """Handle an AppendEntries answer of this session and term (Raft paper, 5.3)."""
     current = token.epoch == progress.epoch
     if token.size < 0:
         progress.unanswered_heartbeats -= 1
@@ -297,11 +314,11 @@ def on_append_response(node: Node, progress: Progress, token: AppendToken, messa
 
 
 def on_doubt_changed(node: Node, progress: Progress, token: int) -> None:
-    """Handle a follower that begins or ends its doubt. `token` is 0 if the doubt has ended.
+    """Handle the start or end of a follower's doubt. `token` is 0 at the end.
 
-    A follower in doubt may lack entries that it acknowledged. To catch up, it must store the no-op that we append here, and the other voters must commit that
-    no-op without its help: see "A server that forgot" in docs/architecture.md. The follower changes its token each time it loses entries, because an
-    earlier no-op then proves nothing.
+    A follower in doubt may lack entries that it acknowledged. To catch up, it must store the no-op that we append here. The other voters
+    must commit that no-op without its help: see "A server that forgot" in docs/architecture.md. The follower changes its token each time it
+    loses entries, because an earlier no-op then proves nothing.
     """
     progress.doubt = token
     if not token:
@@ -324,7 +341,7 @@ def _accepted(node: Node, progress: Progress, match: int) -> None:
 
 
 def _backtrack(node: Node, progress: Progress, token: AppendToken, message: AppendResponse) -> None:
-    """Choose the next index to probe, after the follower had no matching entry at `prev`. The result is never below `match`."""
+    """Choose the next index to probe after a mismatch. It is always above `match`."""
     prev, log = token.prev, node.log
     if prev <= progress.match:
         node.counters["mismatch_below_match"] += 1
@@ -336,16 +353,17 @@ def _backtrack(node: Node, progress: Progress, token: AppendToken, message: Appe
     elif message.conflict is not None:
         following = _after_conflict(node, prev, *message.conflict)
     else:
-        # hashicorp/raft sends only its last index. So we double the step, but skip at most the entries of one term (Raft paper, end of 5.3).
+        # hashicorp/raft sends only its last index. So we double the step, but skip at most one term's entries (Raft paper, end of 5.3).
         following = max(log.first_of_term(prev), prev + 1 - progress.step) if prev else 1
         progress.step *= 2
     progress.probe(min(following, prev) if prev else 1)
 
 
 def _after_conflict(node: Node, prev: int, term: int, first: int) -> int:
-    """Choose the next index to probe. The follower's entry at `prev` is of `term`, which begins at index `first` in its log.
+    """Return the next index to probe, using the follower's hint about the conflict.
 
-    If our log also has entries of that term, the logs match up to the last of these.
+    The follower's entry at `prev` is of `term`, which begins at index `first` in its log. If our log also has entries of that term, the
+    logs match up to the last of these.
     """
     if not 0 < first <= prev:
         return prev
@@ -356,7 +374,10 @@ def _after_conflict(node: Node, prev: int, term: int, first: int) -> int:
 
 
 def advance_commit(node: Node) -> None:
-    """Commit the highest index that a quorum has on disk, if that entry is of the current term (Raft paper, 5.3, 5.4.2)."""
+    """Commit the highest index that a quorum has on disk (Raft paper, 5.3).
+
+    The entry at that index must be of the current term (5.4.2).
+    """
     index = of_quorum(node, node.log.stored_index, _counted_match, 0)
     if index > node.commit and node.log.term(index) == node.term:
         node.set_commit(index)
@@ -371,12 +392,12 @@ def _counted_match(progress: Progress) -> int:
 
 
 def of_quorum(node: Node, own: Reached, reached: Callable[[Progress], Reached], least: Reached) -> Reached:
-    """Return the highest value that a quorum of the voters has reached, or `least` if there are too few voters.
+    """Return the highest value that a quorum of the voters has reached.
 
     Args:
         own: The value of this server.
         reached: Returns the value of one follower.
-        least: The value of a voter that this leader does not track.
+        least: The value of a voter that this leader does not track. Also the result if there are too few voters.
     """
     followers, me, voters = node.followers, node.me.id, node.configurations.voters
     values = [own if voter == me else reached(followers[voter]) if voter in followers else least for voter in voters]
@@ -397,7 +418,10 @@ def _send_snapshot(node: Node, progress: Progress) -> None:
 
 
 def _retry_snapshot(node: Node, progress: Progress) -> None:
-    """Send the snapshot again, unless the follower's log now reaches ours. In that case the follower installed it, and only its answer was lost."""
+    """Send the snapshot again, unless the follower's log now reaches ours.
+
+    In that case the follower installed the snapshot, and only its answer was lost.
+    """
     if progress.reaches >= node.log.first_index - 1:
         progress.probe(node.log.first_index)
         node.pump_wanted = True
@@ -406,7 +430,10 @@ def _retry_snapshot(node: Node, progress: Progress) -> None:
 
 
 def on_snapshot_sent(node: Node, progress: Progress, index: int, message: Response | RpcError | None) -> None:
-    """Handle the outcome of a snapshot up to `index`. The delay before each retry grows, because the follower may never succeed."""
+    """Handle the outcome of a snapshot up to `index`.
+
+    The delay before each retry grows, because the follower may never succeed.
+    """
     progress.snapshot_under_way = False
     if isinstance(message, SnapshotResponse) and message.term > node.term:
         node.become_follower(message.term, None, f"{progress.id} is in a later term")
@@ -424,10 +451,11 @@ def on_snapshot_sent(node: Node, progress: Progress, index: int, message: Respon
 
 
 def lease_end(node: Node) -> float:
-    """Return when this leader steps down if no more answers arrive.
+    """Return when this leader steps down if no further answer arrives.
 
-    The lease runs from the arrival of the answers, not from the sending of the requests, because a follower with a slow disk answers late. While this server
-    waited for its own disk, it could not read any answers. So the lease starts again after such a wait, but only once until a quorum answers.
+    The lease runs from the arrival of the answers, not from the sending of the requests, because a follower with a slow disk answers late.
+    While this server waited for its own disk, it could not read any answers. So the lease starts again after such a wait, but only once
+    until a quorum answers.
     """
     lease, heard = node.settings.lease_timeout, of_quorum(node, node.now, lambda progress: progress.heard, NEVER)
     began, ended = node.standstill
@@ -435,7 +463,11 @@ def lease_end(node: Node) -> float:
 
 
 def _keeps_lease(node: Node) -> bool:
-    """Return whether this server still leads. It steps down if no quorum answers (Raft thesis, 6.2), or if its own disk does not."""
+    """Step down if no quorum answers (Raft thesis, 6.2) or if our disk is stuck.
+
+    Returns:
+        Whether this server still leads.
+    """
     if node.now >= lease_end(node):
         node.become_follower(node.term, None, "no quorum answered within the lease")
         return False
@@ -449,15 +481,17 @@ def _keeps_lease(node: Node) -> bool:
 #
 # A read needs the commit index, and a proof that no other leader was elected before the read arrived. There are two kinds of proof:
 #
-# - A round of requests. Each round has a number, which the tokens of all later AppendEntries requests contain. When a quorum has answered such requests,
-#   the reads that arrived before the round are confirmed. Reads that arrive during a round wait for the next one, so only one round runs at a time.
-# - The lease. A quorum answered a request that we sent less than `Settings.read_lease` ago. Each of those servers votes for no other server for at least
-#   `Settings.voters_hold` (`Node.is_bound`). This requires that the clocks of two servers differ in speed by less than CLOCK_MARGIN. Votes after a
-#   leadership transfer ignore leases, and the offer to take over may arrive late. So a leader that has made such an offer no longer uses its lease.
+# - A round of requests. Each round has a number, which the tokens of all later AppendEntries requests contain. When a quorum has answered
+#   such requests, the reads that arrived before the round are confirmed. Reads that arrive during a round wait for the next one, so only
+#   one round runs at a time.
+# - The lease. A quorum answered a request that we sent less than `Settings.read_lease` ago. Each of those servers votes for no other
+#   server for at least `Settings.voters_hold` (`Node.is_bound`). This requires that the clocks of two servers differ in speed by less than
+#   CLOCK_MARGIN. Votes after a leadership transfer ignore leases, and the offer to take over may arrive late. So a leader that has made
+#   such an offer no longer uses its lease.
 
 
 def ask_read(node: Node, context: object, lease: bool) -> None:
-    """Confirm a read at once if the caller accepts the lease and there is one. Otherwise the read waits for the next round."""
+    """Confirm a read by the lease if allowed and valid, or queue it for a round."""
     if lease and serves(node) and lease_holds(node):
         node.counters["reads_by_lease"] += 1
         node.reads.confirmed.append(ReadConfirmed(context, node.commit, by_lease=True))
@@ -466,7 +500,7 @@ def ask_read(node: Node, context: object, lease: bool) -> None:
 
 
 def advance_reads(node: Node) -> None:
-    """End the round if a quorum has answered it, and begin the next one if reads wait."""
+    """End the round if a quorum has answered, and begin the next if reads wait."""
     reads = node.reads
     while True:
         if reads.asked:
@@ -484,7 +518,7 @@ def advance_reads(node: Node) -> None:
 
 
 def send_read_round(node: Node) -> None:
-    """Send a heartbeat to each follower to which no request was sent since the round began."""
+    """Send a heartbeat to each follower that has had no request in this round."""
     for progress in node.followers.values():
         if progress.connected and progress.round_sent < node.reads.round:
             _send_heartbeat(node, progress)
@@ -499,14 +533,17 @@ def lease_holds(node: Node) -> bool:
 
 
 def lease_until(node: Node) -> float:
-    """Return the time before which no other server can be elected, or minus infinity if this server has no lease."""
+    """Return the time before which no other server can be elected, or `NEVER`."""
     if node.role is not Role.LEADER or node.reads.lease_void:
         return NEVER
     return of_quorum(node, node.now, lambda progress: progress.answered, NEVER) + node.settings.read_lease
 
 
 def serves(node: Node) -> bool:
-    """Return whether this server leads and has committed an entry of this leadership. It then knows all entries that earlier leaders acknowledged."""
+    """Return whether this server leads and has committed an entry of this leadership.
+
+    It then knows all entries that earlier leaders acknowledged.
+    """
     return node.role is Role.LEADER and node.commit >= node.first_of_leadership
 
 
@@ -514,7 +551,11 @@ def serves(node: Node) -> bool:
 
 
 def begin_transfer(node: Node, target: str | None) -> None:
-    """Hand leadership to `target`, or to the best prepared voter if `target` is None (Raft thesis, 3.10). Raises UnknownServer."""
+    """Hand leadership to `target`, or to the best prepared voter (Raft thesis, 3.10).
+
+    Raises:
+        UnknownServer: `target` is not one of the other voters, or there are none.
+    """
     voters = [node.followers[server.id] for server in node.other_voters() if target in (None, server.id)]
     if not voters:
         raise UnknownServer(target or "", "voter other than this server")
@@ -527,7 +568,10 @@ def _hand_over(node: Node, heir: Progress) -> None:
 
 
 def try_transfer(node: Node, transfer: Transfer) -> None:
-    """Ask the target to campaign once it has the whole log, and all entries are committed. So a transfer leaves no publish with an unknown outcome."""
+    """Ask the target to campaign once it has the whole log, and that is committed.
+
+    This way a transfer leaves no publish with an unknown outcome.
+    """
     progress = node.followers.get(transfer.target)
     if progress is None or progress.removal_index:
         _fail_transfer(node, transfer, "it left the configuration")
@@ -550,7 +594,7 @@ def _fail_transfer(node: Node, transfer: Transfer, reason: str) -> None:
 
 
 def hand_over_for_room(node: Node) -> None:
-    """Hand leadership to a voter with enough disk space, because this server is short of it."""
+    """Hand leadership to a voter with enough disk space, if there is one."""
     heirs = [
         progress
         for server in node.other_voters()

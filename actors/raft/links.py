@@ -1,7 +1,7 @@
 """The connections of a Raft server to its peers.
 
-There is one `RaftPeer` for each server that the core wants to reach. The threads of these connections send messages to the Raft actor. Each message has the
-number of its connection, so that the actor can ignore messages from a connection that was replaced.
+There is one `RaftPeer` for each server that the core wants to reach. The threads of these connections send messages to the Raft actor. Each
+message has the number of its connection, so that the actor can ignore messages from a connection that was replaced.
 """
 
 from __future__ import annotations
@@ -25,7 +25,12 @@ CLOSE_PATIENCE: Final = 2.0  # seconds
 
 
 class _Link(NamedTuple):
-    """The connection to one peer. `number` identifies the connection in its messages. `address` is the peer's address in the configuration."""
+    """The connection to one peer.
+
+    Attributes:
+        number: Identifies the connection in its messages.
+        address: The peer's address in the configuration.
+    """
 
     number: int
     address: str
@@ -49,9 +54,12 @@ class Links:
         self.unsent = 0
 
     def reconcile(self, wanted: Sequence[Server]) -> list[str]:
-        """Connect to new and moved servers, and disconnect from all others that are not in `wanted`. Returns the ids of the peers that were disconnected.
+        """Connect to the servers in `wanted`, and close all other connections.
 
-        A go-cluster leader accepts any text as the address of a new server. A server with an invalid address is treated like one that is offline.
+        A go-cluster leader accepts any text as the address of a new server. We treat a server with an invalid address as offline.
+
+        Returns:
+            The ids of the peers whose connection was closed, because they left or moved.
         """
         addresses = {server.id: server.address for server in wanted}
         self._keep_moved(addresses)
@@ -82,19 +90,22 @@ class Links:
                 self._links[peer] = link._replace(address=wanted)
 
     def elsewhere(self, addresses: dict[str, str]) -> None:
-        """Set the addresses that gossip reports for peers, by id. Connections alternate between these and the configured addresses. All must be valid."""
+        """Set the addresses that gossip reports for peers, by id. All must be valid.
+
+        Connection attempts alternate between these and the configured addresses.
+        """
         self._elsewhere = addresses
         for peer, link in self._links.items():
             link.peer.also_at(addresses.get(peer, ""))
 
     def seen(self, peer: str) -> None:
-        """Connect to a peer at once, without waiting for its back-off, because gossip has found it alive."""
+        """Skip the back-off and connect at once to a peer that gossip has found alive."""
         link = self._links.get(peer)
         if link is not None:
             link.peer.seen()
 
     def where(self, peer: str) -> str:
-        """Return the address of the current connection to a peer, or "" if it is not connected."""
+        """Return the address at which a peer is connected, or "" if it is not."""
         link = self._links.get(peer)
         return str(link.peer.address) if link is not None and link.peer.connected else ""
 
@@ -104,7 +115,11 @@ class Links:
         return link is not None and link.number == number
 
     def send(self, send: Send) -> None:
-        """Send a request. If there is no connection, the Raft actor gets a `PeerResponse` with the response None."""
+        """Send a request.
+
+        If the connection is down, the Raft actor gets a `PeerResponse` with the response None. A peer without a link gets no request, and
+        the actor no response.
+        """
         request = send.request
         link = self._links.get(send.peer)
         sent = False
@@ -126,7 +141,10 @@ class Links:
         return total
 
     def close(self) -> None:
-        """Close all connections at the same time. Waits for at most `CLOSE_PATIENCE` seconds, since a name lookup can hang."""
+        """Close all connections in parallel.
+
+        Waits for at most `CLOSE_PATIENCE` seconds, since a name lookup can hang.
+        """
         until = time.monotonic() + CLOSE_PATIENCE
         closing = [self._close(link) for link in self._links.values()]
         self._links.clear()

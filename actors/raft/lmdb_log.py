@@ -1,8 +1,8 @@
 """The Raft log on disk, in LMDB.
 
-The environment has three tables. `log` has the entries by index. `configurations` has a second copy of the configuration entries. This way the configuration in
-force is found at once, and a compaction can keep the one at the start of the log. `meta` has everything else. The first and last positions of the log are in
-memory, so an append reads nothing. Damaged records are never repaired here, because this server may have acknowledged them (see `recovery.salvage`).
+The table `log` has the entries by index. `configurations` has a copy of the configuration entries, so that a lookup is fast and a
+compaction can keep the one in force. `meta` has everything else. The first and last positions are in memory, so an append reads nothing.
+This module never repairs damaged records, because this server may have acknowledged them (see `recovery.salvage`).
 """
 
 from __future__ import annotations
@@ -252,7 +252,10 @@ class LmdbLog(LmdbStore):
         return self._entry(index, transaction.get(index_key(index), db=self._log))
 
     def _absent(self, transaction: Transaction, index: int) -> KeyError | StorageError:
-        """Return the error for a missing entry: KeyError if another thread has just truncated or compacted the log, StorageError if the entry was lost."""
+        """Return the error for a missing entry.
+
+        That is KeyError if another thread has just truncated or compacted the log, and StorageError if the entry was lost.
+        """
         cursor = transaction.cursor(db=self._log)
         if index < self._first or not cursor.last() or index > key_index(cursor.key()):
             return KeyError(f"entry {index}: the log holds {self._first}..{self._end[0]}")
@@ -260,7 +263,7 @@ class LmdbLog(LmdbStore):
 
 
 def _seek_below(cursor: Cursor, index: int) -> bool:
-    """Move the cursor to the last record below `index`. Returns False if there is no such record."""
+    """Move the cursor to the last record below `index`. Returns False if none exists."""
     found: bool = cursor.prev() if cursor.set_range(index_key(index)) else cursor.last()
     return found
 

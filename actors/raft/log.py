@@ -1,7 +1,7 @@
 """The interface of the Raft log, and an implementation in memory.
 
-`LmdbLog` implements the same interface on disk, and tests/unit/test_raft_log_contract.py tests both. The core reads the log through `LogReader`. Only
-the Raft actor writes it.
+`LmdbLog` implements the same interface on disk, and tests/unit/test_raft_log_contract.py tests both. The core reads the log through
+`LogReader`. Only the Raft actor writes it.
 """
 
 from __future__ import annotations
@@ -15,13 +15,17 @@ import attrs
 from coterie.proto.raft_codec import decode_configuration
 from coterie.proto.raft_messages import CONFIGURATION, Configuration, Entry
 
-# `clusterctl recover` writes a configuration entry whose term is this much higher than that of the last entry. No election reaches such a term.
+# `clusterctl recover` writes a configuration entry whose term is this much above that of the last entry. No election reaches such a term.
 FORCED_TERMS: Final = 1 << 20
 
 
 @attrs.define(frozen=True)
 class HardState:
-    """The state that a server must never forget (Raft paper, figure 2): its term, and the server that it voted for in this term, or ""."""
+    """The state that a server must never forget (Raft paper, figure 2).
+
+    Attributes:
+        voted_for: The server that got this server's vote in `term`, or "".
+    """
 
     term: int = 0
     voted_for: str = ""
@@ -29,7 +33,7 @@ class HardState:
 
 @attrs.define(frozen=True)
 class SnapshotMark:
-    """The end of a snapshot: its last entry, and the configuration in force at that entry."""
+    """The last entry of a snapshot, and the configuration in force at that entry."""
 
     index: int
     term: int
@@ -51,7 +55,10 @@ class Doubt:
 
 
 class LogReader(Protocol):
-    """The readable part of the log, from `first_index` to `last_index`. In an empty log, `last_index` is `first_index - 1`."""
+    """The readable part of the log, from `first_index` to `last_index`.
+
+    In an empty log, `last_index` is `first_index - 1`.
+    """
 
     @property
     def first_index(self) -> int: ...
@@ -60,7 +67,9 @@ class LogReader(Protocol):
     def last_index(self) -> int: ...
 
     def term(self, index: int) -> int:
-        """Return the term of an entry, or of the entry before `first_index`. The term at index 0 is 0.
+        """Return the term of an entry, or of the entry before `first_index`.
+
+        The term at index 0 is 0.
 
         Raises:
             KeyError: The log does not have the entry.
@@ -69,7 +78,9 @@ class LogReader(Protocol):
         ...
 
     def entries(self, first: int, last: int, max_bytes: int) -> list[Entry]:
-        """Return the entries from `first` to `last`. The result ends early with the entry that reaches `max_bytes` of data.
+        """Return the entries from `first` to `last`.
+
+        The result ends early with the entry that reaches `max_bytes` of data.
 
         Raises:
             KeyError: The log does not have all of them, or `last` is below `first`.
@@ -94,7 +105,7 @@ class RaftLog(LogReader, Protocol):
         ...
 
     def configuration(self) -> tuple[int, Configuration]:
-        """Return the index and the content of the latest configuration, or 0 and an empty configuration if there is none."""
+        """Return the latest configuration with its index, or 0 and an empty one."""
         ...
 
     def configuration_before(self, index: int) -> tuple[int, Configuration]:
@@ -123,7 +134,9 @@ class RaftLog(LogReader, Protocol):
         ...
 
     def compact(self, index: int) -> None:
-        """Remove the entries up to `index` in one transaction, but keep the term at `index` and the configuration in force there.
+        """Remove the entries up to `index` in one transaction.
+
+        The log keeps the term at `index` and the configuration in force there.
 
         Raises:
             ValueError: The log ends before `index`.
@@ -131,7 +144,7 @@ class RaftLog(LogReader, Protocol):
         ...
 
     def reset(self, mark: SnapshotMark) -> None:
-        """Replace all entries with the end of a snapshot, in one transaction. The hard state stays."""
+        """Atomically replace all entries with a snapshot's mark. The hard state stays."""
         ...
 
     def close(self) -> None: ...

@@ -1,7 +1,7 @@
 """The records of the Raft log on disk (docs/formats.md, "Raft log").
 
-The functions for entries run for every entry, so they also handle the checksum of `lmdb_env.seal`. The other functions pack and unpack only the body of a record.
-Numbers are big-endian, so that the keys sort in the order of the indexes.
+`pack_entries` and `unpack_records` run for every entry, so for speed they also handle the checksum of `lmdb_env.seal`. The other functions
+pack and unpack only the body of a record. Numbers are big-endian, so that the keys sort in the order of the indexes.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def _check_version(version: int) -> None:
 
 
 def pack_entries(entries: Iterable[Entry], first: int) -> list[tuple[bytes, bytes]]:
-    """Return the records (key, value) of consecutive entries, which must begin at index `first`.
+    """Return the records (key, value) of consecutive entries from index `first` on.
 
     Raises:
         ValueError: There is a gap, or a field is too long for the format.
@@ -87,7 +87,11 @@ def pack_entries(entries: Iterable[Entry], first: int) -> list[tuple[bytes, byte
 
 
 def unpack_entry(index: int, body: bytes) -> Entry:
-    """Return the entry in the body of a record. Raises ValueError or struct.error if the format is unknown."""
+    """Return the entry in the body of a record.
+
+    Raises:
+        ValueError, struct.error: The format is unknown.
+    """
     flags, kind, appended_length, extensions_length, term = _HEAD.unpack_from(body)
     _check_version(flags & 0x0F)
     start = _HEAD.size + appended_length
@@ -99,9 +103,12 @@ def unpack_entry(index: int, body: bytes) -> Entry:
 
 
 def unpack_records(records: Iterable[tuple[bytes, bytes]], first: int, last: int, max_bytes: int) -> list[Entry]:
-    """Return the entries of consecutive records, beginning at index `first`. Raises Damaged.
+    """Return the entries of consecutive records, beginning at index `first`.
 
     The result ends with `last`, with the entry that reaches `max_bytes` of data, or before a missing record.
+
+    Raises:
+        Damaged: A record has a wrong checksum or an unknown format.
     """
     crc32, pack_index, pack_crc, unpack_head, size_of_head = zlib.crc32, _INDEX.pack, _CRC.pack, _HEAD.unpack_from, _HEAD.size
     entries: list[Entry] = []
@@ -145,7 +152,7 @@ def pack_snapshot(index: int, term: int) -> bytes:
 
 
 def pack_mark(mark: SnapshotMark) -> bytes:
-    """Pack the end of a snapshot. The state machine stores the result when it installs the snapshot."""
+    """Pack the end of a snapshot, for the state machine to store on installation."""
     return _MARK.pack(_VERSION, mark.index, mark.term, mark.configuration_index) + encode_configuration(mark.configuration)
 
 

@@ -23,9 +23,9 @@ class Propose:
     """Ask the Raft actor to append `data` as one entry.
 
     Attributes:
-        context: Any object. The Raft actor returns it with the entry in `Committed`, in `Appended` if `want_appended` is set, or in `ProposalsFailed`. Without a
-            context, the reply to an `ask` is the index of the committed entry.
-        term: Refuse the proposal with NotLeader if the current term is a different one. This keeps proposals in order. 0: accept the proposal in any term.
+        context: Any object. The Raft actor returns it with the entry in `Committed`, in `Appended` if `want_appended` is set, or in
+            `ProposalsFailed`. Without a context, the reply to an `ask` is the index of the committed entry.
+        term: Refuse the proposal with NotLeader if the current term differs. This keeps proposals in order. 0 accepts any term.
         extensions: Extra data that is stored with the entry: the context of a trace.
         needs_room: Refuse the proposal with DiskFull while too many voters are short of disk space. False for requests that free space.
     """
@@ -61,7 +61,7 @@ class Committed:
 
 
 class EntriesApplied:
-    """Tells the Raft actor the index of the last entry that the state machine has applied."""
+    """Tells the Raft actor that the state machine has applied the log up to `index`."""
 
     __slots__ = ("index",)
 
@@ -70,7 +70,11 @@ class EntriesApplied:
 
 
 class Appended:
-    """Tells the publisher that the leader has stored these proposals on its own disk. `items` are pairs (context, index)."""
+    """Tells the publisher that these proposals are on the leader's own disk.
+
+    Attributes:
+        items: Pairs (context, index).
+    """
 
     __slots__ = ("items",)
 
@@ -96,8 +100,12 @@ class ChangeQuorum:
     """Ask the Raft actor to change the quorum. The reply is True.
 
     Attributes:
-        kind: "join" (add a learner, and make it a voter when it has caught up), "learn" (add a learner), "promote" (make a learner a voter when it has caught up),
-            "leave" (remove a server) or "move" (change the address of a server).
+        kind: One of
+            "join": Add a learner, and make it a voter when it has caught up.
+            "learn": Add a learner.
+            "promote": Make a learner a voter when it has caught up.
+            "leave": Remove a server.
+            "move": Change the address of a server.
     """
 
     kind: Literal["join", "learn", "promote", "leave", "move"]
@@ -108,17 +116,20 @@ class ChangeQuorum:
 
 @attrs.define(frozen=True)
 class TakeOver:
-    """Tell the Raft actor to replace the leader `leader_id`, a go-cluster node that accepts no publishes. Has no effect if this node must not campaign."""
+    """Tell the Raft actor to replace a go-cluster leader, which accepts no publishes.
+
+    Has no effect if this node must not campaign.
+    """
 
     leader_id: str
 
 
 @attrs.define(frozen=True)
 class Bootstrap:
-    """Tell the Raft actor to form a new cluster with these voters, including this server. Has no effect if this server already has Raft state.
+    """Tell the Raft actor to form a new cluster, unless it already has Raft state.
 
     Attributes:
-        servers: Pairs (id, Raft address).
+        servers: The voters, including this server, as pairs (id, Raft address).
     """
 
     servers: tuple[tuple[str, str], ...]
@@ -126,12 +137,17 @@ class Bootstrap:
 
 @attrs.define(frozen=True)
 class FoundingAgreed:
-    """Tell the Raft actor that this node has agreed to let another node form a new cluster, and has stored that. An empty server may then vote."""
+    """Tell the Raft actor that this node lets another node form a new cluster.
+
+    Send this after the agreement is on disk. An empty server may then vote.
+    """
 
 
 @attrs.define(frozen=True)
 class PeersElsewhere:
-    """Tell the Raft actor which servers have a different address in gossip than in the configuration. The actor then tries both addresses.
+    """Tell the Raft actor which servers have another address in gossip.
+
+    The actor then tries both that address and the one in the configuration.
 
     Attributes:
         addresses: server id -> Raft address in gossip.
@@ -142,7 +158,7 @@ class PeersElsewhere:
 
 @attrs.define(frozen=True)
 class PeerSeen:
-    """Tell the Raft actor that gossip has found this server alive, so that the actor connects to it at once."""
+    """Tell the Raft actor to connect at once to a server that gossip found alive."""
 
     id: str
 
@@ -160,7 +176,10 @@ class ServerView:
 
 @attrs.define(frozen=True)
 class RaftView:
-    """The state of the Raft actor. The actor sends it to the supervisor when role, term, leader or configuration change, and as the reply to `GetRaftView`."""
+    """The state of the Raft actor, and the reply to `GetRaftView`.
+
+    The actor also sends it to the supervisor when the role, term, leader or configuration changes.
+    """
 
     role: str = "follower"
     term: int = 0
@@ -184,7 +203,9 @@ class RaftView:
 
 @attrs.define(frozen=True)
 class ReadIndex:
-    """Ask the Raft actor for a ReadPoint, which proves that this node still leads. Raises NotLeader.
+    """Ask the Raft actor for a ReadPoint, which proves that this node still leads.
+
+    The request fails with NotLeader if this node does not lead.
 
     Attributes:
         lease: Whether the leader's lease is enough as a proof. Otherwise a quorum must confirm the leader after this request.
@@ -198,8 +219,8 @@ class Leadership:
 
     Attributes:
         term: The term of this leadership.
-        until: The monotonic time before which no other server can be elected. The Raft actor sets it to 0 when the leadership ends early or is offered to another
-            server.
+        until: The monotonic time before which no other server can be elected. The Raft actor sets it to 0 when the leadership ends early or
+            is offered to another server.
     """
 
     __slots__ = ("term", "until")
@@ -209,7 +230,12 @@ class Leadership:
 
 
 class ReadPoint(NamedTuple):
-    """Says that the log up to `index` contains everything that was acknowledged before the `ReadIndex`. `by_lease`: whether the lease was the proof."""
+    """The reply to `ReadIndex`.
+
+    Attributes:
+        index: The log up to this index contains everything that was acknowledged before the request.
+        by_lease: Whether the lease was the proof of leadership.
+    """
 
     index: int  # type: ignore[assignment]  # tuple.index() is never wanted here
     by_lease: bool
@@ -223,7 +249,7 @@ class GetRaftView:
 
 @attrs.define(frozen=True)
 class TakeSnapshot:
-    """Ask the publisher for a Snapshot of the current state machine. This may take long.
+    """Ask the publisher for a Snapshot of the state machine. This can be slow.
 
     Attributes:
         peer: The server that will receive the snapshot. Gossip tells whether it needs the form of go-cluster.
@@ -253,11 +279,12 @@ class Snapshot:
 
 @attrs.define(frozen=True)
 class InstallSnapshot:
-    """Ask the publisher to replace the state machine with a snapshot, which ends with the entry (index, term).
+    """Ask the publisher to replace the state machine with a snapshot.
 
     The reply is True when the snapshot is on disk. An InvalidRequest says what is wrong with the content. The publisher closes the file.
 
     Attributes:
+        index, term: The last entry that the snapshot contains.
         mark: The encoded SnapshotMark, which is stored together with the snapshot.
     """
 
@@ -269,13 +296,14 @@ class InstallSnapshot:
 
 @attrs.define(frozen=True)
 class InstallRoster:
-    """Ask the publisher to replace only the roster with the snapshot of a go-cluster node, which ends with the entry (index, term).
+    """Ask the publisher to replace only the roster with a go-cluster snapshot.
 
-    Such a snapshot contains no topics, so these stay as they are. The records between the last applied entry and `index` remain unknown, and the publisher tells
-    delivery about this gap. The reply is the same as for `InstallSnapshot`.
+    Such a snapshot contains no topics, so the topics stay as they are. The records between the last applied entry and `index` remain
+    unknown, and the publisher tells delivery about this gap. The reply is the same as for `InstallSnapshot`.
 
     Attributes:
         document: The content of the snapshot.
+        index, term: The last entry that the snapshot contains.
         mark: The encoded SnapshotMark, which is stored together with the roster.
         after: The index up to which the state machine must apply entries first, because this server's log still has them.
     """
@@ -289,12 +317,15 @@ class InstallRoster:
 
 @attrs.define(frozen=True)
 class MakeDurable:
-    """Ask the publisher for the index up to which the state machine survives a power failure."""
+    """Ask the publisher up to which index the state machine survives a power failure."""
 
 
 @attrs.define(frozen=True)
 class GetRaftReport:
-    """Ask the supervisor for the RaftReport of this node. The supervisor gets most of it from the Raft actor. Only a leader knows the state of the others."""
+    """Ask the supervisor for the RaftReport of this node.
+
+    The supervisor gets most of it from the Raft actor. Only a leader knows the state of the other servers.
+    """
 
 
 @attrs.define(frozen=True)
@@ -302,8 +333,11 @@ class ServerReport:
     """One server of the configuration, as the reporting node knows it.
 
     Attributes:
-        state: For the reporting node: its role. For a leader's follower: "probe" (the leader searches for the last common entry), "replicate", "snapshot" (the
-            follower needs compacted entries) or "unreachable" (it is not connected, or has not answered for the length of a lease). "" if unknown.
+        state: The role of the reporting node, or "" if the state is unknown. For a leader's follower, one of
+            "probe": The leader searches for the last common entry.
+            "replicate": The logs match.
+            "snapshot": The follower needs compacted entries.
+            "unreachable": The follower is not connected, or has not answered for the length of a lease.
         lag: How many entries of the leader's log the server lacks. None if unknown.
         last_contact: The age, in seconds, of the latest request that the server answered.
         leaving: Whether the server was removed from the configuration, but does not know that yet.
@@ -322,7 +356,10 @@ class ServerReport:
 
 
 class DiskTimes(NamedTuple):
-    """How long the synced transactions of the Raft log have taken since the start, in seconds. `median` and `p99` are upper bounds."""
+    """Durations of the Raft log's synced transactions since the start, in seconds.
+
+    `median` and `p99` are upper bounds.
+    """
 
     count: int = 0  # type: ignore[assignment]  # the field; tuple.count() is never wanted here
     mean: float = 0.0
@@ -380,7 +417,13 @@ class PeerRequest(NamedTuple):
 
 
 class PeerResponse(NamedTuple):
-    """The response to a request, with the token of that request. `response` is None if there was none. `link` is the number of the connection."""
+    """A peer's response to a request.
+
+    Attributes:
+        link: The number of the connection.
+        token: The token of the request.
+        response: None if the peer did not answer.
+    """
 
     peer: str
     link: int
@@ -399,7 +442,7 @@ class PeerDisconnected(NamedTuple):
 
 
 class NewcomerIdentified(NamedTuple):
-    """Tells the Raft actor which id the server at an address has sent (see `QuorumChange`), or why it sent none."""
+    """Tells the Raft actor which id a server sent for a `QuorumChange`, or the error."""
 
     change: QuorumChange
     header: Header | None
@@ -407,7 +450,10 @@ class NewcomerIdentified(NamedTuple):
 
 
 class SnapshotArrived(NamedTuple):
-    """Tells the Raft actor that the leader's snapshot is in `content`, or is still arriving there. If `content` is None, `problem` says why."""
+    """Tells the Raft actor that the leader's snapshot has arrived, or is arriving.
+
+    If `content` is None, `problem` says why.
+    """
 
     handle: ReplyHandle
     request: SnapshotRequest
@@ -416,7 +462,10 @@ class SnapshotArrived(NamedTuple):
 
 
 class SnapshotSent(NamedTuple):
-    """Tells the Raft actor that a snapshot up to entry `index` was sent to `peer`. `answer` is None if the peer did not answer."""
+    """Tells the Raft actor that a snapshot up to entry `index` was sent to `peer`.
+
+    `answer` is None if the peer did not answer.
+    """
 
     peer: str
     token: SnapshotToken
@@ -425,7 +474,10 @@ class SnapshotSent(NamedTuple):
 
 
 class SetSink(NamedTuple):
-    """Tells the Raft actor that `ref` is the state machine, which receives Committed, Appended and ProposalsFailed from now on."""
+    """Tells the Raft actor which actor is the state machine.
+
+    `ref` receives Committed, Appended and ProposalsFailed from now on.
+    """
 
     ref: Ref[StateMachineMessage]
 

@@ -1,8 +1,8 @@
 """The state of one Raft server, and the changes of its role.
 
-All state is in one mutable object, like the table in figure 2 of the Raft paper. The functions in `election`, `leader` and `follower` change it. They add the
-messages to send and the events to report to its output fields, which `RaftCore.ready` collects. The role changes only in `become_follower`,
-`leader.become_leader` and at the start of an election.
+All state is in one mutable object, like the table in figure 2 of the Raft paper. The functions in `election`, `leader` and `follower`
+change it. They add the messages to send and the events to report to its output fields, which `RaftCore.ready` collects. The role changes
+only in `become_follower`, `leader.become_leader` and at the start of an election.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ class Storing(NamedTuple):
 
 
 class Node:
-    """The whole state of a Raft server. `now` is the time that the latest call passed in."""
+    """The whole state of a Raft server. `now` is the time of the latest call."""
 
     def __init__(
         self,
@@ -102,10 +102,8 @@ class Node:
         self.commit = 0
         self.committed_at = now  # when `commit` last advanced
         self.storing: deque[Storing] = deque()
-        self.standstill = (
-            float("-inf"),
-            float("-inf"),
-        )  # start and end of the latest time in which the caller waited for its disk and read no messages
+        # Start and end of the latest period in which the caller waited for its disk and read no messages.
+        self.standstill = (float("-inf"), float("-inf"))
 
         # Doubt: see the module `doubt`.
         self.doubt = doubt
@@ -132,7 +130,7 @@ class Node:
         self.leader_seen = now  # when we last heard a leader, or led ourselves
         self.leader_lost = (0, "")  # the term of the last leadership whose end this server saw, and why it ended
         self.leader_disconnected_at: float | None = None
-        # See `is_bound`. An earlier process of this server may have answered a leader just before it ended, and we don't know when that was.
+        # See `is_bound`. An earlier process of this server may have answered a leader just before it ended, at a time that we don't know.
         has_lived = hard_state.term > 0 or log.last_index > 0
         self.bound_until = now + settings.voters_hold if has_lived else float("-inf")
 
@@ -197,10 +195,10 @@ class Node:
 
     @property
     def may_campaign(self) -> bool:
-        """Whether this server is a voter, or was one until an entry that it does not know to be committed.
+        """Whether this server is a voter, or was one until a possibly uncommitted entry.
 
-        Until that entry is committed, other voters may need this server's vote. But this server votes for nobody whose log lacks the entry, so it may be the only
-        one that can win the election (Raft thesis, 4.2.2).
+        Until that entry is committed, other voters may need this server's vote. But this server votes for nobody whose log lacks the entry,
+        so it may be the only one that can win the election (Raft thesis, 4.2.2).
         """
         return self.configurations.has_voter(self.me.id)
 
@@ -212,9 +210,10 @@ class Node:
     def decides_alone(self) -> bool:
         """Whether this server alone is a quorum, and can be sure of that.
 
-        When a server that lost its log is added again, it first receives the beginning of the log. The configuration there may list it as the only voter. If it
-        elected itself then, it would commit a second history. The term shows the difference. A server that decides alone has voted for itself in its current term,
-        or has an entry of that term. A server that is catching up has the later term of its leader, and only older entries.
+        When a server that lost its log is added again, it first receives the beginning of the log. The configuration there may list it as
+        the only voter. If it elected itself then, it would commit a second history. The term shows the difference. A server that decides
+        alone has voted for itself in its current term, or has an entry of that term. A server that is catching up has the later term of its
+        leader, and only older entries.
         """
         if not self.is_voter or self.quorum > 1 or self.doubt is not None:
             return False
@@ -222,11 +221,11 @@ class Node:
 
     @property
     def is_outgrown(self) -> bool:
-        """Whether this server elected itself, and then learned that it is a voter in a larger cluster.
+        """Whether this server elected itself, but is a voter in a larger cluster.
 
-        Its log and the log of that cluster may have different entries with the same index and term. So it must follow no leader until its log is removed. A server
-        whose log was emptied or damaged may also be the only voter in its configuration. But such a server has not voted for itself since its doubt began, and
-        must catch up.
+        Its log and the log of that cluster may have different entries with the same index and term. So it must follow no leader until its
+        log is removed. A server whose log was emptied or damaged may also be the only voter in its configuration. But such a server has not
+        voted for itself since its doubt began, and must catch up.
         """
         if self.doubt is None or self.voted_for != self.me.id or self.term <= self.doubt.term:
             return False
@@ -236,14 +235,20 @@ class Node:
         return [server for server in self.configuration.voters() if server.id != self.me.id]
 
     def server_of(self, header: Header) -> Server:
-        """Return the server that sent a message. hashicorp/raft before 1.5 sends no id, so we find such a server by its address."""
+        """Return the server that sent a message.
+
+        hashicorp/raft before 1.5 sends no id, so we find such a server by its address.
+        """
         known = self.configuration.get(header.id)
         if known is None and not header.id:
             known = next((server for server in self.configuration.servers if server.address == header.address), None)
         return Server(known.id, header.address or known.address, known.suffrage) if known else Server(header.id, header.address)
 
     def leader_is_alive(self) -> bool:
-        """Return whether a leader was heard within the *shortest* election timeout (Raft thesis, 4.2.3). If so, no other server gets a vote."""
+        """Return whether we heard a leader within the *shortest* election timeout.
+
+        If so, no other server gets our vote (Raft thesis, 4.2.3).
+        """
         if self.role is Role.LEADER:
             return True
         if self.leader is None:
@@ -253,9 +258,10 @@ class Node:
         return self.now - self.last_contact < self.settings.heartbeat_timeout
 
     def is_bound(self) -> bool:
-        """Return whether a leader's lease may still rely on an answer from this server. If so, this server votes for no other, unless the leader hands over.
+        """Return whether a leader's lease may still rely on an answer from this server.
 
-        This also applies after this server hears of a later term, and for `voters_hold` after each start of a server that has Raft state.
+        If so, this server votes for no other, unless the leader hands over. This also applies after this server hears of a later term, and
+        for `voters_hold` after each start of a server that has Raft state.
         """
         return self.now < self.bound_until
 
@@ -265,7 +271,7 @@ class Node:
     # -- changes -----------------------------------------------------------------------------------------------------------------
 
     def remember(self, server: str, position: tuple[int, int]) -> None:
-        """Record the position (term, index) at which `server` was seen, if it is higher than the known one."""
+        """Record the highest position (term, index) at which `server` was seen."""
         if position[1] and position > self.seen.get(server, (0, 0)):
             self.seen[server] = position
 
@@ -274,7 +280,10 @@ class Node:
         return self.last_number
 
     def spread(self, timeout: float) -> float:
-        """Return a random time in [timeout, 2 timeout), which makes split votes rare (Raft paper, 5.2)."""
+        """Return a random time in [timeout, 2 * timeout).
+
+        This makes split votes rare (Raft paper, 5.2).
+        """
         return timeout * (1.0 + self.random.random())
 
     def reset_election_timer(self) -> None:
@@ -303,7 +312,10 @@ class Node:
             self.leader_lost = (self.leader_term, f"{self.leader.id} {reason}")
 
     def become_follower(self, term: int, leader: Server | None, reason: str) -> None:
-        """Enter `term` as a follower (Raft paper, figure 2, all servers). `term` must not be lower than the current term."""
+        """Enter `term` as a follower (Raft paper, figure 2, all servers).
+
+        `term` must not be lower than the current term.
+        """
         alone = self.decides_alone and leader is None
         if self.role is Role.LEADER:
             self._lose_leadership(reason)
@@ -331,7 +343,7 @@ class Node:
         self.abandon_contexts(self.commit)
 
     def abandon_contexts(self, committed: int) -> None:
-        """Give up the proposals after index `committed`. `Ready.abandoned` will return their contexts."""
+        """Move the contexts of proposals after index `committed` to `Ready.abandoned`."""
         keep = max(0, committed - self.contexts_from + 1)
         self.abandoned += [context for context in self.contexts[keep:] if context is not None]
         del self.contexts[keep:]

@@ -1,7 +1,8 @@
-"""What a leader knows about one follower.
+"""The leader's record of one follower.
 
-A `Progress` belongs to a *session*, which is one connection during one leadership and one membership of the follower. The token of each request has the
-number of the session, and the core drops answers from other sessions. So a late answer can never change `match` (etcd-io/raft issue 349).
+A `Progress` belongs to a *session*, which is one connection during one leadership and one membership of the follower. The token of each
+request has the number of the session, and the core drops answers from other sessions. So a late answer can never change `match`
+(etcd-io/raft issue 349).
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ class Progress:
         self.id, self.address = peer, address
         self.contact = now  # when we sent the latest request that the follower answered; before the first answer: when this progress began
         self.answered = float("-inf")  # when we sent the latest request that the follower answered without doubt; leases rely on it
-        self.heard = now  # when the latest answer arrived
+        self.heard = now  # when the latest answer without doubt arrived
         self.room = 0  # the follower's disk space according to its latest answer: 0 (enough), LOW or FULL
         self.full_since = math.inf  # when the follower reported FULL
         self.proof = (0, 0)  # (token, index): the doubt with this token can end when the entry at this index is committed
@@ -75,7 +76,10 @@ class Progress:
         return self.doubt > 0
 
     def probe(self, next_index: int) -> None:
-        """Return to one request at a time. The answers to earlier requests can still increase `match`, but do not change `next`."""
+        """Return to one request at a time.
+
+        The answers to earlier requests can still increase `match`, but do not change `next`.
+        """
         self.state = ProgressState.PROBE
         self.next = max(next_index, self.match + 1)
         self.epoch += 1
@@ -85,10 +89,10 @@ class Progress:
         self.optimistic = False
 
     def advanced(self, match: int) -> bool:
-        """Record that the follower has everything up to `match` on its disk. Returns True if that is new.
+        """Record that the follower has stored up to `match`. Returns True if that is new.
 
-        A probe succeeds when `match` reaches the index before `next`. The answer to a heartbeat may confirm only what we already
-        knew. In that case the probe continues.
+        A probe succeeds when `match` reaches the index before `next`. The answer to a heartbeat may confirm only what we already knew. In
+        that case the probe continues.
         """
         news = match > self.match
         if news:
@@ -103,7 +107,10 @@ class Progress:
         return news
 
     def has_room(self, room: int, now: float) -> None:
-        """Record the disk space that the follower reports. If its disk is no longer full, it can get a snapshot at once."""
+        """Record the disk space that the follower reports.
+
+        If its disk is no longer full, it can get a snapshot at once.
+        """
         if room == FULL:
             self.full_since = min(self.full_since, now)
         elif self.room == FULL:
@@ -115,14 +122,17 @@ class Progress:
         self.backoff = min(self.backoff * 2, MAX_BACKOFF)
 
     def snapshot_installed(self, index: int, now: float) -> None:
-        """Record that the follower has installed a snapshot up to `index`, and probe for the end of its log."""
+        """Record that the follower installed a snapshot up to `index`, and probe again."""
         self.full_since = max(self.full_since, now)
         self.snapshot_backoff = INITIAL_SNAPSHOT_BACKOFF
         self.match = max(self.match, index)
         self.probe(self.match + 1)
 
     def back_off_snapshot(self, now: float) -> None:
-        """Set the time of the next attempt. As long as the follower's disk is full, snapshots take only a small share of the time."""
+        """Set the time of the next snapshot attempt.
+
+        While the follower's disk is full, snapshots take only a small share of the time.
+        """
         took = now - self.snapshot_began if self.room == FULL else 0.0
         self.retry_at = now + max(self.snapshot_backoff, SNAPSHOT_SHARE * took)
         self.snapshot_backoff = min(self.snapshot_backoff * 2, MAX_SNAPSHOT_BACKOFF)

@@ -1,4 +1,4 @@
-"""The output of the Raft core: `Ready`, and the messages, events and tokens in it.
+"""The output of the Raft core: `Ready` and its messages, events and tokens.
 
 The design follows etcd-io/raft. `Ready` says in which order to process its fields.
 """
@@ -25,7 +25,7 @@ from coterie.proto.raft_messages import (
 
 
 class AppendToken(NamedTuple):
-    """What the leader must know about an AppendEntries request when the answer arrives, since the answer does not identify its request.
+    """Describes an AppendEntries request, since the answer does not identify it.
 
     Attributes:
         session: The session of `Progress` that sent the request.
@@ -45,7 +45,12 @@ class AppendToken(NamedTuple):
 
 
 class VoteToken(NamedTuple):
-    """Identifies a vote request. `link` is the number of the connection, and `term` is the term in which the candidate wants to lead."""
+    """Identifies a vote request.
+
+    Attributes:
+        link: The number of the connection.
+        term: The term in which the candidate wants to lead.
+    """
 
     link: int
     term: int
@@ -75,7 +80,10 @@ class Send(NamedTuple):
 
 
 class SendSnapshot(NamedTuple):
-    """Send the current snapshot to a peer, since the log no longer has the entries that the peer needs. Pass the outcome to `RaftCore.snapshot_sent` once."""
+    """Send the current snapshot to a peer that cannot catch up from the log.
+
+    Pass the outcome to `RaftCore.snapshot_sent` once.
+    """
 
     peer: str
     address: str
@@ -83,7 +91,11 @@ class SendSnapshot(NamedTuple):
 
 
 class ReadConfirmed(NamedTuple):
-    """The read with this `context` may be answered when all entries up to `index` are applied. `by_lease`: whether the lease was the proof."""
+    """The read with this `context` may be answered once entry `index` is applied.
+
+    Attributes:
+        by_lease: Whether the lease was the proof of leadership.
+    """
 
     context: object
     index: int  # type: ignore[assignment]  # hides tuple.index(), which nobody needs here
@@ -121,7 +133,7 @@ class LostLeadership:
 
 @attrs.define(frozen=True)
 class ConfigurationChanged:
-    """Another configuration is in force, because its entry was appended or the entry of a later configuration was truncated."""
+    """Another configuration is in force, after an append or a truncation."""
 
     index: int
     configuration: Configuration
@@ -135,7 +147,7 @@ class TransferFailed:
 
 @attrs.define(frozen=True)
 class DoubtSettled:
-    """This server has caught up with all entries that it may have lost, and votes from now on."""
+    """This server has all entries that it may have lost, and votes from now on."""
 
     term: int
     index: int
@@ -143,7 +155,7 @@ class DoubtSettled:
 
 @attrs.define(frozen=True)
 class Contradicted:
-    """An entry of the leader's log contradicts a committed entry of this server. This server must stop.
+    """The leader's log contradicts a committed entry, so this server must stop.
 
     Attributes:
         entry: Index and term of the leader's entry.
@@ -157,7 +169,10 @@ class Contradicted:
 
 @attrs.define(frozen=True)
 class Outdated:
-    """This server elected itself as the only voter in its log, but `peer` has seen it in a larger cluster, at position `seen`. This server must stop."""
+    """This server elected itself with an outdated log, and must stop.
+
+    It is the only voter in its log, but `peer` has seen it in a larger cluster, at position `seen`.
+    """
 
     peer: str
     seen: tuple[int, int]
@@ -179,7 +194,9 @@ Event = (
 
 @attrs.define
 class Ready:
-    """Everything that the caller must do since the last `Ready`. Process the fields of each one in this order:
+    """Everything that the caller must do since the last `Ready`.
+
+    Process the fields in this order:
 
     1. Send `before`, start to send `snapshots`, answer the reads in `confirmed` and fail those in `unconfirmed`. Do not wait for the disk,
        since the leader's own disk is only one member of the quorum (Raft thesis, 10.2.1).
@@ -188,13 +205,14 @@ class Ready:
     3. Send `after` and `replies`.
     4. Apply `committed`, except what an installed snapshot contains. Fail `abandoned`, and publish `events`.
 
-    Steps 3 and 4 must wait until every earlier Ready is stored, even if this one stores nothing, because a reply can acknowledge entries of an earlier Ready.
+    Steps 3 and 4 must wait until every earlier Ready is stored, even if this one stores nothing. A reply can acknowledge entries of an
+    earlier Ready.
 
     Attributes:
-        committed: Committed entries, each with the context of its proposal. The context is None if this server did not propose the entry as the current leader.
-        abandoned: The contexts of proposals whose outcome is unknown, because this server lost its leadership before they were committed.
+        committed: Committed entries, each with the context of its proposal. The context is None if this server did not propose the entry.
+        abandoned: The contexts of proposals whose outcome is unknown, because this server stepped down before they were committed.
         mark: The end of a snapshot that has replaced the state machine.
-        unconfirmed: The contexts of reads that failed because this server no longer leads.
+        unconfirmed: The contexts of reads that failed because this server stepped down.
         seen: The positions at which this server has seen other servers. Only some of the Readys contain them.
     """
 

@@ -1,8 +1,8 @@
-"""Repairs the Raft log when a node starts: finishes the installation of a snapshot, and replaces a damaged log.
+"""Repairs the Raft log at the start, after damage or an interrupted installation.
 
-`salvage` keeps the intact entries that continue the state machine without a gap. It moves the damaged file aside and never changes it. If entries are lost
-that the state machine lacks, this server may have acknowledged them, so the new log has a `Doubt`. If the hard state is damaged, or if the only voter has
-lost entries, an operator must decide.
+`salvage` keeps the intact entries that continue the state machine without a gap. It moves the damaged file aside and never changes it. If
+entries are lost that the state machine lacks, this server may have acknowledged them, so the new log has a `Doubt`. If the hard state is
+damaged, or if the only voter has lost entries, an operator must decide.
 """
 
 from __future__ import annotations
@@ -50,13 +50,18 @@ BY_HAND: Final = (
 
 
 def finish_installation(log: RaftLog, mark: bytes | None) -> bool:
-    """Reset the log if the node stopped after the state machine had installed a snapshot, but before the log was reset. Returns whether that was necessary.
+    """Reset the log if the node stopped halfway through installing a snapshot.
+
+    In that case the state machine has the snapshot, but the log does not begin after it yet.
 
     Args:
         mark: The end of the last installed snapshot, as stored with the state machine.
 
+    Returns:
+        Whether the log was reset.
+
     Raises:
-        StorageError: The log was removed or replaced.
+        StorageError: The log was removed or replaced, or `mark` is damaged.
     """
     unfinished = unfinished_installation(log, mark)
     if unfinished is not None:
@@ -65,7 +70,11 @@ def finish_installation(log: RaftLog, mark: bytes | None) -> bool:
 
 
 def unfinished_installation(log: RaftLog, mark: bytes | None) -> SnapshotMark | None:
-    """Return the end of the snapshot to which the log must be reset, or None. Raises StorageError if the log was removed or replaced."""
+    """Return the end of the snapshot to which the log must be reset, or None.
+
+    Raises:
+        StorageError: The log was removed or replaced, or `mark` is damaged.
+    """
     if mark is None:
         return None
     try:
@@ -131,7 +140,11 @@ class _Found:
 
 @attrs.define
 class _Kept:
-    """The content of the new log. `mark` describes what comes before the first entry. None: the log begins at entry 1."""
+    """The content of the new log.
+
+    Attributes:
+        mark: Describes what comes before the first entry. None if the log begins at entry 1.
+    """
 
     mark: SnapshotMark | None
     entries: list[Entry]
@@ -216,7 +229,7 @@ def _read(path: Path, identity: Identity) -> _Found:
 
 
 def stored_entries(view: LmdbView, table: str) -> Iterator[tuple[bytes, Entry | ValueError]]:
-    """Yield the keys of a table of entries, each with its entry, or with the reason why the entry is damaged."""
+    """Yield each key of a table with its entry, or with the reason for its damage."""
     return view.records(table, _unpack_whole)
 
 
@@ -229,7 +242,7 @@ def _unpack_whole(key: bytes, body: bytes) -> Entry:
 
 
 def _entries(view: LmdbView, table: str) -> tuple[dict[int, Entry], int, bool]:
-    """Return the intact entries, the highest index found, and whether the table could be read to its end."""
+    """Return the intact entries, the highest index, and whether all rows were read."""
     found: dict[int, Entry] = {}
     last = count = 0
     try:
@@ -269,7 +282,7 @@ def _keep(found: _Found, applied: tuple[int, int]) -> _Kept:
 
 
 def _check_others_exist(path: Path, me: str, found: _Found) -> None:
-    """Raise StorageError if this server is the only voter, because then no other server has the lost entries."""
+    """Raise StorageError if this is the only voter: nobody else has the lost entries."""
     if found.configurations and [server.id for server in found.configurations[max(found.configurations)].voters()] == [me]:
         raise StorageError(
             f"the Raft log in {path}: entries are lost that the state machine lacks, and no other server has them, since this is the only voter of its "

@@ -1,4 +1,7 @@
-"""The exceptions that the Raft core raises when it refuses a request from its own node. A refused request has no effect."""
+"""The exceptions with which the Raft core refuses requests of its own node.
+
+A refused request has no effect.
+"""
 
 from __future__ import annotations
 
@@ -25,14 +28,14 @@ class TransferInProgress(Refusal):
 
 
 class ChangeInProgress(Refusal):
-    """The latest configuration is not committed yet, and only one may change at a time (Raft thesis, 4.1)."""
+    """Only one configuration may be uncommitted at a time (Raft thesis, 4.1)."""
 
     def __init__(self, index: int) -> None:
         super().__init__(f"the configuration change at index {index} is not committed yet; retry when it is")
 
 
 class NoEntryInTerm(Refusal):
-    """A new leader must commit an entry of its own term before it changes the configuration.
+    """A new leader must commit an entry of its term before a configuration change.
 
     Otherwise the changes of two leaders can have quorums that do not overlap (the correction to single-server changes in the Raft thesis).
     """
@@ -42,7 +45,10 @@ class NoEntryInTerm(Refusal):
 
 
 class NotCaughtUp(Refusal):
-    """Too few servers of the new quorum have caught up. A server that does not answer, or is in doubt, does not count towards the quorum."""
+    """Too few servers of the new quorum have caught up.
+
+    A server that does not answer, or is in doubt, does not count towards the quorum.
+    """
 
     def __init__(self, server_id: str) -> None:
         super().__init__(
@@ -51,7 +57,7 @@ class NotCaughtUp(Refusal):
 
 
 class UnknownServer(Refusal):
-    """The configuration has no such server, or the server does not have the necessary role."""
+    """The configuration has no such server, or the server lacks the necessary role."""
 
     def __init__(self, server_id: str, wanted: str = "server") -> None:
         super().__init__(f"{server_id!r} is not a {wanted} in the configuration")
@@ -86,7 +92,7 @@ class NotEmpty(Refusal):
 
 
 class LogBehindState(Refusal):
-    """The state machine has applied entries that the log does not have, so the log or the state machine was replaced."""
+    """The state machine is ahead of the log, so one of the two was replaced."""
 
     def __init__(self, applied: int, last_index: int) -> None:
         super().__init__(

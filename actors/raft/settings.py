@@ -1,4 +1,7 @@
-"""The settings of one Raft server. Times are in seconds, sizes in bytes. The default timings are those of hashicorp/raft."""
+"""The settings of one Raft server.
+
+Times are in seconds, sizes in bytes. The default timings are those of hashicorp/raft.
+"""
 
 from __future__ import annotations
 
@@ -19,11 +22,13 @@ class Settings:
     """Timings and limits of a Raft server.
 
     Attributes:
-        heartbeat_timeout: A follower that does not hear the leader for a random time in [t, 2t) asks for pre-votes. A leader sends a heartbeat every t/10.
+        heartbeat_timeout: A follower that does not hear the leader for a random time in [t, 2t) asks for pre-votes. A leader sends a
+            heartbeat every t/10.
         election_timeout: How long a candidate waits for votes, also random in [t, 2t). This is also the deadline of a leadership transfer.
         lease_timeout: A leader steps down if no quorum answers for this long. At most heartbeat_timeout.
         commit_timeout: How long a leader waits before it sends a newer commit index to a follower that has unanswered requests.
-        commit_pause: How long a newer commit index waits for entries that can carry it. This way a stream of single proposals needs only one request each.
+        commit_pause: How long a newer commit index waits for entries that can carry it. This way a stream of single proposals needs only
+            one request each.
         disconnect_grace: Replaces heartbeat_timeout on a follower whose connection to the leader broke.
         store_timeout: A leader steps down if its disk does not answer for this long.
         store_seen_every: How often a server stores the positions of its peers. It adds them to a write that is necessary anyway.
@@ -62,12 +67,18 @@ class Settings:
 
     @property
     def voters_hold(self) -> float:
-        """How long a server that heard a leader votes for no other server. Leases rely on this time, so it must be the same on all servers of a quorum."""
+        """How long a server that heard a leader votes for no other server.
+
+        Leases rely on this time, so it must be the same on all servers of a quorum.
+        """
         return min(self.disconnect_grace, self.heartbeat_timeout)
 
     @property
     def read_lease(self) -> float:
-        """How long a leader's lease lasts. It begins when the leader sends a request that a quorum answers. During this time no other leader can be elected."""
+        """How long a leader's lease lasts, during which no other leader can be elected.
+
+        The lease begins when the leader sends a request that a quorum answers.
+        """
         return min(self.lease_timeout, self.voters_hold) * (1.0 - CLOCK_MARGIN)
 
     def __attrs_post_init__(self) -> None:

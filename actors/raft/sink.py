@@ -1,9 +1,8 @@
-"""Passes committed entries, the outcome of proposals, and requests from the Raft actor to the state machine.
+"""Passes committed entries, failures and requests from Raft to the state machine.
 
-Each proposal has a context. If the context is a future, the sink resolves it. Any other context is returned to the state machine. As long as there is no state
-machine, the sink either keeps committed entries or counts them as applied.
-
-Only the Raft actor may call the methods, except `ask`, which any thread may call.
+Each proposal has a context. If the context is a future, the sink resolves it. Any other context is returned to the state machine. As long
+as there is no state machine, the sink either keeps committed entries or counts them as applied. Only the Raft actor may call the methods,
+except `ask`, which any thread may call.
 """
 
 from __future__ import annotations
@@ -20,7 +19,11 @@ SMALL: Final = 4 << 10  # bytes; smaller messages may be handled in the thread t
 
 
 class Sink:
-    """The connection to the state machine. With `keep`, it keeps committed entries until `attach` names the state machine."""
+    """The connection to the state machine.
+
+    Args:
+        keep: Keep committed entries until `attach` names the state machine.
+    """
 
     def __init__(self, keep: bool) -> None:
         self._ref: Ref[StateMachineMessage] | None = None
@@ -34,12 +37,12 @@ class Sink:
             ref.send(Committed(kept))
 
     def ask(self, question: StateMachineMessage) -> LightFuture | None:
-        """Send a request to the state machine, from any thread. Returns None if there is no state machine yet."""
+        """Ask the state machine, from any thread. Returns None if there is none yet."""
         ref = self._ref
         return ref.ask(question, block=False) if ref is not None else None
 
     def want_appended(self, context: Any, index: int) -> None:
-        """Send the context of a proposal and its `index` to the state machine when the entry is on this server's disk."""
+        """Send `Appended` for this proposal when its entry is on this server's disk."""
         self._appended.append((context, index))
 
     def stored(self) -> None:
@@ -49,10 +52,13 @@ class Sink:
             self._appended = []
 
     def committed(self, committed: Sequence[tuple[Entry, Any]], applied_to: Callable[[int], object]) -> bool:
-        """Pass committed entries to the state machine, each with the context of its proposal. Returns whether all entries together are small.
+        """Pass committed entries to the state machine, each with its context.
 
         Args:
-            applied_to(index): Called at once if there is no state machine and the entries are not kept.
+            applied_to: Called at once with the last index if there is no state machine and the entries are not kept.
+
+        Returns:
+            Whether the entries together have less than `SMALL` bytes of data.
         """
         small = sum(len(entry.data or b"") for entry, _ in committed) < SMALL
         if self._ref is not None:
@@ -68,7 +74,7 @@ class Sink:
         return small
 
     def fail(self, contexts: Sequence[Any], error: CoterieError) -> None:
-        """Report that proposals have failed, or that their outcome is unknown (Indeterminate)."""
+        """Report that proposals failed, or that their outcome is unknown (Indeterminate)."""
         for_sink = []
         for context in contexts:
             if context.__class__ is LightFuture:

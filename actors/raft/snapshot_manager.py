@@ -1,8 +1,8 @@
 """Installs and sends snapshots, and compacts the log.
 
-The Raft actor calls `SnapshotManager` between the steps of its core. The state machine installs a snapshot before the core learns of it (see "snapshots" in
-`follower`).
-While a follower receives a snapshot, the log is not compacted, because the follower needs the entries after the snapshot (hashicorp/consul issue 9609).
+The Raft actor calls `SnapshotManager` between the steps of its core. The state machine installs a snapshot before the core learns of it
+(see "snapshots" in `follower`). While a follower receives a snapshot, the log is not compacted, because the follower needs the entries
+after the snapshot (hashicorp/consul issue 9609).
 """
 
 from __future__ import annotations
@@ -42,9 +42,9 @@ REFUSED: Final = "snapshots of hashicorp/raft refused"  # they came from a progr
 
 
 class ForeignSnapshots:
-    """Refuses the snapshots of Go leaders if this log lacks their last entry, because such snapshots contain only the roster.
+    """Handles the snapshots of Go leaders, which contain only the roster.
 
-    A subclass may get the missing data from other servers instead.
+    This class refuses such a snapshot if the log lacks its last entry. A subclass may get the missing data from other servers instead.
 
     Args:
         core: Returns this server's core.
@@ -157,7 +157,11 @@ class SnapshotManager:
             self._install(InstallSnapshot(content, mark.index, mark.term, pack_mark(mark)), handle, mark)
 
     def _install(self, question: InstallSnapshot | InstallRoster, handle: ReplyHandle, mark: SnapshotMark) -> LightFuture | None:
-        """Ask the state machine to install a snapshot, and report the outcome to the leader. Returns None if there is no state machine."""
+        """Ask the state machine to install a snapshot, and tell the leader the outcome.
+
+        Returns:
+            The future of that request, or None if there is no state machine.
+        """
         asked = self._ask(question)
         if asked is None:
             if isinstance(question, InstallSnapshot):
@@ -181,7 +185,11 @@ class SnapshotManager:
         self._compaction.replaced(self._log.first_index, self.core.log.total_bytes)
 
     def send(self, ready: Ready, header: Header, where: Callable[[str], str]) -> None:
-        """Send the snapshots of a Ready. `where` returns the current address of a peer, which may have moved."""
+        """Send the snapshots of a Ready.
+
+        Args:
+            where: Returns the current address of a peer, which may have moved.
+        """
         for request in ready.snapshots:
             self._outgoing.send(request._replace(address=where(request.peer) or request.address), header)
 
@@ -191,7 +199,7 @@ class SnapshotManager:
     # -- compaction --------------------------------------------------------------------------------------------------------------
 
     def look(self) -> None:
-        """Check whether the log has grown enough to be compacted. If so, ask the state machine which entries it has on disk."""
+        """If the log is due for compaction, ask the state machine what it has on disk."""
         last, size = self.core.last_index, self.core.log.total_bytes
         squeezed = self._compaction.squeezed = self.core.room > 0
         pause = SQUEEZE_PAUSE if squeezed else self._age_pause
@@ -218,7 +226,11 @@ class SnapshotManager:
         self._step_at = time.monotonic()
 
     def compact(self, now: float) -> float | None:
-        """Do the next step of the compaction if it is due. Returns the time of the step after that, or None if the compaction is finished."""
+        """Do the next step of the compaction if it is due.
+
+        Returns:
+            The time of the following step, or None if the compaction is finished.
+        """
         if self._step_at is None or now < self._step_at:
             return self._step_at
         index = self._compaction.step()
@@ -235,11 +247,13 @@ class SnapshotManager:
         return self._step_at
 
     def make_room(self, serves_followers: bool) -> None:
-        """Remove all entries that are not needed, because a write found the disk full. This waits for the state machine.
+        """Remove all unneeded entries, because a write found the disk full.
+
+        This waits for the state machine.
 
         Args:
-            serves_followers: Keep the entries that followers lack. Set this to False after a while: the Raft actor reads no answers from followers while it
-                waits to write, so it would never learn that they have the entries.
+            serves_followers: Keep the entries that followers lack. Set this to False after a while. The Raft actor reads no answers from
+                followers while it waits to write, so it would never learn that they have the entries.
         """
         asked = self._ask(MakeDurable())
         with contextlib.suppress(CoterieError, pykka.ActorDeadError, pykka.Timeout):

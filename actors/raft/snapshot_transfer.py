@@ -1,7 +1,7 @@
-"""Receives snapshots from a leader, and sends snapshots to followers. The state machine creates and installs their content.
+"""Receives snapshots from a leader, and sends snapshots to followers.
 
-`Incoming` runs in the threads of the connections. Such a thread reads no data until the core has accepted the snapshot, so TCP makes the sender wait too.
-`Outgoing` has a thread for each follower that needs a snapshot.
+The state machine creates and installs their content. `Incoming` runs in the threads of the connections. Such a thread reads no data until
+the core has accepted the snapshot, so TCP makes the sender wait too. `Outgoing` has a thread for each follower that needs a snapshot.
 """
 
 from __future__ import annotations
@@ -45,7 +45,9 @@ TAKE_PATIENCE: Final = 600.0  # seconds for the state machine to write a snapsho
 
 
 class SnapshotStream:
-    """A snapshot that one thread reads while another receives it. It can be read only once. Any thread can close it.
+    """A snapshot that one thread reads while another receives it.
+
+    It can be read only once. Any thread can close it.
 
     Attributes:
         size: The number of bytes in the snapshot.
@@ -67,7 +69,7 @@ class SnapshotStream:
         return False
 
     def write(self, piece: bytes) -> None:
-        """Append a piece. Waits while too many earlier pieces are unread. Does nothing after `close`."""
+        """Append a piece, waiting while too many are unread. Does nothing after `close`."""
         with self._changed:
             self._changed.wait_for(lambda: self.closed or len(self._pieces) < MOST_PIECES)
             if not self.closed:
@@ -81,7 +83,11 @@ class SnapshotStream:
             self._changed.notify_all()
 
     def read(self, size: int) -> bytes:
-        """Return `size` bytes, or fewer at the end of the snapshot. Raises OSError if the stream ends earlier."""
+        """Return `size` bytes, or fewer at the end of the snapshot.
+
+        Raises:
+            OSError: The stream ended early, was closed, or had no data for `SILENCE` seconds.
+        """
         parts = []
         with self._changed:
             size = min(size, self._left)
@@ -132,8 +138,8 @@ class Incoming:
 
     Args:
         directory: The directory for the files. None: the system's directory for temporary files.
-        tell: Called with (handle, request, content, problem) when the content can be read. The content is a file, or a stream that is not seekable. It is None if
-            the snapshot could not be stored, and `problem` then gives the reason.
+        tell: Called with (handle, request, content, problem) when the content can be read. The content is a file, or a stream that is not
+            seekable. It is None if the snapshot could not be stored, and `problem` then gives the reason.
         count: Counts refused snapshots by reason.
     """
 
@@ -160,7 +166,11 @@ class Incoming:
                 transfer.file.close()
 
     def begins(self, handle: ReplyHandle, request: Request) -> LightFuture | None:
-        """Expect data after this request. Call this before the actor gets the request. Returns the future for `decided`, or None if no data follows."""
+        """Prepare for the data of a request. Call this before the actor gets the request.
+
+        Returns:
+            The future for `decided`, or None if no data follows.
+        """
         if not isinstance(request, SnapshotRequest) or not request.size:
             return None
         wanted = LightFuture()
@@ -173,12 +183,15 @@ class Incoming:
 
     @staticmethod
     def decided(wanted: LightFuture, answer: bool) -> None:
-        """Accept or refuse the data. Only the first call has an effect, since `close` may already have refused it."""
+        """Accept or refuse the data.
+
+        Only the first call has an effect, since `close` may already have refused the data.
+        """
         with contextlib.suppress(queue.Full):
             wanted.set(answer)
 
     def data(self, handle: ReplyHandle, data: SnapshotData | None) -> None:
-        """Store the next data. `data` is None if the connection ended before the snapshot was complete."""
+        """Store the next data. None means that the connection ended too early."""
         transfer = self._transfers.get(handle)
         if transfer is None:
             return
@@ -212,7 +225,11 @@ class Incoming:
             self._tell(handle, transfer.request, transfer.file, "")
 
     def _accept(self, handle: ReplyHandle, transfer: _Transfer) -> bool:
-        """Wait for the actor's decision, and open the file. Returns False if the snapshot is not wanted or cannot be stored."""
+        """Wait for the actor's decision, and open the file.
+
+        Returns:
+            False if the snapshot is not wanted or cannot be stored.
+        """
         try:
             wanted = bool(transfer.wanted.get(timeout=DECISION_PATIENCE))
         except Exception:  # noqa: BLE001 - the actor stops, or does not answer
@@ -247,7 +264,7 @@ class Incoming:
         return False
 
     def _evict_silent(self) -> None:
-        """If the limit is reached, drop the snapshot that has received no data for longest, provided that this was long enough ago."""
+        """At the limit, drop the longest-idle snapshot if it has been idle for `SILENCE`."""
         with self._lock:
             stored = [(handle, transfer) for handle, transfer in self._transfers.items() if transfer.file is not None]
         if len(stored) < MOST_INCOMING:
@@ -277,8 +294,8 @@ class Incoming:
 class Outgoing:
     """Sends snapshots to followers.
 
-    A snapshot has the form of coterie or that of go-cluster. The state machine chooses the form by what gossip knows about the follower. A follower that accepts
-    only the other form refuses the first snapshot before it stores anything, and then gets the other form.
+    A snapshot has the form of coterie or that of go-cluster. The state machine chooses the form by what gossip knows about the follower. A
+    follower that accepts only the other form refuses the first snapshot before it stores anything, and then gets the other form.
 
     Args:
         take: Asks the state machine for a snapshot. Returns None if there is no state machine yet.
@@ -319,7 +336,7 @@ class Outgoing:
         return len(self._latest)
 
     def send(self, request: SendSnapshot, header: Header) -> None:
-        """Send a snapshot. If this peer is already receiving one, its outcome also answers this request."""
+        """Send a snapshot, or let one that is already under way answer this request."""
         with self._lock:
             busy = request.peer in self._latest
             self._latest[request.peer] = request.token
@@ -346,7 +363,7 @@ class Outgoing:
         self._tell(peer, token, index, answer)
 
     def _send(self, request: SendSnapshot, header: Header, other_form: bool) -> tuple[int, Response | RpcError | None]:
-        """Send one snapshot. Returns the index of its last entry, and the answer of the follower."""
+        """Send one snapshot. Returns its last index and the follower's answer."""
         asked = self._take(TakeSnapshot(request.peer, other_form))
         if asked is None:
             return 0, None

@@ -1,4 +1,4 @@
-"""The state of a Raft server as data: `RaftView` for the node itself, `RaftReport` for operators.
+"""A Raft server's state: `RaftView` for the node, `RaftReport` for operators.
 
 A leader also reports what it knows about the other servers. Any other server knows only its own state.
 """
@@ -67,7 +67,13 @@ def _server_view(core: RaftCore, server: Server, progress: Progress | None, now:
 
 
 def raft_report(core: RaftCore, log: RaftLog, now: float) -> RaftReport:
-    """Return the report for operators, which also includes removed servers that do not know of their removal yet. Raises StorageError."""
+    """Return the report for operators.
+
+    It includes removed servers that do not know of their removal yet.
+
+    Raises:
+        StorageError: The log can't be read.
+    """
     leader, before = core.leader, log.first_index - 1
     silent = core.silent(now)
     return RaftReport(

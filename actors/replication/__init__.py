@@ -1,1 +1,1 @@
-"""Orders, stores and acknowledges published records. Start reading at `publisher`."""
+"""Orders, stores and acknowledges published records. Start at `publisher`."""

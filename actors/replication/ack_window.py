@@ -1,7 +1,8 @@
-"""Limits publishing by the members' acknowledgements, and waits for them with acks="all".
+"""Limits publishing by the members' acknowledgements, and implements acks="all".
 
-`Window` bounds how far publishing may run ahead of the members' handlers. All members send their acknowledgements to the leader only. So with acks="all", the
-node that published holds the publish in `AllAcks` and asks the leader how far the members are. `AckReports` answers these questions on the leader.
+`Window` bounds how far publishing may run ahead of the members' handlers. All members send their acknowledgements to the leader only. So
+with acks="all", the node that published holds the publish in `AllAcks` and asks the leader how far the members are. `AckReports` answers
+these questions on the leader.
 """
 
 from __future__ import annotations
@@ -49,8 +50,9 @@ class _Member:
 class Window:
     """Calculates how many more records of a topic may be published.
 
-    Publishing may be `limit` records ahead of the slowest member. A member is ignored while gossip or Raft does not hear from it, while it is still far behind
-    after its return, and while its handler makes no progress (see `subscriber`). So no member can stop publishing for long.
+    Publishing may be `limit` records ahead of the slowest member. The window ignores a member that gossip or Raft does not hear from, or
+    that is still far behind after its return. It also ignores a member whose handler makes no progress (see `subscriber`). So no member can
+    stop publishing for long.
 
     Args:
         limit: How many records of a topic may lack an acknowledgement.
@@ -65,7 +67,11 @@ class Window:
     def update(self, member: str, acks: Mapping[str, int], announce: bool = False, stalled: Collection[str] | None = None) -> bool:
         """Apply a member's acknowledgements.
 
-        announce: `acks` is complete, with all topics. A member is ignored until it has sent such a report. The method then returns False.
+        Args:
+            announce: Whether `acks` is complete, with all topics.
+
+        Returns:
+            False if the member is ignored, because it has not sent a complete report yet.
         """
         found = self._members.get(member)
         if found is None:
@@ -86,7 +92,10 @@ class Window:
             del self._members[member]
 
     def set_silent(self, silent: frozenset[str]) -> None:
-        """Set the members that Raft does not hear from, and ignore them. After its return, a member limits publishing again once it is near the end of the topic."""
+        """Ignore these members, which Raft does not hear from.
+
+        After its return, a member limits publishing again once it is near the end of the topic.
+        """
         self._silent = silent
         for member in silent & self._members.keys():
             self._members[member].near.clear()
@@ -96,7 +105,11 @@ class Window:
         return frozenset(self._members) - self._silent
 
     def room(self, topic: str, in_flight: int = 0) -> int:
-        """Return how many more records may be proposed. in_flight: the number of proposed records that have no sequence number yet."""
+        """Return how many more records may be proposed.
+
+        Args:
+            in_flight: The number of proposed records that have no sequence number yet.
+        """
         last = self._last_seq(topic)
         least = last
         for name, member in self._members.items():
@@ -106,7 +119,7 @@ class Window:
         return max(0, self.limit - (last + in_flight - least))
 
     def slowest(self, topic: str) -> tuple[str, int] | None:
-        """Return the slowest member that limits the topic, and the last seq that it has acknowledged. None if no member limits it."""
+        """Return (member, acked seq) of the slowest member limiting the topic, or None."""
         last = self._last_seq(topic)
         rows = [(member.acked.get(topic, 0), name, member) for name, member in self._members.items()]
         counting = [(seq, name) for seq, name, member in rows if self._counts(name, member, topic, last - seq)]
@@ -143,7 +156,8 @@ class _Group:
     Attributes:
         began: The members that were live when the first chunk was added.
         members: The members of `began` that are still live.
-        question: The number of the unanswered question to the leader, 0 if there is none. It asks about `asked_seq`, and the leader answers by `answer_by`.
+        question: The number of the unanswered question to the leader, 0 if there is none. It asks about `asked_seq`, and the leader answers
+            by `answer_by`.
         trouble: Why this node does not know the members' progress. "" if it does.
     """
 
@@ -167,11 +181,12 @@ class _Group:
 
 
 class AllAcks:
-    """Holds committed publishes with acks="all" until every live member has delivered them.
+    """Holds committed acks="all" publishes until all live members deliver them.
 
-    The node that published waits for the members that are live when the record is committed, except go-cluster nodes. Members that fail in the meantime are
-    dropped, and members that join later are not added. The leader only reports how far the members are, so the wait continues after a change of leadership. One
-    question to the leader covers all records of a topic that wait for the same members, since acknowledgements are cumulative.
+    The node that published waits for the members that are live when the record is committed, except go-cluster nodes. Members that fail in
+    the meantime are dropped, and members that join later are not added. The leader only reports how far the members are, so the wait
+    continues after a change of leadership. One question to the leader covers all records of a topic that wait for the same members, since
+    acknowledgements are cumulative.
 
     Args:
         most: How many records may wait.
@@ -226,9 +241,12 @@ class AllAcks:
         self._settle(self._all_groups())
 
     def look(self, acked: Acked, topics: Iterable[str] | None = None) -> None:
-        """Answer the publishes that all members have delivered. Only a leader calls this, since it receives the acknowledgements.
+        """Answer the publishes that all members have delivered.
 
-        topics: The topics to check. None: all.
+        Only a leader calls this, since it receives the acknowledgements.
+
+        Args:
+            topics: The topics to check. None: all.
         """
         for topic in list(self._groups) if topics is None else topics:
             groups = self._groups.get(topic)
@@ -239,7 +257,11 @@ class AllAcks:
                 self._settle(groups)
 
     def ask(self, send: Callable[[bytes, float], int], now: float) -> None:
-        """Send the open questions to the leader. send(question, now) returns the number of the question, or 0 if the leader cannot be reached now."""
+        """Send the open questions to the leader.
+
+        Args:
+            send: Takes the question and `now`. Returns the number of the question, or 0 if the leader cannot be reached now.
+        """
         for group in list(self._unasked):
             if now < group.ask_after:
                 continue
@@ -254,7 +276,7 @@ class AllAcks:
             del self._unasked[group]
 
     def answered(self, number: int, payload: bytes | None, error: Exception | None, leader: str, now: float) -> bool:
-        """Process the leader's answer. Returns False if `number` does not belong to a question."""
+        """Process the leader's answer. Return False if no question has this `number`."""
         asked = self._questions.pop(number, None)
         if asked is None:
             return False
@@ -306,7 +328,11 @@ class AllAcks:
         self._tidy(group)
 
     def _fail(self, group: _Group, late: list[_Held], why: str, heard: bool = False) -> None:
-        """Fail the publishes `late`. heard: the members' progress is known, so the error can say that this node's own handler is missing."""
+        """Fail the publishes `late`.
+
+        Args:
+            heard: Whether the members' progress is known. Only then can the error say that this node's own handler is missing.
+        """
         for held in late:
             missing = group.missing(held.seq)
             held.chunk.not_delivered(held.place, missing, why + (ITSELF if heard and self._node in missing else ""))
@@ -342,7 +368,10 @@ class _Question(NamedTuple):
 
 
 class AckReports:
-    """Answers the questions of other nodes' `AllAcks` on the leader, once all members have the record or the time of the question is over."""
+    """Answers the questions of other nodes' `AllAcks`, on the leader.
+
+    It answers once all members have the record, or when the question times out.
+    """
 
     def __init__(self, acked: Acked) -> None:
         self._acked = acked
@@ -350,7 +379,7 @@ class AckReports:
         self.count = 0
 
     def asked(self, message: ForwardedBatch, refusal: NotLeader | None, now: float) -> None:
-        """Accept a question. refusal: the error for the asker if this node does not lead."""
+        """Accept a question, or answer with `refusal` if this node does not lead."""
         try:
             asked = decode_question(message.data)
         except WireError as error:
@@ -365,13 +394,13 @@ class AckReports:
             message.reply(message.forward_id, None, refusal or full)
 
     def heard(self, topics: Iterable[str]) -> None:
-        """Answer the questions about these topics that are complete now, since members have acknowledged more records."""
+        """Answer the questions that new acknowledgements in these topics complete."""
         for topic in topics:
             if topic in self._open:
                 self._end(topic, self._complete)
 
     def expire(self, now: float) -> None:
-        """Answer the questions whose time is over, with the acknowledgements received so far."""
+        """Answer the questions that have timed out, with the acknowledgements so far."""
         for topic in list(self._open):
             self._end(topic, lambda question, _: question.until <= now)
 

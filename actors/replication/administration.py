@@ -1,4 +1,4 @@
-"""Handles requests of operators: show the status of publishing, delete topics, and change their retention."""
+"""Handles operator requests: publishing status, topic deletion and retention."""
 
 from __future__ import annotations
 
@@ -35,7 +35,11 @@ class TopicCommands:
         self.waiting: list[tuple[DeleteTopics | SetRetention, LightFuture, float]] = []
 
     def add(self, message: DeleteTopics | SetRetention, reply: LightFuture, topology: Topology, known: Collection[str], now: float) -> None:
-        """Propose a command, and resolve `reply` with the index of its log entry once that is committed. known: the existing topics."""
+        """Propose a command, and resolve `reply` with its log index once it is committed.
+
+        Args:
+            known: The existing topics.
+        """
         self._propose(message, reply, now + check_timeout(message.timeout, self._timeout), topology, known, now)
 
     def retry(self, topology: Topology, known: Collection[str], now: float) -> None:
@@ -71,7 +75,15 @@ class TopicCommands:
 
 
 def topic_command(message: DeleteTopics | SetRetention, known: Collection[str], rules: int) -> TopicCommand:
-    """Return the command for the log. known: the existing topics. rules: the number of retention rules in force. Raises InvalidRequest."""
+    """Return the command for the log.
+
+    Args:
+        known: The existing topics.
+        rules: The number of retention rules in force.
+
+    Raises:
+        InvalidRequest: The message is invalid, or there are too many rules.
+    """
     if isinstance(message, DeleteTopics):
         topics = message.topics
         if isinstance(topics, str) or not isinstance(topics, Sequence) or not 1 <= len(topics) <= MAX_TOPICS:
@@ -113,7 +125,7 @@ class PublisherPart(NamedTuple):
 
 
 class Report:
-    """Creates the status of publishing from the parts of the publisher, the subscribers, delivery and the buffer."""
+    """Builds the publishing status from publisher, subscribers, delivery and buffer."""
 
     def __init__(
         self, machine: StateMachine, buffer: ReplicationBuffer, retention: RetentionPolicy, delivery: Ref[GetDeliveryView]
@@ -164,7 +176,7 @@ class Report:
 
 
 def _stalled(members: list[LightFuture]) -> list[str]:
-    """Return warnings about members whose handlers make no progress, for the first topics by name."""
+    """Return warnings about stalled handlers, for the first topics by name."""
     found = [member.get() for member in members if member.error is None]
     warnings = [text for _, _, text in nsmallest(MOST_SAID, (warning for stalled in found for warning in stalled.warnings))]
     more = sum(stalled.topics for stalled in found) - len(warnings)

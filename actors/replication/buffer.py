@@ -1,6 +1,7 @@
-"""The interface of the replication buffer, and the code that its implementations `LmdbBuffer` (on disk) and `MemoryBuffer` share.
+"""The replication buffer's interface, and the code its implementations share.
 
-The buffer stores the latest records of each topic, in the batches in which they were committed, without gaps. Sequence numbers begin at 1:
+`LmdbBuffer` (on disk) and `MemoryBuffer` store the latest records of each topic, in the batches in which they were committed, without gaps.
+Sequence numbers begin at 1:
 
     first_seq            cursor                    next_seq
         | batch | batch | batch | batch | batch | batch |
@@ -33,7 +34,10 @@ UNBOUNDED: Final = (1 << 64) - 1
 
 
 class StoredBatch(NamedTuple):
-    """`count` records of `topic` from `first_seq` on, committed with the Raft entry `index`. data: the encoded record batch."""
+    """`count` records of `topic` from `first_seq` on, from the Raft entry `index`.
+
+    `data` is the encoded record batch.
+    """
 
     topic: str
     first_seq: int
@@ -75,7 +79,7 @@ class StateHead(NamedTuple):
 
 
 class NewState(NamedTuple):
-    """A new handler state, which replaces the stored one. `blocks` can be iterated several times."""
+    """A handler state to replace the stored one. `blocks` can be iterated repeatedly."""
 
     head: StateHead
     blocks: Iterable[bytes]
@@ -84,8 +88,8 @@ class NewState(NamedTuple):
 class Trim(NamedTuple):
     """Removes batches from the beginning of a topic.
 
-    Batches whose records are all below the sequence number `below` are removed. Further batches, up to `ceiling`, are removed while the topic has more than
-    `size` bytes, or if they are older than `since` (milliseconds since the epoch).
+    Batches whose records are all below the sequence number `below` are removed. Further batches, up to `ceiling`, are removed while the
+    topic has more than `size` bytes, or if they are older than `since` (milliseconds since the epoch).
     """
 
     topic: str
@@ -125,12 +129,16 @@ class BufferWrite:
 
     Attributes:
         restart: {topic: seq}: remove the retained records of the topic, and continue at `seq`, which must not be lower than its next seq.
-        batches: New batches. Each must continue its topic without a gap. A new topic can begin at any seq. `batches` can be iterated several times.
-        topics: {topic: next seq} after this write. If that is higher than the stored next seq, the retained records of the topic are removed.
-        cursors: The next record for this node's handler. It may be ahead of the stored records, since delivery does not wait for this buffer.
-        trim: Batches to remove, as `Trim` or (topic, below). One write removes at most `MOST_TRIMMED` batches and about `MOST_TRIMMED_BYTES`.
+        batches: New batches. Each must continue its topic without a gap. A new topic can begin at any seq. `batches` can be iterated
+            several times.
+        topics: {topic: next seq} after this write. If that is higher than the stored next seq, the retained records of the topic are
+            removed.
+        cursors: The next record for this node's handler. It may be ahead of the stored records, since delivery does not wait for this
+            buffer.
+        trim: Batches to remove, as `Trim` or (topic, below). One write removes at most `MOST_TRIMMED` batches and about
+            `MOST_TRIMMED_BYTES`.
         applied: The (index, term) of the last applied entry. It never decreases.
-        dedupe_add, dedupe_drop: Message ids of format 1 to add and to remove. They are removed first.
+        dedupe_add, dedupe_drop: Message ids of format 1 to add and to remove. The removal comes first.
         dedupe_limit: The maximum number of message ids of format 1. The oldest ids beyond it are removed. None: no limit.
         id_blocks: New blocks of message ids of format 2.
         ids_anew: Remove all earlier blocks first.
@@ -141,7 +149,8 @@ class BufferWrite:
         states: The new states of the handlers, by command channel. The others are unchanged.
         results: Rows of the sessions of the application's commands, by index. None removes a row.
         results_anew: Remove all earlier rows first.
-        reached: {topic: next seq} as of the stored `applied`. It must be stored before later batches replace the ones from which it can be derived.
+        reached: {topic: next seq} as of the stored `applied`. It must be stored before later batches replace the ones from which it can be
+            derived.
     """
 
     batches: Iterable[StoredBatch] = ()
@@ -190,7 +199,7 @@ class BufferState:
 
 
 class Anew(Generic[T]):
-    """An iterable that can be iterated several times. begin: returns a new iterator."""
+    """An iterable that calls `begin` for a new iterator each time it is iterated."""
 
     def __init__(self, begin: Callable[[], Iterator[T]]) -> None:
         self._begin = begin
@@ -200,9 +209,11 @@ class Anew(Generic[T]):
 
 
 class Frozen(NamedTuple):
-    """A consistent view of a buffer: its state, all batches ordered by topic, and the blocks of the handlers' states by channel.
+    """A consistent view of a buffer. The iterables can be used several times.
 
-    The iterables can be used several times.
+    Attributes:
+        batches: All batches, ordered by topic.
+        blocks: The blocks of the handlers' states, by channel.
     """
 
     state: BufferState
@@ -211,7 +222,7 @@ class Frozen(NamedTuple):
 
 
 class Gap(KeyError):
-    """The requested records are no longer retained. `first_retained` is the seq of the first retained record."""
+    """The requested records were removed. The topic now begins at `first_retained`."""
 
     def __init__(self, topic: str, seq: int, first_retained: int) -> None:
         super().__init__(f"{topic!r}: seq {seq} is no longer retained; the first is {first_retained}")
@@ -242,11 +253,14 @@ class ReplicationBuffer(Protocol):
         ...
 
     def topics(self, after: str, most: int) -> list[tuple[str, TopicState]]:
-        """Return up to `most` topics whose names sort after `after`, in the order of their UTF-8 bytes."""
+        """Return up to `most` topics that sort after `after`, ordered by UTF-8 bytes."""
         ...
 
     def write(self, change: BufferWrite) -> bool:
-        """Apply the changes in one transaction. Returns True if another write must finish the removals in `trim`.
+        """Apply the changes in one transaction.
+
+        Returns:
+            True if another write must finish the removals in `trim`.
 
         Raises:
             ValueError: The changes contradict the stored state. Nothing was changed.
@@ -257,8 +271,10 @@ class ReplicationBuffer(Protocol):
     def read(self, topic: str, seq: int, max_bytes: int, max_batches: int) -> list[StoredBatch]:
         """Return stored batches of a topic, beginning with the one that contains `seq`.
 
-        Reads at least one batch, and stops when `max_bytes` or `max_batches` is reached. Returns [] if the record with `seq` is not stored yet. Raises Gap if it is
-        no longer retained.
+        Reads at least one batch, and stops when `max_bytes` or `max_batches` is reached. Returns [] if the record is not stored yet.
+
+        Raises:
+            Gap: The record is no longer retained.
         """
         ...
 
@@ -277,11 +293,11 @@ class ReplicationBuffer(Protocol):
         ...
 
     def block(self, index: int, number: int, channel: str = COMMANDS_TOPIC) -> bytes | None:
-        """Return a block of the handler's state as of command `index`, None if another state is stored now."""
+        """Return a block of the state as of command `index`, or None if it was replaced."""
         ...
 
     def results(self) -> list[tuple[int, bytes]]:
-        """Return the rows of the sessions of the application's commands, ordered by index."""
+        """Return the session rows of the application's commands, ordered by index."""
         ...
 
     def mark(self) -> bytes | None:
@@ -296,7 +312,7 @@ class ReplicationBuffer(Protocol):
 
 
 def check_state(before: StateHead | None, change: NewState) -> StateHead:
-    """Return the description of a new handler state. Raises ValueError if it is invalid or older than the stored one."""
+    """Return a new state's head. Raise ValueError if it is invalid or stale."""
     head = change.head
     if head.index < 1 or head.blocks < 1 or (before is not None and head.index < before.index):
         raise ValueError(f"state={head}: it is older than the stored state {before}, or it has no command or no blocks")
@@ -304,7 +320,7 @@ def check_state(before: StateHead | None, change: NewState) -> StateHead:
 
 
 def check_topic(topic: str) -> bytes:
-    """Return the name of a topic as UTF-8. Raises ValueError if it does not have 1 to 255 bytes."""
+    """Return a topic's name as UTF-8. Raise ValueError unless it has 1 to 255 bytes."""
     name = topic.encode()
     if not 1 <= len(name) <= MAX_TOPIC_BYTES:
         raise ValueError(f"topic={topic!r}: {len(name)} bytes of UTF-8; valid are 1 to {MAX_TOPIC_BYTES}")
@@ -325,14 +341,14 @@ def extended(state: TopicState, batch: StoredBatch) -> TopicState:
 
 
 def restarted(topic: str, state: TopicState, seq: int) -> TopicState:
-    """Return the position of a topic that continues at `seq` without its retained records."""
+    """Return the position of a topic that drops its records and continues at `seq`."""
     if seq < max(1, state.next_seq):
         raise ValueError(f"{topic!r}: cannot restart at seq {seq}, because the stored next seq is {state.next_seq}")
     return TopicState(seq, seq, state.cursor)
 
 
 def declared(topic: str, state: TopicState, next_seq: int, has_batches: bool) -> TopicState:
-    """Return the position with this `next_seq`. If it is higher than before, no records are retained."""
+    """Return the position with this `next_seq`. Raising it drops all records."""
     if next_seq == state.next_seq:
         return state
     if next_seq < max(1, state.next_seq) or has_batches:
@@ -349,14 +365,14 @@ def moved(topic: str, state: TopicState, cursor: int) -> TopicState:
 
 
 def trimmed(state: TopicState, dropped: Iterable[tuple[int, int]]) -> TopicState:
-    """Return the position after the removal of the first batches, which are given as (count, bytes)."""
+    """Return the position without the first batches, each given as (count, bytes)."""
     for count, size in dropped:
         state = state._replace(first_seq=state.first_seq + count, batches=state.batches - 1, size=state.size - size)
     return state
 
 
 class Trimming:
-    """Limits the removals of one write. more: whether some removals are left for the next write."""
+    """Limits the removals of one write, and sets `more` if some are left over."""
 
     def __init__(self) -> None:
         self._batches, self._bytes, self.more = MOST_TRIMMED, MOST_TRIMMED_BYTES, False
@@ -389,7 +405,11 @@ def remembered_blocks(change: BufferWrite) -> list[IdBlock]:
 
 
 def window_change(known: Collection[bytes], change: BufferWrite) -> tuple[list[bytes], list[KnownMessageId]]:
-    """Return the message ids of format 1 to remove and to add. known: the stored ids, oldest first."""
+    """Return the message ids of format 1 to remove and to add.
+
+    Args:
+        known: The stored ids, oldest first.
+    """
     leaving = list(change.dedupe_drop)
     gone, added = set(leaving), {remembered.message_id for remembered in change.dedupe_add}
     if len(gone) < len(leaving) or not all(message_id in known for message_id in leaving):
@@ -414,7 +434,10 @@ REMEMBERED: Final = 1024  # topics whose limits are cached
 
 
 class Kept(NamedTuple):
-    """The limits of a topic: the last `records`, up to `size` bytes, and not older than `age` seconds. age=0: no limit."""
+    """The retention limits of a topic. `size` is in bytes, `age` in seconds.
+
+    An `age` of 0 means no limit.
+    """
 
     records: int
     size: int
@@ -461,7 +484,7 @@ def _longest_first(rules: Iterable[Retention]) -> Sequence[Retention]:
 
 
 def level(sizes: list[int], room: int) -> int:
-    """Return the size to which the largest topics must shrink so that all topics fit into `room` bytes."""
+    """Return the size limit per topic at which all topics fit into `room` bytes."""
     for at, size in enumerate(sorted(sizes)):
         others = len(sizes) - at
         if size * others > room:

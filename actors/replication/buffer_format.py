@@ -96,7 +96,7 @@ def pack_id_block(block: IdBlock) -> bytes:
 
 
 def unpack_id_block(body: bytes) -> IdBlock | None:
-    """Return a block of message ids, or None if the record contains a single message id (version 1)."""
+    """Return a block of message ids, or None for a single id (record version 1)."""
     if body[:1] != bytes((ID_VERSION,)):
         return None
     _, generation, since, until = _ID_BLOCK.unpack_from(body)
@@ -144,7 +144,7 @@ def unpack_deleting(body: bytes) -> dict[str, int]:
 
 
 def pack_document(document: bytes) -> bytes:
-    """Pack bytes that the buffer does not interpret, such as the roster or a block of the handler's state."""
+    """Pack bytes that the buffer does not interpret, such as the roster."""
     return bytes((_VERSION,)) + document
 
 

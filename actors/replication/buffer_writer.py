@@ -1,7 +1,8 @@
-"""The actor that writes the replication buffer, and removes records that exceed the retention limits.
+"""The actor that writes the replication buffer and enforces retention limits.
 
-Callers do not wait for these writes, because after a crash the Raft log still contains everything that the buffer lacks. So the actor collects changes for
-`gap` seconds and writes them in one transaction. If the disk is full, the actor tries again. Any other disk error stops the node.
+Callers do not wait for these writes, because after a crash the Raft log still contains everything that the buffer lacks. So the actor
+collects changes for `gap` seconds and writes them in one transaction. If the disk is full, the actor tries again. Any other disk error
+stops the node.
 """
 
 from __future__ import annotations
@@ -58,9 +59,8 @@ PASS_TOPICS: Final = 1000  # topics that a retention pass checks before the acto
 PASS_PAUSE: Final = 1.0  # shortest pause between two passes, in seconds
 PASS_SHARE: Final = 20  # the pause is at least this many times as long as a pass
 FIRST_PASS: Final = 5.0  # seconds after the node's start. The first pass begins then, or as soon as a handler is registered
-HANDLER_PATIENCE: Final = (
-    60.0  # seconds for which unhandled records are kept after the node's start or the end of its handler, until the next one registers
-)
+# Seconds for which unhandled records wait for a new handler, after the node's start or the end of its handler.
+HANDLER_PATIENCE: Final = 60.0
 ROOM_PAUSE: Final = 1.0  # seconds between two checks of the free disk space while unhandled records are kept beyond the limits
 FULL_PAUSE: Final = 0.1  # seconds before the next attempt to write to a full disk
 TOTAL_GOAL: Final = 0.95  # a pass shrinks all topics together to this share of their limit, so that not every write starts a pass
@@ -71,7 +71,10 @@ BufferWriterMessage = Changes | CursorsMoved | CommandsDone | KeepState | MakeSa
 
 @attrs.define(eq=False)
 class _Other:
-    """What an additional handler needs: the records of each of its topics from its cursor on, while the monotonic clock is before `until`."""
+    """The records that an additional handler needs: those from its cursors on.
+
+    It needs them until the monotonic time `until`.
+    """
 
     topics: str = "*"  # a pattern
     until: float = 0.0
@@ -81,13 +84,13 @@ class _Other:
 class BufferWriter(Actor[BufferWriterMessage]):
     """Writes the replication buffer.
 
-    Each write removes the records that exceed the limits of the written topics. A pass over all topics removes records that are too old, that exceed the limit for
-    all topics together, or that exceed changed limits. Records that the handler has not handled are kept beyond the limits until the disk lacks room. If they are
-    removed then, delivery reports the gap.
+    Each write removes the records that exceed the limits of the written topics. A pass over all topics removes records that are too old,
+    that exceed the limit for all topics together, or that exceed changed limits. Records that the handler has not handled are kept beyond
+    the limits until the disk lacks room. If they are removed then, delivery reports the gap.
 
-    A node outside the quorum gets records from the leader's stream. If it later joins the quorum, the log contains these records too, and the actor skips those that
-    are already stored. The applied index, the roster and the message ids are only stored once the state machine has reached the end of the streamed records in all
-    topics (see `_behind`). After a restart before that, the node applies the entries again.
+    A node outside the quorum gets records from the leader's stream. If it later joins the quorum, the log contains these records too, and
+    the actor skips those that are already stored. The actor stores the applied index, the roster and the message ids only once the state
+    machine has caught up with all streamed records (see `_behind`). After a restart before that, the node applies the entries again.
 
     Args:
         buffer: Only this actor writes it. The caller closes it.
@@ -125,9 +128,8 @@ class BufferWriter(Actor[BufferWriterMessage]):
         self._pass_size, self._pass_took = UNBOUNDED, 0.0
         self._metrics = metrics or ReplicationMetrics()
         had_handler = any(topic.cursor > 1 for name, topic in state.topics.items() if name != STATE_TOPIC)
-        self._handler_until = (
-            time.monotonic() + HANDLER_PATIENCE if had_handler else 0.0
-        )  # monotonic time until which unhandled records are kept. math.inf while a handler is registered
+        # Monotonic time until which unhandled records are kept. math.inf while a handler is registered.
+        self._handler_until = time.monotonic() + HANDLER_PATIENCE if had_handler else 0.0
         self._others: dict[str, _Other] = {}  # additional handlers, by name
         self._lacks_room, self._short = lacks_room, False
         self._look_at_room: float | None = None  # when to check the disk again. None: nothing is kept beyond the limits
@@ -149,7 +151,7 @@ class BufferWriter(Actor[BufferWriterMessage]):
         self._begin(state, next_seqs)
 
     def _begin(self, state: BufferState, next_seqs: Mapping[str, int]) -> None:
-        """Set the state of the buffer, and the next sequence numbers of the state machine."""
+        """Continue from this buffer state and the state machine's next seqs."""
         self._behind = {t: s.next_seq for t, s in state.topics.items() if next_seqs.get(t, 1) < s.next_seq}
         self._applied_stored, self._places_noted = state.applied[0], False
         self._set_rules(state.retention)
@@ -157,7 +159,7 @@ class BufferWriter(Actor[BufferWriterMessage]):
         self._deleted_stored = self._deleted
 
     def _set_rules(self, document: bytes | None) -> None:
-        """Set the retention rules of the cluster, which have priority over those of `Config`."""
+        """Set the cluster's retention rules, which override those of `Config`."""
         rules = decode_rules(document) if document is not None else []
         self._retention.set_overrides([Retention(r.pattern, r.records, r.size, None if r.age is None else r.age / 1000) for r in rules])
 
@@ -324,7 +326,7 @@ class BufferWriter(Actor[BufferWriterMessage]):
             self._pass_after, self._pass_at, self._rest_until = None, 0.0, 0.0
 
     def _remember(self, blocks: Sequence[IdBlock]) -> None:
-        """Collect new blocks of message ids. Joins blocks of the same generation, up to `MOST_ROWS`."""
+        """Collect blocks of message ids, joining those of a generation up to `MOST_ROWS`."""
         for block in blocks:
             last = self._id_blocks[-1] if self._id_blocks else None
             if last is not None and last.generation == block.generation and len(last.rows) < MOST_ROWS:
@@ -343,14 +345,17 @@ class BufferWriter(Actor[BufferWriterMessage]):
     def _write_before_large(self) -> None:
         """Write the collected changes before a large write. Raises DiskFull.
 
-        Sets `_dirty`, so that the next flush writes again even if the large write finds the disk full. Without a successful write, the node would consider the
-        buffer full and refuse all changes.
+        Sets `_dirty`, so that the next flush writes again even if the large write finds the disk full. Without a successful write, the node
+        would consider the buffer full and refuse all changes.
         """
         self._write_all()
         self._dirty = True
 
     def _write_before_snapshot(self) -> None:
-        """Write the collected changes. If the disk is full, write only the deletions: the snapshot contains the records, and installing it frees space."""
+        """Write the collected changes, or only the deletions if the disk is full.
+
+        The snapshot contains the records, and installing it frees space.
+        """
         try:
             self._write_before_large()
         except DiskFull:
@@ -388,7 +393,7 @@ class BufferWriter(Actor[BufferWriterMessage]):
         self._on_stored(Stored(self._applied_stored, positions, size, batches))
 
     def _jump(self, before: list[StoredBatch], batch: StoredBatch) -> None:
-        """Remove the records before a gap in the stream, so that the retained records have no gap."""
+        """Remove the records before a gap in the stream, since the buffer allows no gaps."""
         self._note_places()
         self._buffer.write(BufferWrite(batches=before))
         self._buffer.write(BufferWrite(topics={batch.topic: batch.first_seq}))
@@ -428,13 +433,13 @@ class BufferWriter(Actor[BufferWriterMessage]):
         return self._moved.get(name) or topic.cursor or topic.first_seq
 
     def _note_places(self) -> None:
-        """Store the positions of the topics as of the applied index, before they can no longer be derived from the batches."""
+        """Store the next seqs as of the applied index, while the batches still show them."""
         if self._behind and self._applied_stored and not self._places_noted:
             self._buffer.write(BufferWrite(reached=reached(self._buffer, self._buffer.load())))
             self._places_noted = True
 
     def _change(self, change: BufferWrite, topics: Mapping[str, TopicState]) -> bool:
-        """Write to the buffer, and report removed records that the handler has not handled.
+        """Write to the buffer, and report unhandled records that the write removes.
 
         Args:
             topics: The positions of the changed topics before the removals.
@@ -467,7 +472,7 @@ class BufferWriter(Actor[BufferWriterMessage]):
     # -- the pass over all topics ---------------------------------------------------------------------------------------------
 
     def _go_on_with_pass(self, started: float) -> None:
-        """Continue the pass with the next topics. The actor handles its inbox between two steps."""
+        """Run one step of the pass. The actor handles its inbox between two steps."""
         self._short = self._lacks_room()
         if self._pass_after is None:
             self._pass_after, self._pass_took, self._pass_size = "", 0.0, self._fair_size()
@@ -492,7 +497,7 @@ class BufferWriter(Actor[BufferWriterMessage]):
             self._pass_after, self._pass_at = None, self._rest_until if self._retention.ages else None
 
     def _oldest(self, name: str, topic: TopicState) -> int:
-        """Return the time before which batches are too old, in milliseconds. 0 if the topic has no such batches."""
+        """Return the age cutoff in milliseconds since the epoch, 0 if no batch is older."""
         age = self._retention.of(name).age
         if not age or not topic.batches:
             return 0
@@ -500,7 +505,7 @@ class BufferWriter(Actor[BufferWriterMessage]):
         return since if time_of(self._buffer.read(name, topic.first_seq, 1, 1)[0].data) < since else 0
 
     def _fair_size(self) -> int:
-        """Return the size to which the largest topics must shrink, so that all topics together meet their limit."""
+        """Return the size limit per topic at which all topics meet their total limit."""
         total = self._retention.total
         if not total or self._buffer.size <= total:
             return UNBOUNDED
@@ -546,14 +551,17 @@ class BufferWriter(Actor[BufferWriterMessage]):
         self._look_at_deletions(deleting)
 
     def _look_at_deletions(self, stored: dict[str, int] | None) -> None:
-        """Request another write if deletions are not finished, or if their end is not stored yet."""
+        """Request another write until all deletions are finished and stored as such."""
         self._deleted_stored = self._deleted_stored if stored is None else stored
         self._deleted = {name: below for name, below in self._deleted.items() if self._buffer.state(name).first_seq < below}
         self._dirty = self._dirty or bool(self._deleted) or self._deleted != self._deleted_stored
 
 
 def _first_hold(state: BufferState, channel: str) -> int | None:
-    """Return the first command that a handler may need after a restart of the node: the one after the stored state. None if there was no handler."""
+    """Return the first command that a handler may need after the node restarts.
+
+    That is the command after the stored state. Returns None if there was no handler.
+    """
     commands = state.topics.get(channel)
     if channel != STATE_TOPIC and (commands is None or commands.cursor <= 1):
         return None

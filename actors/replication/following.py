@@ -1,7 +1,7 @@
 """Streams committed records from the leader to members outside the quorum.
 
-`FollowHub` serves the streams on the leader. `StreamFollower` keeps a stream open on each of these members. The leader reads the records from its replication
-buffer, so a slow member costs it no memory. docs/architecture.md explains why these members are not Raft learners.
+`FollowHub` serves the streams on the leader. `StreamFollower` keeps a stream open on each of these members. The leader reads the records
+from its replication buffer, so a slow member costs it no memory. docs/architecture.md explains why these members are not Raft learners.
 """
 
 from __future__ import annotations
@@ -21,13 +21,16 @@ from coterie.proto.command import STATE_TOPIC
 READ_BYTES: Final = 1 << 20  # for one read of a topic, and roughly for one message, whose size gRPC limits
 READ_BATCHES: Final = 256
 
-# open(leader_id, {topic: next seq}, on_batches, on_closed) returns the stream, or None if the leader can't be reached now. It must not block.
-# Any thread may call the callbacks.
+# open(leader_id, {topic: next seq}, on_batches, on_closed) returns the stream, or None if the leader can't be reached now.
+# It must not block. Any thread may call the callbacks.
 OpenStream = Callable[[str, dict[str, int], Callable[[list[StoredBatch]], None], Callable[[Exception | None], None]], Any]
 
 
 class FollowHub:
-    """Manages the streams that this node serves. Knows the end of each topic in its buffer. Thread-safe."""
+    """Manages the streams that this node serves, and tracks the end of each topic.
+
+    Thread-safe.
+    """
 
     def __init__(self, buffer: ReplicationBuffer, state: BufferState) -> None:
         self._buffer = buffer
@@ -36,9 +39,10 @@ class FollowHub:
         self._streams: set[FollowStream] = set()
 
     def open(self, cursors: Mapping[str, int]) -> FollowStream:
-        """Return a stream that begins at the next seqs in `cursors`, {topic: next seq}. Topics that are not in `cursors` begin with their first record.
+        """Return a stream that begins at `cursors`, {topic: next seq}.
 
-        The commands of the shared state are only sent if `cursors` has their topic. Earlier versions would give them to the application's handler.
+        Topics that are not in `cursors` begin with their first record. The commands of the shared state are only sent if `cursors` has
+        their topic. Earlier versions would give them to the application's handler.
         """
         with self._changed:
             stream = FollowStream(self._buffer, self._changed, self._ends, cursors, self._closed)
@@ -90,14 +94,14 @@ class FollowStream:
         self.look_at(ends)
 
     def look_at(self, topics: Iterable[str]) -> None:
-        """Mark these topics for sending if they have new records. The caller holds the lock."""
+        """Mark these topics for sending if they have new records. Requires the lock."""
         self._behind.update((topic, None) for topic in topics if self._cursors.get(topic, self._first(topic)) < self._ends[topic])
 
     def _first(self, topic: str) -> float:
         return 1 if topic != STATE_TOPIC else math.inf
 
     def take(self, timeout: float) -> list[StoredBatch] | None:
-        """Return the next batches, [] if there are none within `timeout` seconds, and None after `close`."""
+        """Return the next batches, [] after `timeout` seconds, or None after `close`."""
         with self._changed:
             self._changed.wait_for(lambda: self._behind or self._closed, timeout)
         found: list[StoredBatch] = []
@@ -124,7 +128,11 @@ class FollowStream:
             self._changed.notify_all()
 
     def _read(self, topic: str, end: int) -> list[StoredBatch]:
-        """Read the next batches of a topic. end: the end of the topic before the read, so that no later record is skipped."""
+        """Read the next batches of a topic.
+
+        Args:
+            end: The end of the topic before the read, so that no later record is skipped.
+        """
         seq = self._cursors.get(topic, 1)
         while True:
             try:

@@ -1,15 +1,6 @@
-"""Forwards publishes from a follower to the leader. This module contains both ends of the connection.
+"""Forwards publishes from a follower to the leader.
 
-The follower sends the batches over one ordered connection. Each batch contains records of one topic, and has one of three outcomes:
-
-| answer | meaning | next step |
-|---|---|---|
-| positions | the batch is in the log | the callers get their answers |
-| NotLeader, Overloaded, NoQuorum | refused, so the batch is certainly not in the log | the follower sends the batch again until its deadline |
-| another error, or the connection ended | the outcome is unknown | the follower sends the batch again if all records have message ids; otherwise Indeterminate |
-
-Records stay in order. After the leader has refused a batch, it also refuses all later batches of the same session, topic and epoch. The follower waits until
-all batches of the topic are answered, and then sends the refused ones again in the next epoch. Other topics are not affected.
+`Forwarding` is the follower's end of one ordered connection, and `Reception` is the leader's end.
 """
 
 from __future__ import annotations
@@ -38,8 +29,8 @@ PAUSE: Final = 0.05  # seconds to wait after a refusal or a lost connection
 HOLD: Final = 0.75  # share of its remaining time for which a batch may wait on the leader. The rest is for the answer
 LAST_TRY: Final = 1.0  # seconds. A chunk that an overloaded leader refused is not sent again if less time is left
 
-# After a change of leadership, the follower waits for the former leader's answers before it sends anything to the new leader. Otherwise later records could
-# overtake a refused batch.
+# After a change of leadership, the follower waits for the former leader's answers before it sends anything to the new leader.
+# Otherwise later records could overtake a refused batch.
 DRAIN: Final = 1.0  # longest wait, in seconds since the former leader's last answer
 LAST_CHANCE: Final = 0.25  # shortest wait in seconds, for a leader that has already been silent for `DRAIN`
 
@@ -50,15 +41,21 @@ class Link(Protocol):
     """An ordered connection to a leader."""
 
     def send(self, forward_id: int, batch: bytes, trace: str = "") -> bool:
-        """Queue an encoded batch or question (see proto.forwarding) without blocking. Returns False if the connection is lost. The batch is then certainly not
-        sent."""
+        """Queue an encoded batch or question (see proto.forwarding) without blocking.
+
+        Returns:
+            False if the connection is lost. The batch is then certainly not sent.
+        """
         ...
 
     def close(self) -> None: ...
 
 
 class LeaderLink(Protocol):
-    """Opens connections to leaders. Any thread may call the callbacks. `on_closed` is called once, after all other callbacks."""
+    """Opens connections to leaders.
+
+    Any thread may call the callbacks. `on_closed` is called once, after all other callbacks.
+    """
 
     def open(
         self,
@@ -66,7 +63,7 @@ class LeaderLink(Protocol):
         on_reply: Callable[[int, bytes | None, Exception | None], object],
         on_closed: Callable[[Exception | None], object],
     ) -> Link | None:
-        """Open a connection without blocking. Returns None if the leader cannot be reached now."""
+        """Open a connection without blocking. Return None if the leader is unreachable."""
         ...
 
 
@@ -101,6 +98,18 @@ class _Sent:
 class Forwarding:
     """The follower's end of the connection.
 
+    Each batch contains records of one topic, and has one of these outcomes:
+
+    - Positions: the batch is in the log, and the callers get their answers.
+    - NotLeader, Overloaded or NoQuorum: the batch is certainly not in the log. The follower sends it again until its deadline.
+    - Another error: the callers get that error.
+    - The connection ends: the outcome is unknown. The follower sends a chunk again if all its records have message ids. Otherwise the
+      callers get Indeterminate.
+
+    Records stay in order. After the leader has refused a batch, it also refuses all later batches of the same session, topic and epoch. The
+    follower waits until all batches of the topic are answered, and then sends the refused ones again in the next epoch. Other topics are
+    not affected.
+
     Args:
         tell: Sends a message to this node's publisher.
         all_acks: Receives publishes with acks="all" once they are committed. Its questions use the same connection.
@@ -134,7 +143,10 @@ class Forwarding:
 
     @property
     def drained(self) -> bool:
-        """Whether the follower no longer waits for answers of a former leader. Until then, this node must not propose anything itself."""
+        """Whether the wait for a former leader's answers is over.
+
+        Until then, this node must not propose anything itself.
+        """
         return self._drained_by is None
 
     def follow(self, leader_id: str, now: float) -> None:
@@ -162,7 +174,7 @@ class Forwarding:
                     return
 
     def ask(self, question: bytes, now: float) -> int:
-        """Send a question of `AllAcks`. Returns the number that its answer will have, or 0 if the leader cannot be reached now."""
+        """Send an `AllAcks` question. Return its number, 0 if the leader is unreachable."""
         self._finish_drain(now)
         if not self._connected(now) or self._link is None:
             return 0
@@ -202,7 +214,10 @@ class Forwarding:
         self._finish_drain(now)
 
     def closed(self, link_id: int, now: float) -> None:
-        """Close the connection, and end its unanswered batches: their callers get Indeterminate, unless the batch can safely be sent again."""
+        """Close the connection, and end its unanswered batches.
+
+        Their callers get Indeterminate, unless the records can safely be sent again.
+        """
         if link_id != self.link_id or self._link is None:
             return
         link, self._link, self._drained_by = self._link, None, None
@@ -218,9 +233,8 @@ class Forwarding:
             for chunk in sent.chunks:
                 if chunk.repeatable:
                     chunk.in_doubt = True
-                    chunk.deadline = min(
-                        chunk.deadline, chunk.sent_at + MIN_REMEMBERED_MS / 1000
-                    )  # after that, the leader may have forgotten the message ids
+                    # After this time, the leader may have forgotten the message ids.
+                    chunk.deadline = min(chunk.deadline, chunk.sent_at + MIN_REMEMBERED_MS / 1000)
                     self._topics[sent.topic].returned.append(chunk)
                 else:
                     chunk.fail(unknown)
@@ -231,7 +245,7 @@ class Forwarding:
             self._settle_topic(topic, now)
 
     def expire(self, now: float) -> None:
-        """Fail publishes past their deadline. Their batch stays in the list until the leader answers."""
+        """Fail publishes past their deadline. Their batches still wait for an answer."""
         late = Indeterminate(f"the leader {self._linked_to} did not answer within the deadline: the publish may or may not take effect")
         for sent in self._sent.values():
             _fail_late(sent.chunks, now, late)
@@ -277,7 +291,7 @@ class Forwarding:
         return True
 
     def _connected(self, now: float) -> bool:
-        """Return whether batches can be sent to the present leader. Opens a connection if there is none."""
+        """Connect to the current leader if needed. Return whether batches can be sent."""
         if not self._leader_id or self._drained_by is not None:
             return False
         if self._link is None and now >= self._open_after:
@@ -308,7 +322,7 @@ class Forwarding:
                 chunk.answer_early(index)
 
     def _settle_topic(self, topic: _Topic, now: float) -> None:
-        """Once all batches of a topic are answered, queue the refused ones again, in a new epoch."""
+        """Requeue a topic's refused batches in a new epoch, once all are answered."""
         if topic.out == 0 and topic.returned:
             returned, topic.returned = topic.returned, []
             topic.epoch += 1
@@ -329,14 +343,17 @@ def _fail_late(chunks: list[Chunk], now: float, error: CoterieError) -> None:
 
 
 class Reception:
-    """The leader's end of the connections. For each session, it remembers the refused epoch of each topic."""
+    """The leader's end of the connections.
+
+    For each session, it remembers the refused epoch of each topic.
+    """
 
     def __init__(self, queue: PublishQueue) -> None:
         self._queue = queue
         self._refused: dict[Hashable, dict[str, tuple[int, CoterieError]]] = {}
 
     def receive(self, message: ForwardedBatch, refusal: CoterieError | None, now: float) -> None:
-        """Queue or refuse a batch. refusal: the error if this node does not lead."""
+        """Queue or refuse a batch. `refusal` is the error if this node does not lead."""
         try:
             forward = decode_forward(message.data)
         except WireError as error:
@@ -357,7 +374,7 @@ class Reception:
             message.reply(message.forward_id, None, refusal)
 
     def refuse(self, chunks: list[Chunk], error: CoterieError) -> None:
-        """Refuse batches that are certainly not in the log, and later batches of the same epochs that still wait."""
+        """Refuse batches that are not in the log, and waiting ones of the same epochs."""
         for chunk in chunks:
             if chunk.ticket is not None and not chunk.settled:
                 self._mark(chunk.ticket, chunk.topic, error)

@@ -1,8 +1,8 @@
-"""The replication buffer on disk, in an LMDB environment. docs/formats.md describes its tables.
+"""The replication buffer on disk, in LMDB. docs/formats.md describes its tables.
 
-LMDB's metasync is off, so that a commit needs only one sync. A power failure can therefore lose the last transactions. The node then reads their content from
-the Raft log, which is only compacted up to the last `sync`. The remembered message ids of format 1 are also kept in memory. Topics are not, so an idle topic
-takes no memory.
+LMDB's metasync is off, so that a commit needs only one sync. A power failure can therefore lose the last transactions. The node then reads
+their content from the Raft log, which is only compacted up to the last `sync`. The remembered message ids of format 1 are also kept in
+memory. Topics are not, so an idle topic takes no memory.
 """
 
 from __future__ import annotations
@@ -100,15 +100,13 @@ LAYOUT: Final = Layout(
     ),
 )
 
-STATES: Final = {
-    COMMANDS_TOPIC: (KEY_STATE, "blocks"),
-    STATE_TOPIC: (KEY_SHARED, "shared"),
-}  # {command channel: (key of the head, table of the blocks)} of the handlers' states
+# The handlers' states: {command channel: (key of the head, table of the blocks)}.
+STATES: Final = {COMMANDS_TOPIC: (KEY_STATE, "blocks"), STATE_TOPIC: (KEY_SHARED, "shared")}
 
 
 @attrs.define
 class _Mirror:
-    """The part of the content that is also kept in memory, as of the last transaction."""
+    """The content that is also kept in memory, as of the last transaction."""
 
     size: int = 0  # bytes of all retained batches
     applied: tuple[int, int] = (0, 0)
@@ -129,9 +127,8 @@ class LmdbBuffer(LmdbStore):
             environment.database(name) for name in (META, "topics", "batches", "dedupe", "results")
         )
         self._mirror = _Mirror()
-        self._recent: dict[
-            str, TopicState
-        ] = {}  # the topics of the latest writes; replaced and never changed, so that any thread may read it
+        # The topics of the latest writes. Replaced and never changed, so that any thread may read it.
+        self._recent: dict[str, TopicState] = {}
 
     def _load(self) -> None:
         with self._environment.read() as transaction:
@@ -317,7 +314,7 @@ class LmdbBuffer(LmdbStore):
     def _read_all_of(
         self, transaction: Transaction
     ) -> tuple[_Mirror, dict[str, tuple[int, TopicState]], list[KnownMessageId], list[IdBlock]]:
-        """Return the mirror, {topic: (number, position)}, and the message ids of format 1 and of format 2."""
+        """Return the mirror, {topic: (number, position)}, and the ids of formats 1 and 2."""
         mirror = _Mirror()
         topics: dict[str, tuple[int, TopicState]] = {}
         dedupe: list[KnownMessageId] = []
@@ -468,7 +465,10 @@ class _Writer:
         return self.states[topic]
 
     def _id(self, topic: str) -> int:
-        """Return the number of a topic, which replaces its name in the keys of the batches. A new topic gets the next number."""
+        """Return the number that stands for a topic in the keys of its batches.
+
+        A new topic gets the next number.
+        """
         known = self._ids.get(topic)
         if known is None:
             known, state = self._buffer._topic(self._transaction, topic, check_topic(topic))
@@ -486,7 +486,7 @@ class _Writer:
             self._delete(topic, takewhile(lambda batch: batch.first_seq + batch.count <= below, self._retained(topic, state)))
 
     def _drop(self, topic: str, state: TopicState, trim: Trim) -> list[tuple[int, int]]:
-        """Remove batches within the limits of one write. Returns the (count, bytes) of each."""
+        """Remove batches within one write's limits. Return the (count, bytes) of each."""
         return self._delete(topic, self.trimming.leaving(state, trim, self._retained(topic, state)))
 
     def _retained(self, topic: str, state: TopicState) -> Iterator[StoredBatch]:
@@ -510,7 +510,7 @@ class _Writer:
         self._put_id_blocks(self._mirror.next_order + len(entering))
 
     def _put_id_blocks(self, first: int) -> None:
-        """Remove forgotten blocks of message ids, and add new ones. first: the first free position."""
+        """Remove forgotten blocks of message ids, and add new ones from position `first`."""
         change, transaction, buffer = self._change, self._transaction, self._buffer
         for generation, position in self._mirror.id_blocks:
             if generation >= change.first_generation and not change.ids_anew:

@@ -37,7 +37,7 @@ from coterie.proto.command import COMMANDS_TOPIC
 
 
 class MemoryBuffer:
-    """A `ReplicationBuffer` in memory. It checks a write completely before it changes anything."""
+    """A `ReplicationBuffer` in memory. It checks a whole write before applying it."""
 
     def __init__(self) -> None:
         self._topics: dict[str, TopicState] = {}
@@ -174,7 +174,7 @@ class MemoryBuffer:
         """Nothing to do."""
 
     def _changed(self, change: BufferWrite, trimming: Trimming) -> tuple[dict[str, TopicState], dict[str, int]]:
-        """Return the new positions of the changed topics, and how many batches are removed from each."""
+        """Return each changed topic's new position, and its number of removed batches."""
         changed: dict[str, TopicState] = {}
         appended: dict[str, list[StoredBatch]] = {}
         dropped: dict[str, int] = {}

@@ -16,7 +16,10 @@ from coterie.proto.record_batch import Record
 class NewBatch(NamedTuple):
     """A committed batch, whose records begin at `first_seq`.
 
-    time: When the leader created the batch, in seconds since the epoch. size: The stored bytes. trace: The context of its trace, None if it is not traced.
+    Attributes:
+        time: When the leader created the batch, in seconds since the epoch.
+        size: The stored bytes.
+        trace: The context of its trace, None if it is not traced.
     """
 
     topic: str
@@ -42,15 +45,25 @@ class NewBatches:
 
 
 class MakeSafe:
-    """Ask the buffer writer to write and sync its data. Returns the last applied log entry that would survive a power failure."""
+    """Ask the buffer writer to write and sync its data.
+
+    Returns the last applied log entry that would survive a power failure.
+    """
 
     __slots__ = ()
 
 
 class Restore:
-    """Ask the buffer writer to replace the buffer with the snapshot in the file `content`, which must end with entry `applied` (index, term).
+    """Ask the buffer writer to replace the buffer with the snapshot in `content`.
 
-    Returns the `snapshots.Content`. Raises InvalidRequest for an invalid snapshot, which changes nothing.
+    The snapshot must end with the entry `applied` (index, term).
+
+    Returns:
+        The `snapshots.Content`.
+
+    Raises:
+        InvalidRequest: The snapshot is invalid. The buffer is unchanged, unless `content` is not seekable (see `restore_arriving`).
+        StorageError: The disk failed, or the snapshot contradicts the records in the buffer.
     """
 
     __slots__ = ("applied", "content", "mark")
@@ -60,9 +73,10 @@ class Restore:
 
 
 class RestoreRoster:
-    """Ask the buffer writer to replace only the roster with `document`, the snapshot of a go-cluster node that ends with entry `applied` (index, term).
+    """Ask the buffer writer to replace only the roster with `document`.
 
-    Returns and raises the same as `Restore`.
+    `document` is the snapshot of a go-cluster node, and ends with the entry `applied` (index, term). Returns and raises the same as
+    `Restore`.
     """
 
     __slots__ = ("applied", "document", "mark")
@@ -72,7 +86,7 @@ class RestoreRoster:
 
 
 class KeepState:
-    """Ask the buffer writer to replace the stored handler state of a command channel with `new`. Returns True."""
+    """Ask the buffer writer to replace a channel's handler state. Returns True."""
 
     __slots__ = ("channel", "new")
 
@@ -98,7 +112,7 @@ class CommandsDone:
 
 
 class Restored:
-    """From the publisher to delivery: a snapshot has replaced the state of the state machine.
+    """From the publisher to delivery: the node has installed a snapshot.
 
     Attributes:
         next_seqs: The new next sequence number of each topic.
@@ -112,7 +126,10 @@ class Restored:
 
 
 class CursorsMoved:
-    """From delivery to the buffer writer: the next seq to deliver, by topic. handler: name of the handler, "" for the main one."""
+    """From delivery to the buffer writer: the next seq to deliver, by topic.
+
+    `handler` is the name of the handler, "" for the main one.
+    """
 
     __slots__ = ("cursors", "handler")
 
@@ -121,7 +138,10 @@ class CursorsMoved:
 
 
 class Recalled:
-    """The position of this node's handler, as stored by other nodes: its next record, by topic. None: they have not answered yet."""
+    """The next record of this node's handler by topic, as other nodes store it.
+
+    `cursors` is None if they have not answered yet.
+    """
 
     __slots__ = ("cursors",)
 
@@ -130,9 +150,13 @@ class Recalled:
 
 
 class HandlerPresent:
-    """From delivery to the buffer writer: whether a handler is registered. If so, records that it has not handled are kept.
+    """From delivery to the buffer writer: whether a handler is registered.
 
-    handler: Name of the handler. "" for the main one. topics: The pattern of its topics.
+    If so, the buffer writer keeps the records that the handler has not handled.
+
+    Attributes:
+        handler: Name of the handler. "" for the main one.
+        topics: The pattern of its topics.
     """
 
     __slots__ = ("handler", "present", "topics")
@@ -144,7 +168,9 @@ class HandlerPresent:
 class Stored:
     """From the buffer writer: a transaction is committed.
 
-    topics: {changed topic: (first retained seq, next seq)}. size, batches: The number of bytes and batches written.
+    Attributes:
+        topics: {changed topic: (first retained seq, next seq)}.
+        size, batches: The number of bytes and batches written.
     """
 
     __slots__ = ("applied", "batches", "size", "topics")
@@ -154,7 +180,9 @@ class Stored:
 
 
 class AcksArrived:
-    """The cumulative acknowledgements of a member. It has delivered every record up to `acks[topic]`, or stored it if the member has no handler.
+    """The cumulative acknowledgements of a member.
+
+    The member has delivered every record up to `acks[topic]`, or stored it if the member has no handler.
 
     Attributes:
         announce: `acks` is complete. The member has acknowledged nothing in other topics.
@@ -194,11 +222,16 @@ class TopicsMoved(NamedTuple):
 
 
 class GetStalled(NamedTuple):
-    """Ask a subscriber on which topics its member's handler makes no progress. The answer is `Stalled`."""
+    """Ask a subscriber for its member's stalled topics. The answer is `Stalled`."""
 
 
 class Stalled(NamedTuple):
-    """The answer to `GetStalled`. topics: the number of such topics. warnings: (topic, member, text) for the first topics by name."""
+    """The answer to `GetStalled`.
+
+    Attributes:
+        topics: The number of topics on which the member's handler makes no progress.
+        warnings: (topic, member, text) for the first topics by name.
+    """
 
     topics: int
     warnings: tuple[tuple[str, str, str], ...]
@@ -210,8 +243,8 @@ class ForwardedBatch:
     Attributes:
         session: The connection on which it arrived.
         data: See proto.forwarding.
-        reply(forward_id, payload, error): Called once from the publisher's thread, with the encoded answer or a CoterieError. Must not block. After NotLeader,
-            Overloaded and NoQuorum, the batch is certainly not in the log.
+        reply: Called once from the publisher's thread, with `forward_id`, the encoded answer or None, and a CoterieError or None. Must not
+            block. After NotLeader, Overloaded and NoQuorum, the batch is certainly not in the log.
         trace: The context of the trace, "" for none.
     """
 
@@ -229,7 +262,7 @@ class ForwardedBatch:
 
 
 class SessionClosed:
-    """Tells the leader's publisher that `session` has ended, so that it drops the session's waiting batches."""
+    """Tells the leader's publisher to drop the waiting batches of an ended session."""
 
     __slots__ = ("session",)
 
@@ -256,7 +289,7 @@ class LinkClosed:
 
 
 class StreamedBatches:
-    """Batches from the leader's stream, for the publisher of a node outside the quorum."""
+    """Batches that a node outside the quorum got from the leader's stream."""
 
     __slots__ = ("batches",)
 
@@ -265,9 +298,10 @@ class StreamedBatches:
 
 
 class ProposeCommands:
-    """From `Commands` to the publisher: propose these commands of the topic `channel`.
+    """From `Commands` to the publisher: propose these commands of a channel.
 
-    commands: [(record, timeout in seconds, reply)], with replies as in `Chunk.replies`.
+    Attributes:
+        commands: [(record, timeout in seconds, reply)], with replies as in `Chunk.replies`.
     """
 
     __slots__ = ("channel", "commands")
@@ -277,7 +311,7 @@ class ProposeCommands:
 
 
 class OwnPublish:
-    """A publish of the node itself, for dead letters. Its additional headers may exceed the limits for applications."""
+    """The publish of a dead letter, whose headers may exceed the usual limits."""
 
     __slots__ = ("publish",)
 
@@ -294,7 +328,12 @@ class GetDeliveryView:
 
 @attrs.define(frozen=True)
 class DeliveryView:
-    """The state of delivery. delivered: the last handled seq, by topic. failing, dead_letters: see `ReplicationView`."""
+    """The state of delivery.
+
+    Attributes:
+        delivered: The last handled seq, by topic.
+        failing, dead_letters: See `ReplicationView`.
+    """
 
     delivered: dict[str, int]
     counters: dict[str, int]
@@ -305,14 +344,22 @@ class DeliveryView:
 
 @attrs.define(frozen=True)
 class CommandsUpTo:
-    """Ask the publisher how many commands the log contains up to entry `index`. It answers once it has applied that entry, and may count later commands too."""
+    """Ask the publisher how many commands the log contains up to entry `index`.
+
+    It answers once it has applied that entry, and may count later commands too.
+    """
 
     index: int
     channel: str = COMMANDS_TOPIC
 
 
 class ReadFrom(NamedTuple):
-    """The leader's answer for a read on another node: the handler there must have applied the first `commands` commands. by_lease: see `ReadPoint`."""
+    """The leader's answer for a read.
+
+    Attributes:
+        commands: How many commands the reading node's handler must have applied.
+        by_lease: See `ReadPoint`.
+    """
 
     commands: int
     by_lease: bool
@@ -320,7 +367,9 @@ class ReadFrom(NamedTuple):
 
 @attrs.define(frozen=True)
 class Topology:
-    """The leader and the members of the cluster. The supervisor sends this to the other components after each change.
+    """The leader and the members of the cluster.
+
+    The supervisor sends this to the other components after each change.
 
     Attributes:
         leader_id: "" if no leader is known.
@@ -328,7 +377,8 @@ class Topology:
         grpc_addr: The gRPC addresses of live members, by id.
         in_quorum: This node is in the Raft configuration, so it gets entries through Raft and not over a stream.
         foreign: Live members that run go-cluster.
-        voters: The rows of the quorum's servers in the roster. If gossip does not know a server, its `meta` is None and its `addr` is the Raft address.
+        voters: The rows of the quorum's servers in the roster. If gossip does not know a server, its `meta` is None and its `addr` is the
+            Raft address.
         makes: For each member in gossip that has not left: True if it runs coterie, False if it runs go-cluster.
         servers: The ids of all servers in the Raft configuration.
     """
@@ -362,7 +412,7 @@ class Topology:
         )
 
     def heir(self, voters: list[str]) -> str | None:
-        """Return the voter that should become the next leader, None for the most up-to-date one.
+        """Return the voter that should lead next, or None for the most up-to-date one.
 
         If go-cluster nodes are in the quorum, the result is a coterie node, since only coterie nodes accept publishes.
         """
@@ -377,8 +427,10 @@ MOST_TROUBLES: Final = 100  # the most topics for which a member reports handler
 class HandlerTrouble(NamedTuple):
     """A problem of a member's handler in one topic.
 
-    errors: How often the handler has failed on this topic since its last success. error: The type of the last exception.
-    stuck: The handler has made no progress for `slow_member_timeout`.
+    Attributes:
+        errors: How often the handler has failed on this topic since its last success.
+        error: The type of the last exception.
+        stuck: The handler has made no progress for `slow_member_timeout`.
     """
 
     topic: str
@@ -404,6 +456,10 @@ class ReplicationView:
 
 @attrs.define(frozen=True)
 class GetReplicationView:
-    """Ask the publisher for a ReplicationView. most: the maximum number of topics. None: all topics, which takes a second for 100,000 of them."""
+    """Ask the publisher for a `ReplicationView`.
+
+    Attributes:
+        most: The maximum number of topics. None: all topics, which takes a second for 100,000 of them.
+    """
 
     most: int | None = None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 class ReplicationMetrics:
-    """Ignores all values. A subclass overrides the methods of the metrics that it exports.
+    """Ignores all values. A subclass overrides the methods that it exports.
 
     Several threads call the methods, at most once per batch. They must not block or raise.
     """
@@ -16,10 +16,13 @@ class ReplicationMetrics:
         """The last sequence number of `topic`."""
 
     def acked(self, node: str, topic: str, n: int, seq: int) -> None:
-        """On the leader: `node` acknowledged `n` more records, up to `seq`. Called for every member, including the leader."""
+        """`node` acknowledged `n` more records, up to `seq`.
+
+        The leader calls this for every member, including itself.
+        """
 
     def lag(self, node: str, topic: str, n: int, slow: bool = False) -> None:
-        """`node` is `n` records behind on `topic`. slow: publishing no longer waits for `node`."""
+        """`node` is `n` records behind. If it is `slow`, publishing does not wait for it."""
 
     def additional_handler(self) -> ReplicationMetrics:
         """Return an object for the metrics of one more handler of this node."""
@@ -29,19 +32,19 @@ class ReplicationMetrics:
         """This node's handler has handled `n` more records."""
 
     def position(self, topic: str, seq: int | None) -> None:
-        """This node's handler has handled all records up to `seq`. None: there is no handler."""
+        """This node's handler has handled all records up to `seq`. None: no handler."""
 
     def redelivered(self, topic: str, n: int) -> None:
         """`n` records are delivered to the handler again."""
 
     def dead_letter(self, topic: str) -> None:
-        """A record of `topic` became a dead letter, because the handler failed on it too often."""
+        """A record of `topic` became a dead letter."""
 
     def undelivered(self, topic: str, n: int) -> None:
-        """`n` records were removed before this node's handler had handled them, because the disk was full."""
+        """`n` unhandled records were removed, because the disk was full."""
 
     def subscribers(self, n: int) -> None:
-        """The number of other members that send acknowledgements to this leader. 0 on other nodes."""
+        """The number of other members that report to this leader. 0 on other nodes."""
 
     def foreign_subscribers(self, n: int) -> None:
         """The number of open streams of subscribers outside the cluster."""
@@ -55,7 +58,8 @@ class ReplicationMetrics:
     def publish_ended(self, outcome: str, seconds: float, n: int) -> None:
         """Count `n` publishes of this node's callers. Each took `seconds`.
 
-        outcome: published, refused, unknown or not_delivered.
+        Args:
+            outcome: published, refused, unknown or not_delivered.
         """
 
     def publish_refused(self, reason: str, n: int) -> None:

@@ -1,4 +1,4 @@
-"""Checks publishes, queues them by topic until they enter the log, and answers their callers.
+"""Checks publishes, queues them until they enter the log, and answers callers.
 
 `PublishQueue.add` runs for every record. All other work is done per chunk. A chunk holds records of one topic that arrived together.
 """
@@ -70,7 +70,10 @@ class Limits:
 
 
 class PublishStatistics:
-    """Counts the outcomes of publishes. Also logs failures that no caller waits for, at most one line every `LOG_EVERY` seconds."""
+    """Counts the outcomes of publishes, and logs failures that no caller waits for.
+
+    It logs at most one line every `LOG_EVERY` seconds.
+    """
 
     def __init__(self, metrics: ReplicationMetrics, log: Log) -> None:
         self.counters: dict[str, int] = {}
@@ -114,7 +117,7 @@ class Place(NamedTuple):
     Attributes:
         index: The Raft index of their entry.
         first_seq: The sequence number of the first new record. The other new records follow it. Duplicates have no number of their own.
-        duplicates: For each record whose message id is already known: its position among the records -> the (seq, index) of the record that it repeats.
+        duplicates: {position among the records: (seq, index) of the record that it repeats}, for records whose message id is known.
     """
 
     topic: str
@@ -139,7 +142,10 @@ class Place(NamedTuple):
 
 
 class Ticket(NamedTuple):
-    """Identifies a forwarded batch, so that the answer reaches its follower. trace: the trace context that arrived with the batch, or ""."""
+    """Identifies a forwarded batch, so that the answer reaches its follower.
+
+    `trace` is the trace context that arrived with the batch, or "".
+    """
 
     session: Hashable
     forward_id: int
@@ -149,13 +155,12 @@ class Ticket(NamedTuple):
 
 
 class Chunk:
-    """Records of one topic that arrived together, with the same deadline and acknowledgement level.
+    """Records of one topic that arrived together, with the same deadline and `acks`.
 
     Attributes:
         order: Its position among the chunks of the topic. The position stays the same when the chunk is sent again.
         deadline: Monotonic time.
         timeout: The timeout in seconds that the callers gave.
-        records: The records.
         replies: The caller's future for each record. None for a caller that used `tell`.
         size: The bytes of data, message ids and headers.
         sent_at: When the chunk was first sent to a leader on another node, 0.0 before that.
@@ -198,7 +203,7 @@ class Chunk:
 
     @property
     def repeatable(self) -> bool:
-        """Whether the chunk can be sent again without publishing it twice, because every record has a message id."""
+        """Whether every record has a message id, so that sending it again is safe."""
         return all(record.__class__ is not bytes and record[1] is not None for record in self.records)
 
     @property
@@ -238,13 +243,19 @@ class Chunk:
         self._count_lost(lost)
 
     def answer_early(self, index: int) -> None:
-        """Tell the callers that the leader has stored their records in entry `index`. Their sequence numbers are not known yet."""
+        """Tell the callers that the leader has stored their records in entry `index`.
+
+        Their sequence numbers are not known yet.
+        """
         self._end(len(self.records))
         replies, self.replies = self.replies, []
         self._count_lost(sum(not _resolve(reply, Published(self.topic, 0, index)) for reply in replies))
 
     def fail(self, error: CoterieError) -> None:
-        """Send the callers an error: their records were not published, or the outcome is unknown. Does nothing if they already have an answer."""
+        """Send the callers an error, unless they already have an answer.
+
+        The error means that their records were not published, or that the outcome is unknown.
+        """
         if self.settled:
             return
         if self.in_doubt and not isinstance(error, Indeterminate):
@@ -255,7 +266,7 @@ class Chunk:
         self._fail(error)
 
     def not_delivered(self, place: Place, missing: tuple[str, ...], why: str) -> None:
-        """Tell the callers that the records are published, but that the members `missing` have not acknowledged them."""
+        """Tell the callers that `missing` have not acknowledged the published records."""
         self._end(place.count, NotDelivered(why))
         replies, self.replies = self.replies, []
         for reply, (seq, index) in zip(replies, place.each(), strict=True):
@@ -274,7 +285,7 @@ class Chunk:
             self.statistics.unheard(replies.count(None), error)
 
     def _count_lost(self, lost: int) -> None:
-        """Count answers that did not reach the caller, because the future was already resolved or a callback raised."""
+        """Count answers lost to an already resolved future or a failing callback."""
         if lost and self.statistics is not None:
             self.statistics.count("answers_lost", lost)
 
@@ -304,7 +315,7 @@ class ManyChunk(Chunk):
 
 
 class RunChunk(Chunk):
-    """Records of a `PublishRun`. `replies` has the numbers of the publishes, with which `run` answers them."""
+    """Records of a `PublishRun`. `replies` holds their numbers in `run`."""
 
     __slots__ = ("run",)
     run: RunReply
@@ -325,7 +336,7 @@ class RunChunk(Chunk):
 
 
 class ForwardedChunk(Chunk):
-    """A batch that a follower forwarded. The answer goes back to the follower, which knows the callers."""
+    """A batch that a follower forwarded. The follower passes the answer to callers."""
 
     __slots__ = ("ticket",)
     whole = True
@@ -371,7 +382,8 @@ def answer_batch(chunks: list[Chunk], place: Place, hold: Hold) -> None:
 class Backlog:
     """The chunks of one topic that wait for an entry, in order.
 
-    filling: The chunk to which the next records are added, if they have the same `timeout` and `acks`.
+    Attributes:
+        filling: The chunk to which the next records are added, if they have the same `timeout` and `acks`.
     """
 
     __slots__ = ("chunks", "filling", "topic")
@@ -386,8 +398,8 @@ class PublishQueue:
     """Holds all publishes that wait for a log entry.
 
     Args:
-        dead_letters: The dead-letter topic. The queue accepts some dead letters even when it is full. Otherwise a failing handler could block itself: its topic
-            waits until the dead letter is committed, while the publishes of that topic fill the queue.
+        dead_letters: The dead-letter topic. The queue accepts some dead letters even when it is full. Otherwise a failing handler could
+            block itself: its topic waits until the dead letter is committed, while the publishes of that topic fill the queue.
         check_members: Raises Overloaded if too many publishes with acks="all" wait for members.
         check_ids: Raises Overloaded if too many message ids are remembered. The argument is the number of ids allowed beyond the limit.
 
@@ -439,9 +451,10 @@ class PublishQueue:
         self.bytes += size
 
     def add_run(self, message: PublishRun, reply: RunReply) -> bool:
-        """Queue publishes that arrived together. Returns False if `add` must check each of them.
+        """Queue publishes that arrived together. Raises InvalidRequest.
 
-        Raises InvalidRequest.
+        Returns:
+            False if they exceed a limit. Nothing is queued then, and `add` must check each of them.
         """
         topic, data = message.topic, list(message.data)
         if topic not in self.active:
@@ -456,18 +469,18 @@ class PublishQueue:
         return True
 
     def add_own(self, message: Publish, reply: LightFuture | None) -> None:
-        """Queue a publish of the node itself, which may have more headers than a publish of the application. Raises the same errors as `add`."""
+        """Queue the node's own publish, which may have extra headers. Raises like `add`."""
         record, size = enriched(message, message.data, MAX_HEADERS + OWN_HEADERS)
         if size > self._max_payload + OWN_BYTES:
             raise too_large(message.topic, size, self._max_payload)
         self._add_one(check_topic(message.topic), record, size, message.timeout, message.acks, reply)
 
     def add_command(self, channel: str, record: Record, timeout: float, reply: Any) -> None:
-        """Queue a command. reply: has the methods of a future. Raises Overloaded."""
+        """Queue a command. `reply` has the methods of a future. Raises Overloaded."""
         self._add_one(channel, record, record_size(record), timeout, "quorum", reply)
 
     def add_many(self, message: PublishMany, reply: LightFuture | None) -> None:
-        """Queue the records of one call, which stay in one batch. Raises the same errors as `add`."""
+        """Queue the records of one call, which stay in one batch. Raises like `add`."""
         topic = check_topic(message.topic)
         records, size = check_records(topic, message.data, self._max_payload, max(self._limits.entry_bytes, self._max_payload))
         chunk = ManyChunk(topic, *self._terms(message.timeout, message.acks), self._statistics)
@@ -478,7 +491,11 @@ class PublishQueue:
         self._append(chunk, records, size)
 
     def add_forwarded(self, topic: str, records: list[Record], deadline: float, early: bool, ticket: Ticket) -> None:
-        """Queue a batch that a follower forwarded. early: answer when the batch is on the leader's disk. Raises Overloaded."""
+        """Queue a batch that a follower forwarded. Raises Overloaded.
+
+        Args:
+            early: Answer as soon as the batch is on the leader's disk.
+        """
         size = sum(map(record_size, records))
         if any(record.__class__ is not bytes and record[1] is not None for record in records):
             self._check_ids(SPARE_IDS)
@@ -494,7 +511,7 @@ class PublishQueue:
         self._filling.clear()
 
     def take(self, backlog: Backlog, room: int, window: int, budget: int, one_level: bool = False) -> tuple[list[Chunk], int]:
-        """Take chunks from the front of a topic for one batch. The topic then moves behind the other topics.
+        """Take a topic's first chunks for one batch, and move the topic to the back.
 
         Args:
             room: How many records the window of the topic has room for.
@@ -535,7 +552,10 @@ class PublishQueue:
         return taken, size
 
     def put_back(self, chunks: Iterable[Chunk]) -> None:
-        """Put chunks that are certainly not in the log back at their old positions. Chunks whose callers already have an answer are dropped."""
+        """Put chunks that are certainly not in the log back at their old positions.
+
+        Drops chunks whose callers already have an answer.
+        """
         returned: dict[str, list[Chunk]] = {}
         for chunk in chunks:
             if not chunk.settled:
@@ -613,7 +633,7 @@ class PublishQueue:
 
 
 def record_size(record: Record) -> int:
-    """Return the size of a record as the limits count it: data, message id and headers."""
+    """Return a record's size as the limits count it: data, message id and headers."""
     if record.__class__ is bytes:
         return len(record)
     data, message_id, headers = record
@@ -622,7 +642,10 @@ def record_size(record: Record) -> int:
 
 
 def _fitting(records: list[Record], most: int, budget: int, at_least: int) -> int:
-    """Return how many of the first `most` records fit into `budget` bytes. At least `at_least`."""
+    """Count how many of the first `most` records fit into `budget` bytes.
+
+    The result is at least `at_least`, even if those records don't fit.
+    """
     size = 0
     for count in range(most):
         size += record_size(records[count]) + OVERHEAD
@@ -632,7 +655,7 @@ def _fitting(records: list[Record], most: int, budget: int, at_least: int) -> in
 
 
 def _resolve(reply: Any, value: Published | PublishedMany) -> bool:
-    """Resolve a future. Returns False if it was already resolved or a callback raised."""
+    """Resolve a future. Return False if it was already done or a callback raised."""
     try:
         if reply is not None:
             reply.set(value)
@@ -647,7 +670,7 @@ def _fail(reply: LightFuture | None, error: CoterieError) -> None:
 
 
 def not_delivered(topic: str, first: int, last: int, index: int, missing: tuple[str, ...], why: str) -> NotDelivered:
-    """Create the error for records `first` to `last` that some members have not acknowledged."""
+    """Create the error for records `first` to `last`, which `missing` have not acked."""
     what = f"seq {first} is" if first == last else f"seq {first} to {last} are"
     text = f"topic {topic!r}: {what} published (log index {index}), but not known to be delivered on {', '.join(missing)}: {why}"
     return NotDelivered(text, topic, first, last, index, missing)
@@ -677,7 +700,7 @@ def check_name(field: str, value: Any) -> str:
 
 
 def check_data(data: Any) -> bytes:
-    """Return the bytes of a bytes-like object. Copies objects that could change later."""
+    """Return the bytes of a bytes-like object, copying it if it is mutable."""
     if isinstance(data, (bytearray, memoryview, bytes)):
         return bytes(data)
     raise InvalidRequest(f"data={brief(data)}: give bytes, not {type(data).__name__}")
@@ -698,7 +721,12 @@ def check_command(message: Apply) -> bytes:
 
 
 def check_records(topic: str, data: Any, limit: int, most_bytes: int) -> tuple[list[Record], int]:
-    """Check the data of a `PublishMany`. Returns the records and their bytes. limit: maximum bytes of one record. most_bytes: of all records."""
+    """Check the data of a `PublishMany`, and return the records and their total size.
+
+    Args:
+        limit: The maximum bytes of one record.
+        most_bytes: The maximum bytes of all records together.
+    """
     if not isinstance(data, list) or not 1 <= len(data) <= MAX_RECORDS:
         given = f"{len(data)} records" if isinstance(data, list) else f"{brief(data)}"
         raise InvalidRequest(f"data={given}: give 1 to {MAX_RECORDS} records in a list")
@@ -714,7 +742,11 @@ def check_records(topic: str, data: Any, limit: int, most_bytes: int) -> tuple[l
 
 
 def check_timeout(timeout: Any, default: float) -> float:
-    """Return the timeout in seconds. Raises InvalidRequest if it is not a positive number, or too large for a timer."""
+    """Return the timeout in seconds, or `default` for None.
+
+    Raises:
+        InvalidRequest: It is not a positive number, or too large for a timer.
+    """
     if timeout is None:
         return default
     if isinstance(timeout, bool) or not isinstance(timeout, (int, float)) or not 0 < timeout <= LONGEST:

@@ -1,4 +1,4 @@
-"""Publishes that arrive from another process together, and so take less work than one by one.
+"""Publishes that arrive together from another process, and are handled in bulk.
 
 The service's process imports this module too.
 """
@@ -11,9 +11,9 @@ from coterie.actors.runtime import LightFuture
 
 
 class PublishRun:
-    """Publishes of one topic that another process has sent together. All options have their defaults.
+    """Publishes of one topic, with default options, that a process sent together.
 
-    The sender's future is a `RunReply`. numbers: identify the publishes there.
+    The sender's future is a `RunReply`, in which `numbers` identify the publishes.
     """
 
     __slots__ = ("data", "numbers", "topic")

@@ -1,10 +1,10 @@
-"""The publisher packs publishes into log entries, applies committed entries, and answers the callers.
+"""Packs publishes into log entries, applies committed ones, and answers callers.
 
     caller ─Publish─► queue ─► entry ─Propose─► Raft ─Committed─► state machine ─► answer to the caller
                         └─ on a follower: to the leader's publisher        └─► delivery, and the buffer's writer
 
-Every caller gets an answer by the deadline of its publish. NoQuorum and Overloaded mean that the publish was not carried out. Indeterminate means that the
-outcome is unknown. NotDelivered means that the record is committed, but that not all members are known to have delivered it.
+Every caller gets an answer by the deadline of its publish. NoQuorum and Overloaded mean that the publish was not carried out. Indeterminate
+means that the outcome is unknown. NotDelivered means that the record is committed, but that not all members are known to have delivered it.
 """
 
 from __future__ import annotations
@@ -76,8 +76,8 @@ FORWARD_PATIENCE: Final = 30.0  # extra seconds for the commit of a forwarded ba
 MOST_BATCHES: Final = 1024  # in one log entry
 MOST_MOVED: Final = 1000  # topics whose metrics are updated in one tick
 
-# The Raft actor delivers a limited number of entries before it waits for an `EntriesApplied`. The publisher sends that message long before this limit, unless
-# the buffer writer is far behind. So a slow disk slows the cluster down instead of filling this node's memory.
+# The Raft actor delivers a limited number of entries before it waits for an `EntriesApplied`. The publisher sends that message long
+# before this limit, unless the buffer writer is far behind. So a slow disk slows the cluster down instead of filling this node's memory.
 TELL_ENTRIES: Final = 1024
 TELL_BYTES: Final = 4 << 20
 MOST_UNSTORED: Final = 256 << 20  # bytes of batches that the buffer writer has not stored yet
@@ -85,7 +85,7 @@ MOST_UNSTORED_BATCHES: Final = 8192  # small batches cost several times their by
 
 
 class Collaborators(NamedTuple):
-    """The actors that a publisher works with, and its connections to leaders on other nodes."""
+    """The actors that a publisher works with, and its connections to remote leaders."""
 
     raft: Ref[Propose | EntriesApplied]
     writer: Ref[Changes | MakeSafe | Restore | RestoreRoster]
@@ -96,7 +96,9 @@ class Collaborators(NamedTuple):
 
 
 class Proposal:
-    """The publishes of a log entry that the Raft actor is replicating. It is the context of the `Propose` message, and comes back with the outcome.
+    """The publishes of a log entry that the Raft actor is replicating.
+
+    It is the context of the `Propose` message, and comes back with the outcome.
 
     Attributes:
         batches: One batch for each topic.
@@ -165,7 +167,7 @@ PublisherMessage = (
 
 
 class Publisher(Actor[PublisherMessage]):
-    """Handles the publishes of one node. Every node has a publisher, which is also the state machine of its Raft server.
+    """Handles one node's publishes, and is the state machine of its Raft server.
 
     Args:
         machine: The state machine, as of the log entry after which Raft continues.
@@ -304,7 +306,7 @@ class Publisher(Actor[PublisherMessage]):
         self._statistics.unheard(n, error)
 
     def flush(self) -> None:
-        """Propose or forward the publishes that arrived since the last call. Then pass on the records of committed entries."""
+        """Propose or forward the queued publishes, then pass on committed records."""
         self._queue.end_burst()
         if self._queue.active:
             # A former leader may still refuse records. Wait for their outcome, so that later records do not overtake them.
@@ -319,14 +321,15 @@ class Publisher(Actor[PublisherMessage]):
             self._pass_on()
         if self._tick_at is None and self._needs_tick():
             self._tick_at = time.monotonic() + TICK
-        # If this is the thread that has just answered callers, leave the rest to the actor's own thread. Otherwise the callers would wait for the interpreter.
+        # If this thread has just answered callers, leave the rest to the actor's own thread.
+        # Otherwise the callers would wait for the interpreter lock.
         self.wake_at(0.0 if self._applied.entries else self._tick_at)
 
     def _propose(self) -> None:
         """Pack the waiting publishes into entries.
 
-        Only `Limits.entries` entries wait for their commit at a time. Later publishes join the next entry, so entries grow with the load, and a single publish
-        does not wait for others.
+        Only `Limits.entries` entries wait for their commit at a time. Later publishes join the next entry, so entries grow with the load,
+        and a single publish does not wait for others.
         """
         term = self._topology.term
         if self._proposals and self._term != term:
@@ -347,8 +350,8 @@ class Publisher(Actor[PublisherMessage]):
                 if proposal.spans is not None:
                     wants_append, extensions = True, proposal.spans.extensions
             entry = Propose(data, proposal, wants_append, term, extensions, needs_room=True)
-            # If nothing else is on its way, this thread sends the entry to the followers, and Raft's own thread writes it to the disk. Under load, this would divide
-            # the publishes into more requests and transactions.
+            # If nothing else is on its way, this thread sends the entry to the followers, and Raft's own thread writes it to the disk.
+            # Under load, this would divide the publishes into more requests and transactions.
             alone = len(self._proposals) == 1 and not self.actor_inbox.qsize()  # type: ignore[attr-defined]
             if alone and len(data) < SMALL:
                 self._raft.run(entry, may_block=False)
@@ -379,7 +382,10 @@ class Publisher(Actor[PublisherMessage]):
         return proposal
 
     def _shares_state(self) -> bool:
-        """Return whether the log may get commands of the shared state. Fail them if a member runs an earlier version."""
+        """Return whether the log may get commands of the shared state.
+
+        Fails the waiting commands if a member runs an earlier version.
+        """
         refusal = self._formats.refusal_to_share()
         if isinstance(refusal, InvalidRequest):
             for chunk in self._queue.remove(lambda chunk: chunk.topic == STATE_TOPIC):
@@ -389,7 +395,7 @@ class Publisher(Actor[PublisherMessage]):
     # -- from Raft to the caller ----------------------------------------------------------------------------------------------
 
     def _appended(self, message: Appended) -> None:
-        """Answer the publishes with acks="leader" in entries that are on this leader's disk."""
+        """Answer the acks="leader" publishes in entries that are on this leader's disk."""
         for proposal, index in message.items:
             if proposal.__class__ is Proposal:
                 if proposal.spans is not None:
@@ -399,7 +405,7 @@ class Publisher(Actor[PublisherMessage]):
                         chunk.answer_early(index)
 
     def _committed(self, message: Committed) -> None:
-        """Apply committed entries, and answer the callers. `flush` then passes the records on."""
+        """Apply committed entries, and answer the callers. `flush` passes the records on."""
         if self._transfer.installing:
             self._transfer.held.append(message)
             return
@@ -479,7 +485,10 @@ class Publisher(Actor[PublisherMessage]):
             self._tell_applied(self._held_applied)
 
     def _skipped(self, context: Any) -> None:
-        """Skip an entry whose effects a snapshot contained. If this node proposed it, the publishes took effect, but their sequence numbers are unknown."""
+        """Skip an entry whose effects a snapshot contained.
+
+        If this node proposed it, the publishes took effect, but their sequence numbers are unknown.
+        """
         if context.__class__ is Proposal:
             self._fail(
                 context,
@@ -521,7 +530,10 @@ class Publisher(Actor[PublisherMessage]):
     # -- acknowledgements -----------------------------------------------------------------------------------------------------
 
     def _acknowledged(self, message: PeerAcks) -> None:
-        """Process a member's acknowledgements. They may make room in windows, and complete publishes with acks="all"."""
+        """Process a member's acknowledgements.
+
+        They may make room in windows, and complete publishes with acks="all".
+        """
         if message.node_id not in self._subscribers.refs:
             return
         if not self._window.update(message.node_id, message.acks, message.announce, message.stalled):
@@ -647,7 +659,7 @@ class Publisher(Actor[PublisherMessage]):
         self._reports.expire(now)
 
     def _why_waiting(self, topic: str) -> CoterieError:
-        """Return the error for a publish that waited until its deadline and was not carried out."""
+        """Return the error for a publish that was still queued at its deadline."""
         if self._topology.leads:
             if topic == STATE_TOPIC and (unknown := self._formats.refusal_to_share()) is not None:
                 return unknown
@@ -688,7 +700,7 @@ class Publisher(Actor[PublisherMessage]):
         )
 
     def _show_moved(self) -> None:
-        """Report the topics that have changed since the last tick to the metrics and the subscribers."""
+        """Report the topics changed since the last tick to metrics and subscribers."""
         moved = list(islice(self._moved, MOST_MOVED))
         for topic in moved:
             if count := self._moved.pop(topic):
@@ -733,7 +745,7 @@ class Publisher(Actor[PublisherMessage]):
         self._report.answer(reply, message.most, part)
 
     def _installed(self, message: Installed) -> None:
-        """Continue after the installation of a snapshot, with the entries that were committed in the meantime."""
+        """Continue after a snapshot installation, with the entries committed meanwhile."""
         held = self._transfer.finish()
         if message.content is not None:
             self._become(message.content, message.unknown)

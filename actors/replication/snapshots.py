@@ -1,8 +1,8 @@
 """Writes, checks and installs snapshots of the replication buffer.
 
-A snapshot contains the positions of the topics, the retained records, the remembered message ids, the roster, the retention rules, and the latest stored state
-of the command handler. It contains no cursors. A node that installs a snapshot keeps its own cursors. If records after a cursor are no longer in the snapshot,
-delivery reports a gap.
+A snapshot contains the positions of the topics, the retained records, the remembered message ids, the roster, the retention rules, and the
+latest stored states of the command handlers. It contains no cursors. A node that installs a snapshot keeps its own cursors. If records
+after a cursor are no longer in the snapshot, delivery reports a gap.
 """
 
 from __future__ import annotations
@@ -66,14 +66,17 @@ _STATES: Final = {COMMANDS_TOPIC: (STATE, BLOCK), STATE_TOPIC: (SHARED_STATE, SH
 _CHANNEL_OF: Final = {kind: channel for channel, kinds in _STATES.items() for kind in kinds}
 
 LOOK_BYTES: Final = 8 << 20  # the free disk space is checked after so many bytes of a streamed snapshot
-STATE_BYTES: Final = (
-    64 << 20
-)  # a larger handler state is left out while a snapshot is installed as it arrives, since it would be kept in memory
+# `restore_arriving` leaves out a larger handler state, since it would have to keep the state in memory.
+STATE_BYTES: Final = 64 << 20
 STEP_BYTES: Final = 4 << 20  # bytes of batches in one transaction while a snapshot arrives
 
 
 class Content(NamedTuple):
-    """The content of a snapshot without its batches. topics: {topic: (next seq, first retained seq)}."""
+    """The content of a snapshot without its batches.
+
+    Attributes:
+        topics: {topic: (next seq, first retained seq)}.
+    """
 
     applied: tuple[int, int]
     topics: dict[str, tuple[int, int]]
@@ -90,14 +93,17 @@ class Content(NamedTuple):
 
 
 def dump(buffer: ReplicationBuffer, out: IO[bytes], room: int | None = None) -> tuple[int, int]:
-    """Write a snapshot of `buffer` to `out`. Any thread may call this. Returns the (index, term) of the last entry that it contains.
+    """Write a snapshot of `buffer` to `out`. Any thread may call this.
 
     Args:
         room: The maximum size of the snapshot in bytes, since the log needs the disk too. None: no limit.
 
+    Returns:
+        The (index, term) of the last entry that the snapshot contains.
+
     Raises:
         OSError: There is not enough room.
-        Overloaded: The buffer must grow.
+        Overloaded: The buffer must grow, or has newer records than the log.
         StorageError: The buffer is closed.
     """
     with buffer.frozen() as frozen:
@@ -111,10 +117,10 @@ def dump(buffer: ReplicationBuffer, out: IO[bytes], room: int | None = None) -> 
 
 
 class Streamed(io.RawIOBase):
-    """A snapshot that is created while it is read. It is used if the disk has no room for a copy.
+    """A snapshot that is created while it is read, for a disk too full for a copy.
 
-    Until the snapshot is closed, LMDB can't reuse the pages that it reads, so each write makes the buffer's file grow. Therefore `read` raises Overloaded when
-    the buffer must enlarge its map, or when the disk is filling up. Any thread may read and close the snapshot.
+    Until the snapshot is closed, LMDB can't reuse the pages that it reads, so each write makes the buffer's file grow. Therefore `read`
+    raises Overloaded when the buffer must enlarge its map, or when the disk is filling up. Any thread may read and close the snapshot.
 
     Args:
         lacks_room: Returns whether the free space on the buffer's disk is below the reserve.
@@ -124,7 +130,7 @@ class Streamed(io.RawIOBase):
         size: Its size in bytes.
 
     Raises:
-        Overloaded: The buffer must grow.
+        Overloaded: The buffer must grow, or has newer records than the log.
         StorageError: The buffer is closed.
     """
 
@@ -193,7 +199,7 @@ class Streamed(io.RawIOBase):
 
 
 def document(buffer: ReplicationBuffer, out: IO[bytes]) -> tuple[int, int]:
-    """Write a snapshot for a go-cluster node, which only contains the roster. Returns and raises the same as `dump`."""
+    """Like `dump`, for a go-cluster node, whose snapshot only contains the roster."""
     with buffer.frozen() as frozen:
         state = frozen.state
         out.write(state.roster if state.roster is not None else encode_document(()))
@@ -255,7 +261,7 @@ def check(stream: IO[bytes], buffer: ReplicationBuffer | None = None) -> Content
 
 
 class _Check:
-    """Checks the frames of a snapshot, which it gets in order. Takes the same `buffer` and raises the same errors as `check`."""
+    """Checks a snapshot frame by frame. See `check` for `buffer` and the errors."""
 
     def __init__(self, buffer: ReplicationBuffer | None) -> None:
         self._overlap = _Overlap(buffer) if buffer is not None else None
@@ -316,9 +322,13 @@ class _Check:
 
 
 class _Overlap:
-    """Compares a snapshot with the records that this node already has. Raises StorageError if they differ, which stops the node.
+    """Compares a snapshot with the records that this node already has.
 
-    They differ only if the cluster has lost committed entries. All later batches then differ too, so we compare one batch of each topic: the last that both have.
+    They differ only if the cluster has lost committed entries. All later batches then differ too, so we compare one batch of each topic:
+    the last that both have.
+
+    Raises:
+        StorageError: They differ. This stops the node.
     """
 
     def __init__(self, buffer: ReplicationBuffer) -> None:
@@ -327,7 +337,7 @@ class _Overlap:
         self._expected: dict[str, tuple[int, int]] = {}  # {topic: (seq, hash of our batch with that record)}
 
     def topic(self, topic: str, next_seq: int, applied: int) -> None:
-        """Take the end of a topic in a snapshot that ends with the entry `applied`."""
+        """Check the end of a topic in a snapshot that ends with the entry `applied`."""
         stored = self._unlisted.pop(topic, None)
         if stored is None:
             return
@@ -380,7 +390,7 @@ def _check_batch(batch: StoredBatch, reached: dict[str, int], applied: int) -> N
 
 
 class _StateCheck:
-    """Checks the state of a command handler in a snapshot: a header, then the number of blocks that the header announces."""
+    """Checks a handler's state in a snapshot: a header, then the announced blocks."""
 
     def __init__(self) -> None:
         self.head: StateHead | None = None
@@ -415,7 +425,10 @@ def _remembered(values: object) -> KnownMessageId:
 
 
 class _Batches:
-    """The batches of a snapshot that the buffer does not have. Can be iterated several times, since a transaction may be repeated."""
+    """The batches of a snapshot that the buffer does not have.
+
+    Can be iterated several times, since a transaction may be repeated.
+    """
 
     def __init__(self, stream: IO[bytes], known: dict[str, int]) -> None:
         self._stream, self._known = stream, known
@@ -430,7 +443,7 @@ class _Batches:
 
 
 class _Blocks:
-    """The blocks of a handler's state, which have this kind of frame. Can be iterated several times."""
+    """The blocks in a snapshot's frames of one `kind`. Can be iterated several times."""
 
     def __init__(self, stream: IO[bytes], kind: int) -> None:
         self._stream, self._kind = stream, kind
@@ -441,13 +454,17 @@ class _Blocks:
 
 
 def restore(buffer: ReplicationBuffer, stream: IO[bytes], content: Content, mark: bytes) -> None:
-    """Replace the content of `buffer` with a checked snapshot, in one transaction. Raises StorageError.
+    """Replace the content of `buffer` with a checked snapshot, in one transaction.
 
-    Before that, other transactions remove the records that the snapshot does not retain and the handler has already handled, since their topic may have been
-    deleted.
+    Before that, other transactions remove the records that the snapshot does not retain and the handler has already handled, since their
+    topic may have been deleted.
 
     Args:
-        mark: Stored with the snapshot for the Raft log. If the node crashes before the log is reset, the restart uses `mark` to finish the installation.
+        mark: Stored with the snapshot for the Raft log. If the node crashes before the log is reset, the restart uses `mark` to finish the
+            installation.
+
+    Raises:
+        StorageError: The disk failed.
     """
     state = buffer.load()
     restart, known = _places(state, content.topics)
@@ -465,16 +482,16 @@ def restore(buffer: ReplicationBuffer, stream: IO[bytes], content: Content, mark
 def restore_arriving(
     buffer: ReplicationBuffer, stream: IO[bytes], applied: tuple[int, int], mark: bytes, has_room: Callable[[], bool]
 ) -> Content:
-    """Install a snapshot while it arrives. This is used if the disk has no room for both the old and the new records.
+    """Install a snapshot while it arrives, for a disk too full for a second copy.
 
-    Many small transactions replace the old records with the new ones. The last transaction also stores the applied index, the message ids and the roster of the
-    snapshot. If the snapshot ends early, the node continues with its old state, and the next snapshot reuses the records that have arrived. A handler state
-    above `STATE_BYTES` is left out. The node asks other nodes for it when it is needed.
+    Many small transactions replace the old records with the new ones. The last transaction also stores the applied index, the message ids
+    and the roster of the snapshot. If the snapshot ends early, the node continues with its old state, and the next snapshot reuses the
+    records that have arrived. A handler state above `STATE_BYTES` is left out. The node asks other nodes for it when it is needed.
 
     Args:
         applied: The (index, term) of the last entry that the snapshot must contain.
-        has_room: Returns whether the disk has room for the next transaction. If not, records that the snapshot does not retain are removed, even if the handler
-            has not handled them.
+        has_room: Returns whether the disk has room for the next transaction. If not, records that the snapshot does not retain are removed,
+            even if the handler has not handled them.
 
     Raises:
         WireError: The snapshot is not valid or not complete.
@@ -519,7 +536,11 @@ def restore_arriving(
 
 
 def _find_room(buffer: ReplicationBuffer, topics: Mapping[str, tuple[int, int]], has_room: Callable[[], bool]) -> None:
-    """If the disk lacks room, remove all records that a snapshot with these topics does not retain. Raises OSError if that is not enough."""
+    """If the disk lacks room, remove all records that the snapshot does not retain.
+
+    Raises:
+        OSError: The disk still lacks room.
+    """
     if has_room():
         return
     while buffer.write(BufferWrite(trim=[(topic, first_seq) for topic, (_, first_seq) in topics.items()])):
@@ -529,9 +550,10 @@ def _find_room(buffer: ReplicationBuffer, topics: Mapping[str, tuple[int, int]],
 
 
 def _make_way(buffer: ReplicationBuffer, state: BufferState, topics: Mapping[str, tuple[int, int]]) -> dict[str, int]:
-    """Remove the records that a snapshot with these topics does not retain and the handler does not need.
+    """Remove the records that neither the snapshot retains nor the handler needs.
 
-    Returns the first seq of each topic that the buffer lacks.
+    Returns:
+        For each topic, the first seq that the buffer lacks, or 0 if the topic restarts.
     """
     restart, known = _places(state, topics)
     trims = []
@@ -549,8 +571,8 @@ def _places(state: BufferState, topics: Mapping[str, tuple[int, int]]) -> tuple[
     """Compare the topics of a snapshot with the stored ones.
 
     Returns:
-        Two dicts by topic. The first contains the first seq of each topic that lacks the records before the snapshot, and so must restart there. The second
-        contains the first seq of each topic that the buffer lacks, or 0 if the topic restarts.
+        Two dicts by topic. The first has the snapshot's first seq for each topic that must restart there, because the buffer ends earlier.
+            The second has the first seq that the buffer lacks, or 0 if the topic restarts.
     """
     restart, known = {}, {}
     for topic, (next_seq, first_seq) in topics.items():
@@ -569,7 +591,7 @@ def _last_write(
     batches: Iterable[StoredBatch] = (),
     restart: Mapping[str, int] | None = None,
 ) -> BufferWrite:
-    """Return the transaction that replaces the state of the buffer with the content of a snapshot. state: the previous state of the buffer."""
+    """Return the transaction that replaces the buffer's `state` with `content`."""
     stored = state.states
     newer = {channel: head for channel, head in content.states.items() if channel not in stored or stored[channel].index < head.index}
     return BufferWrite(
@@ -597,11 +619,11 @@ def restore_roster(
     id_blocks: Sequence[IdBlock] = (),
     first_generation: int = 0,
 ) -> Content:
-    """Install the snapshot of a go-cluster node, which only contains the roster, in one transaction.
+    """Install a go-cluster snapshot, which only has the roster, in one transaction.
 
-    Each topic continues after the last record that this node has from entries up to `applied`. This is only correct if no other node has given later records a
-    sequence number, which `gocluster/snapshots` checks. If the buffer was lost and only the cursors are left, a topic continues at its cursor, so that no
-    sequence number is used twice.
+    Each topic continues after the last record that this node has from entries up to `applied`. This is only correct if no other node has
+    given later records a sequence number, which `gocluster/snapshots` checks. If the buffer was lost and only the cursors are left, a topic
+    continues at its cursor, so that no sequence number is used twice.
 
     Args:
         entered, left, id_blocks, first_generation: Changes of the remembered message ids that are not stored yet.
@@ -665,8 +687,9 @@ class Installed(NamedTuple):
 class StateTransfer:
     """Creates snapshots for other nodes, and installs received ones.
 
-    A separate thread creates each snapshot from the stored state, which can be a few milliseconds older than the applied state. The buffer writer installs a
-    snapshot in one synced transaction, or in several if the disk lacks room for that. Entries that are committed in the meantime wait in `held`.
+    A separate thread creates each snapshot from the stored state, which can be a few milliseconds older than the applied state. The buffer
+    writer installs a snapshot in one synced transaction, or in several if the disk lacks room for that. Entries that are committed in the
+    meantime wait in `held`.
 
     Args:
         directory: The directory for snapshot files. None: the system's directory for temporary files.
@@ -687,7 +710,7 @@ class StateTransfer:
         self._content: IO[bytes] | None = None  # of the snapshot that is being installed
 
     def take(self, foreign: bool, reply: LightFuture) -> None:
-        """Answer with a `Snapshot`. foreign: the snapshot is for a go-cluster node, which only knows the roster."""
+        """Answer with a `Snapshot`. A `foreign` (go-cluster) node gets only the roster."""
         threading.Thread(target=self._take, args=(foreign, reply), name=f"{self._node}/snapshot", daemon=True).start()
 
     def _take(self, foreign: bool, reply: LightFuture) -> None:
@@ -697,7 +720,7 @@ class StateTransfer:
             reply.fail(error)
 
     def _taken(self, foreign: bool) -> Snapshot:
-        """Create a snapshot file, so that a slow receiver does not keep old pages of the buffer in use.
+        """Create a snapshot file, so that a slow receiver does not pin old buffer pages.
 
         If the disk has no room for the file, the receiver reads from the buffer directly.
         """
@@ -716,7 +739,7 @@ class StateTransfer:
         return Snapshot(*streamed.applied, cast(IO[bytes], streamed), streamed.size, foreign)
 
     def make_durable(self, reply: LightFuture) -> None:
-        """Make the buffer durable, and answer with the last applied entry that survives a power failure."""
+        """Sync the buffer, and answer with the last applied entry that is durable."""
         asked: LightFuture = self._writer.ask(MakeSafe(), block=False)
         asked.on_done(lambda: reply.fail(asked.error) if asked.error is not None else reply.set(asked.get()))
 
@@ -736,7 +759,7 @@ class StateTransfer:
         self._ask_writer(Restore(request.content, (request.index, request.term), request.mark), None, reply, post)
 
     def install_roster(self, request: InstallRoster, applied: int, reply: LightFuture, post: Callable[[Installed], object]) -> None:
-        """Like `install`, for the snapshot of a go-cluster node, which only contains the roster."""
+        """Like `install`, for a go-cluster snapshot, which only contains the roster."""
         if request.index <= applied or self.installing:
             self._refuse(reply, request.index <= applied)
         elif applied < request.after:

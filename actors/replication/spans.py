@@ -1,4 +1,4 @@
-"""Creates the trace spans of a batch between publish and delivery, if tracing is on and a record of the batch is sampled.
+"""Creates the trace spans of a sampled batch between publish and delivery.
 
 forward   from a follower to the leader and back
 propose   from packing the entry until it is on the leader's disk
@@ -23,7 +23,7 @@ MOST_PARENTS: Final = 128
 
 
 def contexts(chunks: Iterable[Chunk]) -> list[SpanContext]:
-    """Return the sampled trace contexts of the records in these chunks, without duplicates."""
+    """Return the distinct sampled trace contexts of the records in these chunks."""
     found: dict[int, SpanContext] = {}
     for chunk in chunks:
         forwarded = chunk.ticket.trace if chunk.ticket is not None else ""
@@ -40,7 +40,7 @@ def _of_record(record: Any) -> SpanContext | None:
 
 
 def forward(node: str, leader: str, topic: str, chunks: list[Chunk]) -> Span | None:
-    """Start the span of a batch that this follower forwards to the leader. Returns None if no record is sampled."""
+    """Start the span of a forwarded batch. Return None if no record is sampled."""
     parents = contexts(chunks)
     if not parents:
         return None
@@ -74,7 +74,10 @@ class EntrySpans:
             self._propose = None
 
     def ended(self, error: Exception | None) -> None:
-        """End both spans, since the entry is committed or has failed. A quorum may store an entry before the leader's own disk does."""
+        """End both spans, since the entry is committed or has failed.
+
+        The propose span may still be open, because a quorum may store an entry before the leader's own disk does.
+        """
         if self._propose is not None:
             TRACING.finish(self._propose, error)
             self._propose = None
@@ -97,7 +100,7 @@ def entry(node: str, batches: list[Batch], chunks: list[list[Chunk]], term: int)
 
 
 def apply(node: str, committed: Entry) -> Span | None:
-    """Start the span of a committed entry. Returns None if its leader has not traced the entry."""
+    """Start a committed entry's span. Return None if its leader did not trace it."""
     try:
         context = from_text((committed.extensions or b"").decode())
     except UnicodeDecodeError:
@@ -109,7 +112,7 @@ def apply(node: str, committed: Entry) -> Span | None:
 
 
 def marked(fresh: list[NewBatch], applied: dict[int, Span]) -> list[NewBatch]:
-    """Add the contexts of the apply spans to the new batches, and end these spans. Returns the new batches."""
+    """Return the batches with their apply spans' contexts, and end these spans."""
     found: list[NewBatch] = []
     sizes: dict[int, list[int]] = {}
     for batch in fresh:

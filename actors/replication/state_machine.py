@@ -1,15 +1,8 @@
-"""The replicated state machine of publishing. It gives every record a sequence number in its topic.
+"""The replicated state machine that numbers the records of each topic.
 
-It is a pure function of the log, so all nodes give a record the same sequence number. Nothing here may depend on a setting, a clock or the node. If you change
-a rule, old logs get another meaning, so the change needs a new format number in the record batch. The rules:
-
-- The records of a topic are numbered from 1, in the order of the log and of the batches in an entry.
-- A record whose message id is remembered for its topic is a duplicate. It gets no number, and its publisher gets the position of the first record with that id.
-- The last `DEDUPE_WINDOW` message ids are remembered until the first entry of format 2 with a message id. That entry moves them to `MessageIds`, which decides
-  from then on which ids are remembered.
-- The roster is the state that go-cluster replicates. Its document has the same bytes on all nodes.
-- An entry at or below `applied` changes nothing.
-- A topic command deletes records or changes the retention. It does not change the next sequence numbers or the message ids.
+It is a pure function of the log, so all nodes give a record the same sequence number. Nothing here may depend on a setting, a clock or the
+node. `StateMachine` lists the rules. If you change a rule, old logs get another meaning, so the change needs a new format number in the
+record batch.
 """
 
 from __future__ import annotations
@@ -51,10 +44,12 @@ DEDUPE_WINDOW: Final = 65_536  # message ids that format 1 remembers
 
 
 class Placed(NamedTuple):
-    """The sequence numbers of a batch: first_seq for the first new record, first_seq + 1 for the second, and so on.
+    """The sequence numbers of a batch.
 
-    duplicates: For each record that is a duplicate: its position in the batch -> the (seq, index) of the record that it repeats. If all records are duplicates,
-        `first_seq` is the next sequence number of the topic.
+    Attributes:
+        first_seq: The number of the first new record. The other new records follow it. If all records are duplicates, the next sequence
+            number of the topic.
+        duplicates: {position of a duplicate in the batch: (seq, index) of the record that it repeats}.
     """
 
     first_seq: int
@@ -90,13 +85,18 @@ class Changes:
 
 
 def dedupe_key(topic: str, message_id: str) -> bytes:
-    """Return the key of a remembered message id: the length of the topic, the topic, and the id. Different pairs have different keys."""
+    """Return the key of a message id: the topic's length, the topic, and the id.
+
+    Different pairs have different keys.
+    """
     name = topic.encode()
     return bytes((len(name),)) + name + message_id.encode()
 
 
 class Roster:
-    """The members of the cluster, as the AddNode and RemoveNode entries of the log define them. The leader proposes these entries (`gocluster/quorum`).
+    """The cluster's members, as the log's AddNode and RemoveNode entries define them.
+
+    The leader proposes these entries (`gocluster/quorum`).
 
     Args:
         document: The stored document. None if there is none, as in the data directories of early versions.
@@ -112,7 +112,7 @@ class Roster:
         self.become(document)
 
     def become(self, document: bytes | None) -> None:
-        """Replace the content with that of `document`. If this raises WireError, nothing has changed."""
+        """Replace the content with `document`. On WireError, nothing has changed."""
         rows = {row.id: row for row in decode_document(document)} if document is not None else {}
         self._rows.clear()
         self._rows.update(rows)
@@ -156,6 +156,17 @@ def _rules(document: bytes | None) -> dict[str, Rule] | None:
 class StateMachine:
     """The state after the entry `applied`.
 
+    These rules are part of the log's format:
+
+    - The records of a topic are numbered from 1, in the order of the log and of the batches in an entry.
+    - A record whose message id is remembered for its topic is a duplicate. It gets no number, and its publisher gets the position of the
+      first record with that id.
+    - The last `DEDUPE_WINDOW` message ids are remembered until the first entry of format 2 with a message id. That entry moves them to
+      `MessageIds`, which decides from then on which ids are remembered.
+    - The roster is the state that go-cluster replicates. Its document has the same bytes on all nodes.
+    - An entry at or below `applied` changes nothing.
+    - A topic command deletes records or changes the retention. It does not change the next sequence numbers or the message ids.
+
     Args:
         next_seqs: The next sequence number of each topic.
         applied: (index, term) of the last applied entry.
@@ -194,7 +205,7 @@ class StateMachine:
         id_blocks: Iterable[IdBlock] = (),
         retention: bytes | None = None,
     ) -> None:
-        """Replace the state with that of a snapshot. If this raises WireError, nothing has changed."""
+        """Replace the state with that of a snapshot. On WireError, nothing has changed."""
         rules = _rules(retention)
         self.roster.become(roster)
         self.retention = rules
@@ -221,9 +232,13 @@ class StateMachine:
         log_time: int | None = None,
         topics: TopicCommand | None = None,
     ) -> list[Placed]:
-        """Apply the entry at `index`, which contains batches, a roster command or a topic command.
+        """Apply the entry at `index`: batches, a roster command or a topic command.
 
-        Returns the sequence numbers of each batch. log_time: None in format 1.
+        Args:
+            log_time: None in format 1.
+
+        Returns:
+            The sequence numbers of each batch.
         """
         if index <= self.applied[0]:
             return []
@@ -342,7 +357,11 @@ def digest_of(key: bytes) -> bytes:
 
 
 class _Generation:
-    """A group of message ids that are forgotten together. since, until: the log time of the first and the last id."""
+    """A group of message ids that are forgotten together.
+
+    Attributes:
+        since, until: The log time of the first and the last id.
+    """
 
     __slots__ = ("chunks", "count", "number", "since", "until")
 
@@ -360,7 +379,9 @@ class _Generation:
 
 
 class MessageIds:
-    """Remembers the message ids of format 2, for at least `MIN_REMEMBERED_MS` of log time and at least the last `MIN_REMEMBERED_IDS`.
+    """Remembers the message ids of format 2.
+
+    It keeps each id for at least `MIN_REMEMBERED_MS` of log time, and keeps at least the last `MIN_REMEMBERED_IDS`.
 
     Args:
         blocks: The blocks that `remember` and `take_over` have returned, in order, without the forgotten generations.
@@ -388,7 +409,11 @@ class MessageIds:
         return self._generations[0].number if self._generations else 0
 
     def check_room(self, spare: int = 0) -> None:
-        """Raise Overloaded if the limit of remembered ids is reached. spare: ids allowed beyond the limit, for publishes that another node has already accepted."""
+        """Raise Overloaded if the limit of remembered ids is reached.
+
+        Args:
+            spare: Ids allowed beyond the limit, for publishes that another node has already accepted.
+        """
         if self.count >= self.max_ids + spare:
             raise Overloaded(
                 f"the node remembers {self.count} message ids of the last {self.min_ms // 1000} s, which is the limit: publish more slowly, or without message_id",
@@ -396,7 +421,7 @@ class MessageIds:
             )
 
     def find(self, digest: bytes) -> tuple[int, int] | None:
-        """Return the (seq, Raft index) of the record with this id, None if the id is not known."""
+        """Return the (seq, Raft index) of the record with this id, or None if unknown."""
         at = (digest[0] << 8 | digest[1]) % CHUNKS
         for generation in reversed(self._generations):
             chunk = generation.chunks[at]
@@ -409,11 +434,19 @@ class MessageIds:
         return None
 
     def remember(self, time: int, index: int, fresh: Iterable[tuple[bytes, int]]) -> IdBlock:
-        """Remember the ids of new records from the entry `index`, given as (digest, seq). At least one. Returns the block to store."""
+        """Remember new ids from the entry `index`, and return the block to store.
+
+        Args:
+            fresh: At least one (digest, seq).
+        """
         return self._add(time, b"".join([_ROW.pack(digest, seq, index) for digest, seq in fresh]))
 
     def take_over(self, time: int, window: Iterable[tuple[bytes, tuple[int, int]]]) -> IdBlock:
-        """Remember the ids of format 1, given as (key, (seq, Raft index)). At least one. Returns the block to store."""
+        """Remember the ids of format 1, and return the block to store.
+
+        Args:
+            window: At least one (key, (seq, Raft index)).
+        """
         return self._add(time, b"".join([_ROW.pack(digest_of(key), *place) for key, place in window]))
 
     def _add(self, time: int, rows: bytes) -> IdBlock:
@@ -435,15 +468,21 @@ class MessageIds:
 class LogClock:
     """Calculates the log time on a leader, in milliseconds.
 
-    The log time continues from the latest time in the log, at the speed of this node's monotonic clock. So it never runs faster than real time, even if the
-    leader changes or wall clocks jump.
+    The log time continues from the latest time in the log, at the speed of this node's monotonic clock. So it never runs faster than real
+    time, even if the leader changes or wall clocks jump.
     """
 
     def __init__(self) -> None:
         self._term, self._offset = -1, 0
 
     def read(self, now: float, term: int, reached: int) -> int:
-        """Return the log time. now: the monotonic time in seconds. term: the term of this leadership. reached: the log time of the last applied ids."""
+        """Return the log time.
+
+        Args:
+            now: The monotonic time in seconds.
+            term: The term of this leadership.
+            reached: The log time of the last applied ids.
+        """
         milliseconds = int(now * 1000)
         if term != self._term or milliseconds + self._offset < reached:
             self._term, self._offset = term, reached - milliseconds
@@ -451,7 +490,7 @@ class LogClock:
 
 
 class EntryContent(NamedTuple):
-    """The content of a log entry: batches with their log time, a roster command, a topic command, or nothing."""
+    """A decoded log entry: batches, a roster command, a topic command, or nothing."""
 
     batches: list[Batch]
     command: RosterCommand | None = None
@@ -463,9 +502,10 @@ NOTHING: Final = EntryContent([])
 
 
 class EntryReader:
-    """Decodes log entries that this node did not propose, and batches from a leader's stream.
+    """Decodes log entries that other nodes proposed, and batches from a stream.
 
-    Skips invalid entries, and counts them with `count(reason, n)`. All nodes skip the same entries, since only the bytes of the entry decide.
+    Skips invalid entries, and counts them with `count(reason, n)`. All nodes skip the same entries, since only the bytes of the entry
+    decide.
     """
 
     def __init__(self, count: Callable[[str, int], None], log: Log) -> None:
@@ -474,7 +514,8 @@ class EntryReader:
     def read(self, entry: Entry) -> EntryContent:
         """Return the content of an entry.
 
-        Raises StorageError for a record batch of a later format. Newer nodes give its records sequence numbers, so this node must not skip it.
+        Raises:
+            StorageError: The entry has a later format. Newer nodes give its records sequence numbers, so this node must not skip it.
         """
         if entry.kind != COMMAND or not entry.data:
             return NOTHING
@@ -498,9 +539,13 @@ class EntryReader:
         return NOTHING
 
     def streamed(self, batches: list[StoredBatch], known: dict[str, int]) -> tuple[list[StoredBatch], list[NewBatch]]:
-        """Return the batches that this node does not have yet, encoded for the buffer and decoded for delivery. Delivery reports gaps.
+        """Return the batches that this node lacks. Delivery reports gaps between them.
 
-        known: The next sequence number of each topic. This method updates the dict.
+        Args:
+            known: The next sequence number of each topic. This method updates the dict.
+
+        Returns:
+            The batches encoded for the buffer, and decoded for delivery.
         """
         stored, fresh = [], []
         for batch in batches:
@@ -535,7 +580,11 @@ class EntryReader:
 
 
 class Formats:
-    """Decides in which format the leader writes log entries. writes: the newest format that all servers can read."""
+    """Decides in which format the leader writes log entries.
+
+    Attributes:
+        writes: The newest format that all servers can read.
+    """
 
     def __init__(self, node: str, machine: StateMachine) -> None:
         self._node, self._machine = node, machine
@@ -550,7 +599,10 @@ class Formats:
         self._look()
 
     def set_topology(self, topology: Topology) -> None:
-        """Forget the formats of members that are not live, since they may return with another version. Every member repeats its report regularly."""
+        """Forget the formats of absent members, which may return with another version.
+
+        Every member repeats its report regularly.
+        """
         self._topology = topology
         heard = topology.live - topology.silent
         self._reads = {node: reads for node, reads in self._reads.items() if node in heard}
@@ -563,12 +615,19 @@ class Formats:
             self._look()
 
     def log_time(self, now: float, term: int) -> int | None:
-        """Return the log time for an entry with message ids, None if the entry must have format 1. now: the monotonic time in seconds."""
+        """Return the log time for an entry with message ids, None if it needs format 1.
+
+        Args:
+            now: The monotonic time in seconds.
+        """
         ids = self._machine.ids
         return self._clock.read(now, term, ids.time) if ids.count or self.writes >= TIMED else None
 
     def reads_log(self, node: str) -> bool:
-        """Return False if `node` has reported that it cannot read some entries that are already in the log. Any thread may call this."""
+        """Return False if `node` has reported that it cannot read all of the log.
+
+        Any thread may call this.
+        """
         return self._reads.get(node, FORMAT) >= self._written
 
     @property
@@ -593,10 +652,13 @@ class Formats:
         raise self._unheard(self._servers())
 
     def refusal_to_share(self) -> CoterieError | None:
-        """Return why this leader writes no commands of the shared state, or None if it does.
+        """Return why this leader may not write commands of the shared state, or None.
 
-        The first one waits until all members that run can read them. A server of an earlier version that is down now can't start after that.
-        InvalidRequest: Some members can't read them. NoQuorum: Some have not reported their format yet.
+        The first command waits until all running members can read it. A server of an earlier version that is down now can't start after
+        that.
+
+        Returns:
+            InvalidRequest if some members can't read such commands. NoQuorum if some have not reported their format yet.
         """
         if self._written >= SHARED:
             return None
@@ -613,7 +675,7 @@ class Formats:
         )
 
     def warnings(self) -> tuple[str, ...]:
-        """Return warnings about servers of the quorum that cannot read some entries of the log."""
+        """Return warnings about servers of the quorum that cannot read all of the log."""
         behind = sorted(node for node in self._topology.servers if not self.reads_log(node))
         return tuple(f"{node} runs a version that cannot read format {self._written} of the log: upgrade that node" for node in behind)
 
@@ -622,12 +684,12 @@ class Formats:
         self.writes = min([FORMAT, *told]) if self._topology.servers else 1
 
     def _servers(self) -> list[str]:
-        """Return the other servers of the quorum, without go-cluster nodes, which ignore records."""
+        """Return the quorum's other servers, except go-cluster nodes: they skip records."""
         return [node for node in self._topology.servers if node != self._node and self._topology.makes.get(node) is not False]
 
 
 def too_old(nodes: Sequence[str]) -> InvalidRequest:
-    """Return the error for a command of the shared state while these nodes run earlier versions."""
+    """Return the error for a shared-state command while `nodes` run older versions."""
     return InvalidRequest(
         f"some nodes run a version of coterie without maps, locks and jobs ({', '.join(nodes)}); nothing was changed: upgrade all nodes first"
     )
@@ -637,10 +699,10 @@ Past = Callable[[int], Iterable[Entry]]
 
 
 def recovered(buffer: ReplicationBuffer, past: Past = lambda index: ()) -> tuple[StateMachine, BufferState]:
-    """Return the state machine after the last entry that the buffer contains, and the state of the buffer.
+    """Return the state machine as of the buffer's last entry, and the buffer's state.
 
     Args:
-        past(index): Returns the entries of the log up to `index`.
+        past: Takes an index, and returns the entries of the log up to it.
 
     Raises:
         StorageError: The state cannot be derived from the retained records.
@@ -649,9 +711,8 @@ def recovered(buffer: ReplicationBuffer, past: Past = lambda index: ()) -> tuple
     index, next_seqs = state.applied[0], reached(buffer, state)
     roster = _roster(state, past)
     if state.roster is None and index > 0:
-        buffer.write(
-            BufferWrite(roster=roster.document())
-        )  # store it now, since the log entries that it was made from may be compacted later
+        # Store it now, since the log entries that it was made from may be compacted later.
+        buffer.write(BufferWrite(roster=roster.document()))
     machine = StateMachine(next_seqs, state.applied, state.dedupe, roster=roster, id_blocks=state.id_blocks, retention=state.retention)
     return machine, attrs.evolve(state, id_blocks=())  # the blocks may be large, and the caller keeps the state
 
@@ -672,7 +733,11 @@ def _roster(state: BufferState, past: Past) -> Roster:
 
 
 def reached(buffer: ReplicationBuffer, state: BufferState) -> dict[str, int]:
-    """Return the next seq of each topic after the applied entry. Raises StorageError if the retained records no longer show it."""
+    """Return the next seq of each topic after the applied entry.
+
+    Raises:
+        StorageError: The retained records no longer show it.
+    """
     if state.reached is not None:
         return dict(state.reached)
     if not state.applied[0]:
@@ -682,7 +747,11 @@ def reached(buffer: ReplicationBuffer, state: BufferState) -> dict[str, int]:
 
 
 def next_seq_at(buffer: ReplicationBuffer, topic: str, stored: TopicState, index: int) -> int:
-    """Return the next seq of a topic after the entry `index`. Raises StorageError if the retained records do not show it."""
+    """Return the next seq of a topic after the entry `index`.
+
+    Raises:
+        StorageError: The retained records do not show it.
+    """
     if stored.batches == 0:
         return stored.next_seq
     last = buffer.read(topic, stored.next_seq - 1, 1, 1)[0]

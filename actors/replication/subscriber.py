@@ -1,7 +1,8 @@
-"""Tracks the progress of each live member on the leader, with one `Subscriber` actor per member, including the leader itself.
+"""Tracks the progress of each live member on the leader, including the leader.
 
-A member reports which records its handler has handled. Its subscriber informs the publisher, and detects a handler that makes no progress. When the leader
-steps down, it stops its subscribers. The next leader can start without their state, because every member sends it a complete report.
+Each member has a `Subscriber` actor, to which it reports the records that its handler has handled. The subscriber informs the publisher,
+and detects a handler that makes no progress. When the leader steps down, it stops its subscribers. The next leader can start without their
+state, because every member sends it a complete report.
 """
 
 from __future__ import annotations
@@ -27,10 +28,11 @@ Ends = Callable[[], Mapping[str, int]]  # the next sequence number of each topic
 
 
 class Progress:
-    """Tracks how far one member is in each topic, and on which topics its handler makes no progress.
+    """Tracks one member's position in each topic, and on which topics it is stalled.
 
-    A handler makes progress if, within `patience` seconds, it handles all waiting records of a topic or at least a tenth of the window. Otherwise the topic is
-    stalled, until the member has caught up. So a slow handler can't reduce publishing to less than a tenth of the window per `patience`.
+    A handler makes progress if, within `patience` seconds, it handles all waiting records of a topic or at least a tenth of the window.
+    Otherwise the topic is stalled, until the member has caught up. So a slow handler can't reduce publishing to less than a tenth of the
+    window per `patience`.
 
     Attributes:
         announced: Whether the member has sent a complete report. Reports before that are ignored.
@@ -88,12 +90,12 @@ class Progress:
         return news
 
     def watch(self, topic: str, now: float) -> None:
-        """Start the time within which the handler must make progress on this topic, if the member lacks records and the time is not running yet."""
+        """Start the topic's progress timer, if the member is behind and no timer runs."""
         if topic not in self._watched and topic not in self.slow and self.behind(topic):
             self._watched[topic] = now, self._goal(topic)
 
     def expire(self, now: float) -> list[str]:
-        """Return the topics on which the handler made no progress in time, and mark them as slow."""
+        """Mark the topics that made no progress in time as slow, and return them."""
         found = []
         for topic, (since, _) in self._watched.items():
             if since + self._patience > now:
@@ -109,7 +111,10 @@ class Progress:
         return next((since + self._patience for since, _ in self._watched.values()), None)
 
     def _goal(self, topic: str) -> int:
-        """Return the seq that the handler must reach to make progress: the end of the topic, or a share of the window further on."""
+        """Return the seq that counts as progress.
+
+        That is the end of the topic, or a share of the window further on, whichever comes first.
+        """
         return min(self._ends().get(topic, 1) - 1, self.acked.get(topic, 0) + max(1, self._window // SHARE))
 
 
@@ -226,7 +231,10 @@ class Subscriber(Actor[SubscriberMessage]):
 
 
 class Subscribers:
-    """Starts and stops the subscribers of this node. Only the publisher calls `set_topology`. Any thread may call `acks_arrived`."""
+    """Starts and stops the subscribers of this node.
+
+    Only the publisher calls `set_topology`. Any thread may call `acks_arrived`.
+    """
 
     def __init__(
         self,
@@ -249,7 +257,7 @@ class Subscribers:
         return self._refs
 
     def set_topology(self, topology: Topology) -> None:
-        """Run one subscriber for each live member if this node is the leader, and none otherwise."""
+        """Run one subscriber per live member if this node leads, and none otherwise."""
         elected = topology.leader_id == self._node
         members = (topology.live - topology.foreign) | {self._node} if elected else frozenset[str]()
         before = self._refs
@@ -272,7 +280,9 @@ class Subscribers:
     def acks_arrived(self, message: AcksArrived) -> bool:
         """Pass a member's report to its subscriber.
 
-        Returns False if there is no such subscriber, because this node does not lead yet or does not know the member. A complete report is then kept for it.
+        Returns:
+            False if there is no such subscriber, because this node does not lead yet or does not know the member. A complete report is then
+                kept until the subscriber starts.
         """
         ref = self._refs.get(message.node_id)
         if ref is None and message.announce and len(self._early) < MOST_MEMBERS:

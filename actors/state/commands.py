@@ -3,8 +3,9 @@
     data   = [1, field…]      msgpack; 1 is the version of the format; `op` names the command
     result = [kind, field…]
 
-A later version may append fields that don't change what a command does, and earlier versions ignore them. A command that does something else needs another `op` or a
-higher version. A node that doesn't know one must stop applying commands, since its state would differ from that of the other nodes.
+A later version may append fields that don't change what a command does. Earlier versions ignore them.
+A command with a different effect needs another `op` or a higher version.
+A node that meets an unknown command must stop applying commands, because its state would diverge from the other nodes.
 """
 
 from __future__ import annotations
@@ -41,8 +42,9 @@ SUCCEEDED, FAILED, STOPPED = OUTCOMES = ("succeeded", "failed", "stopped")  # of
 class Owner(NamedTuple):
     """Identifies a request for a lock or a run.
 
-    process: The node's name for one of its processes. A process that starts later must have another one, even after the node has restarted.
-    number: Distinguishes the requests of a process. A retry must have the number of the first attempt.
+    Attributes:
+        process: The node's name for one of its processes. A later process must have another name, even after the node has restarted.
+        number: Distinguishes the requests of a process. A retry must have the number of the first attempt.
     """
 
     node: str
@@ -53,8 +55,9 @@ class Owner(NamedTuple):
 class Put(NamedTuple):
     """Set a key. Returns Done or Conflict.
 
-    if_revision: Only if the key has this revision. 0: only if it is absent.
-    ttl: Seconds until the key expires.
+    Attributes:
+        if_revision: Only if the key has this revision. 0: only if it is absent.
+        ttl: Seconds until the key expires.
     """
 
     map: str
@@ -73,7 +76,10 @@ class Delete(NamedTuple):
 
 
 class Expire(NamedTuple):
-    """Delete a key whose time to live has ended, unless it has another revision now. The leader proposes this."""
+    """Delete a key whose time to live has ended, unless its revision has changed.
+
+    The leader proposes this.
+    """
 
     map: str
     key: str
@@ -83,8 +89,11 @@ class Expire(NamedTuple):
 class Acquire(NamedTuple):
     """Take a lock. Returns Granted, Queued, or Taken if `wait` is false.
 
-    The same owner can ask again, and keeps its lock or its place in the queue. ttl: Seconds without renewal after which the lease ends.
-    time: Here and below, when the command was sent, in milliseconds since the epoch. Only people read it.
+    The same owner can ask again, and keeps its lock or its place in the queue.
+
+    Attributes:
+        ttl: Seconds without renewal after which the lease ends.
+        time: When the command was sent, in milliseconds since the epoch, as in the commands below. Locks use it only for display.
     """
 
     lock: str
@@ -97,7 +106,10 @@ class Acquire(NamedTuple):
 
 
 class Release(NamedTuple):
-    """Release a lock, or leave its queue. Returns Done, with revision 0 if the owner had neither."""
+    """Release a lock, or leave its queue.
+
+    Returns Done, with revision 0 if the owner neither held the lock nor waited for it.
+    """
 
     lock: str
     node: str
@@ -107,7 +119,13 @@ class Release(NamedTuple):
 
 
 class BreakLock(NamedTuple):
-    """Take a lock away from its holder. Returns Done, with revision 0 if it had none. token: Only if the holder has this token. 0: any holder."""
+    """Take a lock away from its holder.
+
+    Returns Done, with revision 0 if there was no matching holder.
+
+    Attributes:
+        token: Only if the holder has this token. 0: any holder.
+    """
 
     lock: str
     token: int = 0
@@ -115,9 +133,12 @@ class BreakLock(NamedTuple):
 
 
 class RegisterJob(NamedTuple):
-    """Say that a process runs a job when it is due. Returns Registered.
+    """Register a process to run a job when it is due. Returns Registered.
 
-    schedule: See `schedules`. repeat: Run again elsewhere if the process dies. ttl: As in `Acquire`. The node registers the job again if the lease has ended.
+    Attributes:
+        schedule: See `schedules`.
+        ttl: As in `Acquire`. If the lease ends, the process registers the job again.
+        repeat: Whether another process repeats a run if this one dies.
     """
 
     job: str
@@ -130,7 +151,10 @@ class RegisterJob(NamedTuple):
 
 
 class UnregisterJob(NamedTuple):
-    """Say that a process no longer runs a job. Returns Done, with revision 0 if it was not registered."""
+    """Remove a process's registration for a job.
+
+    Returns Done, with revision 0 if it was not registered.
+    """
 
     job: str
     node: str
@@ -139,9 +163,12 @@ class UnregisterJob(NamedTuple):
 
 
 class Claim(NamedTuple):
-    """Ask for the run of a job that was due at `due`, in milliseconds since the epoch. Returns Granted or Taken.
+    """Request the run of a job for one due time. Returns Granted or Taken.
 
     A job that always runs has no due times. Its runs are named after the time of the claim.
+
+    Attributes:
+        due: Milliseconds since the epoch.
     """
 
     job: str
@@ -154,10 +181,13 @@ class Claim(NamedTuple):
 
 
 class Finish(NamedTuple):
-    """Record the end of a run. Returns Done, with revision 0 if another process has the run now, or may get it.
+    """Record the end of a run.
 
-    outcome: SUCCEEDED, FAILED, or STOPPED if the process stops as planned. Then another process gets the run, and this doesn't count as its repeat. The process must
-        unregister the job first. Otherwise it could get the run itself.
+    Returns Done, with revision 0 if another process has the run now, or may get it.
+
+    Attributes:
+        outcome: SUCCEEDED, FAILED, or STOPPED if the process stops gracefully. After STOPPED, another process gets the run, and this
+            doesn't count as its repeat. The stopping process must unregister the job first, or it could get the run itself.
     """
 
     job: str
@@ -169,7 +199,10 @@ class Finish(NamedTuple):
 
 
 class EndProcess(NamedTuple):
-    """Release everything that a process owns. Its node proposes this when the process has closed its connection."""
+    """Release everything that a process owns.
+
+    Its node proposes this when the process has closed its connection.
+    """
 
     node: str
     process: str
@@ -177,16 +210,22 @@ class EndProcess(NamedTuple):
 
 
 class BeginTerm(NamedTuple):
-    """Say that a new leader times the leases. From then on, `ExpireLeases` of earlier leaders has no effect."""
+    """Record that a new leader times the leases.
+
+    From then on, `ExpireLeases` from earlier leaders has no effect.
+    """
 
     term: int
 
 
 class ExpireLeases(NamedTuple):
-    """Release what nodes own whose leases have ended. `leases.LeaderLeases` creates this.
+    """Release the locks, runs and registrations of nodes whose leases have ended.
 
-    leases: {node: the longest time to live that has ended}
-    through: Spares what a later command than this one has acquired.
+    `leases.LeaderLeases` creates this command.
+
+    Attributes:
+        leases: {node: the longest time to live that has ended}
+        through: A revision. Anything acquired after it is kept.
     """
 
     term: int
@@ -196,9 +235,9 @@ class ExpireLeases(NamedTuple):
 
 
 class SkipRevisions(NamedTuple):
-    """Continue with revisions and tokens that are `REVISION_GAP` higher. Returns Done.
+    """Advance revisions and tokens by `REVISION_GAP`. Returns Done.
 
-    `clusterctl restore` and `recover` append this to the log, because the old cluster may have used the next ones already.
+    `clusterctl restore` and `recover` append this to the log, because the old cluster may already have used the next numbers.
     """
 
 
@@ -238,13 +277,17 @@ _NAMES: Final = {kind: op for op, kind in OPS.items()}
 
 
 class Done(NamedTuple):
-    """The command was carried out. revision: The command's index, or 0 if nothing has changed."""
+    """The command was applied. `revision` is its revision, or 0 if nothing changed."""
 
     revision: int
 
 
 class Conflict(NamedTuple):
-    """The key has another revision than `if_revision`. revision: Its revision, 0 if it is absent."""
+    """The key's revision differs from `if_revision`.
+
+    Attributes:
+        revision: The key's revision, or 0 if it is absent.
+    """
 
     revision: int
 
@@ -258,7 +301,9 @@ class Refused(NamedTuple):
 class Granted(NamedTuple):
     """The caller has the lock or the run.
 
-    token: The fencing token, which rises with every grant of this lock or job. attempt: How often the run was granted.
+    Attributes:
+        token: The fencing token, which rises with every grant of this lock or job.
+        attempt: How often the run was granted.
     """
 
     token: int
@@ -270,13 +315,21 @@ class Queued(NamedTuple):
 
 
 class Taken(NamedTuple):
-    """Another process on `node` has the lock or the run. node: "" if the run has ended, or was skipped because an earlier one still runs."""
+    """Another process has the lock or the run.
+
+    Attributes:
+        node: The node of that process. "" if the run has ended, or was skipped because an earlier one is still running.
+    """
 
     node: str = ""
 
 
 class Registered(NamedTuple):
-    """The job is registered. others: {another schedule that a process has registered for this job: that process's node}"""
+    """The job is registered.
+
+    Attributes:
+        others: {schedule: node} of the processes that have registered this job with a different schedule.
+    """
 
     revision: int
     others: dict[str, str]
@@ -288,7 +341,10 @@ _KINDS: Final = {made: kind for kind, made in enumerate(_RESULTS)}
 
 
 def encode(command: Command) -> tuple[str, bytes]:
-    """Encode a command as `op` and `data`. Raises InvalidRequest if it exceeds a limit."""
+    """Encode a command as `op` and `data`.
+
+    Raises InvalidRequest if the command exceeds a limit.
+    """
     check(command)
     try:
         return _NAMES[type(command)], pack((FORMAT, *command))
@@ -297,7 +353,12 @@ def encode(command: Command) -> tuple[str, bytes]:
 
 
 def decode(op: str, data: bytes) -> Command:
-    """Decode a command. Raises InvalidRequest if it is not valid, and UnknownCommand if it needs a later version of coterie."""
+    """Decode a command.
+
+    Raises:
+        InvalidRequest: The command is not valid.
+        UnknownCommand: The command needs a later version of coterie.
+    """
     kind = OPS.get(op)
     if kind is None:
         raise UnknownCommand(f"shared state: command {op!r}; this version does not know it")

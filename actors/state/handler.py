@@ -3,8 +3,9 @@
     StateCommand ──► Commands ──► the log ──► every node: Commands ──► StateHandler ──► SharedState
                                                                             └──► watches on this node
 
-It is the handler of a command channel of its own (`delivery.commands`), beside the handler of the application. On the leader it also decides when leases and keys
-end, and proposes commands for that. While nobody uses the shared state, it has no timers and writes nothing.
+It handles its own command channel (`delivery.commands`), separate from the application's handler.
+On the leader, it also decides when leases and keys expire, and proposes the commands for that.
+While nobody uses the shared state, it has no timers and writes nothing.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ from coterie.proto.command import UnknownCommand
 from coterie.proto.command_state import chunk_blocks
 from coterie.proto.packing import pack
 
-PROPOSAL_TIMEOUT: Final = 5.0  # seconds; without effect, the node proposes the command again
+PROPOSAL_TIMEOUT: Final = 5.0  # seconds; the node proposes a command again if it has had no effect
 RENEWAL_TIMEOUT: Final = 2.0  # seconds to wait for the leader's answer
 RENEWAL_PAUSE: Final = 0.2  # seconds before the next attempt after the leader has refused a renewal
 RECONNECT_PATIENCE: Final = 5.0  # seconds after the start of the node, in which the processes of its predecessor may connect again
@@ -92,7 +93,7 @@ class StateHandler(Actor[StateMessage]):
         self._topology = Topology()
         self._alone_since: float | None = time.monotonic()  # since when this node knows no leader
         self._watches: list[Watch] = []
-        self._skipped = 0  # `skipped` of the state, at the last look at it
+        self._skipped = 0  # the state's `skipped` at the last flush
         self._leases: LeaderLeases | None = None  # of the last term in which this node led
         self._keys: KeyTimers | None = None  # None: this node doesn't lead
         # The lease of this node.
@@ -103,7 +104,7 @@ class StateHandler(Actor[StateMessage]):
         # The processes of this node.
         self._processes: set[str] = set()
         self._patient_until = time.monotonic() + RECONNECT_PATIENCE
-        self._seen = 0  # the last command that acquired something for this node, at the last look at its owners
+        self._seen = 0  # the last command that acquired something for this node, when `_release_ended` last checked
         self._ended: dict[str, float] = {}  # {process that has ended and still owns something: when to release that (again)}
 
     # -- inbox ----------------------------------------------------------------------------------------------------------------
@@ -122,7 +123,10 @@ class StateHandler(Actor[StateMessage]):
         return None
 
     def on_restart(self) -> None:
-        """Continue with the same state. Commands change it only after they were checked, and watches begin again."""
+        """Keep the state, and restart the watches.
+
+        The state is still consistent, because commands are validated before they change it.
+        """
         for watch in self._watches:
             watch.begin()
 
@@ -162,7 +166,7 @@ class StateHandler(Actor[StateMessage]):
                     break
                 raise HandlerFailed(f"command {index} needs a later version of coterie ({error}); upgrade this node") from None
             except Exception as error:
-                # A mistake in our code, which every node makes. To stop here would stop all maps, locks and jobs until there is a better version.
+                # A bug in our code, which hits every node. Stopping here would block all maps, locks and jobs until a fix is released.
                 self.log.exception("command %d (%s) failed on every node; please report this", index, op)
                 self._state.applied(index)
                 outcomes.append((False, f"{op} failed: {describe(error)}".encode(errors="replace")))
@@ -243,7 +247,7 @@ class StateHandler(Actor[StateMessage]):
             self._alone_since = None if topology.leader_id else time.monotonic()
 
     def _lead(self, now: float) -> Iterable[float]:
-        """Propose what ends now. Returns the times at which to look again."""
+        """Propose the expiries that are due. Returns the times at which to check again."""
         if self._leases is None or self._keys is None:  # it doesn't lead
             return ()
         ended = self._leases.check(now)
@@ -257,7 +261,10 @@ class StateHandler(Actor[StateMessage]):
         return self._send(StateCommand(*encode(command), timeout=PROPOSAL_TIMEOUT))
 
     def _renew_lease(self, message: RenewLease) -> Any:
-        """Renew a lease, and confirm afterwards that this node still leads. Otherwise a new leader could already have begun to count."""
+        """Renew a lease, and then confirm that this node still leads.
+
+        Without the confirmation, a new leader could already be timing the lease.
+        """
         index = self._leases.renew(message.node, time.monotonic()) if self._leases is not None and self._topology.leads else None
         if index is None:
             raise NotLeader
@@ -289,10 +296,10 @@ class StateHandler(Actor[StateMessage]):
         if now < due:
             return (due,)
         leader = self._topology.leader_id
-        if not leader or now - self._lease.waits_since > ttls[-1]:  # its processes have lost everything, so others must get it
+        if not leader or now - self._lease.waits_since > ttls[-1]:  # this node lags so far that its processes have lost everything
             self._retry_at = now + RENEWAL_PAUSE
             return (self._retry_at,)
-        # This node also asks itself in another turn, because it must confirm that it leads.
+        # A leader renews its own lease by message too, because it must confirm that it leads.
         here = leader == self.node
         self._renewal = renewal = self.ref.ask(RenewLease(self.node), block=False) if here else self._renew_there(leader, RENEWAL_TIMEOUT)
         self.when_done(renewal, lambda renewal: self._renewal_answered(renewal, now))
@@ -318,7 +325,10 @@ class StateHandler(Actor[StateMessage]):
         self._seen = 0
 
     def _release_ended(self, now: float) -> Iterable[float]:
-        """Release what ended processes own. A process may have sent its last request just before its end, so look again after each command of this node."""
+        """Release everything that ended processes own.
+
+        A process may have sent a request just before it ended, so check again whenever this node acquires something.
+        """
         ownership = self._state.ownership
         latest = ownership.latest.get(self.node, 0)
         if latest != self._seen:

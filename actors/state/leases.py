@@ -1,9 +1,8 @@
-"""Decides when a lease ends: on the leader, which may then release what a node owns, and on the node, which must know it earlier.
+"""Decides when a lease ends, both on the leader and on the node that holds it.
 
-A lease belongs to a node and covers everything that its processes own. The node renews it at the leader. All times are monotonic, and each is compared only with
-times of the same machine. The leader counts from when it received a renewal. The node counts from before it sent the renewal, and stops `MARGIN` earlier. So the
-node always knows first, if the caller keeps two rules. Before the leader answers a renewal, it confirms with a quorum that it still leads. And a renewal counts
-for the node only when the node has applied all commands that the leader had applied.
+A lease belongs to a node, covers everything that its processes own, and is renewed at the leader.
+The node must notice the end before the leader releases anything. `NodeLease` explains why it does.
+All times are monotonic, and each is compared only with times of the same machine.
 """
 
 from __future__ import annotations
@@ -32,8 +31,9 @@ SPARE_TIMERS: Final = 1000  # timers of deleted keys that may remain
 class Owned(NamedTuple):
     """Something that a process owns.
 
-    kind: `lock` for a lock or a place in its queue, `run` for the run of a job, `job` for a registration.
-    number: The number of the request for a lock, or the due time of a run.
+    Attributes:
+        kind: `lock` for a lock or a place in its queue, `run` for the run of a job, `job` for a registration.
+        number: The number of the request for a lock, or the due time of a run.
     """
 
     kind: str
@@ -43,7 +43,10 @@ class Owned(NamedTuple):
 
 
 class Ownership:
-    """What the processes of each node own, with the time to live and the index of the command that acquired it."""
+    """Tracks the locks, runs and registrations that each node's processes own.
+
+    Each has a time to live, and the index of the command that acquired it.
+    """
 
     def __init__(self) -> None:
         self._nodes: dict[str, dict[float, dict[Owned, int]]] = {}
@@ -73,7 +76,10 @@ class Ownership:
         return sorted(owned for things in self._nodes.get(node, {}).values() for owned in things if owned.process == process)
 
     def ended(self, node: str, ttl: float, through: int) -> list[Owned]:
-        """Return what ends with a lease: everything with up to this time to live that was acquired up to the command `through`."""
+        """Return everything that ends with a lease.
+
+        That is everything with a time to live up to `ttl` that was acquired up to the command `through`.
+        """
         ttls = self._nodes.get(node, {})
         return sorted(owned for each in ttls if each <= ttl for owned, index in ttls[each].items() if index <= through)
 
@@ -88,10 +94,10 @@ class _Lease:
 class LeaderLeases:
     """Decides on the leader when leases end.
 
-    Create one when the node becomes the leader: all leases start afresh. Call `check` after each batch of commands and at `wake_at`, and propose what it returns.
-    There is no need to watch the outcome.
+    Create one when the node becomes the leader: all leases start afresh.
+    Call `check` after each batch of commands and at `wake_at`, and propose the command that it returns. You can ignore the outcome.
 
-    While this process was paused, renewals may have arrived that it has not read yet. So it releases nothing until it has run normally for a moment.
+    After a pause of this process, unread renewals may be waiting. So nothing is released until the process has run normally for a moment.
 
     Attributes:
         wake_at: When to call `check` next, if nothing happens before.
@@ -109,9 +115,12 @@ class LeaderLeases:
         self._leases.clear()
 
     def renew(self, node: str, now: float) -> int | None:
-        """Renew a node's lease. Returns the index that the node must have applied before the renewal counts, or None: refused for now, ask again soon.
+        """Renew a node's lease.
 
-        After the request has arrived, and before it sends the answer, the caller must confirm with a quorum that this node leads in its term.
+        Between receiving the request and sending the answer, the caller must confirm with a quorum that this node leads in its term.
+
+        Returns:
+            The index that the node must have applied before the renewal counts. None if the renewal is refused: the node should retry soon.
         """
         if self._state.term != self.term or (self._unsettled() and self._ending is not None and node in self._ending.leases):
             return None
@@ -177,7 +186,14 @@ class LeaderLeases:
 
 
 class NodeLease:
-    """Tells a node until when its processes can rely on what they own."""
+    """Tells a node until when its processes can rely on what they own.
+
+    The leader counts from when it received a renewal. The node counts from before it sent the renewal, and stops `MARGIN` earlier.
+    So the node always notices the end first, provided that two rules hold:
+
+    - Before the leader answers a renewal, it confirms with a quorum that it still leads.
+    - A renewal counts for the node only when the node has applied all commands that the leader had applied.
+    """
 
     def __init__(self) -> None:
         self._renewed = -math.inf  # when the node sent the last renewal that counts
@@ -185,26 +201,36 @@ class NodeLease:
         self._applied = 0
 
     def answered(self, sent: float, index: int) -> None:
-        """Process the answer to a renewal. sent: The time before the node sent it. index: From `LeaderLeases.renew`."""
+        """Process the answer to a renewal.
+
+        Args:
+            sent: The time just before the node sent the renewal.
+            index: The result of `LeaderLeases.renew`.
+        """
         self._answered.append((index, sent))
         self.applied(self._applied)
 
     @property
     def waits_since(self) -> float:
-        """When the node sent the first renewal that doesn't count yet, because commands are missing here. `math.inf` if there is none."""
+        """When the node sent the oldest renewal that doesn't count yet, or `math.inf`.
+
+        A renewal doesn't count until this node has caught up with the leader's commands.
+        """
         return min((sent for _, sent in self._answered), default=math.inf)
 
     def applied(self, index: int) -> None:
-        """Say that this node has applied all commands up to `index`."""
+        """Record that this node has applied all commands up to `index`."""
         self._applied = index
         if self._answered:
             self._renewed = max([self._renewed, *(sent for needed, sent in self._answered if needed <= index)])
             self._answered = [(needed, sent) for needed, sent in self._answered if needed > index]
 
     def end(self, ttl: float, asked: float = -math.inf) -> float:
-        """Return when a lock or run with this time to live must be considered lost, unless the node renews its lease before.
+        """Return when a lock or run with this time to live is lost, unless renewed.
 
-        asked: The time before the node first sent the command that acquired it. The command counts like a renewal, but only for what it acquired.
+        Args:
+            asked: The time just before the node first sent the command that acquired it.
+                The command counts as a renewal, but only for what it acquired.
         """
         return max(self._renewed, asked) + ttl * (1 - MARGIN)
 
@@ -212,8 +238,8 @@ class NodeLease:
 class KeyTimers:
     """Decides on the leader when keys of maps expire.
 
-    Create one when the node becomes the leader: the time to live of all keys starts afresh. Pass it all changes, call `check` at `wake_at`, and propose what it
-    returns. There is no need to watch the outcome.
+    Create one when the node becomes the leader: the time to live of all keys starts afresh.
+    Pass it all changes, call `check` at `wake_at`, and propose the commands that it returns. You can ignore the outcome.
     """
 
     def __init__(self, state: SharedState, now: float) -> None:
@@ -275,11 +301,11 @@ class KeyTimers:
 class HolderLease:
     """Tells the holder of a lock or a run until when it can rely on it.
 
-    The holder asks its node how long the lease lasts, and counts from before it asked. It asks again in time to notice a loss before the leader can release
-    anything. All times are monotonic.
+    The holder asks its node how long the lease lasts, and counts from before it asked.
+    It asks again in time to notice a loss before the leader can release anything. All times are monotonic.
 
     Args:
-        sent: The time before the command was sent that acquired the lock, or a place in its queue. The command counts like a renewal.
+        sent: The time just before sending the command that acquired the lock, or a place in its queue. The command counts as a renewal.
 
     Attributes:
         until: The holder can rely on the lock until then.
@@ -303,7 +329,13 @@ class HolderLease:
             self.wake_at = now
 
     def step(self, now: float) -> str:
-        """Return ASK if the node should be asked now for the seconds that are left, LOST if the lock must be considered lost, or ""."""
+        """Return what the holder must do now.
+
+        Returns:
+            ASK: Ask the node how many seconds are left.
+            LOST: Consider the lock lost.
+            "": Nothing.
+        """
         if self._asked is not None:
             late = now - max(self.until, self._asked) - self._patience
             if late < 0:
@@ -318,7 +350,11 @@ class HolderLease:
         return ASK
 
     def answered(self, left: float | None, now: float) -> bool:
-        """Process the answer. Returns whether the holder still has the lock. left: None if the node gave no answer, or has not renewed its lease yet."""
+        """Process the node's answer. Returns whether the holder still has the lock.
+
+        Args:
+            left: Seconds that are left. None if the node did not answer, or has not renewed its lease yet.
+        """
         asked, self._asked = self._asked, None
         if asked is not None and left is not None:
             self.until = max(self.until, asked + left)

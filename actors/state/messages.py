@@ -20,20 +20,21 @@ from coterie.actors.state.commands import Command, encode
 
 @attrs.define(slots=True)
 class StateCommand(Apply):
-    """Apply a command to the shared state of every node. Returns Applied, whose `result` is for `commands.decode_result`. Raises the same errors as `Apply`.
+    """Apply a command to the shared state of every node.
 
-    InvalidRequest: Also while a member runs a version without the shared state.
+    Returns Applied. Pass its `result` to `commands.decode_result`.
+    Raises the same errors as `Apply`, and InvalidRequest while a member runs a version without the shared state.
 
     Attributes:
         after: Index of a command that was applied before this one was first sent.
-        again: The node's previous process got this command, and ended without an answer.
+        again: The node's previous process received this command, and ended without an answer.
     """
 
     after: int = 0
     again: bool = False
 
 
-# Not `secrets`, which releases the interpreter lock for each name. In a busy process, it takes half a millisecond to get it back.
+# We don't use `secrets` because it releases the GIL for each name. A busy process takes half a millisecond to get it back.
 _sessions: Final = random.Random()
 os.register_at_fork(after_in_child=_sessions.seed)
 
@@ -41,26 +42,31 @@ os.register_at_fork(after_in_child=_sessions.seed)
 def request(command: Command, timeout: float | None = None) -> StateCommand:
     """Return the request for a command. Raises InvalidRequest if it exceeds a limit.
 
-    It has a session of its own. So it is sent again when a leader or a node fails, and still applied only once.
+    The request has its own session, so it can be retried when a leader or a node fails, and is still applied only once.
     """
     return StateCommand(*encode(command), session=f"{_sessions.getrandbits(64):016x}", number=1, timeout=timeout)
 
 
 @attrs.define(frozen=True)
 class StateRead(Read):
-    """Ask this node's copy of the shared state. Returns bytes in msgpack. See `queries` for `op` and `data`, and `Read` for `consistency`."""
+    """Query this node's copy of the shared state. Returns msgpack bytes.
+
+    See `queries` for `op` and `data`, and `Read` for `consistency`.
+    """
 
     consistency: Consistency | None = "linearizable"
 
 
 @attrs.define(eq=False)
 class WatchMap:
-    """Send `MapChanges` of a map to the actor `ref`, until the actor stops or a `StopWatch`. Returns True.
+    """Send the `MapChanges` of a map to the actor `ref`. Returns True.
 
-    The first message has the whole map. The actor gets the next one after it has handled the last one. If too much has changed until then, the next message has
-    the whole map again.
+    The stream ends when the actor stops, or with `StopWatch`.
 
-    A node that has just started may first send an older state, and then the changes that it lacks.
+    The first message has the whole map. The actor gets the next message after it has handled the previous one.
+    If too much has changed by then, the next message has the whole map again.
+
+    A node that has just started may first send an older state, and then the missing changes.
     """
 
     map: str
@@ -69,7 +75,10 @@ class WatchMap:
 
 @attrs.define(eq=False)
 class WatchOwned:
-    """Send `OwnedChanges` of a process to the actor `ref`, as for `WatchMap`. Returns True. process: `ClusterRef.process`."""
+    """Send the `OwnedChanges` of a process to the actor `ref`. Returns True.
+
+    Works like `WatchMap`. `process` is `ClusterRef.process`.
+    """
 
     process: str
     ref: Any
@@ -102,15 +111,17 @@ class MapChanges:
 
 @attrs.define(eq=False)
 class OwnedChanges:
-    """A process has got a lock, or lost something that it didn't release itself.
+    """A process has acquired a lock, or lost something that it didn't release itself.
 
     Attributes:
-        owned: (kind, name, number, token) of locks that it got, at once or after waiting. See `leases.Owned` for the first three.
-        lost: (kind, name, number) of what it lost, because its lease ended or an operator broke a lock. What is also in `owned` was lost first.
+        owned: (kind, name, number, token) of the locks that it acquired, at once or after waiting. See `leases.Owned` for the first three.
+        lost: (kind, name, number) of everything that it lost, because its lease ended or an operator broke a lock.
+            An item that is also in `owned` was lost first, and then acquired again.
         jobs: The names of jobs whose schedule or runs have changed.
         revision: The stream has reached the command with this index. See `Applied.index`.
-        snapshot: `owned` has everything that the process owns, and `jobs` all jobs. token: 0 for registrations of jobs, and while the process waits for a lock.
-        skipped: Another number than before says that the cluster was restored from a backup.
+        snapshot: `owned` has everything that the process owns, and `jobs` has all jobs.
+            The token is 0 for registrations of jobs, and while the process waits for a lock.
+        skipped: Changes when the cluster is restored from a backup.
     """
 
     owned: tuple[tuple[str, str, int, int], ...]
@@ -148,9 +159,10 @@ class GetJobs:
 
 @attrs.define(frozen=True)
 class ReleaseEnded:
-    """The node stops, and with it this process. Release what it and other ended processes own. Returns None when that is done.
+    """Release everything that ended processes own, because the node is stopping.
 
-    Processes that still use the node keep what they own, since they start the next one.
+    `process` stops with the node, and counts as ended. Returns None when everything is released.
+    Processes that still use the node keep what they own, because they start the next node.
     """
 
     process: str
@@ -158,6 +170,9 @@ class ReleaseEnded:
 
 @attrs.define(frozen=True)
 class RenewLease:
-    """Ask the leader to renew the lease of a node. Returns how many commands that node must have applied before that counts. Raises NotLeader."""
+    """Ask the leader to renew the lease of a node.
+
+    Returns the revision that the node must have applied before the renewal counts. Raises NotLeader.
+    """
 
     node: str

@@ -1,15 +1,15 @@
 """The reads of the shared state.
 
-| op | data | answer |
-|---|---|---|
-| `get` | `[map, key]` | `[value, revision, ttl]`, or nil |
-| `items` | `[map, prefix]` | `[[key, [value, revision, ttl]], …]`, sorted |
-| `keys` | `[map, prefix]` | `[key, …]`, sorted |
-| `maps` | `[]` | `{map: number of keys}` |
-| `locks` | `[]` | `{lock: [place, …]}`; the first place is the holder's |
-| `jobs` | `[now, names]` | `{job: {…}}`, see `_job`; now: milliseconds since the epoch; names: nil for all jobs |
-| `age` | `[]` | seconds for which this node has had no leader, so that its copy may be that old |
-| `lease` | `[ttl]` | seconds until this node must consider its locks and runs with this time to live lost. nil: it has not renewed its lease yet |
+    op      data            answer
+    get     [map, key]      [value, revision, ttl], or nil
+    items   [map, prefix]   [[key, [value, revision, ttl]], …], sorted
+    keys    [map, prefix]   [key, …], sorted
+    maps    []              {map: number of keys}
+    locks   []              {lock: [place, …]}; the first place is the holder's
+    jobs    [now, names]    {job: {…}}, see `_job`; now: milliseconds since the epoch; names: nil for all jobs
+    age     []              seconds for which this node has had no leader, so that its copy may be that old
+    lease   [ttl]           seconds until this node must consider its locks and runs with this time to live lost;
+                            nil if it has not renewed its lease yet
 
 Data and answers are msgpack. A named tuple, such as `state.Entry` or `state.Place`, becomes an array of its values.
 """
@@ -45,7 +45,7 @@ def _job(job: Job, now: int) -> dict[str, Any]:
 
 
 def jobs_status(state: SharedState, now: int) -> tuple[JobStatus, ...]:
-    """Return the jobs for the status, sorted. now: Milliseconds since the epoch."""
+    """Return the status of all jobs, sorted. `now` is milliseconds since the epoch."""
     return tuple(_job_status(job, now) for _, job in sorted(state.jobs.items()))
 
 
@@ -87,7 +87,7 @@ SHOWN_RUNS: Final = 5  # runs of each job in the status
 
 
 def _packed(items: list[Any]) -> bytes:
-    """Encode a list item by item, because no other thread can run during a call of msgpack."""
+    """Encode a list item by item, because msgpack holds the GIL during each call."""
     packer = msgpack.Packer()
     return b"".join([packer.pack_array_header(len(items)), *[packer.pack(item) for item in items]])
 

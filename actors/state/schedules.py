@@ -1,7 +1,7 @@
 """Calculates the due times of jobs, in milliseconds since the epoch.
 
-Every process calculates the same due times from the text of a schedule: `every 1h`, `cron 0 3 * * * Europe/Berlin`, or `always` for a job without due times.
-When a process has started makes no difference.
+A schedule is a string: `every 1h`, `cron 0 3 * * * Europe/Berlin`, or `always` for a job without due times.
+Every process calculates the same due times from it, no matter when the process started.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class Schedule(Protocol):
 
 
 def every(interval: object) -> str:
-    """Return the schedule of a job that runs at an interval, such as `1h`. Raises InvalidRequest."""
+    """Return the schedule for an interval such as `1h`. Raises InvalidRequest."""
     text, rest = "", _milliseconds(interval)
     for unit, size in _UNITS:
         if rest >= size:
@@ -47,7 +47,7 @@ def every(interval: object) -> str:
 
 
 def cron(expression: str, tz: str = "UTC") -> str:
-    """Return the schedule of a job with a cron expression, in the time zone `tz`. Raises InvalidRequest."""
+    """Return the schedule for a cron expression in `tz`. Raises InvalidRequest."""
     text = f"cron {' '.join(expression.split())} {tz}"
     parse(text)
     return text
@@ -80,8 +80,8 @@ class _Every:
 class _Cron:
     """The due times of a cron expression.
 
-    cronsim follows the rules of Debian's cron for daylight saving. With them, `*/5 2 * * *` would not run at all on a day without 2 o'clock. So this class gives
-    cronsim times without a zone, unless the job runs in every hour.
+    cronsim follows the daylight saving rules of Debian's cron. Under them, `*/5 2 * * *` would not run on a day without 2 o'clock.
+    So this class gives cronsim times without a zone, unless the job runs in every hour.
     """
 
     def __init__(self, expression: str, zone: tzinfo) -> None:
@@ -124,7 +124,10 @@ class _Cron:
         return due
 
     def _instant(self, local: datetime) -> int:
-        """Convert a local time. If it occurs twice, return the first one. If daylight saving skips it, return the end of the gap."""
+        """Convert a local time to milliseconds since the epoch.
+
+        If the time occurs twice, return the first occurrence. If daylight saving skips it, return the end of the gap.
+        """
         first, second = (round(local.replace(tzinfo=self._zone, fold=fold).timestamp()) for fold in (0, 1))
         if first > second:  # only in a gap
             before = self._offset(second)

@@ -1,7 +1,7 @@
 """The shared state: maps, locks and jobs as one deterministic state machine.
 
-Every node applies the same commands in the same order. So all nodes have the same state, and give the same results. The code uses no clock: the leader times leases
-and expiries (`leases`), and proposes commands when they end.
+Every node applies the same commands in the same order, so all nodes have the same state and give the same results.
+The code uses no clock: the leader times leases and expiries (`leases`), and proposes commands when they end.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ from coterie.proto.command import UnknownCommand
 
 SNAPSHOT: Final = 1  # version of the snapshot's format; a later one may append values to rows that earlier versions can ignore
 CHUNK_BYTES: Final = 1 << 20
-CLAIM_TIME: Final = 1000  # milliseconds; of a job that always runs, a claim is outdated if a run has ended so soon after it was sent
+CLAIM_TIME: Final = 1000  # milliseconds; a claim for a job that always runs is stale if a run ended this soon after it was sent
 RECENT_RUNS: Final = 20  # finished runs per job that the state keeps
 MAX_RANGES: Final = 64  # ranges of claimed due times per job
 SORTED: Final = 10_000  # keys to sort in one call, during which no other thread can run
@@ -82,7 +82,10 @@ class Entry(NamedTuple):
 class Place(NamedTuple):
     """A process that holds a lock, or waits for it.
 
-    revision: Index of the `Acquire`. token: 0 while it waits. since: When it got the lock, in milliseconds since the epoch.
+    Attributes:
+        revision: The revision of the `Acquire`.
+        token: The fencing token, or 0 while the process waits.
+        since: When the process got the lock, in milliseconds since the epoch.
     """
 
     node: str
@@ -101,7 +104,9 @@ class Place(NamedTuple):
 class Run(NamedTuple):
     """A run of a job. Times are in milliseconds since the epoch.
 
-    repeat: Whether another process may get the run if this one dies. lost: How often a process died during the run.
+    Attributes:
+        repeat: Whether another process may get the run if this one dies.
+        lost: How often a process died during the run.
     """
 
     due: int
@@ -139,7 +144,12 @@ class Registration(NamedTuple):
 
 
 class KeyChanged(NamedTuple):
-    """A key of a map was set or removed. value: None if it was removed. expired: Its time to live has ended."""
+    """A key of a map was set or removed.
+
+    Attributes:
+        value: None if the key was removed.
+        expired: The key's time to live has ended.
+    """
 
     map: str
     key: str
@@ -150,7 +160,10 @@ class KeyChanged(NamedTuple):
 
 
 class LockGranted(NamedTuple):
-    """A process has got a lock. If it no longer waits for the lock, its node must release it."""
+    """A process has acquired a lock.
+
+    If the process no longer waits for the lock, it must release it.
+    """
 
     lock: str
     owner: Owner
@@ -158,9 +171,10 @@ class LockGranted(NamedTuple):
 
 
 class Lost(NamedTuple):
-    """A process has lost something, because the lease of its node ended, an operator broke a lock, or its node thinks that it has ended.
+    """A process has lost a lock, a run or a registration.
 
-    If the process still runs, the node must tell it, and register its jobs again.
+    The lease of its node ended, an operator broke a lock, or its node thinks that the process has ended.
+    If the process still runs, the node must tell it, so that it registers its jobs again.
     """
 
     node: str
@@ -182,7 +196,8 @@ Change = KeyChanged | LockGranted | Lost | JobChanged
 class DueTimes:
     """Remembers which due times were claimed, as sorted ranges.
 
-    If there are too many ranges, the closest ones are joined. A single limit would not do: if a clock was wrong for long, all real due times would be below it.
+    If there are too many ranges, the closest ones are merged.
+    A single high-water mark would not work: one claim from a clock far in the future would block all real due times.
     """
 
     def __init__(self, ranges: Iterable[list[int]] = ()) -> None:
@@ -192,7 +207,7 @@ class DueTimes:
         return due <= self.end(due)
 
     def end(self, due: int) -> int:
-        """Return the end of the last range that begins at or before `due`. -1 if there is none."""
+        """Return the end of the last range that begins at or before `due`, or -1."""
         place = bisect_right(self.ranges, due, key=lambda each: each[0])
         return self.ranges[place - 1][1] if place else -1
 
@@ -234,9 +249,12 @@ class Job:
         return next((run for run in self.runs.values() if run.outcome == RUNNING), None)
 
     def due(self, now: int) -> int | None:
-        """Return the due time that a process can claim now, or None. now: Milliseconds since the epoch.
+        """Return the due time that a process can claim now, or None.
 
-        That is the run of a process that died, or else the latest due time if nobody has claimed it, whether it is new or was missed.
+        An interrupted run comes first. Otherwise it is the latest due time, whether new or missed, unless it is already claimed.
+
+        Args:
+            now: Milliseconds since the epoch.
         """
         if not self.registrations:
             return None
@@ -255,7 +273,10 @@ class Job:
         return latest
 
     def next_due(self, now: int) -> int | None:
-        """Return the next due time after `now` that nobody has claimed. None if no process registers the job, or if it always runs."""
+        """Return the next unclaimed due time after `now`.
+
+        Returns None if no process has registered the job, or if the job always runs.
+        """
         schedule = self._times() if self.registrations else None
         if schedule is None:
             return None
@@ -265,7 +286,10 @@ class Job:
         return due
 
     def _times(self) -> schedules.Schedule | None:
-        """Return the schedule. None if it has no due times, or if this node can't calculate them: it has an older version or no time zones."""
+        """Return the parsed schedule, or None if it has no due times.
+
+        Also returns None if this node can't parse the schedule, because it runs an older version or lacks time zone data.
+        """
         try:
             return schedules.parse(self.schedule) if self.schedule != schedules.ALWAYS else None
         except InvalidRequest:
@@ -365,7 +389,10 @@ class SharedState:
         self.ownership = Ownership()
 
     def apply(self, index: int, op: str, data: bytes) -> bytes:
-        """Apply a command. Returns its encoded result, also if it is refused. Raises UnknownCommand if this node must be upgraded."""
+        """Apply a command, and return its encoded result, which may be Refused.
+
+        Raises UnknownCommand if this node must be upgraded.
+        """
         try:
             command = decode(op, data)
         except InvalidRequest as error:
@@ -470,7 +497,7 @@ class SharedState:
         return Granted(self._grant(name, index, time))
 
     def _grant(self, name: str, index: int, time: int) -> int:
-        """Give a lock without a holder to the first process that waits, if any. Returns the token."""
+        """Give a lock without a holder to the first waiter, if any. Returns the token."""
         place = self.holder(name)
         if place is None:
             self.locks.pop(name, None)
@@ -480,7 +507,7 @@ class SharedState:
         return index
 
     def _leave(self, name: str, place: Place) -> None:
-        """Remove a process from a lock or its queue. The caller must call `_grant` afterwards."""
+        """Remove a process from a lock or its queue. Call `_grant` afterwards."""
         del self.locks[name][place.owner]
         self._places -= 1
         self.ownership.remove(place.node, Owned("lock", name, place.process, place.number), place.ttl)
@@ -603,9 +630,9 @@ class SharedState:
         return Done(index) if owned else NOTHING
 
     def _end(self, ended: list[tuple[str, Owned]], index: int, time: int) -> None:
-        """Release things, and give the locks to the next processes.
+        """Release locks, runs and registrations, and give the locks to the next waiters.
 
-        First all of them leave their queues, so that none of them gets a lock.
+        All places are removed before any lock is granted, so that no lock goes to a process that is being removed.
         """
         locks, jobs = [], []
         for node, owned in ended:
@@ -636,7 +663,10 @@ class SharedState:
     # -- snapshots ----------------------------------------------------------------------------------------------------------------
 
     def snapshot(self) -> Iterator[bytes]:
-        """Yield the state in chunks of about `CHUNK_BYTES`. The caller must apply no commands until the last chunk."""
+        """Yield the state in chunks of about `CHUNK_BYTES`.
+
+        The caller must not apply commands until it has the last chunk.
+        """
         chunk = bytearray()
         for row in self._rows():
             chunk += self._pack(row)
@@ -659,9 +689,12 @@ class SharedState:
             yield "job", *job.row()
 
     def restore(self, chunks: Iterable[bytes]) -> None:
-        """Replace the state with a snapshot. Watches must begin again, because `changes` doesn't contain the difference.
+        """Replace the state with a snapshot.
 
-        Raises UnknownCommand if the snapshot needs a later version. After an error, the state is as before.
+        Watches must begin again, because `changes` doesn't contain the difference. After an error, the state is unchanged.
+
+        Raises:
+            UnknownCommand: The snapshot needs a later version.
         """
         loaded = SharedState()
         for chunk in chunks:
@@ -704,7 +737,7 @@ _STATE: Final = ("revision", "skipped", "term", "size", "_places", "maps", "lock
 
 
 def _made(kind: type[Any], values: list[Any]) -> Any:
-    """Create a named tuple from a row, without the values that a later version has appended."""
+    """Create a named tuple from a row, ignoring values that a later version appended."""
     return kind(*values[: len(kind._fields)])
 
 

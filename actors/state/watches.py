@@ -1,4 +1,4 @@
-"""What a watch sends next. Pure code; `handler` sends it."""
+"""Decides which message a watch sends next. Pure code: `handler` does the I/O."""
 
 from __future__ import annotations
 
@@ -55,7 +55,10 @@ class Watch(abc.ABC):
             self.begin()
 
     def message(self, state: SharedState) -> MapChanges | OwnedChanges | None:
-        """Return the next message, or None if nothing has changed. `state` must include all changes so far."""
+        """Return the next message, or None if nothing has changed.
+
+        `state` must include all changes so far.
+        """
         whole, waiting = self._whole, self._waiting
         if not whole and not waiting and not self._other_news():
             return None

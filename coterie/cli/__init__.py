@@ -1,7 +1,8 @@
 """`clusterctl`: runs a node, shows the state of a cluster, and changes it.
 
-Commands start fast, because only `run` and the maintenance commands import the code of a node. An error is printed as one line on standard error, without a
-traceback. A service can add the commands to its own command line: `commands` is a click group, and `app` is the same group for typer.
+Commands start fast, because only `run` and the maintenance commands import the code of a node.
+An error is printed as one line on standard error, without a traceback.
+A service can add the commands to its own command line: `commands` is a click group, and `app` is the same group for typer.
 """
 
 from __future__ import annotations
@@ -57,8 +58,8 @@ def run_command(log_level: str, log_format: str, **settings: Any) -> None:
 def restart(data: Path) -> None:
     """Restart the node that a service has started on this machine.
 
-    The node first transfers its leadership. The service then starts it with its current settings and version. If `clusterctl run` or a service manager has started
-    the node, restart that process instead.
+    The node first transfers its leadership. The service then starts it with its current settings and version.
+    If `clusterctl run` or a service manager has started the node, restart that process instead.
     """
     from coterie.actors.process.messages import Restart
 
@@ -79,8 +80,8 @@ def tls_commands() -> None:
 def tls_init(dir: str, nodes: str, hosts: str, days: int, output: str | None) -> None:  # noqa: A002 - the flag's name
     """Create a CA, certificates for the nodes and a client, and a gossip key.
 
-    Use them only for development, because the private key of the CA is stored beside the certificates. Existing files are never overwritten. If the directory
-    already contains a CA, it signs the new certificates.
+    Use them only for development, because the private key of the CA is stored beside the certificates.
+    Existing files are never overwritten. If the directory already contains a CA, it signs the new certificates.
     """
     from coterie.cli.tls import init
 
@@ -163,9 +164,8 @@ def _run(command: click.Command, arguments: list[str], name: str) -> int:
         return _print_error(error.format_message(), error.exit_code)
     except (click.Abort, KeyboardInterrupt):
         return _print_error("interrupted", 130)
-    except (
-        BrokenPipeError
-    ):  # the reader of the output has closed it; without `dup2`, Python would fail again when it flushes the output at exit
+    except BrokenPipeError:
+        # The reader has closed the output. Without `dup2`, Python would fail again when it flushes the output at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return REFUSED
     except Exception as error:  # print one line for the operator instead of a traceback
@@ -205,7 +205,8 @@ def __getattr__(name: str) -> Any:
 def _typer_app() -> Any:
     """Return the commands for an application that uses typer.
 
-    Since version 0.26, typer has its own copy of click, so it cannot contain click commands. Each typer command passes its unparsed arguments to a click command.
+    Since version 0.26, typer has its own copy of click, so it cannot contain click commands.
+    Each typer command passes its unparsed arguments to a click command.
     """
     try:
         import typer

@@ -1,6 +1,7 @@
 """The HTTP client of `clusterctl`, which calls the management API of a node.
 
-It uses only the standard library, so that commands start fast. `coterie.cli.grpc` sends the same requests over gRPC, for `--mgmt-proto grpc`.
+It uses only the standard library, so that commands start fast.
+`coterie.cli.grpc` sends the same requests over gRPC, for `--mgmt-proto grpc`.
 """
 
 from __future__ import annotations
@@ -44,9 +45,10 @@ class Target(NamedTuple):
 
     @classmethod
     def from_flags(cls, addrs: str, timeout: str, proto: str, tls: Mapping[str, Any], token_file: str | None = None) -> Target:
-        """Create a target from the flags of a command.
+        """Create a target from the flags of a command. Raises CommandError.
 
-        tls: {name of a `--tls-*` flag, with underscores: value}. Raises CommandError.
+        Args:
+            tls: {name of a `--tls-*` flag, with underscores: value}.
         """
         several = [part.strip() for part in addrs.split(",") if part.strip()]
         if not several:
@@ -59,7 +61,7 @@ class Target(NamedTuple):
         return self._replace(addrs=(parse_address(addr),))
 
     def require_http(self, what: str) -> Target:
-        """Return this target.
+        """Return this target, after checking that it uses HTTP.
 
         Raises CommandError if the target uses gRPC, which does not offer `what`.
         """
@@ -84,7 +86,7 @@ class Target(NamedTuple):
         """Call `ask` with one address after the other, until a node answers.
 
         Args:
-            repeatable: Whether the request can safely be repeated. If not, no further node is tried after a node that may have received the request.
+            repeatable: Whether the request can safely be repeated. If not, stop at the first node that may have received the request.
 
         Raises:
             NoAnswer: No node answered.

@@ -82,8 +82,8 @@ def members(target: Target, output: str | None, watch: str | None, count: int | 
 def topics(context: click.Context, target: Target, output: str | None, watch: str | None, count: int | None) -> None:
     """Show topics, delete them, or change their retention.
 
-    For each topic, shows the last published sequence number, the last one that the answering node has delivered, the retained records and bytes, the limits, and how
-    far each node lags behind. The exit codes are the same as for status.
+    For each topic, shows the last published sequence number, the last one that the answering node has delivered, the retained records and
+    bytes, the limits, and how far each node lags behind. The exit codes are the same as for status.
     """
     if context.invoked_subcommand is None:
         _show_status(target, "topics", output, watch, count)
@@ -214,8 +214,9 @@ def jobs(target: Target, output: str | None) -> None:
 def raft(target: Target, output: str | None) -> None:
     """Show Raft state and the progress of each server.
 
-    For the node at --addr, shows its term, vote, log and disk latency. For each server, shows its state (probe, replicate, snapshot, unreachable), log and lag, as
-    the leader sees them. Exit code: 0 healthy, 1 a server is unreachable or needs a snapshot, 2 no leader or no answer.
+    For the node at --addr, shows its term, vote, log and disk latency.
+    For each server, shows its state (probe, replicate, snapshot, unreachable), log and lag, as the leader sees them.
+    Exit code: 0 healthy, 1 a server is unreachable or needs a snapshot, 2 no leader or no answer.
     """
     document = _with_leader(target, _fetch_raft(target.require_http("the Raft state is available")))
     print_answer(document, "raft_view", output)
@@ -273,7 +274,9 @@ def events(target: Target, output: str | None, count: int | None, **limit: Any) 
 
 
 def follow(target: Target, path: str, write: Callable[[Document], object], count: int | None, duration: str | None) -> None:
-    """Pass each line of an endless answer to `write`, until Ctrl-C, or until the reader of the output closes it.
+    """Pass each line of an endless answer to `write`.
+
+    Stops at Ctrl-C, at one of the limits, or when the reader closes the output.
 
     Args:
         count: The maximum number of lines.
@@ -367,7 +370,9 @@ def probe(target: Target, what: str) -> None:
 @target_options("15s")
 @OUTPUT
 def join(target: Target, id: str, raft_addr: str, wait: str | None, output: str | None) -> None:  # noqa: A002 - the flag's name
-    """Make a node a voter. --addr can be any node, because the command finds the leader.
+    """Make a node a voter.
+
+    --addr can be any node, because the command finds the leader.
 
     You can safely repeat the command. If the node is already a voter at that address, the command succeeds.
     """
@@ -435,8 +440,8 @@ def delete_topics(target: Target, topics: Sequence[str], output: str | None) -> 
 def retain_topics(target: Target, pattern: str, age: str | None, reset: bool, output: str | None, **limits: int | None) -> None:
     """Change the retention of topics, on all servers of the quorum.
 
-    The rule takes effect immediately, and overrides the configuration of the servers. PATTERN is a topic, and may contain * and ?. If several patterns match
-    a topic, the longest pattern applies.
+    The rule takes effect immediately, and overrides the configuration of the servers.
+    PATTERN is a topic, and may contain * and ?. If several patterns match a topic, the longest pattern applies.
     """
     body = {"pattern": pattern, **{name: limit for name, limit in limits.items() if limit is not None}}
     if age is not None:
@@ -482,7 +487,11 @@ def _change_with_retries(target: Target, operation: str, body: Document, timeout
 
 
 def _show_change(operation: str, what: str, answer: Document, output: str | None, done: Callable[[], str] | None = None) -> None:
-    """Print the answer to a change. Raises CommandError for a refusal. done: Returns what has changed, for people."""
+    """Print the answer to a change. Raises CommandError for a refusal.
+
+    Args:
+        done: Returns a human-readable description of the change.
+    """
     if not as_table(output):
         print_json(answer)
     elif answer.get("accepted"):

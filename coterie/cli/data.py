@@ -79,7 +79,8 @@ def _header(text: str) -> tuple[str, str]:
 def subscribe(target: Target, topic: str, output: str | None, count: int | None, **more: Any) -> None:
     """Show the records of TOPIC as they are published, until Ctrl-C.
 
-    TOPIC may contain * and ?. Shows the records that the node at --addr has stored, so the command also works without a quorum. This doesn't affect any handler.
+    TOPIC may contain * and ?. Shows the records that the node at --addr has stored, so the command also works without a quorum.
+    This doesn't affect any handler.
     """
     from urllib.parse import urlencode
 
@@ -98,9 +99,8 @@ def _print_record(record: Document) -> None:
 
 def _write_record(record: Document) -> None:
     data, at = base64.b64decode(record["data"]), time.strftime("%H:%M:%S", time.localtime(record["time"]))
-    text = "".join(
-        c if c.isprintable() else "·" for c in data[: 4 * SHOWN].decode(errors="replace")[:SHOWN]
-    )  # the terminal obeys control characters
+    # Replace control characters, because the terminal would interpret them.
+    text = "".join(c if c.isprintable() else "·" for c in data[: 4 * SHOWN].decode(errors="replace")[:SHOWN])
     headers = "".join(f"  {name}={value!r}" for name, value in (record.get("headers") or {}).items())
     more = f"… ({len(data)} bytes)" if len(data) > 4 * SHOWN or len(data.decode(errors="replace")) > SHOWN else ""
     sys.stdout.write(f"{at}  {record['topic']} {record['seq']}  {text}{more}{headers}\n")
@@ -130,8 +130,9 @@ def write(target: Target, op: str, data: str | None, output: str | None) -> None
 def apply(target: Target, op: str, data: str | None, session: str | None, number: int | None, output: str | None) -> None:
     """Run a replicated command on the handlers of all nodes.
 
-    Every node runs handle_apply(OP, DATA), for all commands in the same order. The answer is the result from the node that you ask. For the forms of DATA, see
-    publish. If you give --session and --number, you can safely retry, because the command is applied only once.
+    Every node runs handle_apply(OP, DATA), for all commands in the same order. The answer is the result from the node that you ask.
+    For the forms of DATA, see publish.
+    If you give --session and --number, you can safely retry, because the command is applied only once.
     """
     if (session is None) != (number is None):
         raise CommandError("--session and --number belong together: give both, or neither")
@@ -154,9 +155,9 @@ def apply(target: Target, op: str, data: str | None, session: str | None, number
     type=click.Choice(["linearizable", "lease", "local"]),
 )
 def read(target: Target, op: str, data: str | None, output: str | None, consistency: str | None) -> None:
-    """Run the application's handle_read(OP, DATA). For the forms of DATA, see publish.
+    """Run the application's handle_read(OP, DATA).
 
-    The method runs on the leader, or if you give --consistency, on the node at --addr.
+    The method runs on the leader, or if you give --consistency, on the node at --addr. For the forms of DATA, see publish.
     """
     body = {"op": op, "data": _payload(data), **({"consistency": consistency} if consistency else {})}
     _show_bytes(_post(target, "read", body, f"read {op}", output, repeatable=True), "data", output)

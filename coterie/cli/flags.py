@@ -1,9 +1,7 @@
 """The flags that several commands of `clusterctl` share.
 
-Most flags also have an environment variable.
-
-The variable for `--raft-addr` is `COTERIE_RAFT_ADDR`. Flags of a single request, such as `--message-id`, have no variable, because a forgotten variable could
-change a later publish.
+Most flags also have an environment variable: for `--raft-addr`, it is `COTERIE_RAFT_ADDR`.
+Flags of a single request, such as `--message-id`, have none, because a forgotten variable could change a later publish.
 """
 
 from __future__ import annotations
@@ -28,8 +26,9 @@ PATH: Final = click.Path(path_type=Path)
 def flag(name: str, text: str, *, variable: bool = True, **more: Any) -> Callable[[F], F]:
     """Define a flag.
 
-    variable: Whether an environment variable can set the flag.
-    more: Other arguments of `click.option`.
+    Args:
+        variable: Whether an environment variable can set the flag.
+        more: Other arguments of `click.option`.
     """
     return click.option(f"--{name}", help=text, envvar="COTERIE_" + name.upper().replace("-", "_") if variable else None, **more)
 
@@ -46,7 +45,7 @@ def combine(*decorators: Callable[[Any], Any]) -> Callable[[F], F]:
     return lambda function: functools.reduce(lambda f, decorate: decorate(f), reversed(decorators), function)
 
 
-# -- flags that several commands share --------------------------------------------------------------------------------------------------------------------
+# -- flags that several commands share ------------------------------------------------------------------------------------------------
 
 ID: Final = flag("id", "Id of the node.", required=True, metavar="ID")
 OUTPUT: Final = flag(
@@ -68,7 +67,8 @@ def target_options(timeout: str) -> Callable[[Callable[..., Any]], Callable[...,
 
     The command receives them as a `Target`, its first argument.
 
-    timeout: The default of --timeout.
+    Args:
+        timeout: The default of --timeout.
     """
     flags = combine(
         flag(
@@ -112,7 +112,7 @@ def target_options(timeout: str) -> Callable[[Callable[..., Any]], Callable[...,
 
 
 def _address_of(directory: Path, protocol: str) -> str:
-    """Return the management address of the node that serves a data directory. Raises CommandError."""
+    """Return the management address of a data directory's node. Raises CommandError."""
     from coterie.actors.messages import GetAddresses
 
     addresses: dict[str, str] = ask_node(directory, GetAddresses())
@@ -131,33 +131,28 @@ def ask_node(directory: Path, message: Any) -> Any:
 
 
 def examples(name: str, *arguments: str) -> str:
-    """Return the end of a command's help text.
-
-    It shows example command lines with these arguments.
-    """
+    """Return a help epilog that shows example command lines with these arguments."""
     return "\b\nExamples:\n" + "\n".join(f"  clusterctl {name} {each}".rstrip() for each in arguments)
 
 
 def command(name: str, *arguments: str) -> Callable[[Callable[..., Any]], click.Command]:
     """Define a command of `clusterctl`.
 
-    arguments: The arguments in each of its examples.
+    Args:
+        arguments: The arguments in each of its examples.
     """
     return click.command(name, epilog=examples(name, *arguments))
 
 
 def variable_of(parameter: str) -> str:
-    """Return " (from COTERIE_…)" if the parameter came from that variable.
-
-    Otherwise, returns "".
-    """
+    """Return " (from COTERIE_…)" if the parameter came from that variable, else ""."""
     context = click.get_current_context(silent=True)
     if context is None or context.get_parameter_source(parameter) is not ParameterSource.ENVIRONMENT:
         return ""
     return f" (from {next(p.envvar for p in context.command.params if p.name == parameter)})"
 
 
-# -- flags of `clusterctl run`: they are fields of `Config`, whose documentation has the details ----------------------------------------------------------
+# -- flags of `clusterctl run`: fields of `Config`, whose documentation has the details -----------------------------------------------
 
 SETTINGS: Final = combine(
     ID,

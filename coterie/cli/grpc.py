@@ -1,8 +1,6 @@
 """The gRPC client of `clusterctl`, for `--mgmt-proto grpc`.
 
-It returns the same documents as the HTTP client.
-
-It sends requests as JSON, because nodes of go-cluster understand only JSON.
+It returns the same documents as the HTTP client. It sends requests as JSON, because nodes of go-cluster understand only JSON.
 """
 
 from __future__ import annotations

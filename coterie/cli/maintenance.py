@@ -1,4 +1,4 @@
-"""The commands for the data directories of nodes: check, backup, restore, recover.
+"""The commands for data directories: check, backup, restore and recover.
 
 `backup` writes, syncs and verifies a temporary file before it renames the file. So a backup with its final name is always complete.
 """
@@ -55,8 +55,8 @@ def _as_command_errors() -> Iterator[None]:
 def check(path: Path, repl_buffer_dir: Path | None, output: str | None) -> None:
     """Verify the data directory of a stopped node, or a backup. Changes nothing.
 
-    Checks all data: checksums, indices, terms, sequence numbers, records and the configuration. Exit code: 0 sound, 1 damaged, 2 cannot be checked, for example
-    because the node is running.
+    Checks all data: checksums, indices, terms, sequence numbers, records and the configuration.
+    Exit code: 0 sound, 1 damaged, 2 cannot be checked, for example because the node is running.
     """
     if path.is_file():
         document, view = _check_backup(path), "backup_view"
@@ -128,8 +128,9 @@ def _backup_document(file: Path, content: IO[bytes], verified: Verified) -> Docu
 def backup(target: Target, paths: Sequence[Path], repl_buffer_dir: Path | None, force: bool, output: str | None) -> None:
     """Back up a running or stopped node to FILE.
 
-    Without DATA_DIR, the command backs up the running node at --addr. The backup contains everything that the node has acknowledged: records, sequence numbers,
-    message ids, the roster, and the position of the handler. The command verifies the backup before it creates FILE.
+    Without DATA_DIR, the command backs up the running node at --addr. The backup contains everything that the node has acknowledged:
+    records, sequence numbers, message ids, the roster, and the position of the handler. The command verifies the backup before it creates
+    FILE.
     """
     if len(paths) > 2:
         raise CommandError(
@@ -248,8 +249,8 @@ def restore(
 ) -> None:
     """Create the data directory of a new cluster from a backup.
 
-    The new cluster has the records of the old cluster, and continues its sequence numbers. DATA_DIR must be new or empty. With --peers, restore the same backup on
-    each server. Otherwise, let the other nodes join this node.
+    The new cluster has the records of the old cluster, and continues its sequence numbers. DATA_DIR must be new or empty.
+    With --peers, restore the same backup on each server. Otherwise, let the other nodes join this node.
     """
     if (raft_addr is None) == (peers is None):
         raise CommandError("give either --raft-addr, for a quorum of only this node, or --peers, for several servers")
@@ -335,7 +336,8 @@ def _read_peers(path: Path) -> Configuration:
 def recover(data_dir: Path, peers: Path, dry_run: bool, copy_to: Path | None, repl_buffer_dir: Path | None, output: str | None) -> None:
     """Set a new quorum after the old quorum is permanently lost.
 
-    Use this only as a last resort, if too few servers are left for a quorum. Stop all remaining servers, then run the command on each of them with the same file.
+    Use this only as a last resort, if too few servers are left for a quorum.
+    Stop all remaining servers, then run the command on each of them with the same file.
     Entries that only the lost servers had are lost. Never start a lost server again.
     """
     from coterie.actors.maintenance.configuration import peers_document

@@ -32,7 +32,7 @@ class CommandError(click.ClickException):
 
 
 class NoAnswer(CommandError):
-    """A node did not answer. sent: Whether the node may have received the request."""
+    """A node did not answer. `sent` says whether it may have received the request."""
 
     def __init__(self, text: str, sent: bool) -> None:
         super().__init__(text)
@@ -46,7 +46,7 @@ def exit_with(code: int) -> None:
 
 
 def as_table(output: str | None) -> bool:
-    """Return whether to print a table instead of JSON. output: the value of --output."""
+    """Return whether to print a table instead of JSON, given the value of --output."""
     return output == "table" or (not output and sys.stdout.isatty())
 
 
@@ -64,7 +64,8 @@ def print_note(text: str) -> None:
 def print_answer(document: Document, view: str, output: str | None) -> None:
     """Print the answer as JSON or as a table.
 
-    view: The name of the function in `tables` that creates the table.
+    Args:
+        view: The name of the function in `tables` that creates the table.
     """
     if not as_table(output):
         print_json(document)
@@ -75,7 +76,7 @@ def print_answer(document: Document, view: str, output: str | None) -> None:
 
 
 def output_closed() -> bool:
-    """Return whether the reader of standard output has closed it, as `head` does after its last line."""
+    """Return whether the reader of standard output has closed it, as `head` does."""
     try:
         poll = select.poll()
         poll.register(sys.stdout, 0)  # errors are always reported

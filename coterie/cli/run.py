@@ -2,7 +2,8 @@
 
 Handles signals, systemd notifications and tracing.
 
-The exit code is 2 if the configuration must be changed. It is 1 if another attempt may succeed, for example if a port was in use or a disk was full.
+The exit code is 2 if the configuration must be changed.
+It is 1 if another attempt may succeed, for example if a port was in use or a disk was full.
 """
 
 from __future__ import annotations
@@ -58,20 +59,17 @@ FIELDS: Final = {
     "data": "data_dir",
 }
 FLAGS: Final = {field: flag for flag, field in FIELDS.items()}
-FILES: Final = {
-    "tls_ca",
-    "tls_cert",
-    "tls_key",
-    "auth_file",
-}  # if such a file is invalid, it can be replaced without changing the configuration
+# If one of these files is invalid, the operator can replace it without changing the configuration.
+FILES: Final = {"tls_ca", "tls_cert", "tls_key", "auth_file"}
 # Fields that error messages mention. We replace them with the names of the flags.
 FIELDS_IN_TEXTS: Final = {*FIELDS.values(), *TLS_NAMES, "tls_verify_ids", "gossip_key", "insecure_network", "file_path", "file_env"}
 
 
 def configuration(given: Mapping[str, Any]) -> Config:
-    """Create a Config from flags.
+    """Create a Config from flags. Raises ConfigError with the name of the flag.
 
-    given: {name of a flag, with underscores: value}. Raises ConfigError with the name of the flag.
+    Args:
+        given: {name of a flag, with underscores: value}.
     """
     try:
         return Config(**{FIELDS.get(flag, flag): value for flag, value in given.items()})
@@ -174,9 +172,11 @@ def _watch(node: Any, over: threading.Event, manager: ServiceManager) -> object:
 def _is_ready(node: Any, manager: ServiceManager, age: float) -> bool:
     """Return whether the node is ready, and report that to the service manager.
 
-    age: seconds since the start.
+    After `LEADERLESS_START` seconds, a node without a leader counts as ready too.
+    The other nodes of a new cluster may start only after this one.
 
-    After `LEADERLESS_START` seconds, a node without a leader counts as ready too, because the other nodes of a new cluster may start only after this node.
+    Args:
+        age: Seconds since the start.
     """
     try:
         reason = node.ask(GetReadiness(), timeout=CHECK_INTERVAL)
@@ -211,8 +211,9 @@ def _signals(over: threading.Event) -> Iterator[list[str]]:
 
     The first signal adds its name to the list and sets `over`. The second signal ends the process.
 
-    Python runs signal handlers only between two instructions of the main thread. If the signal arrives just before the main thread waits for a lock, the handler may
-    never run. So a separate thread reads the signals from the wake-up descriptor, to which Python's C code writes immediately.
+    Python runs signal handlers only between two instructions of the main thread.
+    If the signal arrives just before the main thread waits for a lock, the handler may never run.
+    So a separate thread reads the signals from the wake-up descriptor, to which Python's C code writes immediately.
     """
     seen: list[str] = []
     reading, writing = os.pipe()
@@ -294,14 +295,16 @@ class ServiceManager:
     def ready(self, status: str) -> None:
         """Report that the node is ready.
 
-        status: The text to show, unless `status()` has already set another text.
+        Args:
+            status: The text to show, unless `status()` has already set another text.
         """
         self._send("READY=1", f"STATUS={self._status or status}")
 
     def extend_start(self, reason: str, seconds: float) -> None:
         """Report that the node is not ready yet, and request more time.
 
-        seconds: How long systemd should wait before it considers the start as failed.
+        Args:
+            seconds: How long systemd should wait before it considers the start failed.
         """
         self._send(f"EXTEND_TIMEOUT_USEC={round(seconds * 1e6)}", f"STATUS={reason}")
 
@@ -427,9 +430,9 @@ def _otlp(environ: Mapping[str, str]) -> SpanExporter:
 
 
 class LogExporter(SpanExporter):
-    """Writes each span to the log as one line, with the logger `coterie.<node>.trace`.
+    """Writes each span to the log as one line, regardless of the log level.
 
-    Does this at any log level.
+    The logger is `coterie.<node>.trace`.
     """
 
     def __init__(self, node: str) -> None:

@@ -166,7 +166,10 @@ def _post(target: Target, operation: str, body: Document, what: str) -> Document
 
 
 def _print(answer: Document, output: str | None, text: str) -> None:
-    """Print an answer. text: What to show people. "": nothing, since an error follows."""
+    """Print an answer as JSON, or `text` on a terminal.
+
+    An empty `text` prints nothing, because an error follows.
+    """
     if not as_table(output):
         print_json(answer)
     elif text:
@@ -192,9 +195,10 @@ def locks(context: click.Context, target: Target, output: str | None) -> None:
 @target_options("15s")
 @OUTPUT
 def break_lock(target: Target, lock: str, token: int | None, output: str | None) -> None:
-    """Take a lock away from its holder, for example from a process that hangs. The next one in the queue gets it.
+    """Take a lock away from its holder, for example from a process that hangs.
 
-    The holder is notified. But a process that hangs may continue its work later. Exit code 1: nobody held the lock.
+    The next one in the queue gets it. The holder is notified. But a process that hangs may continue its work later.
+    Exit code 1: nobody held the lock.
     """
     answer = _post(target, "break-lock", {"lock": lock, "token": token}, f"break {lock}")
     _print(answer, output, f"{lock}: broken" if answer["broken"] else "")
@@ -218,9 +222,11 @@ def break_lock(target: Target, lock: str, token: int | None, output: str | None)
 def lock(name: str, command: Sequence[str], data: Path, wait: str | None, ttl: str) -> int:
     """Run a command while holding the lock NAME.
 
-    NAME is the name of the lock. The command needs a node on this machine, which renews the lock. If the lock is lost, or when this program ends, the whole process
-    group of the command ends too. The command finds the fencing token in COTERIE_LOCK_TOKEN.
-    Exit code: that of the command; 124 the lock was not free in time; 125 the lock was lost; 126 or 127 the command can't run, or there is no node.
+    NAME is the name of the lock. The command needs a node on this machine, which renews the lock.
+    If the lock is lost, or when this program ends, the whole process group of the command ends too.
+    The command finds the fencing token in COTERIE_LOCK_TOKEN.
+    Exit code: that of the command; 124 the lock was not free in time; 125 the lock was lost; 126 or 127 the command can't run, or there is
+    no node.
     """
     from coterie.actors.config import Config
     from coterie.actors.errors import CoterieError, LockLost, LockTimeout
@@ -253,7 +259,10 @@ def lock(name: str, command: Sequence[str], data: Path, wait: str | None, ttl: s
 
 
 def _run(command: Sequence[str], held: Any, ttl: float) -> int:
-    """Run a command in a process group of its own, and end the group when the command ends or the lock is lost. Returns the exit code."""
+    """Run a command in its own process group, and return its exit code.
+
+    Kills the group when the command ends or the lock is lost.
+    """
     with _guarded_group() as group, _in_foreground(group), _forwarded(group) as early:
         try:
             process = subprocess.Popen(command, process_group=group, env={**os.environ, "COTERIE_LOCK_TOKEN": str(held.token)})
@@ -288,7 +297,10 @@ def _signal(group: int, number: int) -> None:
 
 @contextlib.contextmanager
 def _guarded_group() -> Iterator[int]:
-    """A process group that is killed after the block, or when this process ends, even if it is killed: the first member notices that its input ends."""
+    """Yield a process group that is killed when the block or this process ends.
+
+    This works even if this process is killed: the group's first member sees its input close, and kills the group.
+    """
     script = "trap '' HUP INT QUIT TERM TSTP TTIN TTOU; read -r line; kill -s KILL 0"
     with subprocess.Popen(["/bin/sh", "-c", script], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, process_group=0) as guard:
         try:
@@ -299,7 +311,10 @@ def _guarded_group() -> Iterator[int]:
 
 @contextlib.contextmanager
 def _in_foreground(group: int) -> Iterator[None]:
-    """Let the group read from the terminal, if this process may do so. Enter this before the command starts, since reading too early would stop it."""
+    """Let the group read from the terminal, if this process may do so.
+
+    Enter this before the command starts, because reading too early would stop it.
+    """
     try:
         foreground, piped = os.tcgetpgrp(0) == os.getpgrp(), stat.S_ISFIFO(os.fstat(1).st_mode)
     except OSError:  # standard input is closed, no terminal, or that of another session
@@ -321,7 +336,10 @@ def _in_foreground(group: int) -> Iterator[None]:
 
 
 def _lend_terminal(pid: int, group: int) -> None:
-    """Continue a command that was stopped because it wants to read the terminal, for example a password."""
+    """Give the terminal to a command that was stopped for using it, and resume it.
+
+    The command may be asking for a password, for example.
+    """
     with contextlib.suppress(OSError, AttributeError):  # it has just ended, or this system has no `waitid`
         stopped = os.waitid(os.P_PID, pid, os.WSTOPPED | os.WNOHANG)
         if stopped is not None and stopped.si_status in (signal.SIGTTIN, signal.SIGTTOU) and os.tcgetpgrp(0) == os.getpgrp():
@@ -331,7 +349,10 @@ def _lend_terminal(pid: int, group: int) -> None:
 
 @contextlib.contextmanager
 def _forwarded(group: int) -> Iterator[list[int]]:
-    """Send the signals that end this process to the command instead. Yields those that have come so far."""
+    """Forward the signals that would end this process to the command.
+
+    Yields the list of the signals received so far.
+    """
     came: list[int] = []
 
     def forward(number: int, frame: Any) -> None:

@@ -194,7 +194,8 @@ def _members(document: Document) -> RenderableType:
 def _with_addresses(columns: tuple[str, ...], rows: list[tuple[Text | str, ...]], where: slice) -> RenderableType:
     """Return one table, or several narrower tables if the terminal is too narrow.
 
-    where: The columns with addresses.
+    Args:
+        where: The columns with addresses.
     """
     wide, narrow = _table(*columns), _table(*columns[: where.start], *columns[where.stop :])
     addresses, lines = _table(columns[0], *columns[where]), _table(columns[0], "", "address")

@@ -2,8 +2,8 @@
 
 Used by `clusterctl tls init`, which is for development, and `clusterctl token`.
 
-The certificate of a node is valid for servers and clients, and contains all names and addresses of the node. Existing files are never overwritten.
-Only the owner can read files with secrets.
+The certificate of a node is valid for servers and clients, and contains all names and addresses of the node.
+Existing files are never overwritten. Only the owner can read files with secrets.
 """
 
 from __future__ import annotations
@@ -121,10 +121,8 @@ def _check(directory: Path, nodes: list[str], hosts: list[str], days: int) -> No
     if not nodes:
         raise CommandError("--nodes is empty: give at least one id, such as n1,n2,n3")
     for name in nodes:
-        taken = (
-            *RESERVED,
-            *(set(nodes) - {name}),
-        )  # the certificate of a node n1-key would have the name n1-key.pem, which is the key of n1
+        # The certificate of a node n1-key would have the name n1-key.pem, which is the key of n1.
+        taken = (*RESERVED, *(set(nodes) - {name}))
         if not _NODE.match(name) or name in RESERVED or nodes.count(name) > 1 or name.removesuffix("-key") in taken:
             raise CommandError(
                 f"--nodes {name!r}: each id is used as a file name: give unique ids of letters, digits, '.', '_' and '-', and not {' or '.join(RESERVED)}"
@@ -171,7 +169,8 @@ class _Issuer:
     def issue(self, name: str, names: list[str], days: int, path: Path, key_path: Path) -> None:
         """Issue a certificate.
 
-        names: The host names and addresses of a server, or [] for a client.
+        Args:
+            names: The host names and addresses of a server, or [] for a client.
         """
         key = ec.generate_private_key(ec.SECP256R1())
         uses = [ExtendedKeyUsageOID.CLIENT_AUTH] if not names else [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]

@@ -1,7 +1,8 @@
-"""`clusterctl ui`: serves the status page on this machine, and fetches its data with the operator's credentials.
+"""`clusterctl ui`: serves the status page on this machine.
 
-A browser can't use the operator's token file or client certificate. The page gets a token of its own instead, which is part of the printed address. It is valid
-only for this command, and only for reading. Without it, other users of the machine and other web pages could read the status.
+The command fetches the page's data with the operator's token file or client certificate, which a browser can't use.
+The page gets its own token instead, as part of the printed address. That token is valid only for this command, and only for reading.
+Without it, other users of the machine and other web pages could read the status.
 """
 
 from __future__ import annotations
@@ -28,7 +29,8 @@ PATHS: Final = ("/status", "/events", "/locks", "/dead-letters")  # what the pag
 def ui(target: Target, port: int | None) -> None:
     """Show the status page of a cluster in a browser, until Ctrl-C.
 
-    Use this if nodes require a token or a client certificate, or if your browser can't reach them. If a node stops answering, the page asks the next one.
+    Use this if nodes require a token or a client certificate, or if your browser can't reach them.
+    If a node stops answering, the page asks the next one.
     """
     token = secrets.token_urlsafe(24)
     server = page_server(target.require_http("the status page is available"), port or 0, token)
@@ -43,7 +45,14 @@ def ui(target: Target, port: int | None) -> None:
 
 
 def page_server(target: Target, port: int, token: str) -> ThreadingHTTPServer:
-    """Return a server on a loopback address. token: What the page must send. Raises CommandError if the port is in use."""
+    """Return a server for the status page, on a loopback address.
+
+    Args:
+        token: The token that the page must send.
+
+    Raises:
+        CommandError: The port is in use.
+    """
     from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
     from coterie.actors.management.status_page import status_page
