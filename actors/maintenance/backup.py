@@ -20,7 +20,7 @@ from coterie import __version__
 from coterie.actors.disk.data_dir import HANDLERS_FILE, keep_owner, make_directory, new_node_directory
 from coterie.actors.disk.lmdb_env import HARMLESS, Identity
 from coterie.actors.errors import StorageError
-from coterie.actors.maintenance.configuration import forced_entry, forced_state, skip_entry
+from coterie.actors.maintenance.configuration import forced_entries, forced_state
 from coterie.actors.maintenance.findings import Tell
 from coterie.actors.maintenance.stopped import StoppedNode, stopped_node
 from coterie.actors.node.backup_header import Handlers, NodeHeader
@@ -185,8 +185,7 @@ def restore(
             while some := list(islice(entries, APPEND)):
                 log.append(some)
                 shared = shared or any(is_shared(entry.data or b"") for entry in some)
-            entry = forced_entry(*header.last, configuration)
-            new = [entry, skip_entry(entry)] if shared else [entry]
+            new = forced_entries(*header.last, configuration, shared)
             log.append(new, forced_state(HardState(header.term), header.last[1], node_id, configuration))
         undo.callback((directory / HANDLERS_FILE).unlink, missing_ok=True)
         kept = KeptPositions(directory / HANDLERS_FILE)
@@ -195,7 +194,7 @@ def restore(
         kept.cut({topic: next_seq for topic, (next_seq, _) in verified.content.topics.items()})
         keep_owner(where)
         undo.pop_all()
-        return Restored(identity, header.applied[0] + 1, new[-1].index, entry.term)
+        return Restored(identity, header.applied[0] + 1, new[-1].index, new[-1].term)
 
 
 def _positions(verified: Verified, keep_cursors: bool) -> BufferWrite:

@@ -82,28 +82,30 @@ def _server(where: str, row: Any) -> Server:
     return Server(name, str(address), NONVOTER if non_voter else VOTER)
 
 
-# The servers append this entry independently, and their logs may have different lengths. We choose the terms so that Raft's rules hold:
+# The servers append these entries independently, and their logs may have different lengths. We choose the terms so that Raft's rules hold:
 #
-# - The comparison of two logs does not change, since the new term grows with the term of the last entry. So the log with the latest
-#   entries wins an election (Raft paper, 5.4.1).
-# - Two entries with the same index and term are equal (5.3), since only logs that end with the same entry get the same new entry. The
-#   new term is also higher than that of any election that another server may have seen.
-# - No later leader uses the new term again, since the server's own term is increased by FORCED_TERMS twice.
+# - The comparison of two logs does not change, since the new last term grows with the old one. So the log with the latest entries wins an
+#   election (Raft paper, 5.4.1).
+# - Two entries with the same index and term are equal (5.3), since only logs that end with the same entry get the same new entry. For this,
+#   each of the new entries has a term of its own. These terms are also higher than that of any election that another server may have seen.
+# - No later leader uses the new terms again, since the server's own term is increased by FORCED_TERMS twice.
 
 
-def forced_entry(last_index: int, last_term: int, configuration: Configuration) -> Entry:
-    """Return the configuration entry for a log that ends at this index and term."""
-    return Entry(last_index + 1, last_term + FORCED_TERMS, CONFIGURATION, encode_configuration(configuration))
+def forced_entries(last_index: int, last_term: int, configuration: Configuration, shared: bool) -> list[Entry]:
+    """Return the entries for a log that ends at this index and term.
 
+    The last of them is the configuration.
 
-def skip_entry(forced: Entry) -> Entry:
-    """Return the entry that makes the shared state skip ahead in its revisions.
-
-    It follows a forced configuration if the log has commands for the shared state. The old cluster may have had more such commands, and the
-    shared state must not reuse their revisions and fencing tokens.
+    Args:
+        shared: Whether the log has commands for the shared state. The old cluster may have had more of them, so the first new entry makes
+            the shared state skip their revisions and fencing tokens.
     """
-    command = encode_command(*encode(SkipRevisions()), origin=bytes(ORIGIN_BYTES), ticket=0)
-    return Entry(forced.index + 1, forced.term, COMMAND, encode_entry([encode_batch(STATE_TOPIC, 0, [command]).data], shared=True))
+    entries = []
+    if shared:
+        command = encode_command(*encode(SkipRevisions()), origin=bytes(ORIGIN_BYTES), ticket=0)
+        data = encode_entry([encode_batch(STATE_TOPIC, 0, [command]).data], shared=True)
+        entries.append(Entry(last_index + 1, last_term + FORCED_TERMS // 2, COMMAND, data))
+    return [*entries, Entry(last_index + len(entries) + 1, last_term + FORCED_TERMS, CONFIGURATION, encode_configuration(configuration))]
 
 
 def forced_state(before: HardState, last_term: int, me: str, configuration: Configuration) -> HardState:

@@ -14,7 +14,7 @@ import attrs
 
 from coterie.actors.disk.data_dir import HANDLERS_FILE, POSITIONS_FILE, RESERVE, DataDir
 from coterie.actors.errors import StorageError
-from coterie.actors.maintenance.configuration import check_among, forced_entry, forced_state, skip_entry
+from coterie.actors.maintenance.configuration import check_among, forced_entries, forced_state
 from coterie.actors.maintenance.findings import Tell
 from coterie.actors.maintenance.stopped import stopped_node
 from coterie.actors.node.positions import KeptPositions
@@ -37,7 +37,7 @@ class Plan:
         first: Index of the first entry in the log.
         last: Index and term of the last entry in the log.
         applied: Index of the last entry in the buffer. All later entries will count as committed.
-        entry: The new last entry, which contains the configuration `after`.
+        entries: The new entries at the end of the log.
         hard_state: The term and the vote, before and after the recovery.
         doubt: Which entries the log has lost, or None.
     """
@@ -49,9 +49,14 @@ class Plan:
     first: int
     last: tuple[int, int]
     applied: int
-    entry: Entry
+    entries: list[Entry]
     hard_state: tuple[HardState, HardState]
     doubt: Doubt | None
+
+    @property
+    def entry(self) -> Entry:
+        """The new last entry, which contains the configuration `after`."""
+        return self.entries[-1]
 
     @property
     def taken_as_committed(self) -> int:
@@ -71,6 +76,8 @@ def plan(directory: Path, buffer_path: Path | None, configuration: Configuration
         if not node.last[0]:
             raise StorageError(f"{directory}: the Raft log is empty, so there is nothing to recover; start the node, or restore a backup")
         before = node.log.hard_state()
+        unapplied = () if node.installing else read_entries(node.log, max(node.applied[0] + 1, node.first), node.last[0])
+        shared = STATE_TOPIC in node.buffer.load().topics or any(is_shared(entry.data or b"") for entry in unapplied)
         return Plan(
             me,
             node.configuration_index,
@@ -79,7 +86,7 @@ def plan(directory: Path, buffer_path: Path | None, configuration: Configuration
             node.first,
             node.last,
             node.applied[0],
-            forced_entry(*node.last, configuration),
+            forced_entries(*node.last, configuration, shared),
             (before, forced_state(before, node.last[1], me, configuration)),
             node.log.doubt(),
         )
@@ -104,9 +111,7 @@ def recover(directory: Path, buffer_path: Path | None, configuration: Configurat
                     KeptPositions(directory / name).cut(ends)
             if (log.last_index, log.hard_state()) != (planned.last[0], planned.hard_state[0]):
                 raise StorageError(f"{directory}: the log has changed since it was read; no new configuration was set; try again")
-            later = read_entries(log, max(planned.applied + 1, log.first_index), log.last_index)
-            shared = STATE_TOPIC in ends or any(is_shared(entry.data or b"") for entry in later)
-            log.append([planned.entry, *([skip_entry(planned.entry)] if shared else [])], planned.hard_state[1])
+            log.append(planned.entries, planned.hard_state[1])
             if planned.doubt is not None:
                 log.settle()  # otherwise this server would never vote, because no other server can send it the lost entries
     return planned

@@ -14,6 +14,8 @@ from typing import Any
 
 import pytest
 
+from coterie import Cluster
+from tests.ports import free_address
 from tests.product.checks import check_outcomes, check_same, history_of
 from tests.product.commands import clusterctl
 from tests.product.nodes import CommandFailed, Node, NodeFailed, ProcessCluster, process_cluster
@@ -239,3 +241,22 @@ def test_the_backup_of_a_killed_node_has_every_acknowledged_record(tmp_path: Pat
             f"\n{len(acknowledged)} were acknowledged; the backup holds {taken['records']} records and {taken['entries']} entries beyond them"
         )
         assert {seq: orders[seq - 1].head for seq in acknowledged} == acknowledged
+
+
+def test_revisions_and_tokens_after_a_recovery_are_above_those_that_were_lost(tmp_path: Path) -> None:
+    directory, older, addresses = tmp_path / "n1", tmp_path / "older", {name: free_address() for name in ("raft", "mem", "mgmt")}
+    settings = {"raft_addr": addresses["raft"], "mem_bind": addresses["mem"], "mgmt_addr": addresses["mgmt"], "isolation": "thread"}
+
+    def revision_and_token() -> tuple[int, int]:
+        with Cluster(node_id="n1", data_dir=directory, bootstrap=True, **settings) as cluster, cluster.lock("billing") as held:
+            return cluster.map("flags").put("checkout", True), held.token
+
+    revision_and_token()
+    shutil.copytree(directory, older)
+    lost = revision_and_token()
+    shutil.rmtree(directory)
+    older.rename(directory)
+    peers = tmp_path / "peers.json"
+    peers.write_text(json.dumps([{"id": "n1", "address": addresses["raft"]}]))
+    done("recover", str(directory), "--peers", str(peers))
+    assert min(revision_and_token()) > max(lost)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import closing
 from pathlib import Path
 from random import Random
 
@@ -14,12 +15,17 @@ from coterie.actors.disk.data_dir import DataDir
 from coterie.actors.disk.lmdb_env import seal
 from coterie.actors.errors import InvalidRequest, StorageError
 from coterie.actors.maintenance.check import inspect
-from coterie.actors.maintenance.configuration import check_among, forced_entry, forced_state, parse_peers
+from coterie.actors.maintenance.configuration import check_among, forced_entries, forced_state, parse_peers
 from coterie.actors.maintenance.recover import plan, recover
+from coterie.actors.maintenance.stopped import stopped_node
 from coterie.actors.node.positions import KeptPositions
+from coterie.actors.node.storage import read_entries
 from coterie.actors.raft.log import FORCED_TERMS, Doubt, HardState, SnapshotMark
 from coterie.actors.raft.log_format import pack_doubt, pack_mark
+from coterie.actors.replication.buffer import BufferWrite
 from coterie.actors.replication.buffer_format import pack_applied, pack_document
+from coterie.actors.replication.lmdb_buffer import LmdbBuffer
+from coterie.proto.command import STATE_TOPIC
 from coterie.proto.raft_messages import COMMAND, NONVOTER, VOTER, Configuration, Entry, Server
 from tests.sim.disk import SimDisk
 from tests.unit.raft_cluster import Member, RaftCluster, server
@@ -163,6 +169,21 @@ def test_recover_refuses_a_node_that_is_running_unlisted_or_inconsistent(tmp_pat
 # -- several nodes ----------------------------------------------------------------------------------------------------------------
 
 
+def test_recovered_logs_of_different_lengths_with_shared_state_differ_in_their_terms(tmp_path: Path) -> None:
+    """Otherwise Raft takes them for equal, and the server with the shorter log never gets the entries that it lacks."""
+    logs = []
+    for name, last in (("n1", 40), ("n2", 41)):
+        path = make(tmp_path / name, name, last)
+        with closing(DataDir.open(path, name)) as held, closing(LmdbBuffer.open(held.buffer_path(), held.identity)) as buffer:
+            buffer.write(BufferWrite(topics={STATE_TOPIC: 2}))
+        planned = recover(path, None, SERVERS, tmp_path / f"{name}.copy", silent)
+        with stopped_node(path, None) as node:
+            logs.append(list(read_entries(node.log, 40, node.last[0])))
+        assert (logs[-1][-1], len(logs[-1])) == (planned.entry, last - 37), "it appends a skip of revisions, and the configuration"
+    for index, (one, other) in enumerate(zip(*logs, strict=False), 1):
+        assert one.term != other.term or logs[0][:index] == logs[1][:index], f"both logs have entry {one.index} of term {one.term}"
+
+
 def ends(log: list[Entry]) -> tuple[int, int]:
     return log[-1].term, log[-1].index
 
@@ -180,10 +201,11 @@ def survivors(draw: st.DrawFn) -> list[list[Entry]]:
 
 
 @settings(max_examples=300)
-@given(survivors())
-def test_forced_entries_keep_the_order_of_the_logs_and_the_log_matching_property(logs: list[list[Entry]]) -> None:
+@given(survivors(), st.integers(1, 10))
+def test_forced_entries_keep_the_order_of_the_logs_and_the_log_matching_property(logs: list[list[Entry]], shared_in: int) -> None:
+    """The leader of the term `shared_in` wrote commands for the shared state."""
     configuration = Configuration(tuple(Server(f"n{n}", f"n{n}:1") for n in range(len(logs))))
-    forced = [[*log, forced_entry(log[-1].index, log[-1].term, configuration)] for log in logs]
+    forced = [log + forced_entries(log[-1].index, log[-1].term, configuration, any(e.term == shared_in for e in log)) for log in logs]
     states = [forced_state(HardState(log[-1].term), log[-1].term, "n0", configuration) for log in logs]
     for a, before_a in zip(forced, logs, strict=True):
         for b, before_b in zip(forced, logs, strict=True):
@@ -201,7 +223,9 @@ def recovered(logs: list[list[Entry]], configuration: Configuration) -> RaftClus
     cluster = RaftCluster(*(f"n{number}" for number in range(1, len(logs) + 1)))
     for name, log in zip(list(cluster.members), logs, strict=True):
         disk, index, term = SimDisk(), log[-1].index, log[-1].term
-        disk.write([*log, forced_entry(index, term, configuration)], forced_state(HardState(term), term, name, configuration), None)
+        disk.write(
+            log + forced_entries(index, term, configuration, shared=True), forced_state(HardState(term), term, name, configuration), None
+        )
         cluster.members[name] = Member(name, cluster.settings, cluster.now, disk)
     cluster.pass_time(8, 0.05)
     cluster.propose(b"new")
