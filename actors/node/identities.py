@@ -11,6 +11,7 @@ import json
 import threading
 from collections.abc import Callable, Collection, Iterable, Mapping
 from pathlib import Path
+from typing import Any
 
 import attrs
 from attrs.validators import deep_mapping, instance_of
@@ -186,7 +187,7 @@ class QuorumFile:
         # One waiting item is enough, because each write stores the latest content.
         self._writer: Background[None] = Background(
             f"{node}/quorum-file",
-            lambda _: self._write(self.now),
+            lambda _: self._write(),
             most=1,
             failed=lambda error: failed(error if isinstance(error, StorageError) else StorageError(f"quorum.json: {error!r}")),
         )
@@ -209,9 +210,7 @@ class QuorumFile:
         Returns when the file is on the disk. Raises StorageError.
         """
         if (founder, promises) != (self.now.founder, self.now.promises):
-            now = attrs.evolve(self.now, founder=founder, promises=promises)
-            self._write(now)
-            self.now = now
+            self._write(founder=founder, promises=promises)
 
     def belong(self, cluster: str, returns_to: str) -> None:
         """Store which cluster this node belongs to.
@@ -220,7 +219,7 @@ class QuorumFile:
         """
         # Clear the founder. It would prove that this node never had a log, so the node could vote before it has caught up.
         self.now = attrs.evolve(self.now, cluster=cluster, returns_to=returns_to, founder="")
-        self._write(self.now)
+        self._write()
 
     def leave_own_cluster(self, why: str, cluster: str = SOME_CLUSTER) -> StorageError:
         """Make this node return to the other cluster at its next start.
@@ -242,15 +241,17 @@ class QuorumFile:
         """Wait for the last write, but not forever if the disk hangs."""
         self._writer.close(CLOSE_PATIENCE)
 
-    def _write(self, content: QuorumState) -> None:
-        if self._path is None:
-            return
-        text = json.dumps({"format": FORMAT, **attrs.asdict(content)}, ensure_ascii=False, indent=1)
-        try:
-            with self._writing:
-                write_durably(self._path, text.encode() + b"\n")
-        except OSError as error:
-            raise StorageError(f"{self._path}: cannot be written: {error.strerror}; remedy: check that file system") from error
+    def _write(self, **changes: Any) -> None:
+        """Write the current content with `changes`, which take effect once on the disk."""
+        with self._writing:  # read the content under the lock, so that a write that had to wait does not undo a later one
+            if self._path is not None:
+                text = json.dumps({"format": FORMAT, **attrs.asdict(self.now), **changes}, ensure_ascii=False, indent=1)
+                try:
+                    write_durably(self._path, text.encode() + b"\n")
+                except OSError as error:
+                    raise StorageError(f"{self._path}: cannot be written: {error.strerror}; remedy: check that file system") from error
+            if changes:
+                self.now = attrs.evolve(self.now, **changes)
 
 
 def read_quorum_file(path: Path) -> QuorumState:

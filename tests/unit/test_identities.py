@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import threading
+import time
 from typing import Any
 
 import pytest
@@ -187,6 +188,21 @@ def test_saving_does_not_wait_for_a_hanging_disk(tmp_path, monkeypatch: pytest.M
     hangs.set()
     file.close()
     assert written[-1] == "c99", "the latest value must be written"
+
+
+def test_a_write_in_the_background_does_not_undo_a_promise(tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
+    file, write_durably = QuorumFile(tmp_path / "quorum.json"), quorum_file.write_durably
+
+    def write_slowly(path, data: bytes) -> None:
+        monkeypatch.setattr(quorum_file, "write_durably", write_durably)
+        file.keep(cluster="c1")
+        time.sleep(0.1)  # the disk is slow, so the other write begins meanwhile
+        write_durably(path, data)
+
+    monkeypatch.setattr(quorum_file, "write_durably", write_slowly)
+    file.promise("n1#a.1", 1)
+    file.close()
+    assert QuorumFile(tmp_path / "quorum.json").now == file.now == QuorumState("c1", founder="n1#a.1", promises=1)
 
 
 def test_failed_write_is_reported(tmp_path) -> None:
