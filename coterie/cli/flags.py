@@ -101,7 +101,11 @@ def target_options(timeout: str) -> Callable[[Callable[..., Any]], Callable[...,
         @flags
         @functools.wraps(command)
         def gathered(addr: str, directory: Path | None, timeout: str, mgmt_proto: str, token_file: str | None, **rest: Any) -> Any:
-            if directory is not None and click.get_current_context().get_parameter_source("addr") is ParameterSource.DEFAULT:
+            context = click.get_current_context()
+            given = [p.opts[0] for p in context.command.params if context.get_parameter_source(p.name or "") is ParameterSource.COMMANDLINE]
+            if given and context.invoked_subcommand is not None:  # the subcommand has its own flags, and would choose another node
+                raise CommandError(f"{given[0]} must come after `{context.info_name} {context.invoked_subcommand}`; nothing was done")
+            if directory is not None and "--addr" not in given:
                 addr = _address_of(directory, mgmt_proto)
             tls = {name: rest.pop(name) for name in TLS_NAMES}
             return command(Target.from_flags(addr, timeout, mgmt_proto, tls, token_file), **rest)

@@ -102,6 +102,24 @@ def test_status_prints_a_table(servers: Servers, clusterctl: Any) -> None:
         assert cell in ran.out
 
 
+@pytest.mark.parametrize(("group", "command"), [("topics", ["delete", "orders"]), ("locks", ["break", "billing"])])
+def test_an_address_before_a_subcommand_is_not_ignored(
+    servers: Servers, clusterctl: Any, monkeypatch: pytest.MonkeyPatch, group: str, command: list[str]
+) -> None:
+    """Otherwise the command would change the cluster at the default address."""
+    monkeypatch.setenv("COTERIE_ADDR", servers.addr)
+    ran = clusterctl(group, "--addr", servers.leader_addr, *command)
+    assert ran.code and f"--addr must come after `{group} {command[0]}`" in ran.err
+
+
+def test_the_flag_data_has_priority_over_an_address_in_the_environment(
+    servers: Servers, clusterctl: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setenv("COTERIE_ADDR", servers.addr)
+    ran = clusterctl("topics", "delete", "orders", "--data", str(tmp_path))
+    assert ran.code and "--data: " in ran.err
+
+
 VOTERS = STATUS.members
 
 
