@@ -271,7 +271,7 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
         wall = time.time()
         times = [now + CLOCK_CHECK, self._leave_at]
         for entry in self._entries.values():
-            if not entry.revision and not entry.registering:
+            if self._left is None and not entry.revision and not entry.registering:
                 times.append(entry.register_at)
             times += (entry.claim_at, now + entry.next - wall)
         for run in self._runs:

@@ -18,7 +18,7 @@ from coterie import jobs
 from coterie.actors.errors import NoQuorum
 from coterie.actors.handler import ApplyCommands, HandleReads, RestoreCommands
 from coterie.actors.messages import Applied
-from coterie.actors.runtime import LightFuture
+from coterie.actors.runtime import LightFuture, run_in_thread
 from coterie.actors.state.commands import (
     Claim,
     Command,
@@ -172,3 +172,24 @@ def test_a_run_that_is_lost_before_it_can_begin_never_begins(
     eventually(lambda: "is lost" in caplog.text)
     lease.set(msgpack.packb(60.0))
     assert not began.wait(0.5)
+
+
+def test_the_runner_is_idle_while_a_stopping_process_waits_for_a_run(node: Node) -> None:
+    began, may_end = threading.Event(), threading.Event()
+
+    def work(run: Run) -> None:
+        began.set()
+        may_end.wait()
+
+    runner = JobRunner.start("n1", node, EventLoop(), [Job.of(work, "1s", None, "UTC", "job", True, 30.0, 60.0)])
+    clock = time.pthread_getcpuclockid(runner.actor._thread.ident)
+    assert began.wait(10)
+    leaving = run_in_thread("leave", lambda: jobs.leave(runner))
+    try:
+        eventually(lambda: any(isinstance(command, UnregisterJob) for command in node.applied))
+        before = time.clock_gettime(clock)
+        time.sleep(0.5)  # the time in which we measure
+        assert time.clock_gettime(clock) - before < 0.05
+    finally:
+        may_end.set()
+        leaving.get(timeout=10)
