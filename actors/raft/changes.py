@@ -177,11 +177,11 @@ class PendingChanges:
     def __init__(self, core: RaftCore, identify: Callable[[QuorumChange], object], warn: Callable[[str], object]) -> None:
         self._core, self._identify, self._warn = core, identify, warn
         self.changes: list[QuorumChange] = []
-        self._transfers: list[tuple[LightFuture, int]] = []  # each with the term in which it began
+        self._transfers: list[tuple[LightFuture, int, str | None]] = []  # (reply, the term in which it began, target)
 
     def close(self) -> None:
         error = Indeterminate("the node stopped before the outcome was known")
-        for future in (*(change.reply for change in self.changes), *(future for future, _ in self._transfers)):
+        for future in (*(change.reply for change in self.changes), *(future for future, _, _ in self._transfers)):
             future.fail(error)
         self.changes, self._transfers = [], []
 
@@ -271,20 +271,23 @@ class PendingChanges:
             raise UnknownMember(_no_heir(request.id, core.configuration)) from None
         except refusals.Refusal as refusal:
             raise Unreachable(str(refusal)) from None
-        self._transfers.append((reply, core.term))
+        self._transfers.append((reply, core.term, request.id))
 
     def settle_transfers(self, events: list[Any]) -> None:
         """Answer the transfers that have ended, given the latest `events` of the core."""
         core = self._core
         failed = next((event for event in events if isinstance(event, TransferFailed)), None)
-        for future, term in list(self._transfers):
+        for future, term, target in list(self._transfers):
             if failed is not None:
                 future.fail(Unreachable(f"leadership was not transferred to {failed.target}: {failed.reason}"))
-            elif core.term > term and core.leader is not None:
+            elif core.term == term or core.leader is None:
+                continue
+            elif core.leader.id != core.me.id and target in (None, core.leader.id):
                 future.set(True)
             else:
-                continue
-            self._transfers.remove((future, term))
+                wanted = target or "another voter"
+                future.fail(Unreachable(f"leadership was not transferred to {wanted}: {core.leader.id} won the election"))
+            self._transfers.remove((future, term, target))
 
 
 def _no_heir(server_id: str | None, configuration: Configuration) -> str:

@@ -10,8 +10,9 @@ from threading import Event
 
 import pytest
 
-from coterie.actors.errors import DiskFull, NotLeader, StorageError
-from coterie.actors.raft import snapshot_manager
+from coterie.actors.errors import DiskFull, NotLeader, StorageError, Unreachable
+from coterie.actors.messages import TransferLeadership
+from coterie.actors.raft import leader, snapshot_manager
 from coterie.actors.raft.actor import RaftActor
 from coterie.actors.raft.log import HardState, MemoryLog
 from coterie.actors.raft.messages import ChangeQuorum, GetRaftView, InstallSnapshot, PeerRequest, Propose, SetSink
@@ -67,6 +68,22 @@ def test_proposals_wait_for_the_end_of_a_transfer_and_keep_their_order():
         younger = ref.ask(Propose(b"younger"), block=False)
         assert [future.get(timeout=WAIT) for future in (*older, younger)] == [last + n for n in range(1, 5)]
         assert ref.ask(GetRaftView()).counters["proposals refused"] == 0
+
+
+@pytest.mark.parametrize(("target", "winner", "succeeds"), [("n2", "n2", True), ("n2", "n3", False), (None, "n3", True)])
+def test_transfer_succeeds_only_if_its_target_leads_next(target, winner, succeeds):
+    servers = Configuration(tuple(Server(f"n{n}", f"127.0.0.1:{n}") for n in (1, 2, 3)))
+    with leader_alone() as ref:
+        actor = actor_of(ref)
+        with actor._turn:  # the other servers never answer, so they can't join
+            leader.append_configuration(actor.core, servers, None)
+            transfer = ref.ask(TransferLeadership(target), block=False)
+            ref.tell(PeerRequest(Answers([]), AppendRequest(Header(winner, servers.get(winner).address), 9, 0, 0, 0, ()), None))
+        if succeeds:
+            assert transfer.get(timeout=WAIT) is True
+        else:
+            with pytest.raises(Unreachable, match="not transferred to n2: n3 won the election"):
+                transfer.get(timeout=WAIT)
 
 
 def test_proposal_with_an_earlier_term_is_refused():
