@@ -67,7 +67,7 @@ class Background(Generic[T]):
         self._some = threading.Semaphore(0)
         self._starting = threading.Lock()
         self._thread: threading.Thread | None = None
-        self._busy = self._closed = False
+        self._busy = False
         self.dropped = 0
 
     @property
@@ -106,7 +106,6 @@ class Background(Generic[T]):
         Returns after at most `timeout` seconds, even if the thread is still running.
         """
         until = time.monotonic() + timeout
-        self._closed = True
         self._some.release()
         if self._thread is not None:
             self._thread.join(max(0.0, until - time.monotonic()))

@@ -304,7 +304,7 @@ class Reads(Actor[Read | Traced | Topology | SetHandler]):
         kind, op = message.consistency, message.op
         if kind is None or kind not in KINDS:
             raise InvalidRequest(
-                f"consistency={kind!r:.80}: give 'linearizable' (sees everything acknowledged before the read), 'lease' (the same, but trusts the clocks),  "
+                f"consistency={kind!r:.80}: give 'linearizable' (sees everything acknowledged before the read), 'lease' (the same, but trusts the clocks), "
                 "'local' (immediate, but may be stale), or None to ask the leader's handler"
             )
         if op.__class__ is not str:

@@ -197,7 +197,7 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
         if self._direct is not None:
             self._direct.close()
         for request in waiting:
-            request.answer.fail(_unknown_outcome(_untraced(request.message), self.node) if request.sent else self._stopped(request.message))
+            request.answer.fail(_unknown_outcome(request.message, self.node) if request.sent else self._stopped(request.message))
         self._events.stop()
         until = time.monotonic() + HANDLER_TIMEOUT
         for actor in self._own_actors:
@@ -738,7 +738,7 @@ def _repeatable(message: Any) -> bool:
 
 def _unknown_outcome(message: Any, node: str) -> CoterieError:
     return Indeterminate(
-        f"{type(message).__name__}: the process of node {node} ended before it answered; the request may have taken effect"
+        f"{type(_untraced(message)).__name__}: the process of node {node} ended before it answered; the request may have taken effect"
     )
 
 

@@ -239,10 +239,8 @@ class SnapshotManager:
         elif self._outgoing.under_way:
             self._step_at = now + 1.0
         else:
-            self._counts.add("entries compacted", index + 1 - self._log.first_index)
             with contextlib.suppress(DiskFull):
-                self._log.compact(index)
-            self._compaction.compacted(self._log.first_index)
+                self._remove_up_to(index)
             self._step_at = now + STEP_PAUSE
         return self._step_at
 
@@ -263,5 +261,10 @@ class SnapshotManager:
             if serves_followers:
                 index = min(index, self.core.followers_have())
             if index >= self._log.first_index and not self._outgoing.under_way:
-                self._log.compact(index)
-                self._compaction.compacted(self._log.first_index)
+                self._remove_up_to(index)
+
+    def _remove_up_to(self, index: int) -> None:
+        before = self._log.first_index
+        self._log.compact(index)
+        self._counts.add("entries compacted", self._log.first_index - before)
+        self._compaction.compacted(self._log.first_index)
