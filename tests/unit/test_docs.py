@@ -255,3 +255,17 @@ def test_screenshots_are_up_to_date(name: str) -> None:
     assert texts[0] == texts[1], "run `make reference`"
     assert any("n3" in text for text in texts[0])
     assert "url(http" not in image and "@import" not in image, "the image must not load anything"
+
+
+@pytest.mark.parametrize("folder", ["actors", "coterie", "proto", "transport"])
+def test_docstrings_begin_with_a_short_summary(folder: str) -> None:
+    files = [path for path in (ROOT / folder).rglob("*.py") if "generated" not in path.parts]
+    too_long = [
+        f"{path.relative_to(ROOT)}: {text.splitlines()[0]}"
+        for path in files
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.Module | ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef)
+        and (text := ast.get_docstring(node))
+        and len(text.partition("\n\n")[0]) >= 80
+    ]
+    assert files and not too_long, "begin with one line under 80 characters, and put the details after an empty line"
