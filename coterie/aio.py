@@ -122,14 +122,15 @@ class AsyncCluster(Decorators):
         if self._ref is not None and self._ref.is_alive():
             raise RuntimeError("this AsyncCluster is already running: create another AsyncCluster for another node")
         config = self._functions.configure(self.config)
-        starting = run_in_thread(f"{self.config.node_id}/start", lambda: ClusterSupervisor.start(config))
-        try:
-            self._ref = await resolved(starting)
-        except asyncio.CancelledError:
-            run_in_thread(f"{self.config.node_id}/start-cancelled", lambda: _stop_after_start(starting))
-            raise
-        self._maps.close()  # they may still refer to a previous node that failed
-        self._locks.close()
+        with self._functions.loop.paused():  # the node delivers waiting records at once, and the functions may use this object
+            starting = run_in_thread(f"{self.config.node_id}/start", lambda: ClusterSupervisor.start(config))
+            try:
+                self._ref = await resolved(starting)
+            except asyncio.CancelledError:
+                run_in_thread(f"{self.config.node_id}/start-cancelled", lambda: _stop_after_start(starting))
+                raise
+            self._maps.close()  # they may still refer to a previous node that failed
+            self._locks.close()
         self._functions.begin(self.config.node_id, self._ref)
         return self
 

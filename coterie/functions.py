@@ -17,7 +17,7 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from datetime import timedelta
 from functools import partial
@@ -50,6 +50,17 @@ class EventLoop:
         self._given: asyncio.AbstractEventLoop | None = None  # the application's loop
         self._own: asyncio.AbstractEventLoop | None = None
         self._process = 0
+        self._open = threading.Event()  # calls wait until it is set
+        self._open.set()
+
+    @contextlib.contextmanager
+    def paused(self) -> Iterator[None]:
+        """Let new calls wait until the end of the `with` block."""
+        self._open.clear()
+        try:
+            yield
+        finally:
+            self._open.set()
 
     def use_running(self) -> None:
         """Use the event loop of the caller from now on, if there is one."""
@@ -66,6 +77,7 @@ class EventLoop:
         Args:
             began: Receives a function that cancels the awaitable. Any thread may call that function.
         """
+        self._open.wait()
         result = function(*args)
         if not inspect.isawaitable(result):
             return result

@@ -499,6 +499,23 @@ def test_async_functions_run_on_the_event_loop_of_the_application(settings: dict
     asyncio.run(asyncio.wait_for(main(), 60))
 
 
+def test_a_function_can_use_an_async_cluster_for_records_that_waited_for_the_start(settings: dict[str, Any]) -> None:
+    async def main() -> None:
+        cluster, attempts = AsyncCluster(**settings), asyncio.Queue[int]()
+        async with AsyncCluster(**settings) as earlier:
+            await earlier.publish("orders", 5)
+
+        @cluster.on("orders", start="oldest")
+        async def book(number: int, record: Record) -> None:
+            await cluster.status(local=True)
+            await attempts.put(record.attempt)
+
+        async with cluster:
+            assert await attempts.get() == 1
+
+    asyncio.run(asyncio.wait_for(main(), 60))
+
+
 def test_a_function_never_blocks_the_event_loop_when_it_is_registered_late(tmp_path: Path) -> None:
     async def main() -> None:
         settings = {
