@@ -650,9 +650,10 @@ class _Requests(Generic[T]):
     def _behind(self, revision: int, timeout: float | None) -> list[LightFuture]:
         """Return futures that resolve when this process's views have reached a revision."""
         return [
-            each._copy.ask(_Reach(revision, time.monotonic() + (timeout or PATIENCE)), block=False)
+            copy.ask(_Reach(revision, time.monotonic() + (timeout or PATIENCE)), block=False)
             for each in tuple(self._same.values())
-            if each._copy is not None and each._view._loaded and each._view._revision < revision
+            # Also wait for a view that is still loading, because its snapshot may be older than the change.
+            if (copy := each._copy) is not None and each._view._revision < revision and not copy.started_before_fork and copy.is_alive()
         ]
 
     def _close(self) -> None:

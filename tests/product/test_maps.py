@@ -268,6 +268,36 @@ def test_the_view_has_a_change_as_soon_as_put_returns(three: LocalCluster) -> No
     eventually(lambda: all(node.map("numbers", int).view.get("b") == 1 for node in three.nodes.values()))
 
 
+def test_the_view_has_a_change_that_was_put_while_it_was_loading(three: LocalCluster) -> None:
+    loading, proceed = threading.Event(), threading.Event()
+
+    @dataclass
+    class Slow:
+        number: int
+
+        def __post_init__(self) -> None:
+            if self.number == 1:
+                loading.set()
+                proceed.wait(20)
+
+    node = three["n1"]
+    node.map("loading").put("a", {"number": 1})
+    slow, seen = node.map("loading", Slow), list[int]()
+
+    def write() -> None:
+        slow.put("a", Slow(2))
+        seen.append(slow.view["a"].number)
+
+    writer = threading.Thread(target=write)
+    with slow.watch():  # it begins to load the view
+        assert loading.wait(20)
+        writer.start()
+        eventually(lambda: node.map("loading").get("a") == {"number": 2})
+        proceed.set()
+        writer.join(20)
+    assert seen == [2]
+
+
 def test_the_view_is_a_mapping_that_changes_never_disturb(three: LocalCluster) -> None:
     numbers = three["n1"].map("busy", int)
     over = threading.Event()
