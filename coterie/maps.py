@@ -493,9 +493,7 @@ class _Copy(Actor[_Load | _Reach | _Follow | _Received]):
 
     def _receive(self, message: MapChanges) -> None:
         view = self._view
-        if message.live:
-            view._stale_since = None
-        else:
+        if not message.live:
             self._confirmed = False  # the node may have ended, and the next one may not have caught up
             view._stale_since = view._stale_since or time.monotonic()
         if message.snapshot:
@@ -506,6 +504,9 @@ class _Copy(Actor[_Load | _Reach | _Follow | _Received]):
                 self._end_stream()  # the node is new, and may have no data yet
                 self._retry_at = time.monotonic() + RETRY_PAUSE
                 return
+        if message.live:  # only now, because the copy gets no changes after it has refused a snapshot
+            view._stale_since = None
+        if message.snapshot:
             self._confirmed = False
             view._values = {key: self._value(key, value) for key, value, _, _ in message.changes}
             view._revision = message.revision

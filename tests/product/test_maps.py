@@ -255,6 +255,26 @@ def test_a_view_never_goes_back_when_its_node_restarts_twice() -> None:
     assert [dict(change.values) for change in changes if isinstance(change, Snapshot)] == [{"a": 2}, {"a": 3}]
 
 
+def test_a_view_says_that_it_is_old_until_its_restarted_node_has_caught_up() -> None:
+    """The node may know the leader long before it has all changes, for example on a new disk."""
+    node = StartingNode()
+    node.has_quorum = True
+    maps = Maps(lambda: node, Map)
+    flags = maps.get("flags", None)
+    with flags.watch():
+        first = eventually(lambda: node.streams)[0]
+        first.ask(MapChanges("flags", (("a", b"2", 9, False),), 9, snapshot=True)).get(timeout=20)
+        node.has_quorum = False
+        first.ask(MapChanges("flags", (), 0, live=False)).get(timeout=20)
+        first.ask(MapChanges("flags", (), 0, snapshot=True, live=True)).get(timeout=20)
+        node.has_quorum = True  # from now on it answers probes, but it has sent no new snapshot
+        assert flags.view["a"] == 2 and flags.view.age > 0
+        eventually(lambda: len(node.streams) == 2)
+        node.streams[1].ask(MapChanges("flags", (("a", b"3", 10, False),), 10, snapshot=True)).get(timeout=20)
+        assert flags.view["a"] == 3 and flags.view.age == 0
+    maps.close()
+
+
 def test_the_view_has_a_change_as_soon_as_put_returns(three: LocalCluster) -> None:
     """In this process. Other nodes get it soon."""
     for node in three.nodes.values():
