@@ -544,6 +544,7 @@ class _Copy(Actor[_Load | _Reach | _Follow | _Received]):
         return Snapshot(Values(dict(self._view._values)), self._view._revision)
 
     def _follow(self, watch: Watch[Any]) -> None:
+        self._watches = [other for other in self._watches if not other.closed]  # otherwise they stay until the next change
         self._watches.append(watch)
         if self._view._loaded:
             watch.offer(self._snapshot())

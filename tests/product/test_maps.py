@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
+import gc
 import json
 import threading
 import time
+import weakref
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -378,6 +380,17 @@ def test_a_watch_that_is_read_too_slowly_gets_the_map_again(three: LocalCluster,
             numbers.put(f"{number:02}", number)
         seen, snapshots = follow(changes, lambda seen: len(seen) == 50)
         assert seen == dict(numbers.items()) and snapshots == 1
+
+
+def test_closed_watches_are_freed_although_the_map_never_changes(flags: Map[Flag]) -> None:
+    """A service may open a watch for each of its clients."""
+    closed = weakref.WeakSet[Watch[Flag]]()
+    for _ in range(100):
+        with flags.watch() as changes:
+            next(changes)
+        closed.add(changes)
+    gc.collect()
+    assert len(closed) < 10
 
 
 def test_watches_opened_during_writes_miss_no_change(three: LocalCluster) -> None:
