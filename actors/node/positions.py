@@ -7,6 +7,7 @@ grow with every handled record.
 from __future__ import annotations
 
 import json
+import os
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -14,6 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from coterie.actors.disk.data_dir import write_durably
 from coterie.actors.errors import StorageError, VersionMismatch
 from coterie.actors.management.client import NodeClient
 from coterie.actors.management.node_api import Kept
@@ -115,7 +117,7 @@ class KeptPositions:
     The positions belong to the handlers of other nodes, or to this node's additional handlers by name. Any thread may call any method.
 
     The file has lines of the form {"node": …, "cursors": {topic: next record}}. Later lines override earlier ones, so a change adds only
-    one line. The file is not synced, so a handler may get some records again after a power failure.
+    one line. Added lines are not synced, so a handler may get some records again after a power failure.
 
     Args:
         path: The file. None: keep the positions in memory.
@@ -207,9 +209,10 @@ class KeptPositions:
 
     def _replace(self, kept: Mapping[str, Mapping[str, int]]) -> None:
         assert self._path is not None
-        new = self._path.with_suffix(".new")
-        new.write_bytes(b"\n".join(_line(node, cursors) for node, cursors in kept.items()))
-        new.replace(self._path)
+        before = self._path.stat()
+        write_durably(self._path, b"\n".join(_line(node, cursors) for node, cursors in kept.items()))
+        if os.geteuid() == 0 and before.st_uid != 0:  # root runs `clusterctl recover`, and the node's user must still be able to write
+            os.chown(self._path, before.st_uid, before.st_gid, follow_symlinks=False)
 
 
 def _cut(cursors: Mapping[str, int], ends: Mapping[str, int]) -> dict[str, int]:

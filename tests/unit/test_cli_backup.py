@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import io
 import json
+import os
 import re
 import socket
 import threading
@@ -182,6 +183,26 @@ def test_recover_shows_the_change_copies_the_directory_and_changes_it(tmp_path: 
             {"id": "n4", "address": "10.0.0.4:9520", "non_voter": True},
         ],
     }
+
+
+def test_recover_on_a_mounted_volume_keeps_the_owner_and_follows_no_links(
+    tmp_path: Path, stopped: Path, clusterctl: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Root may recover the directory of another user if it is a mounted volume."""
+    peers, victim, positions = tmp_path / "peers.json", tmp_path / "victim", stopped / "handlers.jsonl"
+    peers.write_text('[{"id": "n1", "address": "127.0.0.1:9521"}]')
+    victim.write_text("mine")
+    (stopped / "positions.jsonl").write_text('{"node":"n2","cursors":{"orders":3}}')
+    positions.write_text('{"node":"billing","cursors":{"orders":999}}')
+    owner = 12345 if os.geteuid() == 0 else os.geteuid()
+    for path in (stopped, *stopped.rglob("*")):
+        os.chown(path, owner, -1)
+    for name in ("positions.new", "positions.jsonl.tmp"):
+        (stopped / name).symlink_to(victim)
+    monkeypatch.setattr(Path, "is_mount", lambda path: path == stopped)
+    assert clusterctl("recover", stopped, "--peers", peers)[0] == 0
+    assert json.loads(positions.read_text())["cursors"] == {"orders": 34}
+    assert (victim.read_text(), positions.stat().st_uid) == ("mine", owner)
 
 
 def test_recover_refuses_a_damaged_directory(tmp_path: Path, stopped: Path, clusterctl: Any) -> None:
