@@ -39,6 +39,7 @@ Document = dict[str, Any]
 WHERE: Final = "data directory"
 MOST_OF_A_KIND: Final = 20  # a badly damaged file can have a finding for each record
 KINDS: Final = {COMMAND: "commands", NOOP: "no-ops", BARRIER: "barriers", CONFIGURATION: "configurations"}
+CRASHES: Final = (signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT, signal.SIGFPE, signal.SIGILL, signal.SIGTRAP)
 # -P ignores a directory `coterie` in the working directory.
 READER: Final = [sys.executable, "-P", "-m", "coterie.actors.maintenance.check"]
 
@@ -258,6 +259,8 @@ def _read(path: Path, buffer_path: Path | None) -> Iterator[tuple[str, Any]]:
             raise
     if reader.returncode < 0:
         name = signal.Signals(-reader.returncode).name
+        if -reader.returncode not in CRASHES:  # the signal came from outside, and says nothing about the files
+            raise StorageError(f"{path}: the process that reads it was killed ({name}); check that it has enough memory, and try again")
         text = f"LMDB crashed while reading the file ({name}), so its pages are damaged; the rest of the file was not read"
         yield "finding", attrs.asdict(Finding(where, "file", text, REMEDY))
     elif reader.returncode > 0:

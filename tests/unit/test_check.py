@@ -313,6 +313,16 @@ def test_crash_of_the_reading_process_is_reported_as_damage(directory: Path, clu
     assert code == 2 and "ended with code 3" in err
 
 
+@pytest.mark.parametrize("name", ["SIGKILL", "SIGTERM"])
+def test_killed_reading_process_is_not_reported_as_damage(
+    directory: Path, clusterctl: Any, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    """The kernel kills a process if its container runs out of memory."""
+    monkeypatch.setattr(check, "READER", [sys.executable, "-c", f"import os, signal; os.kill(os.getpid(), signal.{name})"])
+    code, out, err = clusterctl("check", str(directory))
+    assert (code, out, name in err) == (2, "", True)
+
+
 @pytest.mark.parametrize("seed", range(12))
 def test_random_garbage_is_reported_and_never_crashes_the_check(sound: Path, tmp_path: Path, clusterctl: Any, seed: int) -> None:
     """The garbage also hits LMDB's own pages, where it may crash LMDB."""
