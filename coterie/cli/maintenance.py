@@ -158,7 +158,7 @@ def _write(file: Path, force: bool, fill: Callable[[IO[bytes]], None]) -> Docume
     if file.is_dir():
         raise CommandError(f"{file} is a directory; give the name of a file")
     try:
-        out = tempfile.NamedTemporaryFile(dir=file.parent, prefix=f".{file.name}.", suffix=".part")  # noqa: SIM115 - closed below
+        out = tempfile.NamedTemporaryFile(dir=file.parent, prefix=f".{file.name}.", suffix=".part", delete=False)  # noqa: SIM115
     except OSError as error:
         raise CommandError(f"{file}: {error.strerror}; give a directory that this user may write to") from None
     with contextlib.closing(out), _as_command_errors():
@@ -170,27 +170,32 @@ def _write(file: Path, force: bool, fill: Callable[[IO[bytes]], None]) -> Docume
             os.fsync(out.fileno())
             out.seek(0)
             document = _backup_document(file, out, verify(out))
-            _link_to_name(Path(out.name), file, force)
+            _give_name(Path(out.name), file, force)
         except FileExistsError:
             raise CommandError(f"another process has created {file}; give another name, or --force to replace it", REFUSED) from None
         except OSError as error:
             raise CommandError(f"{file}: {error.strerror or error}; no backup was kept", REFUSED) from None
+        finally:
+            Path(out.name).unlink(missing_ok=True)
         return document
 
 
-def _link_to_name(temporary: Path, file: Path, force: bool) -> None:
+def _give_name(temporary: Path, file: Path, force: bool) -> None:
     """Give the temporary file its final name.
 
-    Closing the file removes the temporary name.
+    The temporary name may remain. Raises FileExistsError if `file` exists and `force` is not set.
     """
     from coterie.actors.disk.lmdb_env import sync_directory
 
     if force:
-        second = temporary.with_suffix(".new")
-        os.link(temporary, second)
-        second.replace(file)
+        temporary.replace(file)
     else:
-        os.link(temporary, file)
+        try:
+            os.link(temporary, file)  # unlike a rename, this never replaces a file
+        except OSError:  # the file exists, or the file system has no hard links
+            if os.path.lexists(file):
+                raise FileExistsError from None
+            temporary.replace(file)
     sync_directory(file.parent)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import io
 import json
 import os
@@ -87,6 +88,22 @@ def test_existing_backup_is_only_replaced_with_force(tmp_path: Path, stopped: Pa
     assert clusterctl("backup", stopped, file, "--force")[0] == 0
     assert clusterctl("check", file)[0] == 0
     assert names(tmp_path) == {"n1", "n1.backup"}
+
+
+def test_backup_works_on_a_file_system_without_hard_links(
+    tmp_path: Path, stopped: Path, clusterctl: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Examples are exFAT, many SMB shares and mounted object stores."""
+
+    def link(*arguments: object, **options: object) -> None:
+        raise OSError(errno.EPERM, os.strerror(errno.EPERM))
+
+    monkeypatch.setattr(os, "link", link)
+    file = tmp_path / "n1.backup"
+    for flags in ([], ["--force"]):
+        code, _, err = clusterctl("backup", stopped, file, *flags)
+        assert (code, err, names(tmp_path)) == (0, "", {"n1", "n1.backup"})
+    assert clusterctl("check", file)[0] == 0
 
 
 def test_failed_backup_leaves_no_file(tmp_path: Path, stopped: Path, clusterctl: Any) -> None:
