@@ -29,10 +29,14 @@ from coterie.actors.durations import LONGEST
 from coterie.actors.errors import (
     CoterieError,
     DeadlineExceeded,
+    DiskFull,
     HandlerFailed,
     Indeterminate,
+    InvalidRequest,
     NoQuorum,
+    NotLeader,
     Overloaded,
+    PayloadTooLarge,
     StorageError,
     Unreachable,
     describe,
@@ -118,6 +122,7 @@ class _Waiting(NamedTuple):
 
 
 _WITH_ACTORS: Final = (RegisterHandler, Subscribe, WatchMap, WatchOwned, StopWatch)  # requests that name an actor of this process
+_REFUSALS: Final = (NotLeader, NoQuorum, Overloaded, DiskFull, PayloadTooLarge, InvalidRequest)  # they say that a request had no effect
 
 
 class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | StopWatch | _Lost | _HandlerEnded]):
@@ -495,7 +500,11 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
                     self._connection = connection
                     return
             for request in waiting:
-                connection.ask(_with_timeout(request.message, max(0.001, request.until - time.monotonic())), request.answer)
+                answer, inner = request.answer, _untraced(request.message)
+                if request.sent and not isinstance(inner, StateCommand):  # the node keeps the outcome of a `StateCommand` open itself
+                    answer = LightFuture()
+                    answer.on_done(partial(_repeated, inner, self.node, answer, request.answer))
+                connection.ask(_with_timeout(request.message, max(0.001, request.until - time.monotonic())), answer)
 
     def _connect_later(self) -> None:
         self._connect_at = time.monotonic() + self._pause
@@ -740,6 +749,14 @@ def _unknown_outcome(message: Any, node: str) -> CoterieError:
     return Indeterminate(
         f"{type(_untraced(message)).__name__}: the process of node {node} ended before it answered; the request may have taken effect"
     )
+
+
+def _repeated(message: Any, node: str, attempt: LightFuture, answer: LightFuture) -> None:
+    """Pass on the answer to a request that an earlier node may have carried out."""
+    if isinstance(attempt.error, _REFUSALS):
+        answer.fail(Indeterminate(f"{_unknown_outcome(message, node)}. The next attempt failed: {describe(attempt.error)}"))
+    else:
+        attempt.pass_to(answer)
 
 
 def _no_answer(message: Any, timeout: float) -> DeadlineExceeded:

@@ -24,6 +24,7 @@ from coterie import (
     ClusterSupervisor,
     Config,
     ConfigError,
+    Indeterminate,
     Overloaded,
     PayloadTooLarge,
     Publish,
@@ -534,6 +535,15 @@ def test_a_node_that_ends_during_a_call_leaves_its_outcome_open(directory: Path,
         time.sleep(0.3)  # until the call waits for the answer
         kill_node(directory)
         assert worker.answer() == expected
+
+
+def test_the_outcome_stays_open_if_the_next_node_refuses_a_repeated_publish(directory: Path) -> None:
+    with Cluster(node_id="n1", bootstrap_expect=3, raft_addr=ANY, mem_bind=ANY, mgmt_addr=ANY, data_dir=str(directory)) as cluster:
+        pause_process(running_node(directory))
+        published = cluster.ref.ask(Publish("t", b"x", message_id="a", timeout=2.5), block=False)
+        kill_node(directory)  # the process can't know whether this node has stored the record, and the next one has no quorum
+        with pytest.raises(Indeterminate):
+            published.get(timeout=60)
 
 
 def test_a_call_does_not_overtake_earlier_requests(services: Callable[..., Service]) -> None:
