@@ -327,6 +327,8 @@ class ObjectHandler(HandlerActor):
         for name in ("handler_name", "each", "start_at", "handler_topics"):
             if hasattr(target, name):
                 setattr(self, name, getattr(target, name))
+        if self.each == "process" and not self.handler_name:  # otherwise all objects would get the name of this class
+            self.handler_name = f"{type(target).__module__}.{type(target).__qualname__}"
         super().__init__()
 
 

@@ -101,6 +101,29 @@ def test_a_view_learns_that_its_first_records_are_gone(settings: dict[str, Any],
         assert (gap.topic, gap.first_missing, gap.last_missing) == ("orders", 1, 2)
 
 
+class Prices:
+    """A view that is a plain object."""
+
+    each = "process"
+
+    def __init__(self) -> None:
+        self.records: list[bytes] = []
+
+    def handle_sync(self, topic: str, data: bytes) -> None:
+        self.records.append(data)
+
+
+class Stock(Prices):
+    """Another view."""
+
+
+def test_views_of_different_classes_do_not_replace_each_other(settings: dict[str, Any]) -> None:
+    prices, stock = Prices(), Stock()
+    with Cluster(Config(**settings), [prices, stock]) as cluster:
+        cluster.publish("orders", b"1")
+        eventually(lambda: prices.records == stock.records == [b"1"], "both views have the record")
+
+
 def test_a_view_never_holds_up_publishers(settings: dict[str, Any], start: Callable[..., Any]) -> None:
     view = start(View)
     with Cluster(Config(**settings, repl_window=2), view) as cluster:
