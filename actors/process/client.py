@@ -477,11 +477,13 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
         self._latest, self._direct, self._traced, self._ages = connection, direct, False, {}
         for number in self._watches:
             self._open_watch(connection, number)
-        if self._handlers:  # the node can't answer some requests without them
-            registered = {number: LightFuture() for number in self._handlers}
-            for number, answer in registered.items():
-                self._offer(connection, number, answer)
-            self.when_done(gather(tuple(registered.values())), lambda _: self._send_waiting(connection))
+        registered = [LightFuture() for _ in self._handlers]
+        for number, answer in zip(self._handlers, registered, strict=True):
+            self._offer(connection, number, answer)
+        if self._forked and not self.started.done:  # a child sends requests before its handlers have started
+            registered.append(self.started)
+        if registered:  # the node can't answer some requests without the handlers, and a new one would miss the records
+            self.when_done(gather(registered), lambda _: self._send_waiting(connection))
         else:
             self._send_waiting(connection)
         if connection.closed:  # its `_Lost` may have arrived before this

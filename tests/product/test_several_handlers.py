@@ -226,3 +226,30 @@ def test_every_process_has_its_view(tmp_path: Path) -> None:
         for process in processes:
             process("cluster.stop()")
             process.kill()
+
+
+SLOW_VIEW = """
+class SlowView(HandlerActor):
+    each = "process"
+
+    def __init__(self):
+        super().__init__()
+        time.sleep(0.2)  # it connects to a database, for example
+
+    def handle_sync(self, topic, data):
+        arrived[data].set()
+
+arrived = {b"1": threading.Event(), b"2": threading.Event()}
+cluster = Cluster(Config(**settings()), SlowView).start()
+cluster.publish("t", b"1", timeout=60)
+"""
+
+
+def test_the_view_of_a_forked_child_gets_the_first_record_of_that_child(tmp_path: Path) -> None:
+    parent = Service(tmp_path / "n1")
+    try:
+        parent(f"exec({SLOW_VIEW!r}, globals())")
+        assert parent("in_child(lambda: cluster.start().publish('t', b'2') and arrived[b'2'].wait(20))") is True
+    finally:
+        parent("cluster.stop()")
+        parent.kill()
