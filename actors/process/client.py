@@ -42,7 +42,7 @@ from coterie.actors.errors import (
     describe,
 )
 from coterie.actors.event_bus import Callbacks, Emit, EventBus, ForgetState, GetMissed
-from coterie.actors.handler import BeginRecords, Deliver, Delivered, RestoreCommands, StateFile, complete, start_handlers
+from coterie.actors.handler import BeginRecords, Deliver, Delivered, ObjectHandler, RestoreCommands, StateFile, complete, start_handlers
 from coterie.actors.messages import (
     Apply,
     DeadLetters,
@@ -121,6 +121,7 @@ class _Waiting(NamedTuple):
     size: int
 
 
+_Positions = dict[str | None, dict[str, int]]  # {name of a handler: {topic: next record}}
 _WITH_ACTORS: Final = (RegisterHandler, Subscribe, WatchMap, WatchOwned, StopWatch)  # requests that name an actor of this process
 _REFUSALS: Final = (NotLeader, NoQuorum, Overloaded, DiskFull, PayloadTooLarge, InvalidRequest)  # they say that a request had no effect
 
@@ -132,6 +133,7 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
         forked: This process is a child of one that uses the node, and no caller waits for `started`.
         may_start: False if something else starts the node.
         guest: This process is not part of the service, so it never starts the node, and has no settings for it.
+        inherited: The `positions` of the parent process.
 
     Attributes:
         started: Resolved once the node has accepted this process.
@@ -139,7 +141,9 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
 
     concern = "shared-node"
 
-    def __init__(self, config: Config, forked: bool = False, may_start: bool = True, guest: bool = False) -> None:
+    def __init__(
+        self, config: Config, forked: bool = False, may_start: bool = True, guest: bool = False, inherited: _Positions | None = None
+    ) -> None:
         super().__init__(config.node_id)
         self.config, self._forked, self.may_start, self._guest = config, forked, may_start and not guest, guest
         self.started = LightFuture()
@@ -172,6 +176,7 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
         self._last_watch = 0
         self._last_command = 0  # index of the latest answered `StateCommand`
         self._seen: dict[int, dict[str, int]] = {}  # {number: {topic: next record}} of handlers for each process
+        self._inherited = inherited or {}  # of handlers that are not registered in this process yet
         self._check_at = self._age_at = 0.0  # when to check requests that wait here, and those that the node has
         self._ages: dict[int, float] = {}  # seconds since the node got a request, by its number
         self._own_actors: list[Ref[Any]] = []  # of the application, started from `config`
@@ -580,10 +585,21 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
             self._seen.pop(number, None)
         self._last_handler += 1
         self._handlers[self._last_handler] = message
+        seen = self._inherited.pop(message.name, None)
+        if seen is not None and message.start_at == "oldest" and message.ref.actor_class is ObjectHandler:
+            self._seen[self._last_handler] = dict(seen)  # its memory has the earlier records already
         if self._latest is not None:
             self._offer(self._latest, self._last_handler, answer)
         else:
             answer.set(True)
+
+    def positions(self) -> _Positions:
+        """Return the positions of the objects and functions with `each="process"`.
+
+        A forked child calls this on its copy of the actor. It has a copy of their memory too.
+        """
+        objects = {number: handler.name for number, handler in self._handlers.items() if handler.ref.actor_class is ObjectHandler}
+        return self._inherited | {name: self._seen[number] for number, name in objects.items() if number in self._seen}
 
     def _handler_ended(self, number: int) -> None:
         """Let another process take over."""
@@ -790,8 +806,9 @@ class SharedRef(pykka.ActorRef[Any]):
         super().__init__(node.actor)
 
     def _open_in_child(self) -> None:
-        may_start = getattr(self._node.actor, "may_start", True)
-        self._open(SharedNode.start(self._config, forked=True, may_start=may_start))
+        parent = self._node.actor
+        may_start, inherited = (parent.may_start, parent.positions()) if parent is not None else (True, None)
+        self._open(SharedNode.start(self._config, forked=True, may_start=may_start, inherited=inherited))
 
     def _current(self) -> Any:
         """Return the actor of this process."""

@@ -253,3 +253,36 @@ def test_the_view_of_a_forked_child_gets_the_first_record_of_that_child(tmp_path
     finally:
         parent("cluster.stop()")
         parent.kill()
+
+
+ORDERS = """
+class Orders:
+    each = "process"
+    start_at = "oldest"
+    known = []
+
+    def handle_sync(self, topic, data):
+        self.known.append(data)
+        arrived[data].set()
+
+def known_after(topic, data):
+    cluster.publish(topic, data, timeout=60)
+    arrived[data].wait(60)
+    return Orders.known
+
+arrived = {data: threading.Event() for data in (b"1", b"2")}
+cluster = Cluster(Config(**settings()), Orders())
+known_after("t", b"1")
+cluster.ref.handlers()[0].ask("wait", timeout=60)  # until the handler has returned
+"""
+
+
+def test_a_view_that_a_forked_child_inherits_continues_at_its_position(tmp_path: Path) -> None:
+    """As with `gunicorn --preload`, if the application uses the cluster while it is imported."""
+    parent = Service(tmp_path / "n1")
+    try:
+        parent(f"exec({ORDERS!r}, globals())")
+        assert parent("in_child(lambda: known_after('t', b'2'))") == [b"1", b"2"]
+    finally:
+        parent("cluster.stop()")
+        parent.kill()
