@@ -41,7 +41,7 @@ from coterie.actors.state.commands import (
     RegisterJob,
     UnregisterJob,
 )
-from coterie.actors.state.leases import MARGIN, RENEWALS
+from coterie.actors.state.leases import ASK, LOST, HolderLease
 from coterie.actors.state.messages import OwnedChanges, StateRead, WatchOwned, request
 from coterie.actors.state.state import RUNNING
 from coterie.actors.state.state import Run as RunRow
@@ -52,7 +52,6 @@ CLOCK_ERROR: Final = 0.5  # seconds by which the clock may jump between two chec
 RETRY: Final = 1.0  # seconds before an unanswered request is retried
 NOT_CARRIED_OUT: Final = (NoQuorum, Overloaded, DiskFull)
 LEASE_TIMEOUT: Final = 1.0  # seconds to wait for the node's answer about the lease
-LEASE_RETRY: Final = 0.2
 LEAVE_TIMEOUT: Final = 3.0  # seconds to report the end of runs when the process stops, in addition to their grace period
 FIRST_PAUSE: Final = 1000  # milliseconds before a job that always runs starts again; doubles with each run that was short
 LAST_PAUSE: Final = 60_000
@@ -135,9 +134,9 @@ class Run:
         self.attempt, self.token = granted.attempt, granted.token
         self.lost, self.stopping = Flag(), Flag()
         self._job, self._claim, self._renew = job, claim, renew
-        self._until = asked + job.ttl * (1 - MARGIN)  # the run counts as lost then, unless the node has renewed its lease
-        self._check_at = asked + job.ttl / RENEWALS
-        self._checking = self._began = False
+        self._lease = HolderLease(job.ttl, asked)
+        self._checking: LightFuture | None = None  # the answer to the latest question about the lease, until it arrives
+        self._began = False
         self._end: Finish | None = None  # reported, and maybe not answered
         self._retry_at = math.inf
         self._cancelled = False
@@ -151,12 +150,17 @@ class Run:
 
         Call this before each step that must not happen twice.
         """
-        if time.monotonic() >= self._until and not self.lost:
+        if time.monotonic() >= self._lease.until and not self.lost:
             self._renew(self)
-        if self.lost or time.monotonic() >= self._until:
+        if self.lost or time.monotonic() >= self._lease.until:
             raise RunLost(
                 f"{self.id}: this host has lost contact with the cluster, so another process may repeat the run; return from the job's function now"
             )
+
+    @property
+    def _check_at(self) -> float:
+        """When to check the lease. A run that has not begun can wait for the answer."""
+        return math.inf if self.lost or (self._checking is not None and not self._began) else self._lease.wake_at
 
     def _began_async(self, cancel: Callable[[], object]) -> None:
         self._cancel_function = cancel
@@ -275,9 +279,7 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
                 times.append(entry.register_at)
             times += (entry.claim_at, now + entry.next - wall)
         for run in self._runs:
-            times.append(
-                run._retry_at if run._end is not None else math.inf if run.lost or run._checking else min(run._check_at, run._until)
-            )
+            times.append(run._retry_at if run._end is not None else run._check_at)
         self.wake_at(min(times))
 
     def on_wake(self, now: float) -> None:
@@ -296,8 +298,8 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
             if run._end is not None:
                 if run._retry_at <= now:
                     self._report(run)
-            elif not run.lost and not run._checking and now >= min(run._check_at, run._until):
-                self._check_lease(run)
+            elif run._check_at <= now:
+                self._check_lease(run, now)
         if self._leave_at <= now:
             self._leave_at = math.inf
             for run in tuple(self._runs):
@@ -406,10 +408,10 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
             self._runs.append(run)
             if self._left is not None:
                 self._finish(run, STOPPED, "the process has stopped")
-            elif time.monotonic() < run._until:
+            elif time.monotonic() < run._lease.until:
                 self._begin(run)
             else:  # the answer came late, so first make sure that the lease is still valid
-                self._check_lease(run)
+                self._check_lease(run, time.monotonic())
 
     def _begin(self, run: Run) -> None:
         run._began = True
@@ -461,31 +463,31 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
         )
         return future
 
-    def _check_lease(self, run: Run) -> None:
-        run._checking, asked = True, time.monotonic()
-        self.when_done(self._lease(run), partial(self._lease_checked, run, asked))
+    def _check_lease(self, run: Run, now: float) -> None:
+        step = run._lease.step(now)
+        if step == ASK:
+            run._checking = self._lease(run)
+            self.when_done(run._checking, partial(self._lease_checked, run))
+        elif step == LOST:  # the node does not answer
+            self._lost(run)
 
-    def _lease_checked(self, run: Run, asked: float, answer: LightFuture) -> None:
-        run._checking, now = False, time.monotonic()
-        if run.lost:  # meanwhile
+    def _lease_checked(self, run: Run, answer: LightFuture) -> None:
+        if run.lost or answer is not run._checking:  # an answer from before a pause of this process is stale
             return
-        _renewed(run, asked, answer)
-        if now < run._until:
-            run._check_at = now + (run._job.ttl / RENEWALS if answer.error is None else LEASE_RETRY)
+        run._checking = None
+        if run._lease.answered(_seconds_left(answer), time.monotonic()):
             if not run._began:
                 self._begin(run)
         elif run._began:
             self._lost(run)
-        else:
-            run._until = run._check_at = now + LEASE_RETRY
 
     def _renew_now(self, run: Run) -> None:
         """Ask the node how long the lease lasts. Runs in the thread of the function."""
         asked, answer = time.monotonic(), self._lease(run)
         with contextlib.suppress(CoterieError, pykka.Timeout, pykka.ActorDeadError):
             answer.get(timeout=LEASE_TIMEOUT)
-        if answer.done:
-            _renewed(run, asked, answer)
+        if answer.done and (left := _seconds_left(answer)) is not None:
+            run._lease.until = max(run._lease.until, asked + left)
 
     def _lost(self, run: Run) -> None:
         self.log.warning("%s is lost: this host had no contact with the cluster, so another process may repeat the run", run.id)
@@ -538,10 +540,9 @@ def pause_before(runs: Sequence[RunRow], now: int) -> int:
     return min(pause, max(0, runs[-1].ended + pause - now))  # the clock of another host may be ahead
 
 
-def _renewed(run: Run, asked: float, answer: LightFuture) -> None:
-    left = msgpack.unpackb(answer.get()) if answer.error is None else None
-    if left is not None:
-        run._until = max(run._until, asked + left)
+def _seconds_left(answer: LightFuture) -> float | None:
+    left: float | None = msgpack.unpackb(answer.get()) if answer.error is None else None
+    return left
 
 
 def _run_row(values: list[Any]) -> RunRow:

@@ -172,3 +172,16 @@ def test_a_run_that_is_lost_before_it_can_begin_never_begins(
     eventually(lambda: "is lost" in caplog.text)
     lease.set(msgpack.packb(60.0))
     assert not began.wait(0.5)
+
+
+def test_a_run_is_lost_although_its_node_never_answers(node: Node, start: Callable[..., None]) -> None:
+    """The node's process is frozen, so another host repeats the run after `ttl`."""
+    runs: list[Run] = []
+
+    def work(run: Run) -> None:
+        runs.append(run)
+        run.stopping.wait()
+
+    node.slow = {"lease"}
+    start(work, "1s", 2.0)
+    assert eventually(lambda: runs)[0].lost.wait(10)
