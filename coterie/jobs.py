@@ -152,7 +152,7 @@ class Run:
         """
         if time.monotonic() >= self._lease.until and not self.lost:
             self._renew(self)
-        if self.lost or time.monotonic() >= self._lease.until:
+        if self.lost:
             raise RunLost(
                 f"{self.id}: this host has lost contact with the cluster, so another process may repeat the run; return from the job's function now"
             )
@@ -482,12 +482,14 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
             self._lost(run)
 
     def _renew_now(self, run: Run) -> None:
-        """Ask the node how long the lease lasts. Runs in the thread of the function."""
+        """Ask the node for the lease, or lose the run. Runs in the function's thread."""
         asked, answer = time.monotonic(), self._lease(run)
         with contextlib.suppress(CoterieError, pykka.Timeout, pykka.ActorDeadError):
             answer.get(timeout=LEASE_TIMEOUT)
         if answer.done and (left := _seconds_left(answer)) is not None:
             run._lease.until = max(run._lease.until, asked + left)
+        if time.monotonic() >= run._lease.until and not run.lost:
+            self._lost(run)  # before the function ends with RunLost, which would otherwise count as its own failure
 
     def _lost(self, run: Run) -> None:
         self.log.warning("%s is lost: this host had no contact with the cluster, so another process may repeat the run", run.id)

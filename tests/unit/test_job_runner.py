@@ -185,3 +185,20 @@ def test_a_run_is_lost_although_its_node_never_answers(node: Node, start: Callab
     node.slow = {"lease"}
     start(work, "1s", 2.0)
     assert eventually(lambda: runs)[0].lost.wait(10)
+
+
+def test_a_run_that_notices_its_loss_first_is_repeated(start: Callable[..., None], monkeypatch: pytest.MonkeyPatch) -> None:
+    """`run.check()` raises before the timer of the runner fires."""
+    runs, paused = list[Run](), threading.local()
+    clock = types.SimpleNamespace(time=time.time, monotonic=lambda: time.monotonic() + getattr(paused, "seconds", 0))
+    monkeypatch.setattr(jobs, "time", clock)
+
+    def work(run: Run) -> None:
+        runs.append(run)
+        if len(runs) == 1:
+            paused.seconds = 60
+            run.check()
+
+    start(work, "1s", 60.0)
+    eventually(lambda: len(runs) > 1)
+    assert (runs[1].id, runs[1].attempt, runs[0].lost.is_set()) == (runs[0].id, 2, True)
