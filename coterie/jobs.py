@@ -407,8 +407,12 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
             run = Run(entry.job, claim, result, entry.claimed_at, self._renew_now)
             self._runs.append(run)
             if self._left is not None:
-                self._finish(run, STOPPED, "the process has stopped")
-            elif time.monotonic() < run._lease.until:
+                if entry.job.repeat or entry.job.schedule == schedules.ALWAYS:
+                    self._finish(run, STOPPED, "the process has stopped")
+                    return
+                run.stopping.set()  # no other process may get this run, so it begins here and has its grace period
+                self._leave_at = max(time.monotonic() + entry.job.grace, self._leave_at if self._leave_at < math.inf else 0.0)
+            if time.monotonic() < run._lease.until:
                 self._begin(run)
             else:  # the answer came late, so first make sure that the lease is still valid
                 self._check_lease(run, time.monotonic())

@@ -23,6 +23,7 @@ from coterie.actors.state.commands import (
     Claim,
     Command,
     EndProcess,
+    Finish,
     RegisterJob,
     SkipRevisions,
     UnregisterJob,
@@ -202,3 +203,18 @@ def test_a_run_that_notices_its_loss_first_is_repeated(start: Callable[..., None
     start(work, "1s", 60.0)
     eventually(lambda: len(runs) > 1)
     assert (runs[1].id, runs[1].attempt, runs[0].lost.is_set()) == (runs[0].id, 2, True)
+
+
+def test_a_run_without_repeat_begins_if_it_is_granted_while_its_process_stops(node: Node) -> None:
+    """No other process may get this due time."""
+    runs: list[Run] = []
+    node.slow = {"claim"}
+    runner = JobRunner.start("n1", node, EventLoop(), [Job.of(runs.append, "1s", None, "UTC", "job", False, 60.0, 60.0)])
+    try:
+        ((claimed, granted),) = eventually(lambda: node.late["claim"])
+        left = runner.ask(jobs._Leave(), block=False)
+        claimed.set(granted)
+        left.get(timeout=20)
+    finally:
+        runner.stop()
+    assert (len(runs), [each.outcome for each in node.applied if isinstance(each, Finish)]) == (1, ["succeeded"])
