@@ -360,7 +360,9 @@ def _forwarded(group: int) -> Iterator[list[int]]:
         _signal(group, number)
         _signal(group, signal.SIGCONT)  # a stopped command would only end later, and keep the lock until then
 
-    before = {number: signal.signal(number, forward) for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)}
+    # An ignored signal must stay ignored, also in the command, or `nohup` would have no effect.
+    numbers = [number for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP) if signal.getsignal(number) != signal.SIG_IGN]
+    before = {number: signal.signal(number, forward) for number in numbers}
     try:
         yield came
     finally:

@@ -217,3 +217,10 @@ def test_a_signal_to_clusterctl_reaches_the_command_as_soon_as_it_runs(directory
         assert program.process.wait(20) == 128 + signal.SIGTERM
     finally:
         program.kill()
+
+
+def test_a_command_under_nohup_survives_a_hangup(directory: Path, service: Service) -> None:
+    hang_up = "kill -HUP $PPID $$; echo survived"
+    command = ("nohup", CLUSTERCTL, "lock", "l", "--data", str(directory), "--", "sh", "-c", hang_up)
+    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=60, check=False)
+    assert (done.returncode, done.stdout) == (0, "survived\n"), done.stderr
