@@ -74,6 +74,7 @@ class Claim:
         self.retry_at = math.inf
         self.revision = 0  # index of a command since which the cluster knows the claim
         self.lost_at = 0  # index of a command after which the claim was no longer known
+        self.checking: LightFuture | None = None  # the answer to the latest question about the lease
         self.confirming: list[LightFuture] = []
         _claims.add(self)
 
@@ -267,13 +268,15 @@ class Keeper(Actor[_Take | _Leave | _Confirm | OwnedChanges]):
             return math.inf
         step = claim.lease.step(now)
         if step == ASK:
-            left = self._node.ask(StateRead("lease", pack((claim.ttl,)), claim.ttl, "local"), block=False)
+            left = claim.checking = self._node.ask(StateRead("lease", pack((claim.ttl,)), claim.ttl, "local"), block=False)
             self.when_done(left, lambda left: self._told(claim, left))
         elif step == LOST and claim.entered is None:
             self._lose(claim, "the node does not answer")
         return claim.lease.wake_at
 
     def _told(self, claim: Claim, left: LightFuture) -> None:
+        if left is not claim.checking:  # it is from before a pause of this process, and the lease would count it from the later question
+            return
         now = time.monotonic()
         held = claim.lease.answered(None if left.error is not None else msgpack.unpackb(left.get()), now)
         if claim.entered is None and not held:
