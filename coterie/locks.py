@@ -270,7 +270,9 @@ class Keeper(Actor[_Take | _Leave | _Confirm | OwnedChanges]):
         if step == ASK:
             left = claim.checking = self._node.ask(StateRead("lease", pack((claim.ttl,)), claim.ttl, "local"), block=False)
             self.when_done(left, lambda left: self._told(claim, left))
-        elif step == LOST and claim.entered is None:
+        elif step == LOST:
+            if claim.entered is not None:  # the caller still waits, so there is nothing to do until the answer or its error arrives
+                return math.inf
             self._lose(claim, "the node does not answer")
         return claim.lease.wake_at
 

@@ -11,6 +11,7 @@ import pytest
 
 from coterie import LockLost
 from coterie.actors.runtime import run_in_thread
+from coterie.actors.state.commands import Acquire
 from coterie.locks import Lock, Locks
 from tests.unit.test_job_runner import Node, node
 from tests.waiting import eventually
@@ -19,14 +20,15 @@ __all__ = ["node"]
 
 
 class Clock:
-    """A monotonic clock that the test can set."""
+    """A monotonic clock that the test can set. It counts how often it is read."""
 
     time = staticmethod(time.time)
 
     def __init__(self) -> None:
-        self.ahead = 0.0
+        self.ahead, self.reads = 0.0, 0
 
     def monotonic(self) -> float:
+        self.reads += 1
         return time.monotonic() + self.ahead
 
 
@@ -56,3 +58,18 @@ def test_an_answer_from_before_a_pause_does_not_extend_the_lease(node: Node, loc
     after_pause.set(msgpack.packb(-100.0))
     with pytest.raises(LockLost):
         checked.get(timeout=20)
+
+
+def test_a_waiter_is_idle_while_its_node_does_not_confirm_the_lease(node: Node, locks: Locks, clock: Clock) -> None:
+    """It has waited for longer than `ttl`, and the node freezes just after the grant."""
+    node.slow, clock.ahead = {"lease"}, -100
+    with Lock(locks, "l", None, 600):
+        entered = run_in_thread("waiter", Lock(locks, "l", None, 1).__enter__)
+        eventually(lambda: sum(isinstance(command, Acquire) for command in node.applied) == 2)
+        clock.ahead = 0
+    ((lease, _),) = eventually(lambda: node.late["lease"])
+    before = clock.reads
+    time.sleep(0.5)  # the time in which we measure
+    assert clock.reads - before < 20 and not entered.done
+    lease.set(msgpack.packb(600.0))
+    entered.get(timeout=20).check()
