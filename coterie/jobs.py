@@ -387,7 +387,8 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
             job, now = entry.job, _milliseconds()
             entry.claim = Claim(job.name, entry.due, self.node, self._process, next(self._numbers), job.ttl, now)
             entry.claimed_at, entry.doubtful = time.monotonic(), False
-        self._ask(entry.claim, partial(self._claimed, entry))
+        # The time becomes the start of the run. With that of the first attempt, runs that were missed since would count as overlapping.
+        self._ask(entry.claim._replace(time=_milliseconds()), partial(self._claimed, entry))
 
     def _claimed(self, entry: _Entry, result: Any) -> None:
         claim = entry.claim

@@ -15,7 +15,7 @@ import msgpack
 import pytest
 
 from coterie import jobs
-from coterie.actors.errors import NoQuorum
+from coterie.actors.errors import Indeterminate, NoQuorum
 from coterie.actors.handler import ApplyCommands, HandleReads, RestoreCommands
 from coterie.actors.messages import Applied
 from coterie.actors.runtime import LightFuture
@@ -48,6 +48,7 @@ class Node:
 
     def __init__(self) -> None:
         self.has_quorum, self.refused, self.applied = True, list[Command](), list[Command]()
+        self.error: type[Exception] = NoQuorum  # of the commands in `refused`
         self.slow, self.late = set[str](), defaultdict[str, list[tuple[LightFuture, Any]]](list)
         self._indexes = itertools.count(100)
         self._state = StateHandler.start("n1", lambda command: LightFuture(), LightFuture, lambda leader, timeout: LightFuture())
@@ -64,7 +65,7 @@ class Node:
             result = self.apply(decode(message.op, message.data))
         else:
             self.refused.append(decode(message.op, message.data))
-            answer.fail(NoQuorum("no leader"))
+            answer.fail(self.error("no leader"))
             return answer
         if message.op in self.slow:
             self.late[message.op].append((answer, result))
@@ -137,6 +138,31 @@ def test_after_a_time_without_a_quorum_only_the_latest_missed_run_is_made_up(
         eventually(lambda hour=hour: [each for each in node.refused if isinstance(each, Claim) and each.due / 3_600_000 % 24 == hour])  # type: ignore[misc]
     node.has_quorum = True
     assert eventually(lambda: runs)[0].due.hour == 6
+
+
+def test_a_claim_without_an_answer_does_not_cost_the_latest_missed_run(
+    node: Node, start: Callable[..., None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The process must retry that claim, because the cluster may have granted it."""
+    monkeypatch.setattr(jobs, "RETRY", 0.05)
+    clock, runs = Clock(monkeypatch), list[Run]()
+
+    def work(run: Run) -> None:
+        runs.append(run)
+        time.sleep(0.3)  # long enough to overlap with a claim of the next run
+
+    clock.set(3, 30)
+    start(work, "1h")
+    eventually(lambda: node.applied)
+    node.has_quorum, node.error = False, Indeterminate
+    clock.set(4)
+    eventually(lambda: node.refused)
+    clock.set(6, 30)
+    refused = len(node.refused)
+    eventually(lambda: len(node.refused) > refused)
+    node.has_quorum = True
+    eventually(lambda: len(runs) == 2, within=10)
+    assert [run.due.hour for run in runs] == [4, 6]
 
 
 def test_a_process_that_outlives_a_restore_loses_its_runs_and_continues_its_jobs(node: Node, start: Callable[..., None]) -> None:
