@@ -139,6 +139,7 @@ class Run:
         self._began = False
         self._end: Finish | None = None  # reported, and maybe not answered
         self._retry_at = math.inf
+        self._grace_until = math.inf  # set when the process stops
         self._cancelled = False
         self._cancel_function: Callable[[], object] | None = None  # of an `async` function
 
@@ -230,7 +231,6 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
         self._skipped = 0  # see `OwnedChanges`
         self._clock = math.inf  # the wall clock minus the monotonic one
         self._left: LightFuture | None = None  # the answer to `_Leave`
-        self._leave_at = math.inf
 
     @property
     def jobs(self) -> list[Job]:
@@ -273,7 +273,7 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
         if self._changed and not self._reading:
             self._read_jobs()
         wall = time.time()
-        times = [now + CLOCK_CHECK, self._leave_at]
+        times = [now + CLOCK_CHECK, math.inf if self._left is None else self._end_grace(now)]
         for entry in self._entries.values():
             if not entry.revision and not entry.registering:
                 times.append(entry.register_at)
@@ -300,12 +300,6 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
                     self._report(run)
             elif run._check_at <= now:
                 self._check_lease(run, now)
-        if self._leave_at <= now:
-            self._leave_at = math.inf
-            for run in tuple(self._runs):
-                if run._end is None:
-                    run._lose()
-                    self._finish(run, STOPPED, "the process has stopped")
 
     # -- requests to the node -------------------------------------------------------------------------------------------------
 
@@ -412,7 +406,7 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
                     self._finish(run, STOPPED, "the process has stopped")
                     return
                 run.stopping.set()  # no other process may get this run, so it begins here and has its grace period
-                self._leave_at = max(time.monotonic() + entry.job.grace, self._leave_at if self._leave_at < math.inf else 0.0)
+                run._grace_until = time.monotonic() + entry.job.grace
             if time.monotonic() < run._lease.until:
                 self._begin(run)
             else:  # the answer came late, so first make sure that the lease is still valid
@@ -506,16 +500,26 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
 
     def _leave(self) -> Any:
         self._left = self.reply_to or LightFuture()
-        grace = 0.0
         for run in self._runs:
             job = run._job
             run.stopping.set()
             self._ask(UnregisterJob(job.name, self.node, self._process, _milliseconds()), lambda result: None)
             if job.schedule == schedules.ALWAYS:
                 run._cancel()  # it would never end
-            grace = max(grace, job.grace)
-        self._leave_at = time.monotonic() + grace
+            run._grace_until = time.monotonic() + job.grace
         return LATER
+
+    def _end_grace(self, now: float) -> float:
+        """End the runs whose grace period is over. Returns when the next one is over."""
+        unfinished = [run for run in self._runs if run._end is None]
+        later = [run._grace_until for run in unfinished if run._grace_until > now]
+        for run in unfinished:
+            if not later:
+                run._lose()
+                self._finish(run, STOPPED, "the process has stopped")
+            elif run._grace_until <= now and not run.lost:
+                run._lose()  # don't hand it over yet: a thread can't be ended, and would overlap with the repeat while this process waits
+        return min(later, default=math.inf)
 
 
 def leave(runner: Any) -> None:

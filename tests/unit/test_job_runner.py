@@ -201,6 +201,33 @@ def test_a_run_that_is_lost_before_it_can_begin_never_begins(
     assert not began.wait(0.5)
 
 
+def test_each_run_has_the_grace_period_of_its_own_job(node: Node) -> None:
+    runs, may_end, over = dict[str, Run](), threading.Event(), threading.Event()
+
+    def stuck(run: Run) -> None:
+        runs["stuck"] = run
+        over.wait()
+
+    def patient(run: Run) -> None:
+        runs["patient"] = run
+        may_end.wait()
+
+    both = [Job.of(function, "1s", None, "UTC", None, True, grace, 600.0) for function, grace in ((stuck, 0.1), (patient, 600.0))]
+    runner = JobRunner.start("n1", node, EventLoop(), both)
+    try:
+        eventually(lambda: len(runs) == 2)
+        left = runner.ask(jobs._Leave(), block=False)
+        assert runs["stuck"].lost.wait(10) and not runs["patient"].lost
+        may_end.set()
+        left.get(timeout=20)
+    finally:
+        may_end.set()
+        over.set()
+        runner.stop()
+    ends = [(each.job, each.outcome) for each in node.applied if isinstance(each, Finish)]
+    assert ends == [("patient", "succeeded"), ("stuck", "stopped")], "no process may repeat a run while this one lingers with it"
+
+
 def test_a_run_is_lost_although_its_node_never_answers(node: Node, start: Callable[..., None]) -> None:
     """The node's process is frozen, so another host repeats the run after `ttl`."""
     runs: list[Run] = []
