@@ -265,7 +265,9 @@ def _run(command: Sequence[str], held: Any, ttl: float) -> int:
     """
     with _guarded_group() as group, _in_foreground(group), _forwarded(group) as early:
         try:
-            process = subprocess.Popen(command, process_group=group, env={**os.environ, "COTERIE_LOCK_TOKEN": str(held.token)})
+            env = {**os.environ, "COTERIE_LOCK_TOKEN": str(held.token)}
+            # The command may need the caller's descriptors, as in `diff <(a) <(b)`. Python's own are not inheritable.
+            process = subprocess.Popen(command, process_group=group, env=env, close_fds=False)
         except OSError as error:
             code = NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_RUN
             raise CommandError(f"{command[0]}: {error.strerror}; give a program that this user can run", code) from None

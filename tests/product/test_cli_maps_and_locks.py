@@ -219,6 +219,17 @@ def test_a_signal_to_clusterctl_reaches_the_command_as_soon_as_it_runs(directory
         program.kill()
 
 
+def test_a_command_inherits_the_callers_descriptors_and_no_others(directory: Path, service: Service) -> None:
+    script = "cat $1; ls /dev/fd/"
+
+    def output(*prefix: str) -> str:
+        command = ("bash", "-c", '"$@" <(echo text)', "bash", *prefix, "sh", "-c", script, "sh")
+        return subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stdout
+
+    locked = output(CLUSTERCTL, "lock", "l", "--data", str(directory), "--")
+    assert locked.startswith("text\n") and locked == output()
+
+
 def test_a_command_under_nohup_survives_a_hangup(directory: Path, service: Service) -> None:
     hang_up = "kill -HUP $PPID $$; echo survived"
     command = ("nohup", CLUSTERCTL, "lock", "l", "--data", str(directory), "--", "sh", "-c", hang_up)
