@@ -41,7 +41,7 @@ from coterie.actors.state.commands import (
     RegisterJob,
     UnregisterJob,
 )
-from coterie.actors.state.leases import MARGIN, RENEWALS
+from coterie.actors.state.leases import ASK, LOST, HolderLease
 from coterie.actors.state.messages import OwnedChanges, StateRead, WatchOwned, request
 from coterie.actors.state.state import RUNNING
 from coterie.actors.state.state import Run as RunRow
@@ -52,7 +52,6 @@ CLOCK_ERROR: Final = 0.5  # seconds by which the clock may jump between two chec
 RETRY: Final = 1.0  # seconds before an unanswered request is retried
 NOT_CARRIED_OUT: Final = (NoQuorum, Overloaded, DiskFull)
 LEASE_TIMEOUT: Final = 1.0  # seconds to wait for the node's answer about the lease
-LEASE_RETRY: Final = 0.2
 LEAVE_TIMEOUT: Final = 3.0  # seconds to report the end of runs when the process stops, in addition to their grace period
 FIRST_PAUSE: Final = 1000  # milliseconds before a job that always runs starts again; doubles with each run that was short
 LAST_PAUSE: Final = 60_000
@@ -135,11 +134,12 @@ class Run:
         self.attempt, self.token = granted.attempt, granted.token
         self.lost, self.stopping = Flag(), Flag()
         self._job, self._claim, self._renew = job, claim, renew
-        self._until = asked + job.ttl * (1 - MARGIN)  # the run counts as lost then, unless the node has renewed its lease
-        self._check_at = asked + job.ttl / RENEWALS
-        self._checking = self._began = False
+        self._lease = HolderLease(job.ttl, asked)
+        self._checking: LightFuture | None = None  # the answer to the latest question about the lease, until it arrives
+        self._began = False
         self._end: Finish | None = None  # reported, and maybe not answered
         self._retry_at = math.inf
+        self._grace_until = math.inf  # set when the process stops
         self._cancelled = False
         self._cancel_function: Callable[[], object] | None = None  # of an `async` function
 
@@ -151,12 +151,17 @@ class Run:
 
         Call this before each step that must not happen twice.
         """
-        if time.monotonic() >= self._until and not self.lost:
+        if time.monotonic() >= self._lease.until and not self.lost:
             self._renew(self)
-        if self.lost or time.monotonic() >= self._until:
+        if self.lost:
             raise RunLost(
                 f"{self.id}: this host has lost contact with the cluster, so another process may repeat the run; return from the job's function now"
             )
+
+    @property
+    def _check_at(self) -> float:
+        """When to check the lease. A run that has not begun can wait for the answer."""
+        return math.inf if self.lost or (self._checking is not None and not self._began) else self._lease.wake_at
 
     def _began_async(self, cancel: Callable[[], object]) -> None:
         self._cancel_function = cancel
@@ -226,7 +231,6 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
         self._skipped = 0  # see `OwnedChanges`
         self._clock = math.inf  # the wall clock minus the monotonic one
         self._left: LightFuture | None = None  # the answer to `_Leave`
-        self._leave_at = math.inf
 
     @property
     def jobs(self) -> list[Job]:
@@ -269,15 +273,13 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
         if self._changed and not self._reading:
             self._read_jobs()
         wall = time.time()
-        times = [now + CLOCK_CHECK, self._leave_at]
+        times = [now + CLOCK_CHECK, math.inf if self._left is None else self._end_grace(now)]
         for entry in self._entries.values():
             if self._left is None and not entry.revision and not entry.registering:
                 times.append(entry.register_at)
             times += (entry.claim_at, now + entry.next - wall)
         for run in self._runs:
-            times.append(
-                run._retry_at if run._end is not None else math.inf if run.lost or run._checking else min(run._check_at, run._until)
-            )
+            times.append(run._retry_at if run._end is not None else run._check_at)
         self.wake_at(min(times))
 
     def on_wake(self, now: float) -> None:
@@ -296,14 +298,8 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
             if run._end is not None:
                 if run._retry_at <= now:
                     self._report(run)
-            elif not run.lost and not run._checking and now >= min(run._check_at, run._until):
-                self._check_lease(run)
-        if self._leave_at <= now:
-            self._leave_at = math.inf
-            for run in tuple(self._runs):
-                if run._end is None:
-                    run._lose()
-                    self._finish(run, STOPPED, "the process has stopped")
+            elif run._check_at <= now:
+                self._check_lease(run, now)
 
     # -- requests to the node -------------------------------------------------------------------------------------------------
 
@@ -385,7 +381,8 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
             job, now = entry.job, _milliseconds()
             entry.claim = Claim(job.name, entry.due, self.node, self._process, next(self._numbers), job.ttl, now)
             entry.claimed_at, entry.doubtful = time.monotonic(), False
-        self._ask(entry.claim, partial(self._claimed, entry))
+        # The time becomes the start of the run. With that of the first attempt, runs that were missed since would count as overlapping.
+        self._ask(entry.claim._replace(time=_milliseconds()), partial(self._claimed, entry))
 
     def _claimed(self, entry: _Entry, result: Any) -> None:
         claim = entry.claim
@@ -405,11 +402,15 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
             run = Run(entry.job, claim, result, entry.claimed_at, self._renew_now)
             self._runs.append(run)
             if self._left is not None:
-                self._finish(run, STOPPED, "the process has stopped")
-            elif time.monotonic() < run._until:
+                if entry.job.repeat or entry.job.schedule == schedules.ALWAYS:
+                    self._finish(run, STOPPED, "the process has stopped")
+                    return
+                run.stopping.set()  # no other process may get this run, so it begins here and has its grace period
+                run._grace_until = time.monotonic() + entry.job.grace
+            if time.monotonic() < run._lease.until:
                 self._begin(run)
             else:  # the answer came late, so first make sure that the lease is still valid
-                self._check_lease(run)
+                self._check_lease(run, time.monotonic())
 
     def _begin(self, run: Run) -> None:
         run._began = True
@@ -461,31 +462,33 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
         )
         return future
 
-    def _check_lease(self, run: Run) -> None:
-        run._checking, asked = True, time.monotonic()
-        self.when_done(self._lease(run), partial(self._lease_checked, run, asked))
+    def _check_lease(self, run: Run, now: float) -> None:
+        step = run._lease.step(now)
+        if step == ASK:
+            run._checking = self._lease(run)
+            self.when_done(run._checking, partial(self._lease_checked, run))
+        elif step == LOST:  # the node does not answer
+            self._lost(run)
 
-    def _lease_checked(self, run: Run, asked: float, answer: LightFuture) -> None:
-        run._checking, now = False, time.monotonic()
-        if run.lost:  # meanwhile
+    def _lease_checked(self, run: Run, answer: LightFuture) -> None:
+        if run.lost or answer is not run._checking:  # an answer from before a pause of this process is stale
             return
-        _renewed(run, asked, answer)
-        if now < run._until:
-            run._check_at = now + (run._job.ttl / RENEWALS if answer.error is None else LEASE_RETRY)
+        run._checking = None
+        if run._lease.answered(_seconds_left(answer), time.monotonic()):
             if not run._began:
                 self._begin(run)
         elif run._began:
             self._lost(run)
-        else:
-            run._until = run._check_at = now + LEASE_RETRY
 
     def _renew_now(self, run: Run) -> None:
-        """Ask the node how long the lease lasts. Runs in the thread of the function."""
+        """Ask the node for the lease, or lose the run. Runs in the function's thread."""
         asked, answer = time.monotonic(), self._lease(run)
         with contextlib.suppress(CoterieError, pykka.Timeout, pykka.ActorDeadError):
             answer.get(timeout=LEASE_TIMEOUT)
-        if answer.done:
-            _renewed(run, asked, answer)
+        if answer.done and (left := _seconds_left(answer)) is not None:
+            run._lease.until = max(run._lease.until, asked + left)
+        if time.monotonic() >= run._lease.until and not run.lost:
+            self._lost(run)  # before the function ends with RunLost, which would otherwise count as its own failure
 
     def _lost(self, run: Run) -> None:
         self.log.warning("%s is lost: this host had no contact with the cluster, so another process may repeat the run", run.id)
@@ -497,16 +500,26 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
 
     def _leave(self) -> Any:
         self._left = self.reply_to or LightFuture()
-        grace = 0.0
         for run in self._runs:
             job = run._job
             run.stopping.set()
             self._ask(UnregisterJob(job.name, self.node, self._process, _milliseconds()), lambda result: None)
             if job.schedule == schedules.ALWAYS:
                 run._cancel()  # it would never end
-            grace = max(grace, job.grace)
-        self._leave_at = time.monotonic() + grace
+            run._grace_until = time.monotonic() + job.grace
         return LATER
+
+    def _end_grace(self, now: float) -> float:
+        """End the runs whose grace period is over. Returns when the next one is over."""
+        unfinished = [run for run in self._runs if run._end is None]
+        later = [run._grace_until for run in unfinished if run._grace_until > now]
+        for run in unfinished:
+            if not later:
+                run._lose()
+                self._finish(run, STOPPED, "the process has stopped")
+            elif run._grace_until <= now and not run.lost:
+                run._lose()  # don't hand it over yet: a thread can't be ended, and would overlap with the repeat while this process waits
+        return min(later, default=math.inf)
 
 
 def leave(runner: Any) -> None:
@@ -538,10 +551,9 @@ def pause_before(runs: Sequence[RunRow], now: int) -> int:
     return min(pause, max(0, runs[-1].ended + pause - now))  # the clock of another host may be ahead
 
 
-def _renewed(run: Run, asked: float, answer: LightFuture) -> None:
-    left = msgpack.unpackb(answer.get()) if answer.error is None else None
-    if left is not None:
-        run._until = max(run._until, asked + left)
+def _seconds_left(answer: LightFuture) -> float | None:
+    left: float | None = msgpack.unpackb(answer.get()) if answer.error is None else None
+    return left
 
 
 def _run_row(values: list[Any]) -> RunRow:

@@ -15,7 +15,7 @@ import msgpack
 import pytest
 
 from coterie import jobs
-from coterie.actors.errors import NoQuorum
+from coterie.actors.errors import Indeterminate, NoQuorum
 from coterie.actors.handler import ApplyCommands, HandleReads, RestoreCommands
 from coterie.actors.messages import Applied
 from coterie.actors.runtime import LightFuture, run_in_thread
@@ -23,6 +23,7 @@ from coterie.actors.state.commands import (
     Claim,
     Command,
     EndProcess,
+    Finish,
     RegisterJob,
     SkipRevisions,
     UnregisterJob,
@@ -47,6 +48,7 @@ class Node:
 
     def __init__(self) -> None:
         self.has_quorum, self.refused, self.applied = True, list[Command](), list[Command]()
+        self.error: type[Exception] = NoQuorum  # of the commands in `refused`
         self.slow, self.late = set[str](), defaultdict[str, list[tuple[LightFuture, Any]]](list)
         self._indexes = itertools.count(100)
         self._state = StateHandler.start("n1", lambda command: LightFuture(), LightFuture, lambda leader, timeout: LightFuture())
@@ -63,7 +65,7 @@ class Node:
             result = self.apply(decode(message.op, message.data))
         else:
             self.refused.append(decode(message.op, message.data))
-            answer.fail(NoQuorum("no leader"))
+            answer.fail(self.error("no leader"))
             return answer
         if message.op in self.slow:
             self.late[message.op].append((answer, result))
@@ -138,6 +140,31 @@ def test_after_a_time_without_a_quorum_only_the_latest_missed_run_is_made_up(
     assert eventually(lambda: runs)[0].due.hour == 6
 
 
+def test_a_claim_without_an_answer_does_not_cost_the_latest_missed_run(
+    node: Node, start: Callable[..., None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The process must retry that claim, because the cluster may have granted it."""
+    monkeypatch.setattr(jobs, "RETRY", 0.05)
+    clock, runs = Clock(monkeypatch), list[Run]()
+
+    def work(run: Run) -> None:
+        runs.append(run)
+        time.sleep(0.3)  # long enough to overlap with a claim of the next run
+
+    clock.set(3, 30)
+    start(work, "1h")
+    eventually(lambda: node.applied)
+    node.has_quorum, node.error = False, Indeterminate
+    clock.set(4)
+    eventually(lambda: node.refused)
+    clock.set(6, 30)
+    refused = len(node.refused)
+    eventually(lambda: len(node.refused) > refused)
+    node.has_quorum = True
+    eventually(lambda: len(runs) == 2, within=10)
+    assert [run.due.hour for run in runs] == [4, 6]
+
+
 def test_a_process_that_outlives_a_restore_loses_its_runs_and_continues_its_jobs(node: Node, start: Callable[..., None]) -> None:
     """The backup is from a time when no process had registered the job."""
     runs: list[Run] = []
@@ -193,3 +220,75 @@ def test_the_runner_is_idle_while_a_stopping_process_waits_for_a_run(node: Node)
     finally:
         may_end.set()
         leaving.get(timeout=10)
+
+
+def test_each_run_has_the_grace_period_of_its_own_job(node: Node) -> None:
+    runs, may_end, over = dict[str, Run](), threading.Event(), threading.Event()
+
+    def stuck(run: Run) -> None:
+        runs["stuck"] = run
+        over.wait()
+
+    def patient(run: Run) -> None:
+        runs["patient"] = run
+        may_end.wait()
+
+    both = [Job.of(function, "1s", None, "UTC", None, True, grace, 600.0) for function, grace in ((stuck, 0.1), (patient, 600.0))]
+    runner = JobRunner.start("n1", node, EventLoop(), both)
+    try:
+        eventually(lambda: len(runs) == 2)
+        left = runner.ask(jobs._Leave(), block=False)
+        assert runs["stuck"].lost.wait(10) and not runs["patient"].lost
+        may_end.set()
+        left.get(timeout=20)
+    finally:
+        may_end.set()
+        over.set()
+        runner.stop()
+    ends = [(each.job, each.outcome) for each in node.applied if isinstance(each, Finish)]
+    assert ends == [("patient", "succeeded"), ("stuck", "stopped")], "no process may repeat a run while this one lingers with it"
+
+
+def test_a_run_is_lost_although_its_node_never_answers(node: Node, start: Callable[..., None]) -> None:
+    """The node's process is frozen, so another host repeats the run after `ttl`."""
+    runs: list[Run] = []
+
+    def work(run: Run) -> None:
+        runs.append(run)
+        run.stopping.wait()
+
+    node.slow = {"lease"}
+    start(work, "1s", 2.0)
+    assert eventually(lambda: runs)[0].lost.wait(10)
+
+
+def test_a_run_that_notices_its_loss_first_is_repeated(start: Callable[..., None], monkeypatch: pytest.MonkeyPatch) -> None:
+    """`run.check()` raises before the timer of the runner fires."""
+    runs, paused = list[Run](), threading.local()
+    clock = types.SimpleNamespace(time=time.time, monotonic=lambda: time.monotonic() + getattr(paused, "seconds", 0))
+    monkeypatch.setattr(jobs, "time", clock)
+
+    def work(run: Run) -> None:
+        runs.append(run)
+        if len(runs) == 1:
+            paused.seconds = 60
+            run.check()
+
+    start(work, "1s", 60.0)
+    eventually(lambda: len(runs) > 1)
+    assert (runs[1].id, runs[1].attempt, runs[0].lost.is_set()) == (runs[0].id, 2, True)
+
+
+def test_a_run_without_repeat_begins_if_it_is_granted_while_its_process_stops(node: Node) -> None:
+    """No other process may get this due time."""
+    runs: list[Run] = []
+    node.slow = {"claim"}
+    runner = JobRunner.start("n1", node, EventLoop(), [Job.of(runs.append, "1s", None, "UTC", "job", False, 60.0, 60.0)])
+    try:
+        ((claimed, granted),) = eventually(lambda: node.late["claim"])
+        left = runner.ask(jobs._Leave(), block=False)
+        claimed.set(granted)
+        left.get(timeout=20)
+    finally:
+        runner.stop()
+    assert (len(runs), [each.outcome for each in node.applied if isinstance(each, Finish)]) == (1, ["succeeded"])
