@@ -578,6 +578,6 @@ _REQUESTS: Final[dict[type, Callable[[Supervisor, Any, LightFuture], object]]] =
     DeleteTopics: lambda self, message, reply: self._requests.change_topics(message, reply),
     SetRetention: lambda self, message, reply: self._requests.change_topics(message, reply),
     GetRaftReport: lambda self, message, reply: self._requests.report(reply),
-    TakeBackup: lambda self, message, reply: self._requests.back_up(reply),
+    TakeBackup: lambda self, message, reply: self._requests.back_up(reply, self._catch_up.lacks_entries()),
     Status: lambda self, message, reply: self._status.answer(message, reply, self._fatal is not None),
 }

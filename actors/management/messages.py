@@ -59,7 +59,7 @@ PATIENCE = 600.0  # seconds for taking a snapshot
 class TakeBackup:
     """Take a backup that contains everything acknowledged so far.
 
-    Returns TakenBackup. Raises InvalidRequest if the node is in no quorum.
+    Returns TakenBackup. Raises InvalidRequest if the node is in no quorum, or has not caught up.
     """
 
     timeout: float = PATIENCE

@@ -59,6 +59,16 @@ class CatchUp:
             return "this node is catching up: it has just learned who leads"
         return f"this node is catching up: {left:,} of {total:,} {what} are missing"
 
+    def lacks_entries(self) -> bool:
+        """Return whether this server may lack entries from before its start.
+
+        Without a leader, this is true only for a server that has lost data.
+        """
+        raft = self._observed.raft
+        # The doubt ends when the log has the entries. The node may apply them much later.
+        behind = not self.done and bool(raft.leader_id) and self._components.replication.applied[0] < raft.catch_up_to
+        return raft.in_doubt or behind
+
     def topology_changed(self) -> None:
         """Process the latest views in `observed`."""
         goal, topology = self._observed.raft.catch_up_to, self._observed.topology

@@ -338,11 +338,17 @@ class Requests:
             fsync=components.metrics.disk_times(),
         )
 
-    def back_up(self, reply: LightFuture) -> None:
-        """Resolve `reply` with a TakenBackup."""
+    def back_up(self, reply: LightFuture, lacks_entries: bool) -> None:
+        """Resolve `reply` with a TakenBackup.
+
+        Args:
+            lacks_entries: See `CatchUp.lacks_entries`.
+        """
         components, me = self._components, self._observed.me
         if not self._observed.topology.in_quorum:
             raise InvalidRequest(f"{me} is in no quorum, so its records may be incomplete; back up a server of the quorum")
+        if lacks_entries:
+            raise InvalidRequest(f"{me} has not caught up, so its records may be incomplete; back up another server, or try again later")
         publisher = components.publisher
         steps: list[Callable[[], LightFuture]] = [
             lambda: publisher.ask(MakeDurable(), block=False),

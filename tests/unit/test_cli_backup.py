@@ -8,6 +8,7 @@ import io
 import json
 import os
 import re
+import shutil
 import socket
 import threading
 import time
@@ -20,9 +21,13 @@ import httpx
 import pytest
 
 from coterie import AlreadyApplied, Cluster, Config
+from coterie.actors.disk.data_dir import DataDir
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.management.http_app import http_app
 from coterie.actors.management.messages import TakeBackup, TakenBackup
+from coterie.actors.raft.core import Applying
+from coterie.actors.raft.doubt import EMPTY
+from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.proto import backup
 from coterie.proto.raft_messages import Configuration, Server
 from coterie.testing import LocalCluster
@@ -279,6 +284,49 @@ def test_backup_of_a_running_node_has_all_acknowledged_records(tmp_path: Path, c
         again = alone.publish("orders", b"49", message_id="49")
         assert again.seq == 50, "the backup's message ids are restored"
         assert alone.publish("orders", b"more").seq == 51
+
+
+def test_emptied_voter_gives_no_backup_until_it_has_caught_up(tmp_path: Path, clusterctl: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    file, has_more = tmp_path / "b", Applying.has_more
+    with LocalCluster(nodes=3, directory=tmp_path) as cluster:
+        cluster.publish_many("orders", [b"1", b"2", b"3"])
+        assert clusterctl("backup", "--addr", cluster.leader.ref.addresses()["http"], file)[0] == 0
+        good = file.read_bytes()
+        cluster.kill("n2")
+        shutil.rmtree(tmp_path / "n2")
+        with monkeypatch.context() as slow:  # n2 gets the log, but has not applied it yet
+            slow.setattr(Applying, "has_more", lambda self: self._node.me.id != "n2" and has_more(self))
+            addr = cluster.restart("n2").ref.addresses()["http"]
+            eventually(lambda: "entries are missing" in httpx.get(f"http://{addr}/readyz").text, "n2 has the log", within=20)
+            code, _, err = clusterctl("backup", "--addr", addr, "--force", file)
+            assert (code, "has not caught up" in err, file.read_bytes() == good) == (1, True, True)
+        cluster.publish("other", b"1")
+        eventually(lambda: httpx.get(f"http://{addr}/readyz").is_success, "n2 has caught up", within=20)
+        code, document, _ = clusterctl("backup", "--addr", addr, "--force", file)
+        assert (code, document["topics"]["orders"]["next_seq"]) == (0, 4)
+
+
+@pytest.mark.parametrize("emptied", [False, True])
+def test_voter_without_a_quorum_gives_a_backup_unless_it_lost_its_data(tmp_path: Path, clusterctl: Any, emptied: bool) -> None:
+    file = tmp_path / "b"
+    with LocalCluster(nodes=3, directory=tmp_path) as cluster:
+        cluster.publish("orders", b"1")
+        cluster.wait_delivered("orders", b"1")
+        for name in ("n2", "n3", "n1"):
+            cluster.kill(name)
+        if emptied:  # the others failed before n2 had caught up
+            with (
+                contextlib.closing(DataDir.open(tmp_path / "n2", "n2")) as directory,
+                contextlib.closing(LmdbLog.open(directory.raft_path, directory.identity)) as log,
+            ):
+                log.append([], doubt=EMPTY)
+        with Cluster(node_id="n2", data_dir=str(tmp_path / "n2"), isolation="thread", raft_addr=ANY, mem_bind=ANY, mgmt_addr=ANY) as alone:
+            eventually(lambda: any(m.suffrage == "voter" for m in alone.status(local=True).members), "n2 has read its log", within=20)
+            code, document, err = clusterctl("backup", "--addr", alone.ref.addresses()["http"], file)
+    if emptied:
+        assert (code, "has not caught up" in err, file.exists()) == (1, True, False)
+    else:
+        assert (code, document["records"]) == (0, 1)
 
 
 class Ledger:
