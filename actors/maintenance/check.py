@@ -28,6 +28,9 @@ from coterie.actors.maintenance.configuration import peers_document
 from coterie.actors.maintenance.findings import REMEDY, Finding, Reporter, Tell
 from coterie.actors.maintenance.log_check import LogCheck, LogSummary
 from coterie.actors.maintenance.stopped import stopped_node
+from coterie.actors.node.identities import read_quorum_file
+from coterie.actors.node.storage import check_return
+from coterie.actors.node.topology import SOME_CLUSTER
 from coterie.actors.raft import lmdb_log
 from coterie.actors.replication import lmdb_buffer
 from coterie.proto.command import COMMANDS_TOPIC, STATE_TOPIC
@@ -98,6 +101,7 @@ def inspect(
     with locked_for_reading(directory):
         report = Reporter(WHERE, add, tell)
         _check_files(directory, buffer_path, result, report)
+        returns_to = _check_quorum_file(directory, report)
         log_path, buffer = directory / "raft", buffer_path or directory / "buffer"
         if not any((path / DATA_FILE).exists() for path in (log_path, buffer)):
             if result.identity is None:
@@ -108,7 +112,7 @@ def inspect(
         result.buffer = _check_part(buffer, lmdb_buffer.LAYOUT, result.identity, of_buffer, lambda view: BufferCheck(view, of_buffer).run())
         result.log = _check_part(log_path, lmdb_log.LAYOUT, result.identity, of_log, lambda view: LogCheck(view, of_log).run())
         if result.log is not None and result.buffer is not None and result.identity is not None:
-            _check_start(directory, buffer_path, result.identity.node_id, result.log, report)
+            _check_start(directory, buffer_path, result.identity.node_id, result.log, returns_to, report)
     return result
 
 
@@ -146,6 +150,19 @@ def _check_files(directory: Path, buffer_path: Path | None, result: Inspection, 
             report.note("moved aside", f"{path.name} belongs to a cluster that this node formed alone and left; you can delete it")
         elif path.name not in known and path != buffer_path:
             report.note("other files", f"{path.name} does not belong to a node")
+
+
+def _check_quorum_file(directory: Path, report: Reporter) -> str:
+    """Check quorum.json. Returns its `returns_to`, "" if the file is damaged."""
+    try:
+        return read_quorum_file(directory / "quorum.json").returns_to
+    except StorageError as error:
+        cause = error.__cause__
+        if isinstance(cause, PermissionError):
+            raise StorageError(f"{directory}: quorum.json cannot be read: {cause.strerror}; run this as the user of the node") from None
+        remedy = "if this node has a Raft log, delete the file, and the node writes a new one. Otherwise start it with an empty data_dir"
+        report.damage("quorum.json", f"the node cannot start: quorum.json is damaged ({cause!r})", remedy)
+        return ""
 
 
 def _check_part(path: Path, layout: Layout, identity: Identity | None, report: Reporter, check: Callable[[LmdbView], T]) -> T | None:
@@ -198,10 +215,12 @@ def _check_owner(view: LmdbView, identity: Identity | None, report: Reporter) ->
     return True
 
 
-def _check_start(directory: Path, buffer_path: Path | None, node_id: str, log: LogSummary, report: Reporter) -> None:
+def _check_start(directory: Path, buffer_path: Path | None, node_id: str, log: LogSummary, returns_to: str, report: Reporter) -> None:
     """Check that the node can start with this log and buffer."""
     try:
         with stopped_node(directory, buffer_path) as node:
+            if returns_to:
+                check_return(directory, node.log, "another cluster" if returns_to == SOME_CLUSTER else f"cluster {returns_to}")
             if node.installing:
                 report.note(
                     "snapshot",

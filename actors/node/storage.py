@@ -99,16 +99,21 @@ def leave_second_cluster(directory: DataDir, buffer_path: Path, other: str) -> P
         StorageError: The log contains published records that no other node has.
     """
     with contextlib.closing(LmdbLog.open(directory.raft_path, directory.identity)) as log:
-        commands = (entry for entry in read_entries(log, log.first_index, log.last_index) if entry.kind == COMMAND)
-        if log.first_index > 1 or any(kind_of(entry.data or b"") != "roster" for entry in commands):
-            raise StorageError(
-                f"data_dir={str(directory.path)!r}: contains records that were published to a cluster which this node formed alone, but the node is a voter in "
-                f"{other}. To return there, move the directory away and start the node with the other nodes as seeds. To keep these records instead, stop the "
-                'other cluster, set "returns_to" in quorum.json to "", and run clusterctl recover'
-            )
+        check_return(directory.path, log, other)
     if buffer_path.exists():
         recovery.move_aside(buffer_path, "second-cluster")
     return recovery.move_aside(directory.raft_path, "second-cluster")
+
+
+def check_return(directory: Path, log: LmdbLog, other: str) -> None:
+    """Raise StorageError if the return to the cluster `other` would lose records."""
+    commands = (entry for entry in read_entries(log, log.first_index, log.last_index) if entry.kind == COMMAND)
+    if log.first_index > 1 or any(kind_of(entry.data or b"") != "roster" for entry in commands):
+        raise StorageError(
+            f"data_dir={str(directory)!r}: contains records that were published to a cluster which this node formed alone, but the node is a voter in "
+            f"{other}. To return there, move the directory away and start the node with the other nodes as seeds. To keep these records instead, stop the "
+            'other cluster, set "returns_to" in quorum.json to "", and run clusterctl recover'
+        )
 
 
 def _open_buffer(directory: DataDir, path: Path, noted: bool, notes: Log) -> tuple[LmdbBuffer, bool]:

@@ -39,9 +39,12 @@ from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.packing import pack
 from coterie.proto.raft_codec import encode_configuration
 from coterie.proto.raft_messages import COMMAND, CONFIGURATION, Configuration, Entry, Server
+from coterie.testing import LocalCluster
 from tests.unit.stored import BLOCKS, ROW, SERVERS, STATE, TERM, add_state, change, command, fingerprints, make, rows
 
 Change = Callable[[Path], None]
+
+RETURNS = '{"format": 1, "cluster": "c2", "directories": {}, "founder": "", "returns_to": "c1"}'  # quorum.json after a second cluster
 
 
 @pytest.fixture(scope="module")
@@ -188,6 +191,8 @@ OTHER = Configuration((Server("n1", "127.0.0.1:9521"), Server("n1", "127.0.0.1:9
         (sealed(b"n7", "raft", "meta", b"node_id"), "raft log: it belongs to node_id 'n7', but the directory belongs to 'n1'"),
         (lambda path: (path / "node.json").unlink(), "data directory: node.json is missing"),
         (lambda path: (path / "node.json").write_text("{"), "data directory: node.json is damaged"),
+        (lambda path: (path / "quorum.json").write_text("{"), "data directory: the node cannot start: quorum.json is damaged"),
+        (lambda path: (path / "quorum.json").write_text(RETURNS), "which this node formed alone, but the node is a voter in cluster c1"),
         (lambda path: (path / "buffer" / "data.mdb").unlink(), "replication buffer: "),
         (lambda path: shutil.copy(path / "raft" / "data.mdb", path / "buffer" / "data.mdb"), "is a coterie raft log, but must be a"),
         (lambda path: (path / "raft" / "data.mdb").write_bytes(b"garbage" * 4096), "raft log: coterie raft log in "),
@@ -266,6 +271,13 @@ def test_check_refuses_a_running_node_and_directories_without_a_node(directory: 
     for path, expected in ((tmp_path / "none", "is not a directory"), (tmp_path / "other", "has neither node.json nor a Raft log")):
         with pytest.raises(StorageError, match=expected):
             checked(path)
+
+
+def test_second_cluster_without_records_is_no_damage(tmp_path: Path) -> None:
+    """The node moves that log away when it starts."""
+    LocalCluster(nodes=1, directory=tmp_path).close()
+    (tmp_path / "n1" / "quorum.json").write_text(RETURNS)
+    assert texts(tmp_path / "n1") == []
 
 
 def test_node_does_not_start_during_a_check(directory: Path) -> None:
