@@ -120,7 +120,10 @@ class Target(NamedTuple):
                 from coterie.cli import grpc
 
                 return grpc.post(self, addr, operation, body)
-            return request(self, addr, "POST", f"/{operation}", body)
+            answer = request(self, addr, "POST", f"/{operation}", body)
+            if answer.get("leader"):
+                answer["leader"] = _http_address(self, addr, answer["leader"])
+            return answer
 
         return self.first_answer(ask, repeatable)
 
@@ -166,6 +169,19 @@ def request(target: Target, addr: Address, method: str, path: str, body: Documen
     if status in (404, 405):
         raise _unknown_path(addr, method, path)
     return document
+
+
+def _http_address(target: Target, asked: Address, leader: str) -> str:
+    """Return the HTTP address of the node with the management address `leader`.
+
+    The two differ if that node has `mgmt_proto=grpc`.
+    """
+    try:
+        members = request(target, asked, "GET", "/status").get("Members") or ()
+    except CommandError:
+        return leader
+    metas = (member.get("Meta") or {} for member in members if member.get("State") != "left")
+    return str(next((meta["http"] for meta in metas if meta.get("mgmt") == leader and "http" in meta), leader))
 
 
 def exchange(target: Target, addr: Address, method: str, path: str, body: Document | None = None) -> tuple[int, bytes]:

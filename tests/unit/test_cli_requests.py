@@ -50,6 +50,7 @@ from coterie.actors.messages import (
     Write,
 )
 from coterie.cli.output import status_code
+from coterie.testing import LocalCluster
 from coterie.transport.grpc_server import GrpcServer
 from coterie.transport.http_server import HttpServer
 from tests.product.management_world import STATUS, FakeCluster
@@ -201,6 +202,15 @@ def test_command_follows_a_redirect_to_the_leader_only_once(servers: Servers, cl
     assert ran.code == 1
     assert ran.json == {"accepted": False, "leader": servers.addr, "error": "not leader"}
     assert ran.err == "clusterctl: leave n3: not leader\n"
+
+
+def test_command_finds_the_http_port_of_a_leader_whose_management_address_serves_grpc(clusterctl: Any) -> None:
+    with LocalCluster(nodes=3, mgmt_proto="grpc") as cluster:
+        follower = cluster["n2"].ref.addresses()["http"]
+        for command in ("leave", "join"):
+            ran = clusterctl(command, "--id", "n3", "--addr", follower)
+            assert (ran.code, ran.err) == (0, "")
+            assert ran.json == {"accepted": True}
 
 
 def test_join_with_wait_retries_until_it_is_accepted(servers: Servers, clusterctl: Any) -> None:
