@@ -77,7 +77,8 @@ class EventLoop:
         Args:
             began: Receives a function that cancels the awaitable. Any thread may call that function.
         """
-        self._open.wait()
+        if not self._open.is_set():  # `wait` takes a lock, which a fork at that moment would leave locked in the child
+            self._open.wait()
         result = function(*args)
         if not inspect.isawaitable(result):
             return result

@@ -718,6 +718,31 @@ def test_functions_run_in_forked_workers(tmp_path: Path, parent: str) -> None:
     assert len(ticks) == len(set(ticks))
 
 
+BUSY = """
+import os, signal, threading
+from coterie.functions import EventLoop
+
+loop = EventLoop()
+
+def handle():
+    while True:
+        loop.call(int)
+
+threading.Thread(target=handle, daemon=True).start()
+for _ in range(50):
+    if (worker := os.fork()) == 0:
+        signal.alarm(20)
+        os._exit(loop.call(int))
+    assert os.waitpid(worker, 0)[1] == 0, "the call hangs"
+"""
+
+
+def test_a_worker_calls_functions_although_it_was_forked_during_a_call() -> None:
+    command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", BUSY]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+    assert done.returncode == 0, done.stderr
+
+
 @pytest.mark.parametrize("state", ["lost", "kept"])
 @pytest.mark.parametrize("each", ["node", "process"])
 def test_a_new_function_gets_no_old_records_while_its_host_catches_up(tmp_path: Path, state: str, each: Any) -> None:
