@@ -1,7 +1,7 @@
 """Manages the application's jobs and topic functions.
 
 `Cluster` and `AsyncCluster` share this code. Decorators register the functions, usually while a module is imported.
-The functions become active in each process that starts the cluster, including a forked child.
+They become active in each process that starts the cluster. Topic functions also start by themselves in a forked child.
 """
 
 from __future__ import annotations
@@ -205,7 +205,7 @@ class Functions:
 
     Attributes:
         registering: The registrations that the node has not answered yet. If `add_topic` doesn't wait for them, the next publish must.
-        forked: The functions were started in the parent process, but not in this one.
+        forked: The jobs were started in the parent process, but not in this one.
     """
 
     def __init__(self, blocking: bool = True) -> None:
@@ -218,6 +218,7 @@ class Functions:
         self._node = ""
         self._ref: Any = None  # of the node, while it runs
         self._runner: Any = None  # runs the jobs of this process
+        self._given: list[Any] = []  # the handlers in the application's configuration
         self._configured: list[TopicFunction] = []  # the node starts with them
         self._handlers: list[Any] = []  # actors of functions that were registered after the start
 
@@ -236,6 +237,8 @@ class Functions:
         handler = ObjectHandler.start(function)
         self._handlers.append(handler)
         registered = self._ref.ask(RegisterHandler(handler), block=False)
+        if not isinstance(self._ref, Ref):  # a shared node; only now, because the first request of a child starts these handlers
+            self._ref.set_handlers_for_children([*self._given, *self.topics.values()])
         self.registering.append(registered)
         registered.on_done(partial(self._registered, function, registered))
 
@@ -249,7 +252,7 @@ class Functions:
         self.jobs[job.name] = job
         if self._runner is not None:
             self._runner.tell(job)
-        elif self._ref is not None:
+        elif self._ref is not None and not self.forked:
             self._run_jobs()
 
     def copy(self, other: Functions) -> None:
@@ -265,14 +268,14 @@ class Functions:
         Raises InvalidRequest if an annotation refers to an undefined type.
         """
         self.loop.use_running()
+        given = config.app_handlers
+        self._given = list(given) if isinstance(given, (list, tuple)) else [] if given is None else [given]
         self._configured = list(self.topics.values())
         if not self.topics:
             return config
         for function in self._configured:
             function.prepare()
-        given = config.app_handlers
-        others = list(given) if isinstance(given, (list, tuple)) else [] if given is None else [given]
-        return attrs.evolve(config, app_handlers=[*others, *self._configured])
+        return attrs.evolve(config, app_handlers=[*self._given, *self._configured])
 
     def begin(self, node: str, ref: Any) -> None:
         """Start the jobs, and register the functions that were added during the start.
@@ -281,16 +284,18 @@ class Functions:
             node: The id of the node.
             ref: The reference of the node.
         """
-        self.end(gracefully=False)  # in case a previous node has failed
-        self.close()
-        self._node, self._ref, self.forked = node, ref, False
-        _begun.add(self)
-        if isinstance(ref, Ref):
-            _stop_at_exit()
-        for function in self.topics.values():
-            if function not in self._configured:
-                function.prepare()
-                self._register(function)
+        if ref is not self._ref:  # otherwise this is a forked child, whose topic functions already run
+            self.end(gracefully=False)  # in case a previous node has failed
+            self.close()
+            self._node, self._ref = node, ref
+            _begun.add(self)
+            if isinstance(ref, Ref):
+                _stop_at_exit()
+            for function in self.topics.values():
+                if function not in self._configured:
+                    function.prepare()
+                    self._register(function)
+        self.forked = False
         if self.jobs:
             self._run_jobs()
 
@@ -305,7 +310,9 @@ class Functions:
 
         A child runs jobs only if it starts the cluster, because it may be a worker for something else.
         """
-        self.forked, self._ref, self._runner = True, None, None
+        if isinstance(self._ref, Ref):  # only the reference of a shared node works in a child
+            self._ref = None
+        self.forked, self._runner = True, None
         self._handlers, self.registering = [], []
 
     def end(self, gracefully: bool = True) -> None:

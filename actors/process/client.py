@@ -883,6 +883,10 @@ class SharedRef(pykka.ActorRef[Any]):
         actor = None if self._forked else self._node.actor
         return list(actor._own_actors) if actor is not None else []
 
+    def set_handlers_for_children(self, handlers: list[Any]) -> None:
+        """Replace the `Config.app_handlers` that start in a forked child."""
+        self._config = attrs.evolve(self._config, app_handlers=handlers)
+
     @property
     def process(self) -> str:
         """The name of this process as an owner of locks and runs."""

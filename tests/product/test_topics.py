@@ -743,6 +743,44 @@ def test_a_worker_calls_functions_although_it_was_forked_during_a_call() -> None
     assert done.returncode == 0, done.stderr
 
 
+LATE = """
+import os, queue, sys
+from coterie import Cluster
+
+ANY = "127.0.0.1:0"
+cluster = Cluster(node_id="n1", bootstrap=True, raft_addr=ANY, mem_bind=ANY, mgmt_addr=ANY, data_dir=sys.argv[1])
+got = queue.Queue()
+
+def register(name, topic):
+    cluster.on(topic, each="process", start="oldest", name=name)(lambda data: got.put((name, data)))
+
+def expect(name, topic, data):
+    cluster.publish(topic, data)
+    assert got.get(timeout=20) == (name, data)
+
+cluster.map("flags").get("checkout")  # starts the cluster
+register("at import", "orders")
+if (worker := os.fork()) == 0:
+    expect("at import", "orders", b"1")
+    register("in the worker", "news")
+    expect("in the worker", "news", b"2")
+    cluster.start()  # repeats no record
+    expect("at import", "orders", b"3")
+    expect("in the worker", "news", b"4")
+    cluster.stop()
+    print("passed")
+else:
+    os.waitpid(worker, 0)
+    cluster.stop()
+"""
+
+
+def test_functions_that_were_registered_after_the_start_run_in_a_forked_worker(tmp_path: Path) -> None:
+    command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", LATE, str(tmp_path / "n1")]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+    assert done.stdout == "passed\n", done.stdout + done.stderr
+
+
 @pytest.mark.parametrize("state", ["lost", "kept"])
 @pytest.mark.parametrize("each", ["node", "process"])
 def test_a_new_function_gets_no_old_records_while_its_host_catches_up(tmp_path: Path, state: str, each: Any) -> None:
