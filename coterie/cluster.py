@@ -90,9 +90,9 @@ class Cluster(Decorators):
         The first use starts the node. For a node in a thread, this is a `ClusterRef` (`actors.node.reference`).
         Otherwise it is a `SharedRef` (`actors.process.client`).
         """
-        if self._ref is None:
+        while (ref := self._ref) is None:
             self.start()
-        return self._ref
+        return ref
 
     def start(self) -> Cluster:
         """Start the node, or connect to the one that serves the data directory.
@@ -106,7 +106,12 @@ class Cluster(Decorators):
         """
         with self._starting:
             if self._ref is None or not self._ref.is_alive():
-                node = ClusterSupervisor.start(self._functions.configure(self.config))
+                stopped, self._ref = self._ref, None  # so that requests wait: the node calls handlers during its start
+                try:
+                    node = ClusterSupervisor.start(self._functions.configure(self.config))
+                except BaseException:
+                    self._ref = stopped  # only the first start is implicit
+                    raise
                 self._maps.close()  # they may still refer to a previous node that failed
                 self._locks.close()
                 self._ref = node  # only now, because other threads use it at once

@@ -516,6 +516,22 @@ def test_a_function_can_use_an_async_cluster_for_records_that_waited_for_the_sta
     asyncio.run(asyncio.wait_for(main(), 60))
 
 
+def test_a_function_can_use_a_cluster_while_it_starts_for_the_second_time(settings: dict[str, Any]) -> None:
+    cluster, attempts = Cluster(**settings), list[int]()
+    with cluster:
+        cluster.publish("orders", 5)
+
+    def book(number: int, record: Record) -> None:
+        cluster.status(local=True)
+        attempts.append(record.attempt)
+
+    for number in range(20):  # the first ones get the record while the start registers the others
+        cluster.on("orders", start="oldest", name=f"book {number}")(book)
+    with cluster:
+        eventually(lambda: len(attempts) == 20)
+    assert set(attempts) == {1}
+
+
 def test_a_function_never_blocks_the_event_loop_when_it_is_registered_late(tmp_path: Path) -> None:
     async def main() -> None:
         settings = {
