@@ -441,7 +441,7 @@ def _call_span(method: str, node: str, op: str, parent: SpanContext | None, comm
 class BeginRecords:
     """Tell a per-process handler where it begins.
 
-    A shared node doesn't store this position, but its processes do.
+    A shared node doesn't store this position, but its processes do. The node sends it again after it has skipped old records.
 
     Attributes:
         cursors: {topic: next record}.

@@ -122,7 +122,10 @@ class AdditionalDelivery(Delivery):
 
     def _deliver(self, topic: TopicQueue) -> None:
         if self._skips_old and self._old is not None:
+            cursor = topic.cursor
             self._skip_old(topic, self._old)
+            if topic.cursor > cursor and not self._counts:  # the process tells the next node where to continue
+                self._registration.ref.send(BeginRecords({topic.topic: topic.cursor}))
             if not topic.batches:
                 return  # the buffer has not stored the next records yet, and they may be old, too
         super()._deliver(topic)

@@ -678,7 +678,7 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
         elif isinstance(call, BeginRecords):
             seen = self._seen.setdefault(message.number, {})
             for topic, cursor in call.cursors.items():
-                seen.setdefault(topic, cursor)  # the handler may have got records already
+                seen[topic] = max(cursor, seen.get(topic, 0))  # the handler may have got records already
         elif isinstance(call, Deliver) and handler.each == "process":
             reply.on_done(partial(self._note_position, message.number, call, reply))
         handler.ref.ask_for(call, reply)  # if the actor has stopped, the reply is an ActorDeadError

@@ -19,6 +19,8 @@ import pydantic
 import pytest
 
 from coterie import AsyncCluster, Cluster, Config, DeadLetter, InvalidRequest, Publish, Record, RejectRecord
+from coterie.actors.process.client import ask_node
+from coterie.actors.process.messages import Restart
 from coterie.testing import LocalCluster, in_memory
 from tests.ports import free_address
 from tests.product.nodes import node_of
@@ -816,6 +818,31 @@ def test_a_new_function_gets_no_old_records_while_its_host_catches_up(tmp_path: 
             cluster.publish("news", number, acks="all")
         eventually(lambda: len(got) >= 6)
         assert sorted(got) == [-2, -2, -2, -1, -1, -1]
+
+
+def test_a_function_for_each_process_gets_no_skipped_records_after_its_node_has_restarted(tmp_path: Path) -> None:
+    got: list[str] = []
+    with LocalCluster(directory=tmp_path) as others:
+        addresses = others["n3"].ref.addresses()
+        config = attrs.evolve(others["n3"].config, raft_addr=addresses["raft"], mem_bind=addresses["gossip"], app_handlers=None)
+        cluster = Cluster(config, isolation="process")
+
+        @cluster.on("news.*", each="process")
+        def read(text: str) -> None:
+            got.append(text)
+
+        others.stop("n3")
+        others.publish("news.sport", "old")
+        others.kill("n2")
+        others.kill("n1")
+        with cluster:  # the function begins before its node can catch up
+            others.restart("n1")
+            cluster.publish("news.weather", "before the restart", acks="all")
+            eventually(lambda: got == ["before the restart"])
+            ask_node(tmp_path / "n3", Restart(), 60)
+            cluster.publish("news.sport", "after it", message_id="after it", timeout=60)
+            eventually(lambda: "after it" in got)
+            assert got == ["before the restart", "after it"]
 
 
 def test_a_decorator_without_parentheses_is_refused() -> None:
