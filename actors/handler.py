@@ -99,6 +99,7 @@ class HandlerActor(Actor[Any]):
         _refuse_coroutines(self)
         # Names with two underscores can't collide with private names of subclasses.
         self.__wants_record = "record" in inspect.signature(self.handle_sync).parameters
+        self.__wants_letter_record = "record" in list(inspect.signature(self.handle_dead_letter).parameters)[1:]  # the first is the letter
         self.__wants_term = "term" in inspect.signature(self.handle_write).parameters
         self.command_support = CommandSupport(
             *map(self.__overrides, ("handle_apply", "handle_snapshot", "handle_restore", "applied_index"))
@@ -147,6 +148,7 @@ class HandlerActor(Actor[Any]):
         """Handle a dead letter. Runs on every node, whichever node's handler failed.
 
         Records of the dead-letter topic never go to `handle_sync`. If this method fails too often for a letter, the node skips the letter.
+        An override may have a second parameter, `record`. It gets the `Record` of the letter in the dead-letter topic.
         """
 
     def handle_apply(self, index: int, op: str, data: bytes) -> bytes | None:
@@ -242,7 +244,9 @@ class HandlerActor(Actor[Any]):
         record = Record(batch.topic, seq, batch.index, batch.time, batch.attempt if at == 0 else 1, headers)
         letter = batch.letters[at] if batch.letters is not None else None
         with TRACING.current(_deliver_span(batch, record)) if TRACING.on else _UNTRACED:
-            if letter is not None:
+            if letter is not None and self.__wants_letter_record:
+                self.handle_dead_letter(letter, record=record)  # type: ignore[call-arg]
+            elif letter is not None:
                 self.handle_dead_letter(letter)
             elif self.__wants_record:
                 self.handle_sync(batch.topic, data, record=record)  # type: ignore[call-arg]

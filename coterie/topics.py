@@ -131,10 +131,10 @@ class TopicFunction:
                 raise RejectRecord(f"the record doesn't fit {self}: {error}") from None
         self._call({"data": value, "record": record})
 
-    def handle_dead_letter(self, letter: DeadLetter) -> None:
+    def handle_dead_letter(self, letter: DeadLetter, record: Record) -> None:
         """Pass a dead letter to the function, if its parameter has the type `DeadLetter`."""
         if self._type is DeadLetter:
-            self._call({"data": letter, "record": None})
+            self._call({"data": letter, "record": record})
 
     def _call(self, values: dict[str, Any]) -> None:
         assert self._positional is not None

@@ -302,6 +302,23 @@ def test_functions_can_get_dead_letters(nodes: LocalCluster) -> None:
     eventually(lambda: [letter.topic for letter in letters if letter.topic == "alarming"] == ["alarming"])
 
 
+def test_a_function_for_dead_letters_may_ask_for_the_record() -> None:
+    got: list[tuple[DeadLetter, Record]] = []
+    with LocalCluster(nodes=1) as cluster:
+
+        @cluster.on("dead-letters")
+        def alert(letter: DeadLetter, record: Record) -> None:
+            got.append((letter, record))
+
+        @cluster.on("orders")
+        def refuse(data: bytes) -> None:
+            raise RejectRecord("no")
+
+        cluster.publish("orders", b"x")
+        ((letter, record),) = eventually(lambda: got)
+        assert (record.topic, record.seq, record.attempt) == ("dead-letters", letter.letter, 1)
+
+
 def test_a_function_for_some_topics_does_not_slow_down_others(nodes: LocalCluster) -> None:
     free = threading.Event()
 
