@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.product.nodes import Node, process_cluster
+from tests.product.nodes import Node, NodeFailed, process_cluster
 from tests.waiting import eventually
 
 
@@ -46,6 +46,15 @@ def test_replacing_one_disk_loses_no_acknowledged_record(tmp_path: Path) -> None
             assert received == {1: "old", 2: "PAID", 3: "other"}, node.name
 
 
+def reason_to_stop(node: Node) -> str:
+    """Start a node, and return the error with which it fails during its start or later."""
+    try:
+        node.start()
+    except NodeFailed as error:
+        return str(error)
+    return str(eventually(lambda: [text for text in node.status(local=True)["warnings"] if "no longer serves" in text])[0])
+
+
 @pytest.mark.timeout(300)  # starts nine processes
 @pytest.mark.parametrize("others", [["other"], []], ids=["another record has its seq", "the topic ends before it"])
 def test_a_node_stops_if_a_snapshot_contradicts_its_records(tmp_path: Path, others: list[str]) -> None:
@@ -77,10 +86,9 @@ def test_a_node_stops_if_a_snapshot_contradicts_its_records(tmp_path: Path, othe
         for node in (n1, n2):
             eventually(lambda node=node: node.ask("raft").get("entries compacted", 0) > 50, f"{node.name} has compacted its log")
 
-        n3.start()
+        reason = reason_to_stop(n3)
 
-        reason = eventually(lambda: [text for text in n3.status(local=True)["warnings"] if "no longer serves" in text], within=30)[0]
         assert "contradicts this node's records of 't' at seq 2" in reason and "move the data directory" in reason
-        n3.stop()
+        n3.kill()
         assert [delivery.head for delivery in n3.deliveries()["t"]] == ["old", "PAID"]
         assert "filler" not in n3.deliveries()
