@@ -268,7 +268,8 @@ class Requests:
         """Resolve `reply` with True. Raises NotLeader."""
         if message.id is not None:
             _check_id(message.id, "the server that should lead, or None")
-        self._check_leads()
+        if self._observed.topology.leader_id or self._observed.stalled:  # otherwise Raft decides, since it may have just won an election
+            self._check_leads()
         self._requested("", self._requester(message))
         self._pass_on(self._components.raft, message, True, reply)
 
