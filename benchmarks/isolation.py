@@ -106,7 +106,10 @@ def measure(scale: float) -> tuple[dict[Case, float], dict[Case, float]]:
 
 def compare(latency: dict[Case, float], rate: dict[Case, float]) -> Iterator[rows.Row]:
     thread, process = ("thread", IDLE, APPLICATION), ("process", IDLE, APPLICATION)
-    yield rows.absolute("process: time that a single publish takes longer", latency[process] - latency[thread], "ms", 0.3, at_least=False)
+    longer = latency[process] - latency[thread]
+    yield rows.Row(
+        "process: single publish, and how much longer it takes", latency[process], "ms", longer, 0.3, False, "in a thread", latency[thread]
+    )
     yield rows.ratio("process: 1,024 publishes in flight", rate[process], "/s", "in a thread", rate[thread], 0.8)
     for load in BUSY:
         title = f"process, {load}"

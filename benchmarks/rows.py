@@ -14,7 +14,7 @@ class Row(NamedTuple):
 
     Attributes:
         what: Description of the figure.
-        value: The figure, or its ratio to the baseline. It is compared with `bound`.
+        value: The figure, or its ratio or difference to the baseline. It is compared with `bound`.
         bound: The target. None if there is no target.
         at_least: Whether `bound` is a lower bound.
         beside: Description of the baseline.
