@@ -19,6 +19,7 @@ from tests.chaos.registers import check_registers
 from tests.product.checks import check_same
 
 CHECK_EVERY: Final = 10  # rounds between two checks
+HOLDERS: Final = 3  # times that the lock must be granted after each repair
 # counters of the Raft actor that show a violated guarantee
 FORBIDDEN: Final = (
     "committed_entry_contradicted",
@@ -91,6 +92,7 @@ class Campaign:
         struck = self.cluster.perform(fault, order)
         repaired = self.cluster.repair(network_first)
         took = self.cluster.wait_progress()
+        self.cluster.resource.wait_holders(HOLDERS)
         self.figures.healed.append(took)
         self.figures.faults[fault.name] += 1
         self.recent_faults.append((fault, struck, repaired))

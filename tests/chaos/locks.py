@@ -17,6 +17,7 @@ from coterie import LockLost, LockTimeout
 from coterie.actors.state.leases import MARGIN
 from coterie.locks import Lock, Locks
 from tests.chaos.clients import Client, History
+from tests.waiting import eventually
 
 SOCKET: Final = "resource.sock"
 TTL: Final = 3.0  # seconds; shorter than most faults, so that leases end
@@ -51,6 +52,11 @@ class Resource:
             self._highest = max(token, self._highest)
             self._outcomes["accepted" if accepted else "refused"] += 1
             return accepted
+
+    def wait_holders(self, count: int) -> None:
+        """Wait until `count` more holders have written."""
+        wanted = len(self._holders) + count
+        eventually(lambda: len(self._holders) >= wanted, f"the lock is granted {count} more times")
 
     def check(self) -> Counter[str]:
         """Return the outcomes of all writes. Raises AssertionError if two holders had the same token."""
