@@ -72,7 +72,7 @@ class QuorumPolicy:
 
     1. Move: a server answers at an address that differs from the configured one.
     2. Promote (`auto_join`): a learner becomes a voter when it has kept up for `STEADY` seconds. The number of live voters stays odd and
-       within `max_voters`, because an even number tolerates no more failures than one voter less.
+       within `max_voters`, because four voters, for example, tolerate only as many failures as three.
     3. Remove (`remove_dead_after`): neither Raft nor gossip has heard from a server for this long. Promotions come first, so a spare
        learner replaces the server before it is removed.
     4. Add (`auto_join`): a member that asks for a place becomes a learner. If an operator has removed the member, it must restart first.
