@@ -27,8 +27,9 @@ from coterie.proto.gomsgpack import (
     pack_fields,
     pack_map,
     pack_signed,
+    time_from_payload,
+    time_from_unix,
 )
-from coterie.proto.gotime import from_payload, from_unix
 from coterie.proto.raft_messages import (
     VOTER,
     AppendRequest,
@@ -441,12 +442,12 @@ def _appended_at(reader: Reader, name: bytes) -> bytes:
     form = reader.time_form(name)
     if form in _TIMESTAMPS:
         seconds, nanoseconds = reader.extension(name)
-        return from_unix(seconds * 1_000_000_000 + nanoseconds)
+        return time_from_unix(seconds * 1_000_000_000 + nanoseconds)
     if form not in _SHORT_STRINGS:
         raise WireError(
             f"{_ENTRIES_OF}.AppendedAt: msgpack code {form:#04x} is invalid; Go accepts only a short raw string, a timestamp or nil"
         )
-    return from_payload(reader.blob(name) or b"")
+    return time_from_payload(reader.blob(name) or b"")
 
 
 _ENTRY: Final = {

@@ -11,6 +11,7 @@ import socket
 import struct
 import threading
 import time
+from collections import deque
 from collections.abc import Callable
 from typing import Final
 
@@ -22,7 +23,6 @@ from coterie.transport.addresses import Address, parse_address
 from coterie.transport.background import NodeThread
 from coterie.transport.errors import DialError, TlsError
 from coterie.transport.limits import LOG, Complaints, Counters
-from coterie.transport.raft_conversation import Calling
 from coterie.transport.stream import BACKLOG_BYTES, OutStream, dial, hang_up
 from coterie.transport.tls import HANDSHAKE_TIMEOUT, Tls
 from coterie.transport.tls_stream import TlsReader, TlsSession, check_node, dial_node
@@ -38,6 +38,54 @@ BACK_OFF_FIRST: Final = 0.05
 BACK_OFF_MOST: Final = 1.0
 READ_BYTES: Final = 64 << 10
 JOIN_TIMEOUT: Final = 10.0
+
+
+class Calling:
+    """The client's side of a connection.
+
+    Returns the token of each request exactly once, either with the answer or from `open_tokens`.
+
+    Any thread may call `asked`, but only in the order in which the requests are sent. Only the connection's thread may call other methods.
+    """
+
+    __slots__ = ("_asked", "_decoder", "_on_response", "_waiting", "answered")
+
+    def __init__(self, on_response: Callable[[object, Response | RpcError | None], None]) -> None:
+        self.answered = False  # whether the peer has answered any request
+        self._on_response = on_response
+        self._decoder = ResponseDecoder()
+        self._waiting: deque[tuple[object, float]] = deque()
+        self._asked: deque[type[Request]] = deque()
+
+    def asked(self, request_type: type[Request], token: object, deadline: float) -> None:
+        """Record a request. Must be called before the request is sent."""
+        self._asked.append(request_type)
+        self._waiting.append((token, deadline))
+
+    def feed(self, data: bytes) -> None:
+        """Decode received bytes and call `on_response` for each complete answer.
+
+        Raises WireError, and errors of the callback.
+        """
+        # Only this thread may use the decoder. `asked` runs before a request is sent, so each request is queued here before its answer.
+        while self._asked:
+            self._decoder.expect(self._asked.popleft())
+        for response in self._decoder.feed(data):
+            self.answered = True
+            self._on_response(self._waiting.popleft()[0], response)
+
+    def overdue(self, now: float) -> bool:
+        """Return whether the deadline of the oldest unanswered request has passed."""
+        return bool(self._waiting) and self._waiting[0][1] < now
+
+    def open_tokens(self) -> list[object]:
+        """Return the tokens of all unanswered requests, oldest first, and forget them.
+
+        Call this after the end of the connection.
+        """
+        tokens = [token for token, _ in self._waiting]
+        self._waiting.clear()
+        return tokens
 
 
 class _Session:

@@ -31,7 +31,7 @@ from coterie.proto.raft_codec import decode_configuration
 from coterie.proto.raft_messages import OTHER_FORM
 from coterie.proto.roster import RosterRow, decode_document
 from coterie.transport.logs import Log
-from coterie.transport.raft_conversation import ReplyHandle
+from coterie.transport.raft_server import ReplyHandle
 
 MOST_DOCUMENT: Final = 4 << 20  # bytes; enough for about ten thousand members
 PUT_OFF: Final = "snapshots of hashicorp/raft put off"

@@ -25,8 +25,10 @@ from coterie.actors.raft.core import RaftCore
 from coterie.actors.raft.links import Links
 from coterie.actors.raft.log import RaftLog
 from coterie.actors.raft.messages import (
+    Appended,
     Bootstrap,
     ChangeQuorum,
+    Committed,
     EntriesApplied,
     FoundingAgreed,
     GetRaftReport,
@@ -40,6 +42,7 @@ from coterie.actors.raft.messages import (
     PeerResponse,
     PeerSeen,
     PeersElsewhere,
+    ProposalsFailed,
     Propose,
     RaftMessage,
     RaftView,
@@ -48,17 +51,17 @@ from coterie.actors.raft.messages import (
     SetSink,
     SnapshotArrived,
     SnapshotSent,
+    StateMachineMessage,
     TakeOver,
 )
 from coterie.actors.raft.node import Role
 from coterie.actors.raft.ready import Ready
 from coterie.actors.raft.settings import Settings
-from coterie.actors.raft.sink import SMALL, Sink
 from coterie.actors.raft.snapshot_manager import ForeignSnapshots, SnapshotManager
 from coterie.actors.raft.views import raft_report, raft_view
-from coterie.actors.runtime import LATER, Actor, Crash, LightFuture
-from coterie.proto.gotime import from_unix
-from coterie.proto.raft_messages import FULL, Configuration, Header, Request, Server
+from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref
+from coterie.proto.gomsgpack import time_from_unix
+from coterie.proto.raft_messages import FULL, Configuration, Entry, Header, Request, Server
 from coterie.transport.addresses import advertised
 from coterie.transport.errors import AddressError, BindError, DialError
 from coterie.transport.raft_client import identify
@@ -68,6 +71,7 @@ from coterie.transport.tls import Tls
 UPKEEP_PAUSE: Final = 0.01  # the longest time, in seconds, for which waiting callers can delay the upkeep
 ROOM_PAUSE: Final = 0.1  # seconds between two attempts to write to a full disk
 STANDSTILL: Final = 0.1  # during a write that takes more seconds, this server could not read answers, so it does not count them as missing
+SMALL: Final = 4 << 10  # bytes; smaller messages may be handled in the thread that sends them, because that takes little time
 _POLL: Final = 0.05  # seconds between two attempts to continue a quorum change
 
 
@@ -362,7 +366,7 @@ class RaftActor(Actor[RaftMessage]):
         batch, self._proposals = self._proposals, []
         data, contexts, wanted, extensions = zip(*batch, strict=True)
         try:
-            first = self.core.propose(data, contexts, time.monotonic(), from_unix(time.time_ns()), extensions)
+            first = self.core.propose(data, contexts, time.monotonic(), time_from_unix(time.time_ns()), extensions)
         except refusals.Refusal:
             self._refuse(contexts)
             return
@@ -583,3 +587,76 @@ def _applies_at_once(ready: Ready) -> bool:
     before they are applied. Otherwise a crash could leave the replication buffer ahead of the log.
     """
     return not ready.replies and (not ready.entries or ready.committed[-1][0].index < ready.entries[0].index)
+
+
+class Sink:
+    """Passes committed entries, failures and requests from Raft to the state machine.
+
+    Each proposal has a context. If the context is a future, the sink resolves it. Any other context is returned to the state machine. As
+    long as there is no state machine, the sink either keeps committed entries or counts them as applied. Only the Raft actor may call the
+    methods, except `ask`.
+
+    Args:
+        keep: Keep committed entries until `attach` names the state machine.
+    """
+
+    def __init__(self, keep: bool) -> None:
+        self._ref: Ref[StateMachineMessage] | None = None
+        self._kept: list[Any] | None = [] if keep else None
+        self._appended: list[tuple[Any, int]] = []  # (context, index) of proposals whose sender waits until this server has stored them
+
+    def attach(self, ref: Ref[StateMachineMessage]) -> None:
+        self._ref = ref
+        kept, self._kept = self._kept, None
+        if kept:
+            ref.send(Committed(kept))
+
+    def ask(self, question: StateMachineMessage) -> LightFuture | None:
+        """Ask the state machine, from any thread. Returns None if there is none yet."""
+        ref = self._ref
+        return ref.ask(question, block=False) if ref is not None else None
+
+    def want_appended(self, context: Any, index: int) -> None:
+        """Send `Appended` for this proposal when its entry is on this server's disk."""
+        self._appended.append((context, index))
+
+    def stored(self) -> None:
+        """Report that all entries proposed so far are on this server's disk."""
+        if self._appended and self._ref is not None:
+            self._ref.send(Appended(self._appended))
+            self._appended = []
+
+    def committed(self, committed: Sequence[tuple[Entry, Any]], applied_to: Callable[[int], object]) -> bool:
+        """Pass committed entries to the state machine, each with its context.
+
+        Args:
+            applied_to: Called at once with the last index if there is no state machine and the entries are not kept.
+
+        Returns:
+            Whether the entries together have less than `SMALL` bytes of data.
+        """
+        small = sum(len(entry.data or b"") for entry, _ in committed) < SMALL
+        if self._ref is not None:
+            pass_on = self._ref.run if small else self._ref.send
+            pass_on(Committed(committed))
+        for entry, context in committed:
+            if context.__class__ is LightFuture:
+                context.set(entry.index)
+        if self._kept is not None:
+            self._kept.extend(committed)
+        elif self._ref is None:
+            applied_to(committed[-1][0].index)
+        return small
+
+    def fail(self, contexts: Sequence[Any], error: CoterieError) -> None:
+        """Report that proposals failed, or that their outcome is unknown (Indeterminate)."""
+        for_sink = []
+        for context in contexts:
+            if context.__class__ is LightFuture:
+                context.fail(error)
+            elif context is not None:
+                for_sink.append(context)
+        if isinstance(error, Indeterminate):
+            self._appended = []
+        if for_sink and self._ref is not None:
+            self._ref.send(ProposalsFailed(for_sink, error))

@@ -17,10 +17,9 @@ import attrs
 
 from coterie.actors.raft import doubt as doubts
 from coterie.actors.raft import election, follower, leader
-from coterie.actors.raft.configurations import AddVoter, Change, RemoveServer, changed, quorum
-from coterie.actors.raft.log import Doubt, HardState, RaftLog, SnapshotMark
-from coterie.actors.raft.node import Node, Role, Storing
-from coterie.actors.raft.progress import ProgressState
+from coterie.actors.raft.configurations import AddVoter, Change, RemoveServer, changed
+from coterie.actors.raft.log import Doubt, HardState, RaftLog, SnapshotMark, quorum
+from coterie.actors.raft.node import Node, ProgressState, Role, Storing
 from coterie.actors.raft.ready import AppendToken, Ready, SnapshotToken, Token, VoteToken
 from coterie.actors.raft.refusals import (
     ChangeInProgress,

@@ -13,8 +13,7 @@ import attrs
 
 from coterie.actors.errors import StorageError
 from coterie.actors.raft.log import Doubt, HardState
-from coterie.actors.raft.node import Node, Role
-from coterie.actors.raft.progress import Progress
+from coterie.actors.raft.node import Node, Progress, Role
 from coterie.actors.raft.ready import DoubtSettled, Outdated
 from coterie.proto.raft_messages import AppendRequest, AppendResponse, Notes, PreVoteRequest, RpcError, Seen, VoteRequest
 

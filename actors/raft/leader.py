@@ -11,8 +11,7 @@ from collections.abc import Callable
 from typing import Final, TypeVar
 
 from coterie.actors.raft import doubt
-from coterie.actors.raft.node import Node, Role, Transfer
-from coterie.actors.raft.progress import Progress, ProgressState
+from coterie.actors.raft.node import Node, Progress, ProgressState, Role, Transfer
 from coterie.actors.raft.ready import (
     AppendToken,
     BecameLeader,

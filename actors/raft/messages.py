@@ -10,7 +10,7 @@ from coterie.actors.errors import CoterieError
 from coterie.actors.messages import TransferLeadership
 from coterie.actors.runtime import LightFuture, Ref
 from coterie.proto.raft_messages import Entry, Header, Request, Response, RpcError, SnapshotRequest
-from coterie.transport.raft_conversation import ReplyHandle
+from coterie.transport.raft_server import ReplyHandle
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

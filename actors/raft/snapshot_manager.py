@@ -29,7 +29,7 @@ from coterie.proto.raft_codec import decode_configuration
 from coterie.proto.raft_messages import GO_SNAPSHOT, OTHER_FORM, Header
 from coterie.transport.limits import Complaints, Counters
 from coterie.transport.logs import Log
-from coterie.transport.raft_conversation import ReplyHandle
+from coterie.transport.raft_server import ReplyHandle
 from coterie.transport.tls import Tls
 
 MAKE_ROOM_PATIENCE: Final = 1.0  # seconds

@@ -32,7 +32,7 @@ from coterie.proto.raft_messages import GO_SNAPSHOT, OTHER_FORM, OWN_SNAPSHOT, H
 from coterie.proto.raft_stream import SnapshotData
 from coterie.transport.errors import AddressError, DialError
 from coterie.transport.logs import Log
-from coterie.transport.raft_conversation import ReplyHandle
+from coterie.transport.raft_server import ReplyHandle
 from coterie.transport.raft_snapshot import send_snapshot
 from coterie.transport.stream import hang_up
 from coterie.transport.tls import Tls

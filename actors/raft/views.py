@@ -11,7 +11,7 @@ from typing import Final
 from coterie.actors.raft.core import RaftCore
 from coterie.actors.raft.log import RaftLog
 from coterie.actors.raft.messages import RaftReport, RaftView, ServerReport, ServerView
-from coterie.actors.raft.progress import Progress
+from coterie.actors.raft.node import Progress
 from coterie.proto.raft_messages import NONVOTER, VOTER, Server
 
 SUFFRAGE: Final = {VOTER: "voter", NONVOTER: "learner"}

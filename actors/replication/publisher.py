@@ -18,6 +18,7 @@ from opentelemetry.trace import Span
 
 from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, NoQuorum, NotLeader, Overloaded
 from coterie.actors.messages import DeleteTopics, Publish, PublishMany, SetRetention
+from coterie.actors.raft.actor import SMALL
 from coterie.actors.raft.messages import (
     Appended,
     Committed,
@@ -30,7 +31,6 @@ from coterie.actors.raft.messages import (
     StateMachineMessage,
     TakeSnapshot,
 )
-from coterie.actors.raft.sink import SMALL
 from coterie.actors.replication import spans
 from coterie.actors.replication.ack_window import AckReports, AllAcks, Window
 from coterie.actors.replication.administration import PublisherPart, Report, TopicCommands

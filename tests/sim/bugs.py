@@ -14,10 +14,8 @@ import attrs
 
 from coterie.actors.delivery.sessions import Row, Sessions, Verdict
 from coterie.actors.raft import doubt, election, follower, leader
-from coterie.actors.raft.cache import LogCache
-from coterie.actors.raft.configurations import Configurations
 from coterie.actors.raft.core import RaftCore
-from coterie.actors.raft.log import HardState
+from coterie.actors.raft.log import Configurations, HardState, LogCache
 from coterie.actors.raft.node import Node, Role
 from coterie.actors.raft.ready import AppendToken, ReadConfirmed, Ready
 from coterie.actors.raft.settings import Settings

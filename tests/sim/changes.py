@@ -10,7 +10,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from coterie.actors.raft.configurations import AddNonvoter, AddVoter, Change, RemoveServer, quorum
+from coterie.actors.raft.configurations import AddNonvoter, AddVoter, Change, RemoveServer
+from coterie.actors.raft.log import quorum
 from coterie.proto.raft_messages import Configuration, Server
 
 if TYPE_CHECKING:

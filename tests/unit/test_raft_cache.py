@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coterie.actors.raft.cache import ENTRY_OVERHEAD, LogCache
+from coterie.actors.raft.log import ENTRY_OVERHEAD, LogCache
 from coterie.proto.raft_messages import COMMAND, Entry
 from tests.sim.disk import SimDisk
 

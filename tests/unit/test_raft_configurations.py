@@ -5,7 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie.actors.raft import refusals
-from coterie.actors.raft.configurations import AddNonvoter, AddVoter, Change, Configurations, RemoveServer, changed, quorum
+from coterie.actors.raft.configurations import AddNonvoter, AddVoter, Change, RemoveServer, changed
+from coterie.actors.raft.log import Configurations, quorum
 from coterie.actors.raft.node import Role
 from coterie.actors.raft.ready import ConfigurationChanged, LostLeadership
 from coterie.proto.raft_codec import decode_configuration, encode_configuration

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from coterie.actors.raft.progress import ProgressState
+from coterie.actors.raft.node import ProgressState
 from coterie.actors.raft.ready import TransferFailed
 from coterie.proto.raft_messages import FULL, LOW, AppendRequest
 from tests.unit.raft_cluster import RaftCluster

@@ -6,8 +6,7 @@ import attrs
 import pytest
 
 from coterie.actors.raft import refusals
-from coterie.actors.raft.node import Role
-from coterie.actors.raft.progress import Progress, ProgressState
+from coterie.actors.raft.node import Progress, ProgressState, Role
 from coterie.actors.raft.ready import AppendToken, Send
 from coterie.actors.raft.settings import Settings
 from coterie.proto.raft_codec import encode_configuration

@@ -40,8 +40,7 @@ from coterie.transport.addresses import parse_address
 from coterie.transport.errors import DialError
 from coterie.transport.limits import Counters
 from coterie.transport.logs import Log
-from coterie.transport.raft_conversation import ReplyHandle
-from coterie.transport.raft_server import RaftServer
+from coterie.transport.raft_server import RaftServer, ReplyHandle
 from coterie.transport.raft_snapshot import send_snapshot
 from coterie.transport.tls import Tls
 from tests.authority import Authority, Files

@@ -7,15 +7,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie.proto.errors import WireError
-from coterie.proto.gotime import from_payload, from_unix, to_unix
+from coterie.proto.gomsgpack import time_from_payload, time_from_unix, time_to_unix
 
 
 @given(st.integers(-(2**62), 2**62))
 def test_nanoseconds_survive_encoding_and_decoding(nanoseconds):
-    written = from_unix(nanoseconds)
+    written = time_from_unix(nanoseconds)
     assert len(written) == 15
-    assert to_unix(written) == nanoseconds
-    assert from_payload(written) == written
+    assert time_to_unix(written) == nanoseconds
+    assert time_from_payload(written) == written
 
 
 @pytest.mark.parametrize(
@@ -31,7 +31,7 @@ def test_nanoseconds_survive_encoding_and_decoding(nanoseconds):
     ],
 )
 def test_times_written_by_go_are_decoded(written, nanoseconds):
-    assert to_unix(bytes.fromhex(written)) == nanoseconds
+    assert time_to_unix(bytes.fromhex(written)) == nanoseconds
 
 
 @pytest.mark.parametrize(
@@ -40,4 +40,4 @@ def test_times_written_by_go_are_decoded(written, nanoseconds):
 )
 def test_invalid_time_is_refused(payload):
     with pytest.raises(WireError, match="AppendedAt"):
-        from_payload(bytes.fromhex(payload))
+        time_from_payload(bytes.fromhex(payload))

@@ -12,8 +12,7 @@ from hypothesis import strategies as st
 
 from coterie.proto import raft_codec
 from coterie.proto.errors import WireError
-from coterie.proto.gomsgpack import Reader
-from coterie.proto.gotime import from_unix
+from coterie.proto.gomsgpack import Reader, time_from_unix
 from coterie.proto.raft_codec import (
     _decode_entry,
     _decode_usual,
@@ -52,7 +51,7 @@ from tests.wire.vectors import RAFT
 uints = st.integers(0, 2**64 - 1)
 texts = st.text(max_size=40)
 blobs = st.none() | st.binary(max_size=300)
-times = st.just(b"") | st.integers(-(2**62), 2**62).map(from_unix)
+times = st.just(b"") | st.integers(-(2**62), 2**62).map(time_from_unix)
 headers = st.builds(Header, texts, texts, st.integers(0, 3))
 entries = st.builds(Entry, uints, uints, st.integers(0, 255), blobs, blobs, times)
 servers = st.builds(Server, texts, texts, st.integers(-(2**63), 2**63 - 1))
@@ -147,7 +146,9 @@ def test_batch_that_was_encoded_separately_gives_the_same_request(request):
 
 @settings(deadline=None)
 @given(
-    st.lists(st.builds(Entry, uints, uints, st.integers(0, 5), blobs, blobs, st.integers(0, 2**62).map(from_unix)), min_size=1, max_size=30)
+    st.lists(
+        st.builds(Entry, uints, uints, st.integers(0, 5), blobs, blobs, st.integers(0, 2**62).map(time_from_unix)), min_size=1, max_size=30
+    )
 )
 def test_fast_decoder_of_entries_agrees_with_the_general_one(batch):
     # A field with the name of the time needs the general decoder. The next test covers that.
@@ -161,7 +162,10 @@ def test_fast_decoder_of_entries_agrees_with_the_general_one(batch):
 
 
 def test_name_of_the_time_inside_the_data_does_no_harm():
-    batch = (Entry(1, 1, 0, b"AppendedAt", None, from_unix(1)), Entry(2, 1, 0, b"AppendedAt\xc4\x0f", b"AppendedAt\xaf", from_unix(2)))
+    batch = (
+        Entry(1, 1, 0, b"AppendedAt", None, time_from_unix(1)),
+        Entry(2, 1, 0, b"AppendedAt\xc4\x0f", b"AppendedAt\xaf", time_from_unix(2)),
+    )
     assert decode_entries(encode_entries(batch)) == batch
 
 
@@ -238,7 +242,7 @@ def test_fast_decoder_of_requests_agrees_with_the_general_one(body):
         assert fast == decoded(decode_request, 0, body)
 
 
-LARGE_ENTRY = AppendRequest(Header("n1", "h:1"), 2, 6, 2, 5, (Entry(7, 2, COMMAND, b"Data" * 100, None, from_unix(1)),))
+LARGE_ENTRY = AppendRequest(Header("n1", "h:1"), 2, 6, 2, 5, (Entry(7, 2, COMMAND, b"Data" * 100, None, time_from_unix(1)),))
 
 
 @settings(deadline=None, max_examples=600)
@@ -252,7 +256,7 @@ def test_fast_decoder_of_large_entries_agrees_with_the_general_one(body):
 
 def test_request_with_a_large_entry_takes_the_fast_decoder():
     for size in (5000, 100_000):
-        request = attrs.evolve(LARGE_ENTRY, entries=(Entry(7, 2, COMMAND, b"x" * size, b"extension", from_unix(1)),))
+        request = attrs.evolve(LARGE_ENTRY, entries=(Entry(7, 2, COMMAND, b"x" * size, b"extension", time_from_unix(1)),))
         body = encode_request(request)[1:]
         with mock.patch.object(raft_codec, "Reader", side_effect=AssertionError):
             assert decode_request(0, body) == decode_request(0, bytearray(body)) == request
@@ -267,7 +271,7 @@ def test_fast_decoder_of_responses_agrees_with_the_general_one(body):
 
 
 def test_usual_messages_take_the_fast_decoder():
-    entry = Entry(7, 2, COMMAND, b"x", None, from_unix(1))
+    entry = Entry(7, 2, COMMAND, b"x", None, time_from_unix(1))
     for entries in ((entry,), (), None):
         assert raft_codec.usual_append_request(encode_request(AppendRequest(Header("n1", "h:1"), 2, 6, 2, 5, entries))[1:]) is not None
     assert raft_codec.usual_append_response(encode_response(AppendResponse(Header("n1", "h:1"), 2, 6, True))[1:]) is not None

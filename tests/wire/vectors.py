@@ -10,7 +10,7 @@ import msgpack
 
 from coterie.proto import gossip_messages as gossip
 from coterie.proto import raft_messages as raft
-from coterie.proto.gotime import from_unix, is_binary
+from coterie.proto.gomsgpack import is_binary_time, time_from_unix
 
 DATA = Path(__file__).parent.parent / "data"
 
@@ -57,9 +57,9 @@ def appended_at(value: Any) -> bytes:
         return b""
     if value.startswith("timestamp:"):
         seconds, nanoseconds = value[len("timestamp:") :].split(".")
-        return from_unix(int(seconds) * 10**9 + int(nanoseconds))
+        return time_from_unix(int(seconds) * 10**9 + int(nanoseconds))
     raw = blob(value) or b""
-    return raw if is_binary(raw) else from_unix(msgpack.Timestamp.from_bytes(raw).to_unix_nano())
+    return raw if is_binary_time(raw) else time_from_unix(msgpack.Timestamp.from_bytes(raw).to_unix_nano())
 
 
 def entry(body: dict[str, Any]) -> raft.Entry:
