@@ -8,7 +8,7 @@ them. docs/formats.md lists them.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from functools import lru_cache, partial
 from operator import attrgetter, itemgetter
 from typing import Any, Final, NamedTuple
 
@@ -64,34 +64,29 @@ def encode_request(request: Request) -> bytes:
     After a SnapshotRequest, the caller must also send the snapshot, as `size` raw bytes.
     """
     if isinstance(request, AppendRequest):
-        return encode_append(request, encode_entries(request.entries))
+        return _encode_append(request)
     if isinstance(request, SnapshotRequest):
         return _encode_snapshot(request)
     return _RPC_BYTE[type(request)] + _encode(request)
 
 
-def encode_append(request: AppendRequest, entries: bytes) -> bytes:
-    """Encode an AppendRequest.
-
-    The entries are already encoded, so that a leader encodes them only once for all followers.
-    """
+def _encode_append(request: AppendRequest) -> bytes:
     header, notes = request.header, request.notes
     address = header.address or None
-    before = pack_fields({"Addr": address})
+    fields: dict[str, object] = {"Addr": address}
     if notes is not None:
-        before += pack_fields({"CoterieDoubt": (notes.token, notes.settled_at), "CoterieSeen": notes.seen})
-    after = pack_fields(
-        {
-            "ID": header.id or None,
-            "Leader": address,
-            "LeaderCommitIndex": request.commit,
-            "PrevLogEntry": request.prev_index,
-            "PrevLogTerm": request.prev_term,
-            "ProtocolVersion": header.version,
-            "Term": request.term,
-        }
-    )
-    return _RPC_BYTE[AppendRequest] + pack_map(before, b"\xa7Entries", entries, after, fields=9 if notes is None else 11)
+        fields |= {"CoterieDoubt": (notes.token, notes.settled_at), "CoterieSeen": notes.seen}
+    fields |= {
+        "Entries": entry_structs(request.entries),
+        "ID": header.id or None,
+        "Leader": address,
+        "LeaderCommitIndex": request.commit,
+        "PrevLogEntry": request.prev_index,
+        "PrevLogTerm": request.prev_term,
+        "ProtocolVersion": header.version,
+        "Term": request.term,
+    }
+    return _RPC_BYTE[AppendRequest] + pack(fields)
 
 
 def _encode_snapshot(request: SnapshotRequest) -> bytes:
@@ -117,9 +112,27 @@ def encode_response(response: Response | RpcError) -> bytes:
 
     If an error has no body, nil follows the error, because Go would interpret a missing body as a closed connection.
     """
+    if isinstance(response, AppendResponse) and not (response.conflict or response.doubt or response.room):
+        return NO_ERROR + _encode_usual_answer(response)
     if isinstance(response, RpcError):
         return pack(response.error) + (b"\xc0" if response.body is None else _encode(response.body))
     return NO_ERROR + _encode(response)
+
+
+def _encode_usual_answer(response: AppendResponse) -> bytes:
+    """Encode like `_encode`, but faster, because a single publish waits for it."""
+    header = response.header
+    return pack(
+        {
+            "Addr": header.address or None,
+            "ID": header.id or None,
+            "LastLog": response.last_index,
+            "NoRetryBackoff": response.no_retry_backoff,
+            "ProtocolVersion": header.version,
+            "Success": response.success,
+            "Term": response.term,
+        }
+    )
 
 
 def _encode(message: Request | Response) -> bytes:
@@ -186,18 +199,18 @@ def usual_append_request(body: bytes | bytearray) -> AppendRequest | None:
     try:
         fields = msgpack.unpackb(body, raw=True)
         address, rows, name, leader, commit, prev, prev_term, version, term = _APPEND_REQUEST(fields)
-        entries = None if rows is None else tuple(_new_entry(_columns(row)) for row in rows)
-        name, address, leader = ["" if text is None else text.decode() for text in (name, address, leader)]
-        header = Header(name, address or leader, version)
+        entries = None if rows is None else tuple(map(_new_entry, map(_columns, rows)))
+        header = _usual_header(name, address, version)
     except (KeyError, AttributeError, *MALFORMED):
         return None
     count = 0 if entries is None else len(entries)
-    if (
-        len(fields) != 9
-        or body.count(b"AppendedAt") != count
-        or body.count(b"AppendedAt\xaf\x01") != count
-        or not all(type(number) is int and number >= 0 for number in (commit, prev, prev_term, version, term))
-        or not all(_usual_entry(entry) for entry in entries or ())
+    if not (
+        len(fields) == 9
+        and body.count(b"AppendedAt") == count == body.count(b"AppendedAt\xaf\x01")
+        and type(commit) is type(prev) is type(prev_term) is type(version) is type(term) is int
+        and min(commit, prev, prev_term, version, term) >= 0
+        and leader == address
+        and all(map(_usual_entry, entries or ()))
     ):
         return None
     return AppendRequest(header, term, prev, prev_term, commit, entries)
@@ -233,17 +246,23 @@ def usual_append_response(body: bytes | bytearray) -> AppendResponse | None:
     try:
         fields = msgpack.unpackb(body, raw=True)
         address, name, last, no_backoff, version, success, term = _APPEND_RESPONSE(fields)
-        name, address = ["" if text is None else text.decode() for text in (name, address)]
-        header = Header(name, address, version)
+        header = _usual_header(name, address, version)
     except (KeyError, AttributeError, *MALFORMED):
         return None
-    if (
-        len(fields) != 7
-        or not (type(no_backoff) is bool is type(success))
-        or not all(type(number) is int and number >= 0 for number in (last, version, term))
+    if not (
+        len(fields) == 7
+        and type(no_backoff) is type(success) is bool
+        and type(last) is type(version) is type(term) is int
+        and min(last, version, term) >= 0
     ):
         return None
     return AppendResponse(header, term, last, success, no_backoff)
+
+
+@lru_cache(maxsize=64, typed=True)
+def _usual_header(name: bytes | None, address: bytes | None, version: int) -> Header:
+    """Decode a header. Each peer sends the same one in all its messages."""
+    return Header("" if name is None else name.decode(), "" if address is None else address.decode(), version)
 
 
 _DATA_KEY: Final = b"\xa4Data"
@@ -294,19 +313,14 @@ _SHORT_STRINGS: Final = range(0xA0, 0xC0)
 _TIMESTAMPS: Final = {0xD6, 0xD7, 0xC7}
 
 
-def encode_entries(entries: Sequence[Entry] | None) -> bytes:
-    """Encode the entries as an array.
-
-    `encode_append` puts this array into the request for each follower.
-    """
+def entry_structs(entries: Sequence[Entry] | None) -> list[dict[str, object]] | None:
+    """Return the entries in the form that `pack` encodes as Go does."""
     if entries is None:
-        return b"\xc0"
-    return pack(
-        [
-            {"AppendedAt": appended_at or None, "Data": data, "Extensions": extensions, "Index": index, "Term": term, "Type": kind}
-            for index, term, kind, data, extensions, appended_at in entries
-        ]
-    )
+        return None
+    return [
+        {"AppendedAt": appended_at or None, "Data": data, "Extensions": extensions, "Index": index, "Term": term, "Type": kind}
+        for index, term, kind, data, extensions, appended_at in entries
+    ]
 
 
 def decode_entries(segment: Data) -> tuple[Entry, ...] | None:

@@ -82,7 +82,7 @@ class Configuration:
 class Header:
     """The sender's id, advertised Raft address and protocol version.
 
-    Some answers of Go servers have an empty header.
+    Some answers of Go servers have an empty header. Before hashicorp/raft 1.5, all answers have an empty header.
     """
 
     id: str = ""
@@ -289,15 +289,11 @@ class RpcError:
     error: str
     body: Response | None = None
 
+    @property
+    def header(self) -> Header:
+        """The header of the body, or an empty one."""
+        return self.body.header if self.body is not None else Header()
+
 
 Request = AppendRequest | VoteRequest | PreVoteRequest | TimeoutNowRequest | SnapshotRequest
 Response = AppendResponse | VoteResponse | PreVoteResponse | TimeoutNowResponse | SnapshotResponse
-
-
-def answerer(message: Response | RpcError) -> str:
-    """Return the id of the server that sent an answer, or "" if the id is unknown.
-
-    Some answers of Go servers have an empty header. Before hashicorp/raft 1.5, all answers have an empty header.
-    """
-    body = message.body if message.__class__ is RpcError else message
-    return body.header.id if body is not None else ""  # type: ignore[union-attr]

@@ -17,7 +17,7 @@ from typing import Final
 
 from coterie.proto.errors import WireError
 from coterie.proto.raft_codec import encode_request
-from coterie.proto.raft_messages import Header, PreVoteRequest, Request, Response, RpcError, answerer
+from coterie.proto.raft_messages import Header, PreVoteRequest, Request, Response, RpcError
 from coterie.proto.raft_stream import ResponseDecoder
 from coterie.transport.addresses import Address, parse_address
 from coterie.transport.background import NodeThread
@@ -247,8 +247,8 @@ class RaftPeer:
         self.address = addresses[(where + 1) % len(addresses)]
 
     def _answered(self, token: object, response: Response | RpcError | None) -> None:
-        if response is not None and self._peer and not self._another and answerer(response) not in ("", self._peer):
-            self._another = answerer(response)
+        if response is not None and self._peer and not self._another and response.header.id not in ("", self._peer):
+            self._another = response.header.id
         self._on_response(token, response)
 
     def _dial(self) -> _Session | None:

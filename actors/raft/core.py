@@ -50,7 +50,6 @@ from coterie.proto.raft_messages import (
     SnapshotResponse,
     TimeoutNowRequest,
     VoteRequest,
-    answerer,
 )
 
 SUPPORTED_VERSIONS: Final = (2, 3)
@@ -177,7 +176,7 @@ class RaftCore(Node):
 
         Without this check, one server could count as two.
         """
-        if message is not None and answerer(message) not in ("", peer):
+        if message is not None and message.header.id not in ("", peer):
             self.counters["answers_of_others"] += 1
             return None
         return message
@@ -426,7 +425,8 @@ class RaftCore(Node):
             self.reads.unconfirmed,
             doubt,
         )
-        if ready.must_store:
+        if entries or hard_state is not None or truncate_from is not None or self.mark is not None:
+            ready.must_store = True
             self.hard_state_changed = False
             if self.now >= self.store_seen_at and self.seen:
                 self.store_seen_at = self.now + self.settings.store_seen_every

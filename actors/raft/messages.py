@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from coterie.actors.raft.ready import SnapshotToken
 
 
+@attrs.define(eq=False)
 class Propose:
     """Ask the Raft actor to append `data` as one entry.
 
@@ -30,21 +31,15 @@ class Propose:
         needs_room: Refuse the proposal with DiskFull while too many voters are short of disk space. False for requests that free space.
     """
 
-    __slots__ = ("context", "data", "extensions", "needs_room", "term", "want_appended")
-
-    def __init__(
-        self,
-        data: bytes,
-        context: Any = None,
-        want_appended: bool = False,
-        term: int = 0,
-        extensions: bytes | None = None,
-        needs_room: bool = False,
-    ) -> None:
-        self.data, self.context, self.want_appended, self.term, self.extensions = data, context, want_appended, term, extensions
-        self.needs_room = needs_room
+    data: bytes
+    context: Any = None
+    want_appended: bool = False
+    term: int = 0
+    extensions: bytes | None = None
+    needs_room: bool = False
 
 
+@attrs.define(eq=False)
 class Committed:
     """Tells the publisher which entries are committed, in log order without gaps.
 
@@ -54,21 +49,17 @@ class Committed:
         entries: Pairs of an entry and the context of its proposal. The context is None if this leader did not propose the entry.
     """
 
-    __slots__ = ("entries",)
-
-    def __init__(self, entries: Sequence[tuple[Entry, Any]]) -> None:
-        self.entries = entries
+    entries: Sequence[tuple[Entry, Any]]
 
 
+@attrs.define(eq=False)
 class EntriesApplied:
     """Tells the Raft actor that the state machine has applied the log up to `index`."""
 
-    __slots__ = ("index",)
-
-    def __init__(self, index: int) -> None:
-        self.index = index
+    index: int
 
 
+@attrs.define(eq=False)
 class Appended:
     """Tells the publisher that these proposals are on the leader's own disk.
 
@@ -76,12 +67,10 @@ class Appended:
         items: Pairs (context, index).
     """
 
-    __slots__ = ("items",)
-
-    def __init__(self, items: list[tuple[Any, int]]) -> None:
-        self.items = items
+    items: list[tuple[Any, int]]
 
 
+@attrs.define(eq=False)
 class ProposalsFailed:
     """Tells the publisher that these proposals have failed.
 
@@ -89,10 +78,8 @@ class ProposalsFailed:
         error: NotLeader if the proposals are not in the log, Indeterminate if another leader may still commit them.
     """
 
-    __slots__ = ("contexts", "error")
-
-    def __init__(self, contexts: list[Any], error: Exception) -> None:
-        self.contexts, self.error = contexts, error
+    contexts: list[Any]
+    error: Exception
 
 
 @attrs.define(frozen=True)

@@ -323,7 +323,7 @@ class Node:
 
     @property
     def is_voter(self) -> bool:
-        return self.configuration.is_voter(self.me.id)
+        return self.me.id in self.configurations.voters
 
     @property
     def may_campaign(self) -> bool:

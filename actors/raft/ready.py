@@ -214,6 +214,7 @@ class Ready:
         mark: The end of a snapshot that has replaced the state machine.
         unconfirmed: The contexts of reads that failed because this server stepped down.
         seen: The positions at which this server has seen other servers. Only some of the Readys contain them.
+        must_store: Whether step 2 has anything to write.
     """
 
     hard_state: HardState | None
@@ -231,7 +232,4 @@ class Ready:
     unconfirmed: Sequence[object] = ()
     doubt: Doubt | None = None
     seen: Mapping[str, tuple[int, int]] | None = None
-
-    @property
-    def must_store(self) -> bool:
-        return bool(self.entries) or self.hard_state is not None or self.truncate_from is not None or self.mark is not None
+    must_store: bool = False

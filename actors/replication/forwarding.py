@@ -129,7 +129,7 @@ class Forwarding:
         self.link_id = 0
         self._linked_to = ""
         self._leader_id = ""
-        self._drained_by: float | None = None
+        self.drained_by: float | None = None  # the end of the wait for a former leader's answers; until then, this node proposes nothing
         self._heard = 0.0  # when the leader last answered, or when a batch was sent while no other was unanswered
         self._open_after = 0.0
         self._next_id = 0
@@ -139,21 +139,13 @@ class Forwarding:
 
     @property
     def busy(self) -> bool:
-        return bool(self._sent) or self._drained_by is not None
-
-    @property
-    def drained(self) -> bool:
-        """Whether the wait for a former leader's answers is over.
-
-        Until then, this node must not propose anything itself.
-        """
-        return self._drained_by is None
+        return bool(self._sent) or self.drained_by is not None
 
     def follow(self, leader_id: str, now: float) -> None:
         """Set the leader on another node, "" if there is none or it is unknown."""
         self._leader_id = leader_id
-        if self._link is not None and self._linked_to != leader_id and self._drained_by is None:
-            self._drained_by = max(now + LAST_CHANCE, self._heard + DRAIN)
+        if self._link is not None and self._linked_to != leader_id and self.drained_by is None:
+            self.drained_by = max(now + LAST_CHANCE, self._heard + DRAIN)
         self._finish_drain(now)
 
     def forward(self, now: float) -> None:
@@ -220,7 +212,7 @@ class Forwarding:
         """
         if link_id != self.link_id or self._link is None:
             return
-        link, self._link, self._drained_by = self._link, None, None
+        link, self._link, self.drained_by = self._link, None, None
         link.close()
         self._all_acks.link_lost()
         self._open_after = now + PAUSE
@@ -292,7 +284,7 @@ class Forwarding:
 
     def _connected(self, now: float) -> bool:
         """Connect to the current leader if needed. Return whether batches can be sent."""
-        if not self._leader_id or self._drained_by is not None:
+        if not self._leader_id or self.drained_by is not None:
             return False
         if self._link is None and now >= self._open_after:
             self.link_id = link_id = self.link_id + 1
@@ -330,9 +322,9 @@ class Forwarding:
             self._queue.put_back(returned)
 
     def _finish_drain(self, now: float) -> None:
-        if self._drained_by is not None and (not self._sent or now >= self._drained_by):
+        if self.drained_by is not None and (not self._sent or now >= self.drained_by):
             self.closed(self.link_id, now)
-            self._drained_by = None
+            self.drained_by = None
             self._open_after = now
 
 

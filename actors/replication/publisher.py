@@ -313,7 +313,7 @@ class Publisher(Actor[PublisherMessage]):
             if not self._topology.leads:
                 if not self._proposals:
                     self._forwarding.forward(time.monotonic())
-            elif self._forwarding.drained:
+            elif self._forwarding.drained_by is None:
                 self._propose()
         if self._all_acks.records and not self._topology.leads:
             self._all_acks.ask(self._forwarding.ask, time.monotonic())

@@ -251,7 +251,7 @@ def test_former_leader_is_not_given_more_time_than_before_the_change(answered, r
     forwarding.follow("n2", replaced)
     for now, over in ((given_up - 0.01, False), (given_up + 0.01, True)):
         forwarding.forward(now)
-        assert (forwarding.drained, bool(failed)) == (over, over)
+        assert (forwarding.drained_by is None, bool(failed)) == (over, over)
     waiting.add(Publish("t", b"y"), None)
     forwarding.forward(given_up + 0.1)
     assert opened == ["n1", "n2"]

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from coterie.proto import raft_codec
 from coterie.proto.errors import WireError
-from coterie.proto.gomsgpack import Reader, time_from_unix
+from coterie.proto.gomsgpack import Reader, pack, time_from_unix
 from coterie.proto.raft_codec import (
     _decode_entry,
     _decode_usual,
@@ -20,11 +20,10 @@ from coterie.proto.raft_codec import (
     decode_entries,
     decode_request,
     decode_response,
-    encode_append,
     encode_configuration,
-    encode_entries,
     encode_request,
     encode_response,
+    entry_structs,
 )
 from coterie.proto.raft_messages import (
     COMMAND,
@@ -113,6 +112,10 @@ def encoded(messages) -> bytes:
     return b"".join(m.chunk if isinstance(m, SnapshotData) else encode_request(m) for m in messages)
 
 
+def encode_entries(entries):
+    return pack(entry_structs(entries))
+
+
 @settings(deadline=None)
 @given(st.lists(st.one_of(append_requests.map(lambda r: [r]), other_requests.map(lambda r: [r]), snapshots()), max_size=4), st.integers())
 def test_requests_are_decoded_from_chunks_of_any_size(runs, seed):
@@ -139,9 +142,8 @@ def test_configurations_survive_encoding_and_decoding(configuration):
 
 @settings(deadline=None)
 @given(append_requests)
-def test_batch_that_was_encoded_separately_gives_the_same_request(request):
-    batch = encode_entries(request.entries)
-    assert encode_append(request, batch) == encode_request(request)
+def test_a_request_contains_its_entries_as_one_array(request):
+    assert b"\xa7Entries" + encode_entries(request.entries) + b"\xa2ID" in encode_request(request)
 
 
 @settings(deadline=None)
