@@ -72,7 +72,7 @@ class DataDir:
                 created = _write_node(directory, identity)
             if identity.node_id != node_id:
                 raise StorageError(
-                    f"node_id={node_id!r}: data_dir {str(directory)!r} belongs to node {identity.node_id!r}; remedy: start the node as {identity.node_id!r}, "
+                    f"node_id={node_id!r}: data_dir {str(directory)!r} belongs to node {identity.node_id!r}. Start the node as {identity.node_id!r}, "
                     "or name another directory"
                 )
             undo.pop_all()
@@ -134,7 +134,7 @@ def refuse_shared(directory: Path, setting: str = "data_dir") -> None:
     else:
         return
     if not directory.is_mount():
-        raise StorageError(f"{here}: {wrong}; remedy: {remedy}")
+        raise StorageError(f"{here}: {wrong}. To fix this, {remedy}")
     LOG.warning("%s: %s; accepted, because the directory is a mounted volume. If the machine has other users: %s", here, wrong, remedy)
 
 
@@ -150,7 +150,7 @@ def _refuse_foreign(directory: Path) -> None:
     if NODE_FILE not in present and present - HARMLESS:
         raise StorageError(
             f"data_dir={str(directory)!r}: contains other files ({min(present - HARMLESS)}) but no {NODE_FILE}, so it is not a node's directory; nothing was "
-            "changed; remedy: name an empty or a new directory"
+            "changed. Name an empty or a new directory"
         )
 
 
@@ -167,16 +167,16 @@ def read_node(directory: Path) -> tuple[Identity, str]:
         version = node["format"]
         if isinstance(version, int) and version > FORMAT:
             raise StorageError(
-                f"data_dir={str(directory)!r}: format {version} is newer than the latest format that this version supports ({FORMAT}); "
-                "remedy: run the newer version of coterie that wrote it"
+                f"data_dir={str(directory)!r}: format {version} is newer than the latest format that this version supports ({FORMAT}). "
+                "Run the newer version of coterie that wrote it"
             )
         found, incarnation_id, created = node["node_id"], node["incarnation_id"], node["created"]
         if version != FORMAT or not all(isinstance(field, str) and field for field in (found, incarnation_id, created)):
             raise ValueError(f"a field of {node} is not valid in format {FORMAT}")
     except (ValueError, KeyError, TypeError) as error:
         raise StorageError(
-            f"data_dir={str(directory)!r}: {NODE_FILE} is damaged: {error!r}; "
-            f"remedy: restore {NODE_FILE} from a backup, or move the directory away and join again as a new node"
+            f"data_dir={str(directory)!r}: {NODE_FILE} is damaged: {error!r}. "
+            f"Restore {NODE_FILE} from a backup, or move the directory away and join again as a new node"
         ) from error
     return Identity(found, incarnation_id), created
 
@@ -197,7 +197,7 @@ def _take_lock(directory: Path) -> int:
     # We don't use fcntl locks, because a process loses them when it closes any descriptor of the file.
     lock = os.open(directory / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
     try:
-        _flock(directory, lock, fcntl.LOCK_EX, "stop that process, or give each node its own directory")
+        _flock(directory, lock, fcntl.LOCK_EX, "Stop that process, or give each node its own directory")
         try:
             os.ftruncate(lock, 0)
             os.pwrite(lock, f"{os.getpid()}\n".encode(), 0)
@@ -217,7 +217,7 @@ def _flock(directory: Path, lock: int, mode: int, remedy: str) -> None:
         if error.errno not in (errno.EWOULDBLOCK, errno.EACCES):
             raise
         holder = os.pread(lock, 32, 0).decode("ascii", "replace").strip() or "unknown"
-        raise StorageError(f"data_dir={str(directory)!r}: is in use by process {holder}; remedy: {remedy}") from None
+        raise StorageError(f"data_dir={str(directory)!r}: is in use by process {holder}. {remedy}") from None
 
 
 @contextlib.contextmanager
@@ -231,7 +231,7 @@ def locked_for_reading(directory: Path) -> Iterator[None]:
         with storage_errors(directory), contextlib.suppress(FileNotFoundError):  # a copy may have no lock
             lock = os.open(directory / LOCK_FILE, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
             stack.callback(os.close, lock)
-            _flock(directory, lock, fcntl.LOCK_SH, "stop that node first, or use a copy of the directory")
+            _flock(directory, lock, fcntl.LOCK_SH, "Stop that node first, or use a copy of the directory")
         yield
 
 
@@ -270,7 +270,7 @@ def _refuse_full(directory: Path) -> None:
     present = {entry.name for entry in directory.iterdir()} - HARMLESS
     if present:
         raise StorageError(
-            f"data_dir={str(directory)!r}: is not empty ({min(present)}); nothing was changed; remedy: name a new or an empty directory, or move its contents away"
+            f"data_dir={str(directory)!r}: is not empty ({min(present)}); nothing was changed. Name a new or an empty directory, or move its contents away"
         )
 
 
@@ -342,9 +342,9 @@ def storage_errors(directory: Path) -> Iterator[None]:
         yield
     except OSError as error:
         if error.errno in (errno.ENOTDIR, errno.EEXIST):
-            text = "is not a directory; remedy: name an existing or a new directory"
+            text = "is not a directory. Name an existing or a new directory"
         elif error.errno in (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOENT):
-            text = f"is not writable ({error.strerror}); remedy: run this as the user of the directory, or name one that this user can create and write"
+            text = f"is not writable ({error.strerror}). Run this as the user of the directory, or name one that this user can create and write"
         else:
-            text = f"{error.strerror or error}; remedy: check that file system, or name another directory"
+            text = f"{error.strerror or error}. Check that file system, or name another directory"
         raise StorageError(f"data_dir={str(directory)!r}: {text}") from error

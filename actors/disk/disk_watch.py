@@ -22,8 +22,8 @@ LOG: Final = "raft"
 ROOM: Final = "room"  # the key of the warning about full disks
 _NAMES: Final = {LOG: "Raft log", "buffer": "replication buffer"}
 _MEANS: Final = {
-    LOG: "this node does not lead, vote or acknowledge until the disk answers; remedy: check that disk and the kernel's log",
-    "buffer": "records are kept in memory until the disk answers; remedy: check that disk and the kernel's log",
+    LOG: "this node does not lead, vote or acknowledge until the disk answers. Check that disk and the kernel's log",
+    "buffer": "records are kept in memory until the disk answers. Check that disk and the kernel's log",
 }
 MAKE_ROOM: Final = "free space on that file system, enlarge it, delete topics or lower the retention; the node continues by itself"
 SHARE: Final = 8  # the reserve is at most 1/8 of the file system; a follower stores nothing more when only 1/8 of the reserve is free
@@ -176,5 +176,5 @@ class DiskWatch:
 
     def _describe(self, name: str, store: LmdbStore, seconds: float) -> str:
         if store.full:
-            return f"the disk of the {_NAMES[name]} is full: a write in {store.path} has waited for free space for {seconds:.1f} s; remedy: {MAKE_ROOM}"
+            return f"the disk of the {_NAMES[name]} is full: a write in {store.path} has waited for free space for {seconds:.1f} s. To make room, {MAKE_ROOM}"
         return f"the disk of the {_NAMES[name]} does not answer: a write in {store.path} has waited for {seconds:.1f} s; {_MEANS[name]}"

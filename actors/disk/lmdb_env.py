@@ -74,7 +74,7 @@ class Layout:
     Attributes:
         kind, format: Name and version, stored in the environment.
         metasync: If False, a power failure may lose the latest transactions, but no part of a transaction.
-        remedy: What an operator can do about damage.
+        remedy: What an operator can do about damage. Continues the sentence "To repair it, …".
         later: Databases that a later version of coterie added to the same format. Missing ones are created.
         optional: Like `later`, but in a read-only environment they may be missing, since nothing refers to them yet.
         newest: The highest format that this version reads and that `raise_format` may set.
@@ -197,7 +197,7 @@ class LmdbEnvironment:
 
     def damaged(self, what: str) -> Damaged:
         """Return the error for damaged contents. `what` names the damaged part."""
-        return Damaged(self.path, f"{self.layout.kind} in {self.path / DATA_FILE}: {what} is damaged; remedy: {self.layout.remedy}")
+        return Damaged(self.path, f"{self.layout.kind} in {self.path / DATA_FILE}: {what} is damaged. To repair it, {self.layout.remedy}")
 
     def failure(self, what: str, error: Exception) -> StorageError:
         """Return the error for a failure of LMDB or of the disk."""
@@ -460,24 +460,22 @@ class LmdbEnvironment:
         try:
             meta = self._environment.open_db(META.encode(), create=False)
         except lmdb.NotFoundError:
-            raise StorageError(
-                f"{self.path}: contains an LMDB file that is not a {self.layout.kind}; remedy: name another directory"
-            ) from None
+            raise StorageError(f"{self.path}: contains an LMDB file that is not a {self.layout.kind}. Name another directory") from None
         with self._environment.begin(db=meta) as transaction:
             kind, version = self.unpack("its format version", KEY_FORMAT, transaction.get(KEY_FORMAT), unpack_format)
             if kind != self.layout.kind:
-                raise StorageError(f"{self.path}: contains a {kind}, not a {self.layout.kind}; remedy: name another directory")
+                raise StorageError(f"{self.path}: contains a {kind}, not a {self.layout.kind}. Name another directory")
             if version > self.layout.known:
                 raise StorageError(
-                    f"{self._name}: format {version} is newer than the latest format that this version supports ({self.layout.known}); "
-                    "remedy: run the newer version of coterie that wrote it"
+                    f"{self._name}: format {version} is newer than the latest format that this version supports ({self.layout.known}). "
+                    "Run the newer version of coterie that wrote it"
                 )
             for key, wanted in ((KEY_NODE, identity.node_id), (KEY_INCARNATION, identity.incarnation_id)):
                 found = self.unpack(f"its {key.decode()}", key, transaction.get(key), bytes.decode)
                 if found != wanted:
                     raise StorageError(
-                        f"{self._name}: belongs to {key.decode()} {found!r}, but this node has {wanted!r}; "
-                        "remedy: give each node its own directory, or move the old one away"
+                        f"{self._name}: belongs to {key.decode()} {found!r}, but this node has {wanted!r}. "
+                        "Give each node its own directory, or move the old one away"
                     )
         self._databases = {name: self._environment.open_db(name.encode(), create=False) for name in (META, *self.layout.databases)}
         for name in (*self.layout.later, *self.layout.optional):
@@ -487,7 +485,7 @@ class LmdbEnvironment:
                 if name in self.layout.optional:
                     continue
                 raise StorageError(
-                    f"{self._name}: was written by an earlier version and has no table {name!r} yet; remedy: start the node once, which "
+                    f"{self._name}: was written by an earlier version and has no table {name!r} yet. Start the node once, which "
                     "adds the table, stop the node, and try again"
                 ) from None
 
@@ -594,14 +592,12 @@ def _prepare(path: Path, layout: Layout) -> bool:
         path.mkdir(mode=0o700, exist_ok=True)
         present = {entry.name for entry in path.iterdir()}
     except OSError as error:
-        raise StorageError(
-            f"{layout.kind} in {path}: {error.strerror}; remedy: name a directory that this user can create and write"
-        ) from error
+        raise StorageError(f"{layout.kind} in {path}: {error.strerror}. Name a directory that this user can create and write") from error
     if DATA_FILE in present:
         return False
     if present - HARMLESS:
         raise StorageError(
-            f"{layout.kind} in {path}: the directory contains other files ({min(present - HARMLESS)}); remedy: name an empty directory"
+            f"{layout.kind} in {path}: the directory contains other files ({min(present - HARMLESS)}). Name an empty directory"
         )
     return True
 
@@ -620,7 +616,9 @@ def open_engine(path: Path, layout: Layout, map_bytes: int, **more: Any) -> lmdb
     if layout.metasync and data.exists() and data.stat().st_size:
         problem = lmdb_meta.damage(data)
         if problem:
-            raise Damaged(path, f"{layout.kind} in {data}: {problem}, so its last transaction may be missing; remedy: {layout.remedy}")
+            raise Damaged(
+                path, f"{layout.kind} in {data}: {problem}, so its last transaction may be missing. To repair it, {layout.remedy}"
+            )
     # LMDB writes to its lock file even when it only reads. If the disk hangs, that stops the whole process, since py-lmdb holds the
     # interpreter lock. So we create the lock file in memory, beside a link to the data. The name of the lock file is deleted at once.
     # `DataDir` allows only one process to open the environment.
@@ -654,11 +652,11 @@ def missing_bytes(file: Path, engine: lmdb.Environment) -> int:
 def _describe(path: Path, layout: Layout, what: str, error: Exception) -> str:
     text = str(error)
     if isinstance(error, lmdb.DiskError) or "No space left" in text:
-        remedy = "free space on that file system, then start the node again"
+        remedy = "Free space on that file system, then start the node again"
     elif isinstance(error, CORRUPT):
-        remedy = layout.remedy
+        remedy = f"To repair it, {layout.remedy}"
     elif isinstance(error, (PermissionError, lmdb.ReadonlyError)) or "Permission denied" in text:
-        remedy = "name a directory that this user can create and write"
+        remedy = "Name a directory that this user can create and write"
     else:
-        remedy = "check the disk and the kernel's log, then start the node again"
-    return f"{layout.kind} in {path}: {what}: {text}; remedy: {remedy}"
+        remedy = "Check the disk and the kernel's log, then start the node again"
+    return f"{layout.kind} in {path}: {what}: {text}. {remedy}"

@@ -249,7 +249,7 @@ class QuorumFile:
                 try:
                     write_durably(self._path, text.encode() + b"\n")
                 except OSError as error:
-                    raise StorageError(f"{self._path}: cannot be written: {error.strerror}; remedy: check that file system") from error
+                    raise StorageError(f"{self._path}: cannot be written: {error.strerror}. Check that file system") from error
             if changes:
                 self.now = attrs.evolve(self.now, **changes)
 
@@ -266,6 +266,6 @@ def read_quorum_file(path: Path) -> QuorumState:
         return QuorumState()
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise StorageError(
-            f"{path}: cannot be read: {error!r}; remedy: if this node has a Raft log, delete the file, and the node writes a new one. "
+            f"{path}: cannot be read: {error!r}. If this node has a Raft log, delete the file, and the node writes a new one. "
             "Otherwise start it with an empty data_dir"
         ) from error

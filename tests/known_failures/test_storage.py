@@ -117,7 +117,7 @@ def restart(settings, leader):
     try:
         again = Cluster(settings).start()
     except StorageError as error:
-        assert re.search("(damaged|CORRUPTED|cannot be)(.|\n)*remedy: ", str(error)), error
+        assert re.search("(damaged|CORRUPTED|cannot be)(.|\n)*remove this server from the quorum", str(error)), error
         leader.leave("n3")
         directory.rename(directory.with_name("by hand"))
         again = Cluster(settings).start()

@@ -137,4 +137,4 @@ def test_a_process_of_another_user_learns_what_to_do(directory: Path) -> None:
     """For example a worker of a server whose first process has started the node as root."""
     directory.mkdir(mode=0o700)
     done = subprocess.run([sys.executable, "-c", OTHER_USER, str(directory)], capture_output=True, text=True, check=True)
-    assert "(Permission denied); remedy: run this as the user of the directory" in done.stdout
+    assert "(Permission denied). Run this as the user of the directory" in done.stdout

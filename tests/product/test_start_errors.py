@@ -234,21 +234,21 @@ def damaged_log(tmp_path: Path) -> Path:
     return tmp_path / "n1"
 
 
-DIRECTORIES: list[tuple[Callable[[Path], Path], str]] = [
-    (below_a_file, "is not a directory"),
-    (is_a_file, "is not a directory"),
-    (lambda _: Path("/proc/x"), "is not writable"),
-    (foreign, "cat.jpg"),
-    (another_nodes, "belongs to node 'n7'"),
-    (damaged, "node.json is damaged"),
-    (newer, "format 99 is newer"),
-    (damaged_log, "remedy"),
+DIRECTORIES: list[tuple[Callable[[Path], Path], str, str]] = [
+    (below_a_file, "is not a directory", "Name an existing or a new directory"),
+    (is_a_file, "is not a directory", "Name an existing or a new directory"),
+    (lambda _: Path("/proc/x"), "is not writable", "Run this as the user of the directory"),
+    (foreign, "cat.jpg", "Name an empty or a new directory"),
+    (another_nodes, "belongs to node 'n7'", "Start the node as 'n7'"),
+    (damaged, "node.json is damaged", "Restore node.json from a backup"),
+    (newer, "format 99 is newer", "Run the newer version of coterie"),
+    (damaged_log, "To repair it", "remove this server from the quorum"),
 ]
 
 
-@pytest.mark.parametrize(("make", "reason"), DIRECTORIES, ids=[getattr(m, "__name__", "?") for m, _ in DIRECTORIES])
+@pytest.mark.parametrize(("make", "reason", "advice"), DIRECTORIES, ids=[getattr(m, "__name__", "?") for m, *_ in DIRECTORIES])
 def test_an_unusable_data_directory_is_refused_and_left_unchanged(
-    tmp_path: Path, make: Callable[[Path], Path], reason: str, nothing_left: None
+    tmp_path: Path, make: Callable[[Path], Path], reason: str, advice: str, nothing_left: None
 ) -> None:
     directory = make(tmp_path)
     before = contents(directory)
@@ -256,7 +256,7 @@ def test_an_unusable_data_directory_is_refused_and_left_unchanged(
     with pytest.raises(StorageError, match=re.escape(reason)):
         ClusterSupervisor.start(Config(node_id="n1", bootstrap=True, **chosen))
     said = refused("--id", "n1", "--bootstrap", *flags(chosen))
-    assert reason in said and str(directory) in said and "remedy" in said, said
+    assert reason in said and str(directory) in said and advice in said, said
     assert contents(directory) == before, "a refused directory is unchanged"
     works(Config(node_id="n1", bootstrap=True, **(chosen | {"data_dir": str(tmp_path / "new")})))
 

@@ -40,7 +40,7 @@ def test_paths_inside_the_directory(tmp_path: Path) -> None:
 
 def test_second_open_is_refused_with_the_process_id_until_the_first_closes(tmp_path: Path) -> None:
     directory = DataDir.open(tmp_path, "n1")
-    with pytest.raises(StorageError, match=rf"data_dir=.*in use by process {os.getpid()}.*remedy"):
+    with pytest.raises(StorageError, match=rf"data_dir=.*in use by process {os.getpid()}\. Stop that process"):
         DataDir.open(tmp_path, "n1")
     directory.close()
     directory.close()
@@ -66,7 +66,7 @@ def test_lock_is_released_when_its_process_dies_even_with_a_forked_child(tmp_pat
         assert holder.stdout is not None
         child = int(holder.stdout.readline())
         try:
-            with pytest.raises(StorageError, match=rf"in use by process {holder.pid};"):
+            with pytest.raises(StorageError, match=rf"in use by process {holder.pid}\. Stop that process"):
                 DataDir.open(tmp_path, "n1")
             holder.send_signal(signal.SIGKILL)
             holder.wait()
@@ -79,14 +79,14 @@ def test_lock_is_released_when_its_process_dies_even_with_a_forked_child(tmp_pat
 
 def test_directory_of_another_node_is_refused(tmp_path: Path) -> None:
     DataDir.open(tmp_path, "n1").close()
-    with pytest.raises(StorageError, match=r"node_id='n2'.*belongs to node 'n1'.*remedy"):
+    with pytest.raises(StorageError, match=r"node_id='n2'.*belongs to node 'n1'\. Start the node as 'n1'"):
         DataDir.open(tmp_path, "n2")
     DataDir.open(tmp_path, "n1").close()
 
 
 def test_directory_with_other_files_is_refused_and_not_changed(tmp_path: Path) -> None:
     (tmp_path / "holiday.jpg").write_bytes(b"beach")
-    with pytest.raises(StorageError, match=r"data_dir=.*holiday.jpg.*nothing was changed; remedy"):
+    with pytest.raises(StorageError, match=r"data_dir=.*holiday.jpg.*nothing was changed\. Name an empty or a new directory"):
         DataDir.open(tmp_path, "n1")
     assert [path.name for path in tmp_path.iterdir()] == ["holiday.jpg"]
 
@@ -102,8 +102,8 @@ def test_new_file_system_and_interrupted_creation_count_as_empty(tmp_path: Path)
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ('{"format":2}', r"format 2 is newer.*remedy"),
-        ('{"format":1,"node_id":"n1"', r"node\.json is damaged.*remedy"),
+        ('{"format":2}', r"format 2 is newer.*\. Run the newer version"),
+        ('{"format":1,"node_id":"n1"', r"node\.json is damaged.*\. Restore node\.json from a backup"),
         ('{"format":1,"node_id":"n1"}', r"node\.json is damaged"),
         ('{"format":"1","node_id":"n1","incarnation_id":"a","created":"x"}', r"node\.json is damaged"),
         ("[]", r"node\.json is damaged"),
@@ -129,14 +129,14 @@ def test_unknown_keys_in_node_json_are_kept(tmp_path: Path) -> None:
 def test_path_of_a_file_or_below_a_file_is_refused(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     for path in (tmp_path / "file", tmp_path / "file" / "below"):
-        with pytest.raises(StorageError, match=r"data_dir=.*is not a directory; remedy"):
+        with pytest.raises(StorageError, match=r"data_dir=.*is not a directory\. Name an existing or a new directory"):
             DataDir.open(path, "n1")
 
 
 def test_directory_that_cannot_be_created_is_refused(tmp_path: Path) -> None:
     if not Path("/proc/self").exists():
         pytest.skip("needs /proc, where not even root can make a directory")
-    with pytest.raises(StorageError, match=r"data_dir='/proc/n1'.*not writable.*remedy"):
+    with pytest.raises(StorageError, match=r"data_dir='/proc/n1'.*not writable.*\. Run this as the user of the directory"):
         DataDir.open("/proc/n1", "n1")
 
 
@@ -144,7 +144,7 @@ def test_read_only_directory_is_refused(tmp_path: Path) -> None:
     if os.geteuid() == 0:
         pytest.skip("permission bits do not stop root")
     tmp_path.chmod(0o500)
-    with pytest.raises(StorageError, match=r"not writable.*remedy"):
+    with pytest.raises(StorageError, match=r"not writable.*\. Run this as the user of the directory"):
         DataDir.open(tmp_path, "n1")
 
 
@@ -161,7 +161,7 @@ def of_another_user(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_directory_of_another_user_is_refused_with_the_chown_command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     of_another_user(tmp_path, monkeypatch)
-    with pytest.raises(StorageError, match=r"data_dir=.*belongs to user .*remedy: run this as .* or run `chown -R \d+ /"):
+    with pytest.raises(StorageError, match=r"data_dir=.*belongs to user .*\. To fix this, run this as .* or run `chown -R \d+ /"):
         DataDir.open(tmp_path, "n1")
     assert list(tmp_path.iterdir()) == []
 
@@ -170,7 +170,7 @@ def test_directory_of_another_user_is_refused_with_the_chown_command(tmp_path: P
 def test_world_writable_directory_is_refused_with_the_chmod_command(tmp_path: Path, mode: int) -> None:
     tmp_path.chmod(mode)
     with pytest.raises(
-        StorageError, match=r"every user of this machine can write there; remedy: run `chmod o-w (?P<path>/\S+)`"
+        StorageError, match=r"every user of this machine can write there\. To fix this, run `chmod o-w (?P<path>/\S+)`"
     ) as refused:
         DataDir.open(tmp_path, "n1")
     command = str(refused.value).partition("`")[2].partition("`")[0]
@@ -186,7 +186,7 @@ def test_group_of_this_process_may_have_write_access(tmp_path: Path, monkeypatch
     monkeypatch.setattr(os, "getgroups", lambda: [group])
     DataDir.open(tmp_path, "n1").close()
     monkeypatch.setattr(os, "getgroups", list)
-    with pytest.raises(StorageError, match=r"the group \d+ can write there.*remedy: run `chmod g-w /"):
+    with pytest.raises(StorageError, match=r"the group \d+ can write there.*\. To fix this, run `chmod g-w /"):
         DataDir.open(tmp_path, "n1")
 
 
@@ -218,6 +218,6 @@ def test_buffer_in_another_directory_belongs_to_the_same_node(tmp_path: Path) ->
     buffer.close()
     directory.close()
     stranger = DataDir.open(tmp_path / "n2", "n2")
-    with pytest.raises(StorageError, match=r"node_id 'n1', but this node has 'n2'.*remedy"):
+    with pytest.raises(StorageError, match=r"node_id 'n1', but this node has 'n2'\. Give each node its own directory"):
         LmdbBuffer.open(elsewhere, stranger.identity)
     stranger.close()

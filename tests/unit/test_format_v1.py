@@ -79,7 +79,7 @@ def test_buffer_keeps_its_content(directory: Path, given: Content) -> None:
 
 def test_read_only_open_of_an_old_directory_says_to_start_the_node(tmp_path: Path, given: Content) -> None:
     shutil.copytree(HERE / "buffer", tmp_path / "buffer")
-    with pytest.raises(StorageError, match="written by an earlier version and has no table 'blocks' yet; remedy: start the node once"):
+    with pytest.raises(StorageError, match=r"written by an earlier version and has no table 'blocks' yet\. Start the node once"):
         LmdbBuffer.open_read_only(tmp_path / "buffer", given.identity)
     LmdbBuffer.open(tmp_path / "buffer", given.identity).close()
     LmdbBuffer.open_read_only(tmp_path / "buffer", given.identity).close()

@@ -210,14 +210,14 @@ def test_failed_write_is_reported(tmp_path) -> None:
     file = QuorumFile(tmp_path / "gone" / "quorum.json", failed=errors.append)
     file.keep(cluster="c1")
     file.close()
-    assert "cannot be written: No such file or directory; remedy" in str(errors[0])
+    assert "cannot be written: No such file or directory. Check that file system" in str(errors[0])
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", '{"format": 2}', '{"format": 1, "cluster": 1, "directories": {}, "founder": ""}'])
 def test_invalid_quorum_file_is_refused_with_a_remedy(tmp_path, text: str) -> None:
     path = tmp_path / "quorum.json"
     path.write_text(text)
-    with pytest.raises(StorageError, match="remedy"):
+    with pytest.raises(StorageError, match="If this node has a Raft log, delete the file"):
         QuorumFile(path)
 
 

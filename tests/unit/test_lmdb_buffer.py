@@ -109,7 +109,7 @@ def test_flipped_bit_is_found_in_every_table(tmp_path: Path, database: str) -> N
         finally:
             opened.close()
 
-    with pytest.raises(StorageError, match=r"buffer.*damaged.*remedy"):
+    with pytest.raises(StorageError, match=r"buffer.*damaged\. To repair it, start the node again"):
         use()
 
 

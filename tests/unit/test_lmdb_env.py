@@ -43,7 +43,7 @@ def test_file_of_the_newer_engine_is_refused(tmp_path: Path) -> None:
         lmdb.open(str(tmp_path / "raft"), lib_version=1).close()
     except lmdb.Error:
         pytest.skip("this build of py-lmdb lacks the newer engine")
-    with pytest.raises(StorageError, match=r"cannot be opened.*remedy"):
+    with pytest.raises(StorageError, match=r"cannot be opened.*\. To repair it, start the node again"):
         LmdbLog.open(tmp_path / "raft", ME)
 
 

@@ -105,7 +105,7 @@ def test_flipped_bit_anywhere_in_an_entry_is_found(tmp_path: Path, place: int) -
     tamper(tmp_path / "raft", flip)
     log = LmdbLog.open(tmp_path / "raft", ME)
     for read in (lambda: log.term(3), lambda: log.entries(1, 5, UNBOUNDED)):
-        with pytest.raises(StorageError, match=r"entry 3.*damaged.*remedy") as raised:
+        with pytest.raises(StorageError, match=r"entry 3.*damaged\. To repair it, start the node again") as raised:
             read()
         assert str(tmp_path / "raft" / "data.mdb") in str(raised.value)
     assert [entry.index for entry in log.entries(1, 2, UNBOUNDED)] == [1, 2], "intact entries can still be read"
@@ -176,7 +176,7 @@ def test_newer_format_is_refused(tmp_path: Path) -> None:
     body = struct.pack(">I", 2) + b"coterie raft log"
     sealed = struct.pack(">I", zlib.crc32(b"format" + body)) + body
     tamper(tmp_path / "raft", lambda transaction, meta: transaction.put(b"format", sealed, db=meta), b"meta")
-    with pytest.raises(StorageError, match=r"format 2 is newer.*remedy"):
+    with pytest.raises(StorageError, match=r"format 2 is newer.*\. Run the newer version"):
         LmdbLog.open(tmp_path / "raft", ME)
 
 
@@ -214,7 +214,7 @@ def test_failed_write_stops_later_writes_but_not_reads(tmp_path: Path, monkeypat
     log.append([command(1)])
     with monkeypatch.context() as patch:
         patch.setattr(LmdbEnvironment, "_grow", _refuse)
-        with pytest.raises(StorageError, match=r"writing failed.*No space left.*remedy: free space"):
+        with pytest.raises(StorageError, match=r"writing failed.*No space left.*\. Free space"):
             log.append([command(2, data=b"x" * (1 << 18))], HardState(7, "n7"))
     with pytest.raises(StorageError, match="earlier write failed"):
         log.append([command(2)])
