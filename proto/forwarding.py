@@ -85,7 +85,9 @@ def decode_forward(data: bytes) -> Forward:
         raise WireError(f"forward: {len(data)} bytes are too few for a batch")
     form, flags, epoch, wait = _HEAD.unpack_from(data)
     if form not in (FORMAT, SHARED) or flags > _EARLY:
-        raise WireError(f"forward: format {form}, flags {flags}; this version supports only format {FORMAT} and flag {_EARLY}")
+        raise WireError(
+            f"forward: format {form}, flags {flags}; this version supports only the formats {FORMAT} and {SHARED}, and flag {_EARLY}"
+        )
     return Forward(decode_batch(data[_HEAD.size :], MAX_HEADERS), bool(flags & _EARLY), epoch, wait / 1000)
 
 

@@ -34,6 +34,7 @@ MAX_TIME: Final = (1 << 63) - 1
 EntryKind = Literal["batch", "roster", "topics", "unknown"]
 Record = Any  # bytes, or [bytes, str | None, dict[str, str] | None]
 
+_READABLE: Final = f"this version can read batches of the formats 1, {TIMED} and {SHARED}"
 _ONE_BATCH: Final = bytes((0x92, 1))  # how an entry of format 1 with one batch begins
 _ARRAY16: Final = struct.Struct(">BHB")
 _PLAIN: Final = {bytes}
@@ -129,9 +130,9 @@ def decode_patiently(data: bytes) -> tuple[int | None, list[Batch]]:
         length = head.read_array_header()
         form = head.unpack() if length else None
         if form.__class__ is not int or form < 1:
-            raise WireError(f"record batch: format {brief(form, 40)}; this version can read 1 to {TIMED}")
+            raise WireError(f"record batch: format {brief(form, 40)}; {_READABLE}")
         if form > TIMED and form != SHARED:
-            raise UnknownFormat(f"format {form}; this version can read batches of the formats 1, {TIMED} and {SHARED}")
+            raise UnknownFormat(f"format {form}; {_READABLE}")
         timed = form >= TIMED
         if length < 2 + timed:
             raise WireError("record batch: the entry contains no batch")

@@ -176,3 +176,14 @@ def test_response_survives_encoding_and_decoding(index, first_seq, duplicates):
 def test_malformed_response_is_refused(value):
     with pytest.raises(WireError):
         decode_answer(msgpack.packb(value))
+
+
+def test_error_about_an_invalid_format_lists_all_formats_of_batches() -> None:
+    with pytest.raises(WireError, match="format 0; this version can read batches of the formats 1, 2 and 4"):
+        decode_timed(b"\x92\x00\x90")
+
+
+def test_error_about_a_forward_lists_all_its_formats() -> None:
+    forward = encode_forward(encode_batch("orders", 0, [b"42"]).data, False, 0, 0.0)
+    with pytest.raises(WireError, match="forward: format 9, flags 0; this version supports only the formats 1 and 3, and flag 1"):
+        decode_forward(b"\x09" + forward[1:])
