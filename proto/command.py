@@ -24,7 +24,6 @@ CHANNELS: Final = (COMMANDS_TOPIC, STATE_TOPIC)  # applications cannot publish t
 FORMAT: Final = 1
 ORIGIN_BYTES: Final = 8
 MAX_NUMBER: Final = (1 << 63) - 1
-OVERHEAD: Final = 2 * MAX_NAME + 64  # the maximum number of bytes that the encoding adds to the data
 _SHAPE: Final = "command: must be [format, op, data, origin, ticket], optionally followed by session and number"
 
 

@@ -196,26 +196,10 @@ class ChannelPool:
             for key in idle:  # remove all of them before any is closed, which takes a while, so that no new call uses them
                 del self._channels[key]
         for entry in idle.values():
-            self._close_dropped(entry)
-
-    def drop(self, address: str) -> None:
-        """Close the channel to `address`, because the node there has left or failed.
-
-        Cancels the open calls on the channel.
-        """
-        self._drop((address, node_at(address)))
-
-    def _drop(self, key: tuple[str, str]) -> None:
-        with self._lock:
-            entry = self._channels.pop(key, None)
-        if entry is not None:
-            self._close_dropped(entry)
-
-    def _close_dropped(self, entry: _Channel) -> None:
-        entry.close()
-        if self._observer is not None:
-            self._observer.evicted()
-            self._observer.active(len(self._channels))
+            entry.close()
+            if self._observer is not None:
+                self._observer.evicted()
+                self._observer.active(len(self._channels))
 
     def close(self) -> None:
         """Close all channels. Open calls end with the status CANCELLED."""

@@ -29,7 +29,7 @@ from coterie.transport.tls import HANDSHAKE_TIMEOUT, Tls, explain
 
 MAX_CONNECTIONS: Final = 1024
 HEAD_TIMEOUT: Final = 15.0  # seconds that a client may take to send the head of a request
-BODY_TIMEOUT: Final = 15.0
+BODY_TIMEOUT: Final = 15.0  # seconds that a body may wait for its turn, and then again take to arrive
 BODY_BYTES: Final = 64 << 20  # total size of the large bodies that can arrive at the same time
 SMALL_BODY: Final = 64 << 10  # bytes; smaller bodies never wait
 KEEP_ALIVE: Final = 75
@@ -80,11 +80,10 @@ class Bodies:
 
     Args:
         limit: The maximum size of a body, in bytes.
-        timeout: The maximum number of seconds that a body waits for its turn, and then again that it takes to arrive.
     """
 
-    def __init__(self, limit: int, timeout: float = BODY_TIMEOUT) -> None:
-        self._limit, self._timeout = limit, timeout
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
         self._turns = asyncio.Semaphore(max(2, BODY_BYTES // limit))
 
     @contextlib.asynccontextmanager
@@ -108,10 +107,10 @@ class Bodies:
             yield await self._read(receive)
             return
         try:
-            async with asyncio.timeout(self._timeout):
+            async with asyncio.timeout(BODY_TIMEOUT):
                 await self._turns.acquire()
         except TimeoutError:
-            raise BodiesFull(f"too many large requests at the same time: none of them finished within {self._timeout} s") from None
+            raise BodiesFull(f"too many large requests at the same time: none of them finished within {BODY_TIMEOUT} s") from None
         try:
             yield await self._read(receive)
         finally:
@@ -121,7 +120,7 @@ class Bodies:
         chunks: list[bytes] = []
         size = 0
         try:
-            async with asyncio.timeout(self._timeout):
+            async with asyncio.timeout(BODY_TIMEOUT):
                 while True:
                     message = await receive()
                     if message["type"] != "http.request":
@@ -134,7 +133,7 @@ class Bodies:
                     if not message.get("more_body", False):
                         return b"".join(chunks)
         except TimeoutError:
-            raise BodyTooSlow(f"the body did not arrive within {self._timeout} s") from None
+            raise BodyTooSlow(f"the body did not arrive within {BODY_TIMEOUT} s") from None
 
 
 class HttpServer:

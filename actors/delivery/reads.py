@@ -250,12 +250,11 @@ class Reads(Actor[Read | Traced | Topology | SetHandler]):
 
     def on_receive(self, message: Any) -> Any:
         kind = message.__class__
-        if self.reply_to is None and isinstance(message, (Read, Traced)):
-            return None  # sent with `tell`, so nobody needs the answer, and an error would restart this actor
-        if isinstance(message, Read):
-            return self._read(message, None)
-        if kind is Traced:
-            return self._read(message.message, message.context)
+        if isinstance(message, (Read, Traced)):
+            if self.reply_to is None:
+                return None  # sent with `tell`, so nobody needs the answer, and an error would restart this actor
+            read, trace = (message.message, message.context) if isinstance(message, Traced) else (message, None)
+            return self._read(read, trace, self.reply_to)
         if kind is Topology:
             self._set_topology(message)
         elif kind is SetHandler:
@@ -300,7 +299,7 @@ class Reads(Actor[Read | Traced | Topology | SetHandler]):
         self._queue.close(NoQuorum("the actor that forwards reads crashed and was restarted; nothing was read"))
         self._questions, self._batch = {}, None
 
-    def _read(self, message: Read, trace: Any) -> Any:
+    def _read(self, message: Read, trace: Any, reply: LightFuture) -> Any:
         kind, op = message.consistency, message.op
         if kind is None or kind not in KINDS:
             raise InvalidRequest(
@@ -314,9 +313,8 @@ class Reads(Actor[Read | Traced | Topology | SetHandler]):
             raise InvalidRequest(
                 f"op={op!r}: a read with a consistency needs a handler on {self.node!r}, but none is registered; register one"
             )
-        if self.reply_to is not None:  # a read sent with `tell` has no caller to answer
-            self._queue.add(Asked(kind, op, data, trace, self.reply_to, time.monotonic() + timeout))
-            self.counters[kind] += 1
+        self._queue.add(Asked(kind, op, data, trace, reply, time.monotonic() + timeout))
+        self.counters[kind] += 1
         return LATER
 
     # -- asking the leader -------------------------------------------------------------------------------------------

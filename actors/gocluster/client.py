@@ -21,8 +21,6 @@ from coterie.proto.errors import WireError
 from coterie.proto.generated import cluster_pb2 as cluster
 from coterie.transport.grpc_client import Answer, ChannelPool
 
-__all__ = ["ForeignClient"]
-
 
 class ForeignClient(NodeClient):
     """Sends requests to the management API of go-cluster nodes.

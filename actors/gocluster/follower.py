@@ -11,18 +11,17 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import Any, ClassVar, Final, Protocol
+from typing import Any, ClassVar, Final
 
 import pykka
 
 from coterie.actors.errors import describe
+from coterie.actors.gocluster.client import ForeignClient
 from coterie.actors.handler import Deliver, Delivered, SetHandler
 from coterie.actors.replication.messages import LinkClosed, Topology
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.runtime import Actor, Crash, LightFuture
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
-
-__all__ = ["FROM", "ForeignFollower", "ForeignLink", "Taken"]
 
 FROM: Final = "go-cluster"  # header of a record from a go-cluster leader: "<leader> <term> <seq>"
 # Bytes that may wait for the handler. Above this limit the stream is closed, and the leader sends the records again later.
@@ -35,27 +34,6 @@ PATIENCE: Final = 2.0  # seconds to wait for an answer
 
 LeaderReported = Callable[[int, str], object]  # (term, leader id); the id is "" if there is no leader
 _NOBODY: Final = ("", 0)
-
-
-class ForeignLink(Protocol):
-    """Sends requests to go-cluster nodes.
-
-    No method blocks. Callbacks may run in any thread.
-    """
-
-    def subscribe(
-        self, address: str, on_record: Callable[[str, bytes, int], object], on_closed: Callable[[Exception | None], object]
-    ) -> Any:
-        """Subscribe to a leader's records.
-
-        Returns:
-            An object with `close()`, or None if there is no connection now.
-        """
-
-    def ack(self, address: str, subscriber: str, topic: str, seq: int, timeout: float) -> LightFuture: ...
-
-    def status(self, address: str, timeout: float) -> LightFuture:
-        """Return a future with a ClusterStatus."""
 
 
 class Taken:
@@ -116,7 +94,7 @@ class ForeignFollower(Actor[Topology | SetHandler | LinkClosed | _Record]):
     def __init__(
         self,
         node: str,
-        link: ForeignLink,
+        link: ForeignClient,
         reported: LeaderReported,
         *,
         retry: float = 1.5,

@@ -23,7 +23,6 @@ from coterie.transport.tls import Tls, TlsState
 if TYPE_CHECKING:
     from grpclib.client import Channel
 
-__all__ = ["JsonChannels", "JsonStream"]
 
 IDLE_AFTER: Final = 300.0  # seconds after which an unused channel is closed
 JOIN_TIMEOUT: Final = 2.0  # seconds to wait for the thread of the event loop

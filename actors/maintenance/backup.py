@@ -18,7 +18,7 @@ import attrs
 
 from coterie import __version__
 from coterie.actors.disk.data_dir import HANDLERS_FILE, keep_owner, make_directory, new_node_directory
-from coterie.actors.disk.lmdb_env import HARMLESS, Identity
+from coterie.actors.disk.lmdb_env import HARMLESS
 from coterie.actors.errors import StorageError
 from coterie.actors.maintenance.configuration import forced_entries, forced_state
 from coterie.actors.maintenance.findings import Tell
@@ -138,9 +138,8 @@ def verify(stream: IO[bytes]) -> Verified:
 
 @attrs.define(frozen=True)
 class Restored:
-    """Describes the new data directory."""
+    """The log of the new data directory."""
 
-    identity: Identity
     first_index: int
     last_index: int
     term: int
@@ -194,7 +193,7 @@ def restore(
         kept.cut({topic: next_seq for topic, (next_seq, _) in verified.content.topics.items()})
         keep_owner(where)
         undo.pop_all()
-        return Restored(identity, header.applied[0] + 1, new[-1].index, new[-1].term)
+        return Restored(header.applied[0] + 1, new[-1].index, new[-1].term)
 
 
 def _positions(verified: Verified, keep_cursors: bool) -> BufferWrite:

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from fnmatch import fnmatchcase
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
 import attrs
 
@@ -589,26 +589,6 @@ class Tail:
         return records
 
 
-class RecordSource(Protocol):
-    """Provides the records for one subscriber."""
-
-    @property
-    def reason(self) -> CoterieError | None:
-        """Why the stream has ended."""
-
-    def take(self, timeout: float) -> Sequence[tuple[str, bytes, int]] | None:
-        """Return the next (topic, data, seq), in order.
-
-        Returns an empty sequence after `timeout` seconds without a record, and None at the end.
-        """
-
-    def close(self) -> None:
-        """End the stream after the subscriber has disconnected.
-
-        Wakes the thread that waits in `take`.
-        """
-
-
 @attrs.define(frozen=True)
 class ReplicationPorts:
     """The functions that do the work of the service.
@@ -623,7 +603,7 @@ class ReplicationPorts:
         tail(pattern, first): Returns the records for an operator, see `Tail`.
     """
 
-    subscribe: Callable[[str], RecordSource] = refuse
+    subscribe: Callable[[str], Subscription] = refuse
     ack: Callable[[str, str, int, bool], object] = refuse
     is_member: Callable[[str], bool] = lambda node_id: False
     tail: Callable[[str, int | None], Tail] = refuse

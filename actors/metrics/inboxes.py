@@ -19,8 +19,6 @@ from pykka.messages import ProxyGetAttr
 
 from coterie.actors.metrics.views import gauge_family
 
-__all__ = ["Inboxes"]
-
 _QUESTION: Final = ProxyGetAttr(attr_path=("actor_urn",))
 
 

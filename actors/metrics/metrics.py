@@ -23,8 +23,6 @@ from coterie.actors.metrics.views import Views
 from coterie.actors.raft.messages import DiskTimes, RaftView
 from coterie.actors.replication.messages import ReplicationView
 
-__all__ = ["SAMPLE_EVERY", "ChannelMetrics", "Metrics"]
-
 SAMPLE_EVERY: Final = 1.0  # seconds between samples of the inboxes
 
 

@@ -15,8 +15,6 @@ from prometheus_client.core import Metric
 from coterie.actors.metrics.views import Row, counter_family, gauge_family
 from coterie.transport.logs import Log
 
-__all__ = ["MOST_ENTRIES", "MOST_TOPICS", "OTHERS", "MemberProgress", "TopicLabels"]
-
 OTHERS: Final = "(other topics)"
 MOST_TOPICS: Final = 256  # number of topics with their own label, by default
 MOST_ENTRIES: Final = 32_768  # a member has up to two entries per topic; they are limited because any client may acknowledge under any name

@@ -18,8 +18,6 @@ from coterie.actors.metrics.peers import MOST_TOPICS, OTHERS, MemberProgress, To
 from coterie.actors.metrics.views import counter_family, gauge_family
 from coterie.actors.replication.metrics import ReplicationMetrics
 
-__all__ = ["LATENCY_BUCKETS", "ReplicationSeries"]
-
 LATENCY_BUCKETS: Final = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0)
 OUTCOMES: Final = ("published", "refused", "unknown", "not_delivered")
 MOST_REASONS: Final = 50  # each reason is a series, and other nodes can send new reasons

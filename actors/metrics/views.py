@@ -14,8 +14,6 @@ from prometheus_client.registry import Collector
 from coterie.actors.membership.messages import MembershipView
 from coterie.actors.raft.messages import RaftView
 
-__all__ = ["Row", "Views", "counter_family", "gauge_family", "packets_dropped"]
-
 ROLES: Final = ("follower", "pre-candidate", "candidate", "leader")
 STATES: Final = ("alive", "suspect", "failed", "left")
 LEVEL: Final = " now"  # a counter whose name ends with this text is a gauge

@@ -17,7 +17,7 @@ from coterie.actors.handler import StateFile
 from coterie.actors.management.client import AckStream, NodeClient
 from coterie.actors.management.messages import StateReach, WholeState
 from coterie.actors.management.node_api import Kept, NodePorts, State, refused
-from coterie.actors.management.subscriptions import RecordSource, ReplicationPorts, Tail
+from coterie.actors.management.subscriptions import ReplicationPorts, Subscription, Tail
 from coterie.actors.node.positions import KeptPositions, RemotePositions
 from coterie.actors.node.replication import PeerLinks, Replication
 from coterie.actors.raft.log import RaftLog
@@ -256,7 +256,7 @@ class Peers:
             raise InvalidRequest(f"nodeId={node_id!r}: a node of this cluster has this name; subscribe under another name")
         return replication
 
-    def _subscribe(self, node_id: str) -> RecordSource:
+    def _subscribe(self, node_id: str) -> Subscription:
         return self._for_subscriber(node_id).subscriptions.open(node_id)
 
     def _ack(self, node_id: str, topic: str, seq: int, forwarded: bool) -> None:
