@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple, Protocol
 
+import attrs
 import grpc
 
 from coterie.transport.addresses import node_at
@@ -76,16 +77,14 @@ class ChannelObserver(Protocol):
     def active(self, channels: int) -> None: ...
 
 
+@attrs.define(eq=False)
 class _Channel:
-    __slots__ = ("channel", "in_use", "last_used", "retired", "state", "tunnel")
-
-    def __init__(self, channel: grpc.Channel, now: float, state: TlsState | None = None, tunnel: TlsTunnel | None = None) -> None:
-        self.channel = channel
-        self.tunnel = tunnel
-        self.state = state
-        self.retired = False  # another channel has replaced this channel, which closes after its last call
-        self.in_use = 0
-        self.last_used = now
+    channel: grpc.Channel
+    last_used: float
+    state: TlsState | None = None
+    tunnel: TlsTunnel | None = None
+    retired: bool = False  # another channel has replaced this channel, which closes after its last call
+    in_use: int = 0
 
     def close(self) -> None:
         self.channel.close()

@@ -50,14 +50,8 @@ class AckSender:
         self.acked = acked
         self.others: list[tuple[str, Mapping[str, int]]] = []  # (pattern of topics, `acked`) of this node's other handlers
         self.troubles_changed = False
-        self._node, self._retry, self._batch, self._to_subscriber, self._send, self._troubles = (
-            node,
-            retry,
-            batch,
-            to_subscriber,
-            send,
-            troubles,
-        )
+        self._node, self._retry, self._batch = node, retry, batch
+        self._to_subscriber, self._send, self._troubles = to_subscriber, send, troubles
         self._leader, self._term = "", 0
         self._changed: dict[str, int] = {}
         self._unsent = 0  # records in `_changed`

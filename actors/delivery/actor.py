@@ -96,59 +96,42 @@ class CommandsMoved:
     counters: dict[str, int]
 
 
+@attrs.define(eq=False)
 class FollowRecords:
-    """Subscribes an `AdditionalDelivery` to the main `Delivery`'s record messages.
+    """Subscribes an `AdditionalDelivery` to the main `Delivery`'s record messages."""
 
-    Attributes:
-        topics: A pattern. The messages omit other topics.
-        acked: {topic: last acknowledged record} of the additional handler. None if the leader need not wait for that handler.
-    """
-
-    __slots__ = ("acked", "delivery", "topics")
-
-    def __init__(self, delivery: Ref[Any], topics: str, acked: dict[str, int] | None) -> None:
-        self.delivery, self.topics, self.acked = delivery, topics, acked
+    delivery: Ref[Any]
+    topics: str  # a pattern; the messages omit other topics
+    acked: dict[str, int] | None  # {topic: last record that the handler acknowledged}; None if the leader need not wait for it
 
 
+@attrs.define(eq=False)
 class Followed:
-    """The answer to `FollowRecords`, with {topic: last record so far} in `ends`."""
+    """The answer to `FollowRecords`."""
 
-    __slots__ = ("ends", "topology")
-
-    def __init__(self, ends: dict[str, int], topology: Topology) -> None:
-        self.ends, self.topology = ends, topology
+    ends: dict[str, int]  # {topic: last record so far}
+    topology: Topology
 
 
+@attrs.define(eq=False)
 class OldRecords:
     """Marks the records that existed when this node first found the leader.
 
     These records can still arrive. Handlers that begin `now` don't get them.
-
-    Attributes:
-        index: Index of the last log entry.
-        seqs: {topic: last record}. A node outside the quorum uses this instead of `index`.
     """
 
-    __slots__ = ("index", "seqs")
-
-    def __init__(self, index: int, seqs: Mapping[str, int]) -> None:
-        self.index, self.seqs = index, seqs
+    index: int  # of the last log entry
+    seqs: Mapping[str, int]  # {topic: last record}; a node outside the quorum uses this instead of `index`
 
 
+@attrs.define(eq=False)
 class OthersAcknowledged:
-    """Another handler of this node has made progress, or has failed.
+    """Another handler of this node has made progress, or has failed."""
 
-    Attributes:
-        delivery: The urn of its actor.
-        topics: Topics in which it has acknowledged records.
-        announce: It has taken acknowledgements back.
-        view: Its failures, and the gaps since the last view. None: nothing has changed.
-    """
-
-    __slots__ = ("announce", "delivery", "topics", "view")
-
-    def __init__(self, delivery: str, topics: tuple[str, ...], announce: bool, view: DeliveryView | None) -> None:
-        self.delivery, self.topics, self.announce, self.view = delivery, topics, announce, view
+    delivery: str  # the urn of its actor
+    topics: tuple[str, ...]  # topics in which it has acknowledged records
+    announce: bool  # whether it has taken acknowledgements back
+    view: DeliveryView | None  # its failures, and the gaps since the last view; None if nothing has changed
 
 
 class HandlerPositions(Protocol):

@@ -142,14 +142,8 @@ class Letters:
     ) -> None:
         self.limit, self.topic = limit, topic
         self.seen: dict[str, int] = {}  # {topic of the original records: number of dead letters in the log}
-        self._node, self._handler, self._retry, self._publish, self._when_done, self._written = (
-            node,
-            handler,
-            retry,
-            publish,
-            when_done,
-            written,
-        )
+        self._node, self._handler, self._retry = node, handler, retry
+        self._publish, self._when_done, self._written = publish, when_done, written
         self._pending: dict[str, _PendingLetter] = {}
 
     def holds(self, topic: str) -> bool:

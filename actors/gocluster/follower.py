@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, ClassVar, Final
 
+import attrs
 import pykka
 
 from coterie.actors.errors import describe
@@ -66,12 +67,13 @@ class Taken:
         self._seen.discard(seq)
 
 
+@attrs.define(eq=False)
 class _Record:
-    __slots__ = ("data", "seq", "stream", "taken", "topic")
-
-    def __init__(self, stream: int, topic: str, data: bytes, seq: int) -> None:
-        self.stream, self.topic, self.data, self.seq = stream, topic, data, seq
-        self.taken: Taken | None = None
+    stream: int
+    topic: str
+    data: bytes
+    seq: int
+    taken: Taken | None = None
 
     def forget(self) -> None:
         if self.taken is not None:

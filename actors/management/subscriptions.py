@@ -45,22 +45,14 @@ class SentRecord(NamedTuple):
     seq: int
 
 
+@attrs.define(eq=False)
 class _Subscriber:
-    """The position of a named subscriber.
+    """The position of a named subscriber."""
 
-    Attributes:
-        acked: {topic: seq of the last acknowledged record}. The subscriber has also received all earlier records.
-        gone: When its last stream ended.
-        shown: Whether the metrics contain the subscriber.
-    """
-
-    __slots__ = ("acked", "gone", "shown", "stream")
-
-    def __init__(self, now: float) -> None:
-        self.acked: dict[str, int] = {}
-        self.stream: Subscription | None = None
-        self.gone: float = now
-        self.shown = False
+    gone: float  # when its last stream ended
+    acked: dict[str, int] = attrs.field(factory=dict)  # {topic: seq up to which it has acknowledged all records}
+    stream: Subscription | None = None
+    shown: bool = False  # whether the metrics contain the subscriber
 
 
 class Subscriptions:

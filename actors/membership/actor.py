@@ -47,11 +47,10 @@ CONFLICT_SHOWN: Final = 60.0  # seconds until a conflict is no longer shown, if 
 OnChange = Callable[[MembershipView, MembershipEvent | None], None]
 
 
+@attrs.define(eq=False)
 class _Packet:
-    __slots__ = ("messages", "source")
-
-    def __init__(self, messages: tuple[Message, ...], source: tuple[str, int]) -> None:
-        self.messages, self.source = messages, source
+    messages: tuple[Message, ...]
+    source: tuple[str, int]
 
 
 MembershipMessage = SetMeta | GetMembership | LeaveGossip | _Packet | PushPull | Result

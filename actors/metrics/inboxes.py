@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final
 
+import attrs
 import pykka
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
@@ -22,20 +23,14 @@ from coterie.actors.metrics.views import gauge_family
 _QUESTION: Final = ProxyGetAttr(attr_path=("actor_urn",))
 
 
+@attrs.define(eq=False)
 class _Sample:
-    """The latest sample of one actor.
+    """The latest sample of one actor."""
 
-    Attributes:
-        sent: When the sample was sent, None once it is answered.
-        age: Seconds that the last answer took.
-    """
-
-    __slots__ = ("age", "concern", "ref", "sent")
-
-    def __init__(self, concern: str, ref: Any) -> None:
-        self.concern, self.ref = concern, ref
-        self.sent: float | None = None
-        self.age: float | None = None
+    concern: str
+    ref: Any
+    sent: float | None = None  # when the sample was sent, None once it is answered
+    age: float | None = None  # seconds that the last answer took
 
 
 class Inboxes(Collector):

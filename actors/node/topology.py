@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 
+import attrs
+
 from coterie.actors.membership.messages import MembershipView
 from coterie.actors.messages import RosterMember
 from coterie.actors.raft.messages import RaftView, ServerView
@@ -124,6 +126,7 @@ def _voter(server: ServerView, membership: MembershipView) -> RosterMember:
     return RosterMember(server.id, known.addr, {key: value for key, value in known.meta.items() if key not in TRANSIENT})
 
 
+@attrs.define(eq=False)
 class Observed:
     """The latest views of Raft and gossip, and the last `Topology` that was sent.
 
@@ -134,16 +137,13 @@ class Observed:
         reported, stalled, removed: See the function `topology`.
     """
 
-    __slots__ = ("me", "membership", "raft", "removed", "reported", "stalled", "topology")
-
-    def __init__(self, me: str) -> None:
-        self.me = me
-        self.raft = RaftView()
-        self.membership = MembershipView()
-        self.topology = Topology()
-        self.reported = (0, "")
-        self.stalled = False
-        self.removed = False
+    me: str
+    raft: RaftView = attrs.field(factory=RaftView)
+    membership: MembershipView = attrs.field(factory=MembershipView)
+    topology: Topology = attrs.field(factory=Topology)
+    reported: tuple[int, str] = (0, "")
+    stalled: bool = False
+    removed: bool = False
 
     def latest_topology(self) -> Topology:
         """Return the topology according to the latest views."""
