@@ -18,7 +18,7 @@ from coterie.actors.management.access import ON_BEHALF_OF
 from coterie.actors.management.failures import from_answer, from_failure
 from coterie.actors.management.grpc_api import FORWARDED
 from coterie.actors.management.messages import StateEnd, StateReach
-from coterie.actors.management.node_api import Kept
+from coterie.actors.management.node_api import Kept, decode_cursors, encode_cursors
 from coterie.actors.management.requests import parse_status
 from coterie.actors.messages import Applied, Joined, Left, Published, Retention
 from coterie.actors.replication.buffer import StoredBatch
@@ -200,7 +200,7 @@ class NodeClient:
         Returns:
             A future with True if that node had no position stored before.
         """
-        request = node.HandlerPositions(node_id=self._node_id, cursors=_cursors(cursors))
+        request = node.HandlerPositions(node_id=self._node_id, cursors=encode_cursors(cursors))
         return self._call(address, _NODE + "KeepPositions", request, timeout, node.PositionsKept, lambda r: r.first, repeatable=True)
 
     def positions(self, address: str, ends: bool, timeout: float) -> LightFuture:
@@ -212,7 +212,7 @@ class NodeClient:
         request = node.PositionsRequest(node_id=self._node_id, ends=ends)
 
         def result(reply: node.HandlerPositions) -> Kept:
-            return Kept({cursor.topic: cursor.next_seq for cursor in reply.cursors}, reply.known)
+            return Kept(decode_cursors(reply.cursors), reply.known)
 
         return self._call(address, _NODE + "Positions", request, timeout, node.HandlerPositions, result, repeatable=True)
 
@@ -283,7 +283,9 @@ class NodeClient:
         def on_message(body: bytes) -> None:
             on_batches([StoredBatch(b.topic, b.first_seq, b.count, b.index, b.data) for b in node.FollowBatches.FromString(body).batches])
 
-        return self._open(address, "Follow", on_message, on_closed, node.FollowRequest(node_id=self._node_id, cursors=_cursors(cursors)))
+        return self._open(
+            address, "Follow", on_message, on_closed, node.FollowRequest(node_id=self._node_id, cursors=encode_cursors(cursors))
+        )
 
     def handler_state(
         self,
@@ -379,10 +381,6 @@ class AckStream:
 
     def close(self) -> None:
         self._stream.close()
-
-
-def _cursors(cursors: dict[str, int]) -> list[node.TopicCursor]:
-    return [node.TopicCursor(topic=topic, next_seq=seq) for topic, seq in cursors.items()]
 
 
 def _decode(kind: type[M], body: bytes) -> M:

@@ -39,10 +39,10 @@ CLIENT: Final = "coterie.v1.Client"
 M = TypeVar("M", bound=Message)
 
 
-def decode(kind: type[M], body: bytes) -> M:
-    """Decode a protobuf request. Raises InvalidRequest."""
+def decode(kind: type[M], body: bytes, parse: Callable[[type[M], bytes], M] = parse_protobuf) -> M:
+    """Decode a request, by default from protobuf. Raises InvalidRequest."""
     try:
-        return parse_protobuf(kind, body)
+        return parse(kind, body)
     except WireError as error:
         raise InvalidRequest(f"bad request: {error}") from None
 
@@ -59,11 +59,7 @@ class RequestCodec:
         self._body, self._json = body, cluster_json.is_json(body)
 
     def decode(self, kind: type[M]) -> M:
-        """Decode the request. Raises InvalidRequest."""
-        try:
-            return cluster_json.read(kind, self._body)
-        except WireError as error:
-            raise InvalidRequest(f"bad request: {error}") from None
+        return decode(kind, self._body, cluster_json.read)
 
     def encode(self, message: Message) -> bytes:
         """Encode an answer. Raises Indeterminate if it is too large for gRPC."""

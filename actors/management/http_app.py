@@ -73,7 +73,7 @@ def http_app(
         access: Checks the roles of callers. If None, every caller may call everything.
         records: Serves GET /records.
     """
-    endpoints, access = _Endpoints(service, feed or EventFeed(service)), access or Access()
+    endpoints, feed, access = _Endpoints(service), feed or EventFeed(service), access or Access()
     records = records or RecordFeed(service.node_id, ReplicationPorts().tail)
 
     def route(path: str, role: Role, endpoint: Endpoint, method: str = "GET") -> Route:
@@ -86,13 +86,13 @@ def http_app(
         route("/livez", Role.PROBE, endpoints.alive),
         route("/readyz", Role.PROBE, endpoints.ready),
         route("/metrics", Role.READ, endpoints.metrics),
-        route("/events", Role.READ, endpoints.events),
+        route("/events", Role.READ, feed.answer),
         route("/records", Role.OPERATE, records.answer),
         route("/dead-letters", Role.OPERATE, endpoints.dead_letters),
         route("/raft", Role.READ, endpoints.raft),
         route("/maps", Role.READ, endpoints.maps),
         route("/map", Role.READ, endpoints.map),
-        route("/map-changes", Role.READ, endpoints.map_changes),
+        route("/map-changes", Role.READ, feed.map_changes),
         route("/locks", Role.READ, endpoints.locks),
         route("/backup", Role.ADMIN, endpoints.backup),
         *(
@@ -124,8 +124,8 @@ def _guarded(access: Access, role: Role, endpoint: Endpoint) -> Endpoint:
 
 
 class _Endpoints:
-    def __init__(self, service: ClusterService, feed: EventFeed) -> None:
-        self._service, self._feed, self._backups = service, feed, Backups(service)
+    def __init__(self, service: ClusterService) -> None:
+        self._service, self._backups = service, Backups(service)
         self._bodies = Bodies((service.max_payload * 4 + 2) // 3 + HEADROOM)
 
     async def page(self, request: Request) -> Response:
@@ -136,9 +136,6 @@ class _Endpoints:
     async def status(self, request: Request) -> Response:
         status = await self._service.answer(Status())
         return Response(status_json(shown_status(status, role_of(request))), media_type="application/json")
-
-    async def events(self, request: Request) -> Response:
-        return await self._feed.answer(request)
 
     async def healthy(self, request: Request) -> Response:
         """Answer "ok" as long as the process runs, like go-cluster."""
@@ -180,9 +177,6 @@ class _Endpoints:
     async def map(self, request: Request) -> Response:
         answer = await self._service.answer(read_map(request.query_params))
         return Response(await asyncio.to_thread(map_body, answer), media_type="application/json")  # a large map takes long
-
-    async def map_changes(self, request: Request) -> Response:
-        return await self._feed.map_changes(request)
 
     async def locks(self, request: Request) -> Response:
         return _json(locks_document(await self._service.answer(READ_LOCKS)))

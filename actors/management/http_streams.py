@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import json
 import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -19,13 +17,13 @@ from coterie.actors.errors import InvalidRequest, Overloaded, Unreachable
 from coterie.actors.management.access import role_of, shown_event
 from coterie.actors.management.messages import TakeBackup, TakenBackup
 from coterie.actors.management.requests import parse_tail
-from coterie.actors.management.service import ClusterService, result_of
+from coterie.actors.management.service import ClusterService, result_of, threadsafe_setter
 from coterie.actors.management.state_api import MapStream, changes_lines
 from coterie.actors.management.subscriptions import StoredRecord, Tail
 from coterie.actors.messages import Event, Subscribe
 from coterie.actors.state.messages import MapChanges, StopWatch, WatchMap
 from coterie.proto.backup import frames
-from coterie.proto.untrusted import encode_base64
+from coterie.proto.untrusted import dump_json, encode_base64
 from coterie.transport.tokens import Role
 
 MAX_LISTENERS: Final = 64
@@ -155,7 +153,7 @@ class EventFeed:
 
     async def _lines(self, stream: Any, lines: Lines) -> AsyncIterator[bytes]:
         changed = asyncio.Event()
-        stream.on_change(_setter(changed))
+        stream.on_change(threadsafe_setter(changed))
         yield self._heartbeat_line(stream)
         while True:
             changed.clear()
@@ -209,7 +207,7 @@ class RecordFeed:
 
     async def _lines(self, tail: Tail) -> AsyncIterator[bytes]:
         changed = asyncio.Event()
-        tail.on_change(_setter(changed))
+        tail.on_change(threadsafe_setter(changed))
         yield self._heartbeat_line()
         while not tail.closed:
             changed.clear()
@@ -230,19 +228,8 @@ def _record_document(record: StoredRecord) -> dict[str, Any]:
     return document if record.headers else {name: value for name, value in document.items() if name != "headers"}
 
 
-def _setter(event: asyncio.Event) -> Callable[[], None]:
-    """Return a function that sets `event` from any thread."""
-    loop = asyncio.get_running_loop()
-
-    def wake() -> None:
-        with contextlib.suppress(RuntimeError):  # the loop is closed if the server has stopped
-            loop.call_soon_threadsafe(event.set)
-
-    return wake
-
-
 def _line(document: dict[str, Any]) -> bytes:
-    return json.dumps(document, ensure_ascii=False, separators=(",", ":")).encode() + b"\n"
+    return dump_json(document) + b"\n"
 
 
 class Backups:

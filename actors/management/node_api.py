@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import queue
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple, NoReturn, Protocol, TypeVar
 
 import attrs
@@ -18,7 +18,7 @@ from coterie.actors.errors import CoterieError, NotLeader
 from coterie.actors.management.failures import to_failure
 from coterie.actors.management.grpc_api import carry_out, decode, describe, refuse_errors, sendable, wait_for
 from coterie.actors.management.requests import check_id, check_op, to_message
-from coterie.actors.management.service import ClusterService
+from coterie.actors.management.service import ClusterService, refused
 from coterie.actors.messages import DeleteTopics, Read, Retention, SetRetention
 from coterie.actors.replication.messages import MOST_TROUBLES, HandlerTrouble
 from coterie.actors.runtime import LightFuture
@@ -51,6 +51,14 @@ class Kept(NamedTuple):
     known: bool
 
 
+def encode_cursors(cursors: Mapping[str, int]) -> list[node.TopicCursor]:
+    return [node.TopicCursor(topic=topic, next_seq=seq) for topic, seq in cursors.items()]
+
+
+def decode_cursors(cursors: Iterable[node.TopicCursor]) -> dict[str, int]:
+    return {cursor.topic: cursor.next_seq for cursor in cursors}
+
+
 class FollowSource(Protocol):
     """Provides the batches for one follower."""
 
@@ -69,12 +77,6 @@ class FollowSource(Protocol):
 
 def refuse(*request: object) -> NoReturn:
     raise NotLeader
-
-
-def refused(error: CoterieError) -> LightFuture:
-    future = LightFuture()
-    future.fail(error)
-    return future
 
 
 @attrs.define(frozen=True)
@@ -234,7 +236,7 @@ class _Node:
         with refuse_errors():
             request = decode(node.HandlerPositions, body)
             self._check_caller(call, request.node_id)
-            first = self._ports.keep_positions(check_id(request.node_id), {cursor.topic: cursor.next_seq for cursor in request.cursors})
+            first = self._ports.keep_positions(check_id(request.node_id), decode_cursors(request.cursors))
         return node.PositionsKept(first=first).SerializeToString()
 
     def positions(self, body: bytes, call: Call) -> bytes:
@@ -242,8 +244,7 @@ class _Node:
             request = decode(node.PositionsRequest, body)
             self._check_caller(call, request.node_id)
             kept = self._ports.positions(check_id(request.node_id), request.ends)
-        cursors = [node.TopicCursor(topic=topic, next_seq=seq) for topic, seq in kept.cursors.items()]
-        return node.HandlerPositions(node_id=request.node_id, cursors=cursors, known=kept.known).SerializeToString()
+        return node.HandlerPositions(node_id=request.node_id, cursors=encode_cursors(kept.cursors), known=kept.known).SerializeToString()
 
     def forward(self, requests: Iterator[bytes], call: Call) -> Iterator[bytes]:
         session = ForwardSession(call.peer)
@@ -284,7 +285,7 @@ class _Node:
         with refuse_errors():
             request = decode(node.FollowRequest, body)
             self._check_caller(call, request.node_id)
-            source = self._ports.follow(check_id(request.node_id), {cursor.topic: cursor.next_seq for cursor in request.cursors})
+            source = self._ports.follow(check_id(request.node_id), decode_cursors(request.cursors))
         call.on_end(source.close)
         try:
             while not call.over and (batches := source.take(PAUSE)) is not None:

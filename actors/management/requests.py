@@ -6,7 +6,6 @@ field.
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple, TypeVar
@@ -51,7 +50,7 @@ from coterie.proto.errors import WireError
 from coterie.proto.generated import client_pb2 as client
 from coterie.proto.generated import cluster_pb2 as cluster
 from coterie.proto.generated import node_pb2 as node
-from coterie.proto.untrusted import encode_base64, json_type, shown
+from coterie.proto.untrusted import dump_json, encode_base64, json_type, shown
 from coterie.transport.addresses import parse_address
 from coterie.transport.errors import AddressError
 from coterie.transport.tokens import Role
@@ -378,7 +377,7 @@ def status_document(status: ClusterStatus) -> Document:
 
 
 def status_json(status: ClusterStatus) -> bytes:
-    return json.dumps(status_document(status), ensure_ascii=False, separators=(",", ":")).encode()
+    return dump_json(status_document(status))
 
 
 def parse_status(document: Document) -> ClusterStatus:

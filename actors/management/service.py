@@ -81,8 +81,7 @@ class ClusterService:
         try:
             future = (self._ask_here if forwarded else self._ask)(message)
         except Exception as error:  # noqa: BLE001 - the cluster is stopping, or refuses the message, which the caller must learn
-            future = LightFuture()
-            future.fail(error)
+            future = refused(error)
         if isinstance(message, Join):
             future.on_done(lambda: self._on_join("rejected" if future.error is not None else "accepted"))
         return future
@@ -92,19 +91,45 @@ class ClusterService:
         return await result_of(self.request(message), self.patience(message))
 
 
+def refused(error: BaseException) -> LightFuture:
+    """Return a future that has already failed with `error`."""
+    future = LightFuture()
+    future.fail(error)
+    return future
+
+
+def then(future: LightFuture, convert: Callable[[Any], Any]) -> LightFuture:
+    """Return a future with `convert` of the result of `future`, or with the error."""
+    converted = LightFuture()
+
+    def done() -> None:
+        try:
+            converted.set(convert(future.get(timeout=0)))
+        except Exception as error:  # noqa: BLE001 - the caller gets any error
+            converted.fail(error)
+
+    future.on_done(done)
+    return converted
+
+
+def threadsafe_setter(event: asyncio.Event) -> Callable[[], None]:
+    """Return a function that sets `event` from any thread."""
+    loop = asyncio.get_running_loop()
+
+    def wake() -> None:
+        with contextlib.suppress(RuntimeError):  # the loop is closed if the server has stopped
+            loop.call_soon_threadsafe(event.set)
+
+    return wake
+
+
 async def result_of(future: LightFuture, timeout: float) -> Any:
     """Wait for a future without blocking the event loop.
 
     Raises its error, or DeadlineExceeded after `timeout` seconds.
     """
-    loop = asyncio.get_running_loop()
     done = asyncio.Event()
-
-    def wake() -> None:
-        with contextlib.suppress(RuntimeError):  # the loop is closed if the server has stopped
-            loop.call_soon_threadsafe(done.set)
-
-    future.on_done(wake)
+    future.on_done(threadsafe_setter(done))
     try:
         async with asyncio.timeout(timeout):
             await done.wait()

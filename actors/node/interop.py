@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from coterie.actors.errors import Unreachable
 from coterie.actors.handler import SetHandler
-from coterie.actors.management.node_api import refused
+from coterie.actors.management.service import refused
 from coterie.actors.raft.messages import Propose, TakeOver
 from coterie.actors.raft.snapshot_manager import ForeignSnapshots
 from coterie.actors.replication.messages import GetReplicationView, Topology

@@ -16,7 +16,8 @@ from coterie.actors.errors import CoterieError, InvalidRequest, NotLeader
 from coterie.actors.handler import StateFile
 from coterie.actors.management.client import AckStream, NodeClient
 from coterie.actors.management.messages import StateReach, WholeState
-from coterie.actors.management.node_api import Kept, NodePorts, State, refused
+from coterie.actors.management.node_api import Kept, NodePorts, State
+from coterie.actors.management.service import refused, then
 from coterie.actors.management.subscriptions import ReplicationPorts, Subscription, Tail
 from coterie.actors.node.positions import KeptPositions, RemotePositions
 from coterie.actors.node.replication import PeerLinks, Replication
@@ -394,17 +395,7 @@ class StateForOthers:
         return WholeState(taken, index, encode_configuration(configuration))
 
     def _then(self, question: Any, convert: Callable[[Any], Any]) -> LightFuture:
-        """Ask the publisher. Returns a future with its converted answer."""
-        reply, asked = LightFuture(), self._ask(question)
-
-        def answered(asked: LightFuture) -> None:
-            try:
-                reply.set(convert(asked.get(timeout=0)))
-            except Exception as error:  # noqa: BLE001 - the caller gets any error
-                reply.fail(error)
-
+        asked = self._ask(question)
         if asked is None:
-            reply.fail(CoterieError("this node is still starting and has no state yet; ask again later"))
-        else:
-            asked.on_done(lambda: answered(asked))
-        return reply
+            return refused(CoterieError("this node is still starting and has no state yet; ask again later"))
+        return then(asked, convert)

@@ -20,7 +20,7 @@ from coterie import __version__
 from coterie.actors.errors import CoterieError, HandlerFailed, Indeterminate, InvalidRequest, NoQuorum, NotLeader, StorageError, Unreachable
 from coterie.actors.handler import HandleRead, HandleWrite, complete
 from coterie.actors.management.messages import TakenBackup
-from coterie.actors.management.node_api import refused
+from coterie.actors.management.service import refused, then
 from coterie.actors.messages import DeleteTopics, Join, Joined, Leave, Left, Read, RegisterHandler, SetRetention, TransferLeadership, Write
 from coterie.actors.node.backup_header import Handlers, NodeHeader
 from coterie.actors.node.start import Components
@@ -257,7 +257,7 @@ class Requests:
                 f"leave {change.id!r}",
                 reply,
                 change.deadline,
-                lambda: _with_value(raft.ask(change, block=False), answer),
+                lambda: then(raft.ask(change, block=False), lambda _: answer),
                 lambda address, left: client.leave(address, change.id, left, by),
             )
             self._router.place(request)
@@ -381,13 +381,6 @@ class Requests:
 def _check_id(server: Any, what: str) -> None:
     if not isinstance(server, str) or not server:
         raise InvalidRequest(f"id={server!r}: give the node_id of {what}")
-
-
-def _with_value(future: LightFuture, value: Any) -> LightFuture:
-    """Return a future with `value` if `future` succeeds, else with its error."""
-    other = LightFuture()
-    future.on_done(lambda: other.set(value) if future.error is None else other.fail(future.error))
-    return other
 
 
 def _backup(me: str, replication: ReplicationView, raft: RaftReport, snapshot: Snapshot, handlers: Handlers) -> TakenBackup:
