@@ -49,6 +49,7 @@ class Header:
         configuration_index: Index of the log entry with `configuration`.
         configuration: The Raft configuration that is valid at the end of the backup.
         cursors: The position of the node's handler, {topic: next sequence number}.
+        handlers: The attributes of `node.backup_header.Handlers`, which checks them. Backups of earlier versions have none.
     """
 
     node_id: str
@@ -61,6 +62,7 @@ class Header:
     configuration_index: int
     configuration: Configuration
     cursors: dict[str, int] = attrs.field(factory=dict)
+    handlers: dict[str, Any] = attrs.field(factory=dict)
 
 
 # -- writing ----------------------------------------------------------------------------------------------------------------------
@@ -166,6 +168,7 @@ def _header(document: dict[str, Any]) -> Header:
     fields["configuration"] = Configuration(tuple(Server(*server) for server in servers))
     if any(topic.__class__ is not str or seq.__class__ is not int for topic, seq in document["cursors"].items()):
         raise WireError("backup: the cursors in the header are malformed")
+    fields["handlers"] = document.get("handlers", {})
     return Header(**fields)  # type: ignore[arg-type]
 
 

@@ -23,7 +23,7 @@ from coterie.actors.errors import StorageError
 from coterie.actors.maintenance.configuration import forced_entries, forced_state
 from coterie.actors.maintenance.findings import Tell
 from coterie.actors.maintenance.stopped import StoppedNode, stopped_node
-from coterie.actors.node.backup_header import Handlers, NodeHeader
+from coterie.actors.node.backup_header import Handlers
 from coterie.actors.node.positions import KeptPositions
 from coterie.actors.node.storage import read_entries
 from coterie.actors.raft.follower import KNOWN_KINDS
@@ -56,7 +56,7 @@ def take(directory: Path, buffer_path: Path | None, out: IO[bytes], tell: Tell) 
         _refuse_unproven(node)
         content = stack.enter_context(snapshots.Streamed(node.buffer))
         cursors = {topic: state.cursor for topic, state in node.buffer.load().topics.items() if state.cursor}
-        header = NodeHeader(
+        header = backup.Header(
             node.identity.node_id,
             datetime.now(UTC).isoformat(timespec="seconds"),
             __version__,
@@ -111,6 +111,11 @@ class Verified:
     def header(self) -> backup.Header:
         return self.source.header
 
+    @property
+    def ends(self) -> dict[str, int]:
+        """{topic: sequence number of its next record}."""
+        return {topic: next_seq for topic, (next_seq, _) in self.content.topics.items()}
+
 
 def verify(stream: IO[bytes]) -> Verified:
     """Read and check a whole backup. Keep `stream` open while you use the result.
@@ -133,7 +138,7 @@ def verify(stream: IO[bytes]) -> Verified:
     if end != header.last:
         raise WireError(f"backup: its entries end at {end}, but its header says {header.last}")
     records = sum(next_seq - first_seq for next_seq, first_seq in content.topics.values())
-    return Verified(found, content, records, count, Handlers.read(stream))
+    return Verified(found, content, records, count, Handlers.read(header))
 
 
 @attrs.define(frozen=True)
@@ -190,7 +195,7 @@ def restore(
         kept = KeptPositions(directory / HANDLERS_FILE)
         for name, cursors in verified.handlers.positions.items():
             kept.keep(name, cursors if keep_cursors else {})  # without a position, a handler begins with the first retained record
-        kept.cut({topic: next_seq for topic, (next_seq, _) in verified.content.topics.items()})
+        kept.cut(verified.ends)
         keep_owner(where)
         undo.pop_all()
         return Restored(header.applied[0] + 1, new[-1].index, new[-1].term)
@@ -199,7 +204,7 @@ def restore(
 def _positions(verified: Verified, keep_cursors: bool) -> BufferWrite:
     """Return the write that stores the main handler's positions (see `restore`)."""
     # The handler of a running node may be ahead of the snapshot. The new cluster uses the numbers of the records in between again.
-    ends = {topic: next_seq for topic, (next_seq, _) in verified.content.topics.items()}
+    ends = verified.ends
     cursors = {topic: min(cursor, ends.get(topic, 1)) for topic, cursor in verified.header.cursors.items()}
     if not keep_cursors:
         # If there were no cursor on disk, the node would ask the other nodes for the position of its handler.

@@ -6,7 +6,6 @@ Earlier versions of coterie ignore it.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import IO, Any, Final
 
 import attrs
 
@@ -16,17 +15,7 @@ from coterie.proto import backup
 from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.command_state import ROWS, decode_block, row_blocks, unpack_row
 from coterie.proto.errors import WireError
-from coterie.proto.frames import FileFormat
 from coterie.proto.packing import pack
-
-_FIRST_FRAME: Final = FileFormat("backup", backup.MAGIC, backup.HEADER, backup.END, {backup.HEADER: (dict,)})
-
-
-@attrs.define(frozen=True)
-class NodeHeader(backup.Header):
-    """The header of a backup, with the attributes of `Handlers` in `handlers`."""
-
-    handlers: dict[str, Any] = attrs.field(factory=dict)
 
 
 @attrs.define(frozen=True)
@@ -53,15 +42,10 @@ class Handlers:
         return cls(positions.everything(), next_command if rows else 0, blocks)
 
     @classmethod
-    def read(cls, stream: IO[bytes]) -> Handlers:
-        """Read the handlers from a backup's header. Raises WireError.
-
-        `proto.backup.scan` must have checked the backup.
-        """
-        stream.seek(len(backup.MAGIC))
-        found = _FIRST_FRAME.read_frame(stream, 0).values[0].get("handlers", {})
+    def read(cls, header: backup.Header) -> Handlers:
+        """Read the handlers from a backup's header. Raises WireError."""
         try:
-            handlers = cls(**found)
+            handlers = cls(**header.handlers)
             numbers = [handlers.next_command, *(seq for cursors in handlers.positions.values() for seq in cursors.values())]
             sound = all(number.__class__ is int for number in numbers) and all(
                 decode_block(block)[0] == ROWS for block in handlers.sessions

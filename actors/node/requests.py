@@ -22,7 +22,7 @@ from coterie.actors.handler import HandleRead, HandleWrite, complete
 from coterie.actors.management.messages import TakenBackup
 from coterie.actors.management.service import refused, then
 from coterie.actors.messages import DeleteTopics, Join, Joined, Leave, Left, Read, RegisterHandler, SetRetention, TransferLeadership, Write
-from coterie.actors.node.backup_header import Handlers, NodeHeader
+from coterie.actors.node.backup_header import Handlers
 from coterie.actors.node.start import Components
 from coterie.actors.node.topology import (
     LIVE,
@@ -50,6 +50,7 @@ from coterie.actors.replication.messages import GetReplicationView, ReplicationV
 from coterie.actors.replication.publish_queue import check_timeout
 from coterie.actors.runtime import LightFuture, Ref, WhenDone, gather, run_in_thread
 from coterie.actors.tracing import current_context
+from coterie.proto.backup import Header
 from coterie.proto.raft_messages import NONVOTER, STAGING, VOTER, Configuration, Server
 from coterie.transport.addresses import parse_address
 from coterie.transport.errors import AddressError
@@ -389,7 +390,7 @@ def _backup(me: str, replication: ReplicationView, raft: RaftReport, snapshot: S
     cursors = {topic.topic: max(1, topic.delivered + 1) for topic in replication.topics}
     created = datetime.now(UTC).isoformat(timespec="seconds")
     configuration, more = Configuration(servers), attrs.asdict(handlers)
-    header = NodeHeader(me, created, __version__, True, raft.term, end, end, raft.configuration_index, configuration, cursors, more)
+    header = Header(me, created, __version__, True, raft.term, end, end, raft.configuration_index, configuration, cursors, more)
     return TakenBackup(header, snapshot.content)
 
 
