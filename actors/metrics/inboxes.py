@@ -86,7 +86,5 @@ class Inboxes(Collector):
         return depths
 
     def collect(self) -> Iterable[Metric]:
-        depths = (((concern,), messages) for concern, messages in self.depths().items())
-        ages = (((concern,), seconds) for concern, seconds in self.ages().items())
-        yield gauge_family("coterie_inbox_depth", "Messages that wait for an actor", ("concern",), depths)
-        yield gauge_family("coterie_inbox_age_seconds", "Time that the latest sample waited for an actor", ("concern",), ages)
+        yield gauge_family("coterie_inbox_depth", "Messages that wait for an actor", ["concern"], self.depths())
+        yield gauge_family("coterie_inbox_age_seconds", "Time that the latest sample waited for an actor", ["concern"], self.ages())

@@ -7,6 +7,7 @@ after each batch or change. A scrape reads the values without asking an actor or
 
 from __future__ import annotations
 
+import copy
 import platform
 from collections.abc import Iterable, Mapping
 from typing import Final
@@ -242,7 +243,7 @@ class ChannelMetrics:
     """Counts the gRPC channels of the node's pools. Implements `ChannelObserver`."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
-        self._open: dict[object, int] = {}  # {pool: number of open channels}
+        self._open: dict[ChannelMetrics, int] = {}  # {observer of a pool: number of open channels}; all observers share this dict
         self._dials = Counter("go_cluster_grpc_conn_dials_total", "gRPC channels opened", registry=registry)
         self._reuse = Counter("go_cluster_grpc_conn_reuse_total", "Calls that used an open gRPC channel", registry=registry)
         self._evictions = Counter("go_cluster_grpc_conn_evictions_total", "Idle gRPC channels closed", registry=registry)
@@ -257,18 +258,10 @@ class ChannelMetrics:
     def evicted(self) -> None:
         self._evictions.inc()
 
-    def active(self, channels: int, pool: object = None) -> None:
-        self._open[pool] = channels
+    def active(self, channels: int) -> None:
+        self._open[self] = channels
         self._active.set(sum(self._open.values()))
 
-    def second_pool(self) -> _SecondPool:
+    def second_pool(self) -> ChannelMetrics:
         """Return an observer that adds another pool's channels to the same metrics."""
-        return _SecondPool(self)
-
-
-class _SecondPool:
-    def __init__(self, first: ChannelMetrics) -> None:
-        self.dialled, self.reused, self.evicted, self._active = first.dialled, first.reused, first.evicted, first.active
-
-    def active(self, channels: int) -> None:
-        self._active(channels, self)
+        return copy.copy(self)

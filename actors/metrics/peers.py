@@ -10,9 +10,9 @@ import threading
 from collections.abc import Iterable
 from typing import Final
 
-from prometheus_client.core import Metric
+from prometheus_client.core import CounterMetricFamily, Metric
 
-from coterie.actors.metrics.views import Row, counter_family, gauge_family
+from coterie.actors.metrics.views import counter_family, gauge_family
 from coterie.transport.logs import Log
 
 OTHERS: Final = "(other topics)"
@@ -155,46 +155,40 @@ class MemberProgress:
         Args:
             last: The sum of the last sequence numbers of all topics without their own label.
         """
-        acks: list[Row] = []
-        acked: list[Row] = []
-        lag: list[Row] = []
-        slow: list[Row] = []
+        acks: dict[tuple[str, str], int] = {}
+        acked: dict[tuple[str, str], int] = {}
+        lag: dict[tuple[str, str], int] = {}
+        slow: dict[tuple[str, str], int] = {}
         lowest: dict[str, int] = {}  # {label: last sequence number that every member has acknowledged}
         largest: dict[str, int] = {}  # {label: largest lag}
         others: dict[str, int] = {}  # {topic without its own label: largest lag}
         with self._lock:
-            total = [((label,), n) for label, n in self._acks.items()]
+            total = dict(self._acks)
             for node, member in self._members.items():
-                acks += (((label, node), n) for label, n in member.acks.items())
-                acked += (((topic, node), seq) for topic, seq in member.acked.items())
-                lag += (((topic, node), n) for topic, n in member.lag.items())
-                slow += (((label, node), len(topics)) for label, topics in member.slow.items() if topics)
+                acks |= {(label, node): n for label, n in member.acks.items()}
+                slow |= {(label, node): len(topics) for label, topics in member.slow.items() if topics}
                 for topic, seq in member.acked.items():
+                    acked[topic, node] = seq
                     lowest[topic] = min(seq, lowest.get(topic, seq))
                 for topic, n in member.lag.items():
+                    lag[topic, node] = n
                     largest[topic] = max(n, largest.get(topic, 0))
                 if OTHERS in member.acks:
                     # The largest lag, because a sum would reach thresholds when many topics lack one record each.
-                    lag.append(((OTHERS, node), max(member.behind.values(), default=0)))
-                    acked.append(((OTHERS, node), max(0, last - sum(member.behind.values()))))
+                    lag[OTHERS, node] = max(member.behind.values(), default=0)
+                    acked[OTHERS, node] = max(0, last - sum(member.behind.values()))
                     for topic, n in member.behind.items():
                         others[topic] = max(n, others.get(topic, 0))
                     largest[OTHERS] = max(others.values(), default=0)
                     lowest[OTHERS] = max(0, last - sum(others.values()))
-        both = ("topic", "node")
-        yield counter_family("go_cluster_repl_acks", "Records acknowledged, summed over all members", ("topic",), total)
+        both = ["topic", "node"]
+        yield counter_family("go_cluster_repl_acks", "Records acknowledged, summed over all members", ["topic"], total)
         yield counter_family("go_cluster_repl_acks_per_node", "Records acknowledged by a member", both, acks)
-        yield gauge_family(
-            "go_cluster_repl_ack_seq", "Last sequence number that every member has acknowledged", ("topic",), _by_label(lowest)
-        )
-        yield gauge_family("go_cluster_repl_lag", "Records that the slowest member still lacks", ("topic",), _by_label(largest))
+        yield gauge_family("go_cluster_repl_ack_seq", "Last sequence number that every member has acknowledged", ["topic"], lowest)
+        yield gauge_family("go_cluster_repl_lag", "Records that the slowest member still lacks", ["topic"], largest)
         yield gauge_family("go_cluster_repl_ack_seq_per_node", "Last sequence number that a member has acknowledged", both, acked)
         yield gauge_family("go_cluster_repl_lag_per_node", "Records that a member still lacks", both, lag)
         text = "Topics on which the leader no longer waits for a member, because its handler makes no progress"
         yield gauge_family("coterie_slow_member", text, both, slow)
         text = "Updates of members dropped because the series limit was reached"
-        yield counter_family("coterie_metrics_unshown", text, (), [((), self._dropped)])
-
-
-def _by_label(values: dict[str, int]) -> Iterable[Row]:
-    return (((label,), value) for label, value in values.items())
+        yield CounterMetricFamily("coterie_metrics_unshown", text, self._dropped)

@@ -12,7 +12,7 @@ from itertools import accumulate
 from typing import Final
 
 from prometheus_client import CollectorRegistry, Histogram
-from prometheus_client.core import HistogramMetricFamily, Metric
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 
 from coterie.actors.metrics.peers import MOST_TOPICS, OTHERS, MemberProgress, TopicLabels
 from coterie.actors.metrics.views import counter_family, gauge_family
@@ -157,12 +157,11 @@ class ReplicationSeries(ReplicationMetrics):
 
     def collect(self) -> Iterable[Metric]:
         for name, (label, text) in COUNTERS.items():
-            yield counter_family(name, text, (label,), (((value,), n) for value, n in tuple(self._counts[name].items())))
-        batches = [((), self._buffer_batches)]
-        yield counter_family("coterie_buffer_batches", "Batches written to the replication buffer", (), batches)
+            yield counter_family(name, text, [label], self._counts[name].copy())
+        yield CounterMetricFamily("coterie_buffer_batches", "Batches written to the replication buffer", self._buffer_batches)
         yield from self._topics()
-        subscribers = [((), self._subscribers + self._foreign)]
-        yield gauge_family("go_cluster_repl_subs", "Members and gRPC subscribers that acknowledge records to this leader", (), subscribers)
+        subscribers = self._subscribers + self._foreign
+        yield GaugeMetricFamily("go_cluster_repl_subs", "Members and gRPC subscribers that acknowledge records to this leader", subscribers)
         seconds = HistogramMetricFamily(
             "coterie_publish_seconds", "Time from a publish to its answer, on the node that received it", labels=["outcome"]
         )
@@ -187,14 +186,11 @@ class ReplicationSeries(ReplicationMetrics):
         for topic, position in (*tuple(self._positions.items()), *others):
             label = self._labels.of(topic)
             lags[label] = max(lags.get(label, 0), self._seqs.get(topic, position) - position)
-        yield gauge_family("go_cluster_repl_seq", "Last sequence number", ("topic",), (((label,), seq) for label, seq in seqs.items()))
+        yield gauge_family("go_cluster_repl_seq", "Last sequence number", ["topic"], seqs)
         yield gauge_family(
-            "coterie_delivery_lag",
-            "Records that this node has stored and its slowest handler has not handled",
-            ("topic",),
-            (((label,), lag) for label, lag in lags.items()),
+            "coterie_delivery_lag", "Records that this node has stored and its slowest handler has not handled", ["topic"], lags
         )
-        yield gauge_family("coterie_topics_unlabelled", "Topics without their own series", (), [((), unlabelled)])
+        yield GaugeMetricFamily("coterie_topics_unlabelled", "Topics without their own series", unlabelled)
         yield from self._members.collect(seqs.get(OTHERS, 0))
 
 

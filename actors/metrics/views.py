@@ -19,7 +19,7 @@ STATES: Final = ("alive", "suspect", "failed", "left")
 LEVEL: Final = " now"  # a counter whose name ends with this text is a gauge
 HEALTH: Final = "health"  # a gauge of gossip that has its own metric
 
-Row = tuple[tuple[str, ...], float]  # (label values, value)
+Values = Mapping[str, float] | Mapping[tuple[str, str], float]  # {value of the label, or of both labels: value of the series}
 
 
 class Views(Collector):
@@ -50,65 +50,61 @@ class Views(Collector):
     def _raft(self) -> Iterable[Metric]:
         raft = self.raft
         role = raft.role if raft.servers else "none"
-        yield gauge_family("coterie_raft_role", "1 for the role of this node's Raft server", ("role",), (((r,), r == role) for r in ROLES))
-        yield gauge_family("coterie_raft_commit_index", "Last committed log index", (), [((), raft.commit_index)])
-        yield gauge_family("coterie_raft_last_index", "Last log index on this node's disk", (), [((), raft.last_index)])
+        yield gauge_family("coterie_raft_role", "1 for the role of this node's Raft server", ["role"], {r: r == role for r in ROLES})
+        yield GaugeMetricFamily("coterie_raft_commit_index", "Last committed log index", raft.commit_index)
+        yield GaugeMetricFamily("coterie_raft_last_index", "Last log index on this node's disk", raft.last_index)
         peers = [server for server in raft.servers if server.id != self._me] if raft.role == "leader" else []
         yield gauge_family(
             "coterie_raft_peer_lag",
             "Entries in the leader's log that a Raft server has not confirmed yet",
-            ("node",),
-            (((p.id,), max(0, raft.last_index - p.match_index)) for p in peers if p.match_index is not None),
+            ["node"],
+            {p.id: max(0, raft.last_index - p.match_index) for p in peers if p.match_index is not None},
         )
         yield gauge_family(
             "coterie_raft_peer_last_contact_seconds",
             "Time since the leader sent the latest request that a Raft server has answered",
-            ("node",),
-            (((p.id,), max(0.0, p.last_contact)) for p in peers if p.last_contact is not None),
+            ["node"],
+            {p.id: max(0.0, p.last_contact) for p in peers if p.last_contact is not None},
         )
-        failures = [(("backup",), self.backups_failed), (("node",), raft.counters.get("snapshots_failed", 0))]
-        yield counter_family("coterie_snapshot_failures", "Snapshots that did not arrive, by purpose", ("purpose",), failures)
+        failures = {"backup": self.backups_failed, "node": raft.counters.get("snapshots_failed", 0)}
+        yield counter_family("coterie_snapshot_failures", "Snapshots that did not arrive, by purpose", ["purpose"], failures)
 
     def _gossip(self) -> Iterable[Metric]:
         members, counters = self.membership.members, self.membership.counters
 
         def count(name: str, text: str, what: str) -> Metric:
-            return counter_family(f"coterie_gossip_{name}", text, (), [((), counters.get(what, 0))])
+            return CounterMetricFamily(f"coterie_gossip_{name}", text, counters.get(what, 0))
 
-        yield gauge_family("coterie_gossip_health_score", "Lifeguard score of this node; 0 is healthy", (), [((), counters.get(HEALTH, 0))])
-        states = (((state,), sum(member.state == state for member in members)) for state in STATES)
-        yield gauge_family("coterie_gossip_members", "Members by state in gossip, including this node", ("state",), states)
+        yield GaugeMetricFamily("coterie_gossip_health_score", "Lifeguard score of this node; 0 is healthy", counters.get(HEALTH, 0))
+        states = {state: sum(member.state == state for member in members) for state in STATES}
+        yield gauge_family("coterie_gossip_members", "Members by state in gossip, including this node", ["state"], states)
         yield count("probes_failed", "Probes of a member that got no answer", "probe_failed")
         yield count("suspicions", "Members that were suspected to have failed", "suspected")
         yield count("refutations", "False reports about this node that it refuted", "refuted")
-        packets = [(("received",), counters.get("packets received", 0)), (("sent",), counters.get("packets sent", 0))]
-        yield counter_family("coterie_gossip_packets", "Gossip packets", ("direction",), packets)
-        dropped = (((reason,), n) for reason, n in packets_dropped(counters).items())
-        yield counter_family("coterie_gossip_packets_dropped", "Gossip packets that were not used or not sent", ("reason",), dropped)
+        packets = {"received": counters.get("packets received", 0), "sent": counters.get("packets sent", 0)}
+        yield counter_family("coterie_gossip_packets", "Gossip packets", ["direction"], packets)
+        dropped = packets_dropped(counters)
+        yield counter_family("coterie_gossip_packets_dropped", "Gossip packets that were not used or not sent", ["reason"], dropped)
 
     def _replication(self) -> Iterable[Metric]:
-        yield gauge_family("coterie_applied_index", "Last log index in this node's state machine", (), [((), self.applied_index)])
-        yield gauge_family(
-            "coterie_publish_waiting_records", "Publishes that wait for a leader or for the window", (), [((), self.waiting)]
-        )
+        yield GaugeMetricFamily("coterie_applied_index", "Last log index in this node's state machine", self.applied_index)
+        yield GaugeMetricFamily("coterie_publish_waiting_records", "Publishes that wait for a leader or for the window", self.waiting)
         missed = self.events_missed + self.events_missed_elsewhere
-        yield counter_family("coterie_events_missed", "Events that slow listeners missed", (), [((), missed)])
-        dropped = [((), self.log_records_dropped)]
-        yield counter_family(
-            "coterie_log_records_dropped", "Log records of this process that its log handlers did not take in time", (), dropped
-        )
+        yield CounterMetricFamily("coterie_events_missed", "Events that slow listeners missed", missed)
+        text = "Log records of this process that its log handlers did not take in time"
+        yield CounterMetricFamily("coterie_log_records_dropped", text, self.log_records_dropped)
 
     def _components(self) -> Iterable[Metric]:
-        rows = [
-            ((component, what), count)
-            for component, counters in tuple(self.counters.items())
-            for what, count in counters.items()
-            if what != HEALTH
-        ]
-        counts = ((labels, count) for labels, count in rows if not labels[1].endswith(LEVEL))
-        yield counter_family("coterie_room_events", "Counters of the node's components", ("room", "what"), counts)
-        levels = (((component, what.removesuffix(LEVEL)), count) for (component, what), count in rows if what.endswith(LEVEL))
-        yield gauge_family("coterie_room_level", "Gauges of the node's components", ("room", "what"), levels)
+        counts: dict[tuple[str, str], int] = {}
+        levels: dict[tuple[str, str], int] = {}
+        for component, counters in tuple(self.counters.items()):
+            for what, count in counters.items():
+                if what.endswith(LEVEL):
+                    levels[component, what.removesuffix(LEVEL)] = count
+                elif what != HEALTH:
+                    counts[component, what] = count
+        yield counter_family("coterie_room_events", "Counters of the node's components", ["room", "what"], counts)
+        yield gauge_family("coterie_room_level", "Gauges of the node's components", ["room", "what"], levels)
 
 
 def packets_dropped(counters: Mapping[str, int]) -> dict[str, int]:
@@ -126,15 +122,15 @@ def packets_dropped(counters: Mapping[str, int]) -> dict[str, int]:
     return dropped
 
 
-def gauge_family(name: str, text: str, labels: tuple[str, ...], rows: Iterable[Row]) -> Metric:
-    return _filled(GaugeMetricFamily(name, text, labels=labels), rows)
+def gauge_family(name: str, text: str, labels: list[str], values: Values) -> Metric:
+    return _filled(GaugeMetricFamily(name, text, labels=labels), values)
 
 
-def counter_family(name: str, text: str, labels: tuple[str, ...], rows: Iterable[Row]) -> Metric:
-    return _filled(CounterMetricFamily(name, text, labels=labels), rows)
+def counter_family(name: str, text: str, labels: list[str], values: Values) -> Metric:
+    return _filled(CounterMetricFamily(name, text, labels=labels), values)
 
 
-def _filled(family: GaugeMetricFamily | CounterMetricFamily, rows: Iterable[Row]) -> Metric:
-    for values, value in rows:
-        family.add_metric(values, value)
+def _filled(family: GaugeMetricFamily | CounterMetricFamily, values: Values) -> Metric:
+    for key, value in values.items():
+        family.add_metric([key] if isinstance(key, str) else key, value)
     return family
