@@ -74,8 +74,10 @@ class Target(NamedTuple):
 
         Raises CommandError if somebody on the network could read the token.
         """
+        from coterie.transport.addresses import is_loopback
+
         verified = self.tls is not None and not self.tls.settings.skip_verify
-        if self.token and not verified and not _is_loopback(addr[0]):
+        if self.token and not verified and not is_loopback(addr[0]):
             raise CommandError(
                 f"--token-file: the token is not sent to {format_address(addr)}, because the identity of that node is not verified: "
                 "give --tls-enable and --tls-ca, and omit --tls-skip-verify"
@@ -334,15 +336,6 @@ def _read_token(path: str) -> str:
     if not token or any(c.isspace() or not c.isprintable() for c in token):
         raise CommandError(f"--token-file {path!r} does not contain a token; {remedy}")
     return token
-
-
-def _is_loopback(host: str) -> bool:
-    import ipaddress
-
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host.lower() == "localhost"
 
 
 def format_address(addr: Address) -> str:

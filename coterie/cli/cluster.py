@@ -27,6 +27,7 @@ from coterie.cli.output import (
     print_answer,
     print_json,
     print_note,
+    print_result,
     status_code,
 )
 
@@ -284,7 +285,7 @@ def follow(target: Target, path: str, write: Callable[[Document], object], count
     """
     until = None if duration is None else time.monotonic() + parse_duration("--for", duration)
     try:
-        for number, document in enumerate(stream_lines(target, path, until), 1):
+        for number, document in enumerate(_stream_lines(target, path, until), 1):
             write(document)
             if number == count:
                 return
@@ -292,7 +293,7 @@ def follow(target: Target, path: str, write: Callable[[Document], object], count
         sys.stderr.write("\n")
 
 
-def stream_lines(target: Target, path: str, until: float | None) -> Iterator[Document]:
+def _stream_lines(target: Target, path: str, until: float | None) -> Iterator[Document]:
     """Yield the lines of an endless answer, until the time `until`.
 
     Raises CommandError if the connection ends before that time.
@@ -347,10 +348,7 @@ def probe(target: Target, what: str) -> None:
     """
     status, text = target.first_answer(lambda addr: exchange(target, addr, "GET", f"/{what}z"), repeatable=True)
     well, reason = status == 200, text.decode(errors="replace").strip()
-    if not as_table(None):
-        print_json({what: well, "reason": "" if well else reason})
-    elif well:
-        click.echo(what)
+    print_result({what: well, "reason": "" if well else reason}, what if well else "", None)
     if not well:
         raise CommandError(f"not {what}: {reason}", REFUSED)
 

@@ -14,7 +14,7 @@ import click
 from coterie.cli.client import Target
 from coterie.cli.cluster import FOLLOW, follow, refusal
 from coterie.cli.flags import OUTPUT, command, flag, target_options
-from coterie.cli.output import REFUSED, CommandError, Document, as_table, print_answer, print_json
+from coterie.cli.output import REFUSED, CommandError, Document, as_table, print_answer, print_json, print_result, printable
 
 PAGE: Final = 1000  # maximum number of dead letters in a request
 SHOWN: Final = 1000  # characters of a record that `subscribe` shows to people
@@ -51,11 +51,8 @@ def publish(
     more = {"messageId": message_id, "acks": acks, "headers": dict(map(_header, header))}
     body = {"topic": topic, "data": _payload(data), **{name: value for name, value in more.items() if value}}
     answer = _post(target, "publish", body, f"publish on {topic}", output)
-    if not as_table(output):
-        print_json(answer)
-    else:
-        place = f", seq {answer['seq']}, log index {answer['index']}" if "seq" in answer else ""
-        click.echo(f"published on {topic}{place}")
+    place = f", seq {answer['seq']}, log index {answer['index']}" if "seq" in answer else ""
+    print_result(answer, f"published on {topic}{place}", output)
 
 
 def _header(text: str) -> tuple[str, str]:
@@ -85,22 +82,21 @@ def subscribe(target: Target, topic: str, output: str | None, count: int | None,
     from urllib.parse import urlencode
 
     query = {"topic": topic} | ({} if more["from"] is None else {"from": more["from"]})
-    write = _write_record if as_table(output) else _print_record
+    write = _write_record if as_table(output) else _print_with_text
     follow(target.require_http("records are available"), f"/records?{urlencode(query)}", write, count, more["for"])
 
 
-def _print_record(record: Document) -> None:
-    """Print a record as JSON, with the additional field "text" if its data is UTF-8."""
+def _print_with_text(document: Document, field: str = "data") -> None:
+    """Print JSON, and add the field "text" if the base64 in `field` holds UTF-8."""
     try:
-        print_json({**record, "text": base64.b64decode(record["data"]).decode()})
+        print_json({**document, "text": base64.b64decode(document[field]).decode()})
     except UnicodeDecodeError:
-        print_json(record)
+        print_json(document)
 
 
 def _write_record(record: Document) -> None:
     data, at = base64.b64decode(record["data"]), time.strftime("%H:%M:%S", time.localtime(record["time"]))
-    # Replace control characters, because the terminal would interpret them.
-    text = "".join(c if c.isprintable() else "·" for c in data[: 4 * SHOWN].decode(errors="replace")[:SHOWN])
+    text = printable(data[: 4 * SHOWN].decode(errors="replace")[:SHOWN])
     headers = "".join(f"  {name}={value!r}" for name, value in (record.get("headers") or {}).items())
     more = f"… ({len(data)} bytes)" if len(data) > 4 * SHOWN or len(data.decode(errors="replace")) > SHOWN else ""
     sys.stdout.write(f"{at}  {record['topic']} {record['seq']}  {text}{more}{headers}\n")
@@ -191,20 +187,14 @@ def _payload(data: str | None) -> str:
 
 
 def _show_bytes(answer: Document, field: str, output: str | None) -> None:
-    """Print the handler's answer.
-
-    On a terminal, prints its bytes. Otherwise, prints the JSON document, with the additional field "text" if the bytes are UTF-8.
-    """
-    raw = base64.b64decode(answer[field])
-    if output == "raw" or as_table(output):
-        sys.stdout.flush()
-        sys.stdout.buffer.write(raw if output == "raw" or not raw or raw.endswith(b"\n") else raw + b"\n")
-        sys.stdout.buffer.flush()
+    """Print the handler's answer: its bytes on a terminal, otherwise JSON."""
+    if output != "raw" and not as_table(output):
+        _print_with_text(answer, field)
         return
-    try:
-        print_json({**answer, "text": raw.decode()})
-    except UnicodeDecodeError:
-        print_json(answer)
+    raw = base64.b64decode(answer[field])
+    sys.stdout.flush()
+    sys.stdout.buffer.write(raw if output == "raw" or not raw or raw.endswith(b"\n") else raw + b"\n")
+    sys.stdout.buffer.flush()
 
 
 # -- dead letters ---------------------------------------------------------------------------------------------------------------------

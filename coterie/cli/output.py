@@ -75,6 +75,27 @@ def print_answer(document: Document, view: str, output: str | None) -> None:
     tables.show(getattr(tables, view)(document))
 
 
+def print_result(document: Document, text: str, output: str | None) -> None:
+    """Print the answer as JSON, or as `text` instead of a table.
+
+    An empty `text` prints nothing, because an error follows.
+    """
+    if not as_table(output):
+        print_json(document)
+    elif text:
+        click.echo(text)
+
+
+def format_value(item: Document) -> str:
+    """Return the value of a map's item as text."""
+    return json.dumps(item["value"], ensure_ascii=False) if "value" in item else f"{item['data']} (base64)"
+
+
+def printable(text: str) -> str:
+    """Replace control characters, because the terminal would interpret them."""
+    return "".join(c if c.isprintable() else "·" for c in text)
+
+
 def output_closed() -> bool:
     """Return whether the reader of standard output has closed it, as `head` does."""
     try:

@@ -17,9 +17,9 @@ from typing import Any, Final
 import click
 
 from coterie.cli.client import Target, parse_duration
-from coterie.cli.cluster import refusal, stream_lines
+from coterie.cli.cluster import follow, refusal
 from coterie.cli.flags import LOCAL_TIMEOUT, OUTPUT, PATH, ask_node, command, examples, flag, target_options
-from coterie.cli.output import REFUSED, CommandError, Document, as_table, print_answer, print_json
+from coterie.cli.output import REFUSED, CommandError, Document, as_table, format_value, print_answer, print_json, print_result
 
 # Exit codes of `clusterctl lock` besides those of the command; `timeout` and shells use the same.
 NOT_FREE: Final = 124
@@ -66,10 +66,7 @@ def get_key(target: Target, map: str, key: str, output: str | None) -> None:  # 
     found = next((item for item in items if item["key"] == key), None)
     if found is None:
         raise CommandError(f"map {map}: there is no key {key!r}", REFUSED)
-    if as_table(output):
-        click.echo(_shown(found))
-    else:
-        print_json(found)
+    print_result(found, format_value(found), output)
 
 
 @map_commands.command(
@@ -106,7 +103,7 @@ def put_key(
         "ttl": None if ttl is None else parse_duration("--ttl", ttl),
     }
     answer = _post(target, "map-put", body, f"put {key}")
-    _print(answer, output, f"{key}: revision {answer['revision']}")
+    print_result(answer, f"{key}: revision {answer['revision']}", output)
 
 
 @map_commands.command("delete", epilog=examples("map delete", "flags checkout"))
@@ -118,7 +115,7 @@ def put_key(
 def delete_key(target: Target, map: str, key: str, if_revision: int | None, output: str | None) -> None:  # noqa: A002 - the argument's name
     """Delete a key. Exit code 1: it was absent."""
     answer = _post(target, "map-delete", {"map": map, "key": key, "ifRevision": if_revision}, f"delete {key}")
-    _print(answer, output, f"{key}: deleted" if answer["deleted"] else "")
+    print_result(answer, f"{key}: deleted" if answer["deleted"] else "", output)
     if not answer["deleted"]:
         raise CommandError(f"map {map}: there is no key {key!r}", REFUSED)
 
@@ -129,26 +126,21 @@ def delete_key(target: Target, map: str, key: str, if_revision: int | None, outp
 @OUTPUT
 def watch_map(target: Target, map: str, output: str | None) -> None:  # noqa: A002 - the argument's name
     """Show a map, and then its changes as they happen, until Ctrl-C."""
-    try:
-        for change in stream_lines(target.require_http("maps are available"), f"/map-changes?{_query(map=map)}", None):
-            if not as_table(output):
-                print_json(change)
-            elif change["event"] == "snapshot":
-                click.echo("".join(f"{item['key']}  {_shown(item)}\n" for item in change["items"]) + f"revision {change['revision']}")
-            else:
-                click.echo(f"{change['event']}  {change['key']}  {_shown(change) if change['event'] == 'put' else ''}".rstrip())
-    except KeyboardInterrupt:
-        sys.stderr.write("\n")
+    write = _write_change if as_table(output) else print_json
+    follow(target.require_http("maps are available"), f"/map-changes?{_query(map=map)}", write, count=None, duration=None)
+
+
+def _write_change(change: Document) -> None:
+    if change["event"] == "snapshot":
+        click.echo("".join(f"{item['key']}  {format_value(item)}\n" for item in change["items"]) + f"revision {change['revision']}")
+    else:
+        click.echo(f"{change['event']}  {change['key']}  {format_value(change) if change['event'] == 'put' else ''}".rstrip())
 
 
 def _query(**fields: str) -> str:
     from urllib.parse import urlencode
 
     return urlencode(fields)
-
-
-def _shown(item: Document) -> str:
-    return json.dumps(item["value"], ensure_ascii=False) if "value" in item else f"{item['data']} (base64)"
 
 
 def _get(target: Target, path: str, what: str) -> Document:
@@ -163,17 +155,6 @@ def _post(target: Target, operation: str, body: Document, what: str) -> Document
     if "error" in answer:
         raise refusal(what, answer)
     return answer
-
-
-def _print(answer: Document, output: str | None, text: str) -> None:
-    """Print an answer as JSON, or `text` on a terminal.
-
-    An empty `text` prints nothing, because an error follows.
-    """
-    if not as_table(output):
-        print_json(answer)
-    elif text:
-        click.echo(text)
 
 
 # -- locks ------------------------------------------------------------------------------------------------------------------------
@@ -201,7 +182,7 @@ def break_lock(target: Target, lock: str, token: int | None, output: str | None)
     Exit code 1: nobody held the lock.
     """
     answer = _post(target, "break-lock", {"lock": lock, "token": token}, f"break {lock}")
-    _print(answer, output, f"{lock}: broken" if answer["broken"] else "")
+    print_result(answer, f"{lock}: broken" if answer["broken"] else "", output)
     if not answer["broken"]:
         raise CommandError(f"lock {lock}: nobody holds it{' with this token' if token else ''}", REFUSED)
 

@@ -8,7 +8,6 @@ If a table is too wide for the terminal, a narrower layout replaces it. An addre
 from __future__ import annotations
 
 import base64
-import json
 import time
 from collections.abc import Iterable
 
@@ -18,7 +17,7 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
-from coterie.cli.output import FAILED, OK, REFUSED, Document, status_code
+from coterie.cli.output import FAILED, OK, REFUSED, Document, format_value, printable, status_code
 
 _VERDICTS = {OK: ("healthy", "green"), REFUSED: ("degraded", "bold yellow"), FAILED: ("no quorum", "bold red")}
 _COLOURS = {"alive": "green", "suspect": "yellow", "failed": "red", "unknown": "red", "left": "dim"}
@@ -302,7 +301,7 @@ def letters_view(document: Document) -> RenderableType:
     table = _table("letter", "time", "topic", "seq", "node", "attempts", "reason", "data")
     lines: list[RenderableType] = []
     for letter in document["letters"]:
-        at = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(letter["time"]))
+        at = _moment(letter["time"])
         number, topic, seq, node, attempts = (str(letter[field]) for field in ("letter", "topic", "seq", "node", "attempts"))
         if letter.get("handler"):
             node = f"{node}/{letter['handler']}"
@@ -330,7 +329,7 @@ def map_view(document: Document) -> RenderableType:
         return Text("no keys")
     table = _table("key", "value", "revision", "ttl")
     for item in document["items"]:
-        value = json.dumps(item["value"], ensure_ascii=False) if "value" in item else f"{item['data']} (base64)"
+        value = format_value(item)
         table.add_row(*map(Text, (item["key"], value, str(item["revision"]), f"{item['ttl']:g} s" if "ttl" in item else "")))
     return table
 
@@ -352,7 +351,7 @@ def locks_view(document: Document) -> RenderableType:
 
 def _preview(data: bytes) -> str:
     """Return the start of the data as text, without control characters."""
-    text = "".join(c if c.isprintable() else "·" for c in data[: 4 * _PREVIEW].decode(errors="replace"))
+    text = printable(data[: 4 * _PREVIEW].decode(errors="replace"))
     return text if len(data) <= _PREVIEW and len(text) <= _PREVIEW else text[: _PREVIEW - 1] + "…"
 
 
