@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 
 from coterie.proto.errors import WireError
 from coterie.proto.packing import pack, unpack
-from coterie.proto.record_batch import MAX_NAME, MAX_RECORDS, Batch, decode_batch
+from coterie.proto.record_batch import MAX_RECORDS, Batch, decode_batch, is_name
 
 FORMAT: Final = 1
 SHARED: Final = 3  # the format of a batch with commands for the shared state
@@ -125,7 +125,7 @@ def decode_question(data: bytes) -> Question:
         if not is_question(data):
             raise ValueError("it does not begin with the format byte of a question")
         topic, seq, wait, members = value
-        if not (isinstance(members, list) and all(map(_is_name, members)) and _is_name(topic) and _is_number(seq) and _is_number(wait)):
+        if not (isinstance(members, list) and all(map(is_name, members)) and is_name(topic) and _is_number(seq) and _is_number(wait)):
             raise ValueError("it must contain a topic, a seq, a wait and a list of ids")
     except (ValueError, TypeError) as error:
         raise WireError(f"question about acknowledgements: {error}") from None
@@ -142,10 +142,6 @@ def decode_acked(data: bytes, count: int) -> list[int]:
     if not isinstance(acked, list) or len(acked) != count or not all(map(_is_number, acked)):
         raise WireError(f"answer to a question: must be a list of {count} numbers")
     return acked
-
-
-def _is_name(value: Any) -> bool:
-    return value.__class__ is str and 1 <= len(value.encode()) <= MAX_NAME
 
 
 def _is_number(value: Any) -> bool:

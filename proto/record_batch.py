@@ -64,6 +64,11 @@ class Batch(NamedTuple):
     plain: bool
 
 
+def is_name(value: Any) -> bool:
+    """Return whether a decoded value is valid as a topic or an id."""
+    return value.__class__ is str and 1 <= len(value.encode()) <= MAX_NAME
+
+
 def content_of(record: Record) -> tuple[bytes, dict[str, str] | None]:
     """Return the data and the headers of a record."""
     return (record, None) if record.__class__ is bytes else (record[0], record[2])
@@ -256,7 +261,7 @@ def _checked(value: Any, data: bytes) -> Batch:
     if value.__class__ is not list or len(value) != 3:
         raise WireError("record batch: a batch must be [topic, time, records]")
     topic, time, records = value
-    if topic.__class__ is not str or not 1 <= len(topic.encode()) <= MAX_NAME:
+    if not is_name(topic):
         raise WireError(f"record batch: topic {brief(topic)}; a topic must have 1 to {MAX_NAME} bytes of UTF-8")
     if time.__class__ is not int or not 0 <= time <= MAX_TIME:
         raise WireError(f"record batch: time {brief(time)} of {topic!r}; the time must be in milliseconds since the epoch")
@@ -274,7 +279,7 @@ def _check_record(topic: str, record: Any) -> None:
     if record.__class__ is not list or len(record) != 3 or record[0].__class__ is not bytes:
         raise WireError(f"record batch: a record of {topic!r} must be data or [data, message id, headers]")
     _, message_id, headers = record
-    if message_id is not None and (message_id.__class__ is not str or not 1 <= len(message_id.encode()) <= MAX_NAME):
+    if message_id is not None and not is_name(message_id):
         raise WireError(f"record batch: message id {brief(message_id)} of {topic!r}; a message id must have 1 to {MAX_NAME} bytes of UTF-8")
     if headers is not None and (
         headers.__class__ is not dict or not all(k.__class__ is str and v.__class__ is str for k, v in headers.items())

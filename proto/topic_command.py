@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from coterie.proto.errors import WireError, brief
 from coterie.proto.packing import pack, unpack
-from coterie.proto.record_batch import MAX_NAME, TOPICS
+from coterie.proto.record_batch import TOPICS, is_name
 
 MAX_TOPICS: Final = 4096  # topics that an entry can delete
 MAX_RULES: Final = 1000  # maximum number of rules; a leader refuses more
@@ -63,7 +63,7 @@ def decode_topics(data: bytes) -> TopicCommand:
     Raises WireError if it is invalid. Every node skips invalid entries.
     """
     value = _unpacked(data)
-    if value[1:2] == [_DELETE] and len(value) == 3 and value[2].__class__ is list and all(map(_is_name, value[2])):
+    if value[1:2] == [_DELETE] and len(value) == 3 and value[2].__class__ is list and all(map(is_name, value[2])):
         return TopicCommand(delete=tuple(value[2]))
     if value[1:2] == [_RETAIN] and len(value) == 6:
         return TopicCommand(rule=_rule(value[2:]))
@@ -87,12 +87,8 @@ def _unpacked(data: bytes) -> list[Any]:
 
 
 def _rule(value: Any) -> Rule:
-    if value.__class__ is not list or len(value) != 4 or not _is_name(value[0]):
+    if value.__class__ is not list or len(value) != 4 or not is_name(value[0]):
         raise WireError(f"topic command: {brief(value)} is not a rule")
     if not all(limit is None or (limit.__class__ is int and 0 <= limit < 1 << 63) for limit in value[1:]):
         raise WireError(f"topic command: {brief(value)} has a limit that is not a number")
     return Rule(*value)
-
-
-def _is_name(value: Any) -> bool:
-    return value.__class__ is str and 1 <= len(value.encode()) <= MAX_NAME

@@ -25,7 +25,7 @@ from coterie.transport.background import NodeThread
 from coterie.transport.budget import Budget, Meter
 from coterie.transport.connection_limit import ConnectionLimit, allowed_connections
 from coterie.transport.errors import BindError, StreamError
-from coterie.transport.limits import LOG, Complaints, Counters
+from coterie.transport.limits import LOG, Complaints, Counters, seconds_left
 from coterie.transport.listener import Listener, bind_socket
 from coterie.transport.stream import dial, hang_up, tune
 
@@ -245,7 +245,7 @@ class GossipTransport:
         request = encode_stream(message, self._security)
         sock = dial(Address(ip, port), timeout)
         try:
-            sock.settimeout(_left(deadline))
+            sock.settimeout(seconds_left(deadline))
             sock.sendall(request)
             return _read_message(sock, StreamDecoder(self._security, answer=True), deadline)
         except WireError as error:
@@ -319,7 +319,7 @@ class GossipTransport:
     def _answer(self, sock: socket.socket, message: StreamMessage, source: tuple[str, int], deadline: float) -> None:
         answer = self._on_stream(message, source)
         if answer is not None:
-            sock.settimeout(_left(deadline))
+            sock.settimeout(seconds_left(deadline))
             sock.sendall(encode_stream(answer, self._security, answer=True))
         if isinstance(message, PushPull):
             self._on_push_pull(message, source)
@@ -333,7 +333,7 @@ class GossipTransport:
             rest = LINGER_BYTES
             while rest > 0 and (data := sock.recv(READ_BYTES)):
                 rest -= len(data)
-                sock.settimeout(_left(deadline))
+                sock.settimeout(seconds_left(deadline))
 
 
 class _Stream:
@@ -373,7 +373,7 @@ def _read_message(sock: socket.socket, decoder: StreamDecoder, deadline: float) 
     Raises WireError if it is invalid or incomplete, TimeoutError, OSError.
     """
     while True:
-        sock.settimeout(_left(deadline))
+        sock.settimeout(seconds_left(deadline))
         data = sock.recv(READ_BYTES)
         if not data:
             decoder.finish()
@@ -381,13 +381,6 @@ def _read_message(sock: socket.socket, decoder: StreamDecoder, deadline: float) 
         message = decoder.feed(data)
         if message is not None:
             return message
-
-
-def _left(deadline: float) -> float:
-    left = deadline - time.monotonic()
-    if left <= 0:
-        raise TimeoutError("the stream's deadline has passed")
-    return left
 
 
 def _describe(answer: StreamMessage) -> str:

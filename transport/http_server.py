@@ -11,11 +11,12 @@ import contextlib
 import logging
 import socket
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, MutableMapping
+from collections.abc import AsyncIterator, Callable
 from typing import Any, Final, cast
 
 import h11
 import uvicorn
+from starlette.types import ASGIApp, Receive, Scope, Send
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from coterie.proto.errors import TLS_AT_PLAIN_PORT, TLS_RECORD
@@ -54,11 +55,6 @@ def _is_not_a_cancellation(record: logging.LogRecord) -> bool:
 
 
 _WIRE_LOG.addFilter(_is_not_a_cancellation)
-
-Scope = MutableMapping[str, Any]
-Receive = Callable[[], Awaitable[MutableMapping[str, Any]]]
-Send = Callable[[MutableMapping[str, Any]], Awaitable[None]]
-App = Callable[[Scope, Receive, Send], Awaitable[None]]
 
 
 class BodyTooLarge(ValueError):
@@ -147,7 +143,7 @@ class HttpServer:
     def __init__(
         self,
         bind: str,
-        app: App,
+        app: ASGIApp,
         name: str = "",
         setting: str = "http_addr",
         head_timeout: float = HEAD_TIMEOUT,

@@ -98,3 +98,11 @@ class Complaints:
             *(self._name, reason, peer, detail, not_logged(held)),
             extra={"reason": reason, "peer": str(peer), "held_back": held},
         )
+
+
+def seconds_left(deadline: float) -> float:
+    """Return the seconds until a monotonic deadline. Raises TimeoutError after it."""
+    left = deadline - time.monotonic()
+    if left <= 0:
+        raise TimeoutError
+    return left

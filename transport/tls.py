@@ -96,7 +96,7 @@ class TlsState:
     files: TlsFiles
     server: ssl.SSLContext | None
     client: ssl.SSLContext
-    client_of_grpc: ssl.SSLContext | None = None  # for gRPC connections that gRPC's core does not open itself
+    client_of_grpc: ssl.SSLContext  # for gRPC connections that gRPC's core does not open itself
     client_of_nodes: ssl.SSLContext | None = None  # does not verify the address: the caller verifies the node's id
 
 
@@ -163,9 +163,7 @@ class Tls:
 
         It announces HTTP/2. `client` must not do that, because HTTP servers would then use HTTP/2.
         """
-        context = self.state.client_of_grpc
-        assert context is not None
-        return context
+        return self.state.client_of_grpc
 
     def client_of_nodes(self) -> ssl.SSLContext:
         """Return the context for connections to other nodes if `verifies_ids` is true.

@@ -15,6 +15,7 @@ import time
 from typing import Final
 
 from coterie.transport.errors import TlsError
+from coterie.transport.limits import seconds_left
 from coterie.transport.stream import OutStream
 from coterie.transport.tls import HANDSHAKE_TIMEOUT, Tls, explain
 
@@ -108,11 +109,11 @@ class TlsSession:
                 with contextlib.suppress(OSError):  # send the TLS alert, which tells the peer the reason
                     sock.sendall(self._outgoing.read())
                 raise
-            sock.settimeout(_left(deadline))
+            sock.settimeout(seconds_left(deadline))
             sock.sendall(self._outgoing.read())
             if done:
                 return
-            sock.settimeout(_left(deadline))
+            sock.settimeout(seconds_left(deadline))
             data = sock.recv(READ_BYTES)
             if not data:
                 raise ssl.SSLEOFError
@@ -190,10 +191,3 @@ class TlsReader:
             if pending:
                 self._out.send(b"")
         return text
-
-
-def _left(deadline: float) -> float:
-    left = deadline - time.monotonic()
-    if left <= 0:
-        raise TimeoutError
-    return left

@@ -94,6 +94,10 @@ class Layout:
         """The highest format that this version reads."""
         return max(self.format, self.newest)
 
+    @property
+    def all_databases(self) -> tuple[str, ...]:
+        return (META, *self.databases, *self.later, *self.optional)
+
 
 class Usage(NamedTuple):
     """The size of an environment.
@@ -496,7 +500,7 @@ class LmdbEnvironment:
             (KEY_INCARNATION, identity.incarnation_id.encode()),
         )
         with self._environment.begin(write=True) as transaction:
-            for name in (META, *self.layout.databases, *self.layout.later, *self.layout.optional):
+            for name in self.layout.all_databases:
                 self._databases[name] = self._environment.open_db(name.encode(), txn=transaction)
             for key, body in records:
                 transaction.put(key, seal(key, body), db=self._databases[META])
@@ -629,7 +633,7 @@ def open_engine(path: Path, layout: Layout, map_bytes: int, **more: Any) -> lmdb
             lmdb.open,
             directory,
             map_size=map_bytes,
-            max_dbs=len(layout.databases) + len(layout.later) + len(layout.optional) + 1,
+            max_dbs=len(layout.all_databases),
             mode=0o600,
             sync=True,
             metasync=layout.metasync,

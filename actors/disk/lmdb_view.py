@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import lmdb
 
-from coterie.actors.disk.lmdb_env import DATA_FILE, META, READ_ONLY, Layout, missing_bytes, open_engine, unpack_sealed
+from coterie.actors.disk.lmdb_env import DATA_FILE, READ_ONLY, Layout, missing_bytes, open_engine, unpack_sealed
 from coterie.actors.errors import StorageError
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ class LmdbView:
         self._cleanup = cleanup
         self._transaction = cleanup.enter_context(engine.begin())
         self._databases: dict[str, Database] = {}
-        for name in (META, *layout.databases, *layout.later, *layout.optional):
+        for name in layout.all_databases:
             with contextlib.suppress(lmdb.NotFoundError):
                 self._databases[name] = engine.open_db(name.encode(), txn=self._transaction, create=False)
 

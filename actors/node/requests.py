@@ -25,7 +25,6 @@ from coterie.actors.messages import DeleteTopics, Join, Joined, Leave, Left, Rea
 from coterie.actors.node.backup_header import Handlers
 from coterie.actors.node.start import Components
 from coterie.actors.node.topology import (
-    LIVE,
     META_CLUSTER,
     META_HTTP,
     META_LEADS,
@@ -34,6 +33,7 @@ from coterie.actors.node.topology import (
     NO_CLUSTER,
     SOME_CLUSTER,
     Observed,
+    live_member,
 )
 from coterie.actors.raft.messages import (
     ChangeQuorum,
@@ -194,7 +194,7 @@ class Requests:
 
     def _announced(self, member: str) -> str:
         """Return the Raft address that a live member announces in gossip."""
-        known = next((m for m in self._observed.membership.members if m.id == member and m.state in LIVE), None)
+        known = live_member(self._observed.membership, member)
         if known is None or META_RAFT not in known.meta:
             raise Unreachable(
                 f"no live member {member!r} announces a Raft address: start it with the gossip address of a member as seed, or give raftAddr"
@@ -211,7 +211,7 @@ class Requests:
             raise InvalidRequest(f"raftAddr={raft_addr!r}: give the host and port that the other nodes can dial")
         if not self._components.replication.reads_log(member):
             raise InvalidRequest(f"id={member!r}: its version of coterie cannot read this cluster's log; upgrade the server, then join it")
-        known = next((m for m in self._observed.membership.members if m.id == member and m.state in LIVE), None)
+        known = live_member(self._observed.membership, member)
         meta = known.meta if known is not None else {}
         if META_LEADS in meta and member != self._observed.me:
             raise InvalidRequest(

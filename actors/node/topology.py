@@ -11,7 +11,7 @@ from collections.abc import Mapping
 
 import attrs
 
-from coterie.actors.membership.messages import MembershipView
+from coterie.actors.membership.messages import Member, MembershipView
 from coterie.actors.messages import RosterMember
 from coterie.actors.raft.messages import RaftView, ServerView
 from coterie.actors.replication.messages import Topology
@@ -110,6 +110,10 @@ def members_by_host(membership: MembershipView) -> Counter[str]:
     return hosts
 
 
+def live_member(membership: MembershipView, member_id: str) -> Member | None:
+    return next((member for member in membership.members if member.id == member_id and member.state in LIVE), None)
+
+
 def is_foreign(meta: Mapping[str, str]) -> bool:
     """Return whether a member with this metadata runs go-cluster."""
     return META_MGMT in meta and META_GRPC not in meta
@@ -120,7 +124,7 @@ def _voter(server: ServerView, membership: MembershipView) -> RosterMember:
 
     That metadata changes at each election or start of a node.
     """
-    known = next((member for member in membership.members if member.id == server.id and member.state in LIVE), None)
+    known = live_member(membership, server.id)
     if known is None:
         return RosterMember(server.id, server.address, None)
     return RosterMember(server.id, known.addr, {key: value for key, value in known.meta.items() if key not in TRANSIENT})
