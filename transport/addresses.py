@@ -43,6 +43,11 @@ class Address(NamedTuple):
         """Whether this address binds all interfaces."""
         return self.host in ("", "0.0.0.0", "::")
 
+    @property
+    def dialable(self) -> bool:
+        """Whether this address names one host and one port, as other nodes need it."""
+        return bool(self.port) and not self.everywhere
+
 
 class NodeAddress(str):
     """The `host:port` of a specific node.

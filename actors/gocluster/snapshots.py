@@ -25,7 +25,7 @@ from coterie.actors.raft.log_format import pack_mark
 from coterie.actors.raft.messages import InstallRoster, InstallSnapshot
 from coterie.actors.raft.snapshot_manager import ForeignSnapshots
 from coterie.actors.replication.messages import Topology
-from coterie.actors.runtime import LightFuture
+from coterie.actors.runtime import LightFuture, run_in_thread
 from coterie.proto.errors import WireError
 from coterie.proto.raft_codec import decode_configuration
 from coterie.proto.raft_messages import OTHER_FORM
@@ -215,9 +215,7 @@ class StateSearch:
 
     def __call__(self, snapshot: RosterSnapshot) -> LightFuture:
         """Search in a separate thread. Returns a future with a SearchOutcome."""
-        found = LightFuture()
-        threading.Thread(target=lambda: found.set(self._outcome(snapshot)), name=f"{self._node}/state-of-others", daemon=True).start()
-        return found
+        return run_in_thread(f"{self._node}/state-of-others", lambda: self._outcome(snapshot))
 
     def _outcome(self, snapshot: RosterSnapshot) -> SearchOutcome:
         try:

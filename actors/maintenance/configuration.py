@@ -77,7 +77,7 @@ def _server(where: str, row: Any) -> Server:
         parsed = parse_address(address if isinstance(address, str) else "")
     except AddressError as error:
         raise InvalidRequest(f"{where}.address={address!r}: {error}") from None
-    if not parsed.host or not parsed.port or parsed.everywhere:
+    if not parsed.dialable:
         raise InvalidRequest(f"{where}.address={address!r}: give the host and port at which the other nodes reach its Raft server")
     return Server(name, str(address), NONVOTER if non_voter else VOTER)
 

@@ -149,7 +149,7 @@ def check_raft_addr(text: str) -> str:
         address = parse_address(text)
     except AddressError as error:
         raise InvalidRequest(f"raftAddr: {error}") from None
-    if address.everywhere or not address.port:
+    if not address.dialable:
         raise InvalidRequest(f"raftAddr={shown(text)}: give the host and port that other nodes connect to, such as 10.0.0.2:9520")
     return text
 

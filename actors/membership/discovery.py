@@ -133,7 +133,7 @@ def seed_problem(text: str) -> str:
         address = parse_address(text)
     except AddressError as error:
         return str(error)
-    if address.everywhere or not address.port:
+    if not address.dialable:
         return f"{text!r} is not the address of one node; give the host:port of that node's gossip"
     return ""
 

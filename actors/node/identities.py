@@ -101,10 +101,9 @@ def may_follow(config: Config) -> Callable[[str], bool]:
 
 def _dialable(text: str) -> bool:
     try:
-        address = parse_address(text)
+        return parse_address(text).dialable
     except AddressError:
         return False
-    return bool(address.port) and not address.everywhere
 
 
 # -- two clusters ---------------------------------------------------------------------------------------------------------

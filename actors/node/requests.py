@@ -207,7 +207,7 @@ class Requests:
             address = parse_address(raft_addr if isinstance(raft_addr, str) else "")
         except AddressError as error:
             raise InvalidRequest(f"raftAddr={raft_addr!r}: {error}") from None
-        if not address.host or not address.port or address.everywhere:
+        if not address.dialable:
             raise InvalidRequest(f"raftAddr={raft_addr!r}: give the host and port that the other nodes can dial")
         if not self._components.replication.reads_log(member):
             raise InvalidRequest(f"id={member!r}: its version of coterie cannot read this cluster's log; upgrade the server, then join it")
