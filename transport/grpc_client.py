@@ -343,7 +343,6 @@ class ClientStream:
             self._call.cancel()
 
     def join(self, timeout: float) -> None:
-        """Wait for the stream's thread to end."""
         if self._thread is not None and self._thread is not threading.current_thread():
             self._thread.join(timeout)
 
@@ -369,7 +368,6 @@ class ClientStream:
 
 
 def _answer(done: Any, unary: bool) -> Answer:
-    """Convert a finished call or stream to an Answer."""
     code = done.code()
     name = code.name if code is not None else "UNKNOWN"
     text = done.details() or ""

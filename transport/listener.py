@@ -74,7 +74,6 @@ class Listener:
         self._thread.start()
 
     def close(self) -> None:
-        """Stop accepting connections, and close the listening socket."""
         if self._closing.is_set():
             return
         self._closing.set()

@@ -235,7 +235,6 @@ class Letters:
         return "" if letter is None else letter.refused or "publishing is in progress"
 
     def warning(self, row: Failing) -> str:
-        """Return the warning about a blocked topic for the status."""
         limit = f" of {self.limit}" if self.limit else ""
         skip = (
             f"it skips the record after attempt {self.limit}"

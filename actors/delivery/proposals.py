@@ -106,7 +106,6 @@ class Proposals:
         self._queued.append((record, timeout, pending))
 
     def flush(self) -> None:
-        """Propose the queued commands."""
         if self._queued:
             queued, self._queued = self._queued, []
             if not self._publisher(ProposeCommands(self._channel, queued)):

@@ -186,7 +186,6 @@ class ReadQueue:
         return expired
 
     def close(self, error: CoterieError) -> None:
-        """Fail all reads with `error`."""
         for reads, _, _ in self._by_place():
             _fail(reads, error)
         self.__init__(self._limit)  # type: ignore[misc]

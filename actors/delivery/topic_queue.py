@@ -130,7 +130,6 @@ class TopicQueue:
         return found
 
     def advance(self, count: int) -> None:
-        """Move the cursor by `count` records."""
         self.cursor += count
         while self.batches and self.batches[0].last_seq < self.cursor:
             self.held -= self.batches.popleft().size

@@ -79,7 +79,6 @@ def sendable(reply: bytes) -> bytes:
 
 
 def is_forwarded(call: Call) -> bool:
-    """Return whether another node has forwarded this request."""
     return bool(call.metadata.get(FORWARDED[0]) == FORWARDED[1])
 
 

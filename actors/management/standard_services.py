@@ -55,7 +55,6 @@ class HealthBoard:
         self._leader_known = self._leads = self._failed = self._stalled = self._waits = False
 
     def serves(self, services: Iterable[str]) -> None:
-        """Set the names of all services that the server has."""
         with self._changed:
             self._known = frozenset(("", *services))
             self._changed.notify_all()

@@ -148,7 +148,6 @@ class ReplicationSeries(ReplicationMetrics):
         self._foreign = n
 
     def leading(self, is_me: bool) -> None:
-        """Set whether this node leads."""
         self._leads = is_me
         if self._members.leading(is_me):
             self._subscribers = self._foreign = 0

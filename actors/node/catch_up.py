@@ -70,7 +70,6 @@ class CatchUp:
         return raft.in_doubt or behind
 
     def topology_changed(self) -> None:
-        """Process the latest views in `observed`."""
         goal, topology = self._observed.raft.catch_up_to, self._observed.topology
         if self.done or not topology.leader_id:
             return

@@ -65,7 +65,6 @@ class Peers:
     # -- from this node to others ---------------------------------------------------------------------------------------------
 
     def links(self) -> PeerLinks:
-        """Return the connections that replication uses."""
         return PeerLinks(
             leader=_LeaderLink(self),
             send_acks=self._send_acks,

@@ -274,7 +274,6 @@ class QuorumManager:
     # -- when a view has changed ----------------------------------------------------------------------------------------------
 
     def views_changed(self, now: float) -> None:
-        """Process the latest views of Raft and gossip."""
         raft, members = self._observed.raft, self._observed.membership.members
         self._identities.update(raft.servers, members)
         self._file.keep(directories=self._identities.known)

@@ -280,7 +280,6 @@ class Requests:
         self._pass_on(self._components.publisher, message, True, reply)
 
     def _check_leads(self) -> None:
-        """Raise NotLeader unless this node leads."""
         topology = self._observed.topology
         if not topology.leads and topology.leader_id != self._observed.me:
             raise NotLeader(topology.leader_id, self._observed.mgmt_of(topology.leader_id))

@@ -118,7 +118,6 @@ class Components:
 
     @property
     def data_path(self) -> Path | None:
-        """The data directory. None if the node has none."""
         return self.directory.path if self.directory is not None else None
 
     # -- opening --------------------------------------------------------------------------------------------------------------

@@ -150,7 +150,6 @@ class Observed:
     removed: bool = False
 
     def latest_topology(self) -> Topology:
-        """Return the topology according to the latest views."""
         return topology(self.me, self.raft, self.membership, self.reported, self.stalled, self.removed)
 
     def mgmt_of(self, member: str) -> str:

@@ -57,7 +57,6 @@ class Target(NamedTuple):
         return cls(tuple(parse_address(addr) for addr in several), parse_duration("--timeout", timeout), proto == "grpc", _tls(tls), token)
 
     def at(self, addr: str) -> Target:
-        """Return a copy whose only address is `addr`."""
         return self._replace(addrs=(parse_address(addr),))
 
     def require_http(self, what: str) -> Target:
