@@ -88,7 +88,7 @@ class Cluster(Decorators):
         """The reference of the node, which accepts the messages of `coterie`.
 
         The first use starts the node. For a node in a thread, this is a `ClusterRef` (`actors.node.reference`).
-        Otherwise it is a `SharedRef` (`actors.process.client`).
+        Otherwise it is a `SharedRef` (`actors.process.reference`).
         """
         while (ref := self._ref) is None:
             self.start()

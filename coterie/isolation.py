@@ -31,6 +31,6 @@ class ClusterSupervisor(pykka.ThreadingActor):
             from coterie.actors.supervisor import Supervisor
 
             return Supervisor.start(config)
-        from coterie.actors.process.client import SharedRef
+        from coterie.actors.process.reference import SharedRef
 
         return SharedRef(config)

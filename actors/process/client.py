@@ -1,8 +1,7 @@
-"""The service's side: a reference to a node that runs in its own process.
+"""The service's side of the connection to a node that runs in its own process.
 
-`SharedRef` accepts the same messages as the reference of a supervisor in this process, and gives the same replies, errors and events.
-Its actor, `SharedNode`, finds or starts the node that serves the data directory, and does so again after the node has crashed.
-After a fork, the child gets its own actor.
+`SharedNode` finds or starts the node that serves the data directory, and does so again after the node has crashed.
+It sends the application's requests, and keeps them while there is no node. `receivers` handles the node's calls to the application.
 """
 
 from __future__ import annotations
@@ -14,7 +13,6 @@ import os
 import secrets
 import threading
 import time
-import weakref
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -30,7 +28,6 @@ from coterie.actors.errors import (
     CoterieError,
     DeadlineExceeded,
     DiskFull,
-    HandlerFailed,
     Indeterminate,
     InvalidRequest,
     NoQuorum,
@@ -42,7 +39,7 @@ from coterie.actors.errors import (
     describe,
 )
 from coterie.actors.event_bus import Callbacks, Emit, EventBus, ForgetState, GetMissed
-from coterie.actors.handler import BeginRecords, Deliver, Delivered, ObjectHandler, RestoreCommands, StateFile, complete, start_handlers
+from coterie.actors.handler import start_handlers
 from coterie.actors.messages import (
     Apply,
     DeadLetters,
@@ -57,12 +54,11 @@ from coterie.actors.messages import (
 )
 from coterie.actors.process import telemetry
 from coterie.actors.process.connection import MESSAGE_BYTES, Connection, DirectConnection, Unanswered
-from coterie.actors.process.launch import OUTPUT, connect, connect_or_start, lock_directory, node_settings, unlock, with_absolute_paths
+from coterie.actors.process.launch import OUTPUT, connect, connect_or_start, lock_directory, node_settings, unlock
 from coterie.actors.process.messages import (
     CallHandler,
     CallWatch,
     CloseWatch,
-    ConfirmLeadership,
     Detach,
     Hello,
     Leaving,
@@ -72,8 +68,9 @@ from coterie.actors.process.messages import (
     StartTracing,
     Welcome,
 )
+from coterie.actors.process.receivers import HandlerEnded, Handlers, Positions, Watches
 from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, gather, run_in_thread
-from coterie.actors.state.messages import MapChanges, StateCommand, StopWatch, WatchMap, WatchOwned
+from coterie.actors.state.messages import StateCommand, StopWatch, WatchMap, WatchOwned
 from coterie.actors.tracing import TRACING, Traced, current_context
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 
@@ -89,7 +86,6 @@ STABLE: Final = 10.0  # seconds that a node must have run for the next pause to 
 EXPIRE_INTERVAL: Final = 0.2  # seconds between checks for requests that have waited too long for a node
 AGE_INTERVAL: Final = 1.0  # seconds between checks for requests that the node does not answer
 TRACER_INTERVAL: Final = 0.5  # seconds between checks for a tracer provider
-CONFIRM_TIMEOUT: Final = 10.0  # seconds; the node itself waits less
 ANSWER_PATIENCE: Final = 1.0  # seconds to wait for answers before this process stops using the node
 STOP_TIMEOUT: Final = 60.0  # seconds to wait for the end of the node; it needs less unless it hangs
 HANDLER_TIMEOUT: Final = 6.0  # seconds for all handlers and callbacks to stop, since the application's code may never return
@@ -102,15 +98,6 @@ class _Lost(NamedTuple):
     unanswered: Unanswered
 
 
-class _HandlerEnded(NamedTuple):
-    """The application has stopped a handler actor that is registered.
-
-    number: The handler's number, as sent to the node in `OfferHandler`.
-    """
-
-    number: int
-
-
 class _Waiting(NamedTuple):
     """A request that waits for a node. If `sent`, an earlier node may have got it."""
 
@@ -121,28 +108,27 @@ class _Waiting(NamedTuple):
     size: int
 
 
-_Positions = dict[str | None, dict[str, int]]  # {name of a handler: {topic: next record}}
-_WITH_ACTORS: Final = (RegisterHandler, Subscribe, WatchMap, WatchOwned, StopWatch)  # requests that name an actor of this process
 _REFUSALS: Final = (NotLeader, NoQuorum, Overloaded, DiskFull, PayloadTooLarge, InvalidRequest)  # they say that a request had no effect
 
 
-class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | StopWatch | _Lost | _HandlerEnded]):
+class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | StopWatch | _Lost | HandlerEnded]):
     """Keeps a connection to the node.
 
     Args:
         forked: This process is a child of one that uses the node, and no caller waits for `started`.
         may_start: False if something else starts the node.
         guest: This process is not part of the service, so it never starts the node, and has no settings for it.
-        inherited: The `positions` of the parent process.
+        inherited: The `Handlers.positions` of the parent process.
 
     Attributes:
         started: Resolved once the node has accepted this process.
+        own_actors: The application's actors that were started from `config`.
     """
 
     concern = "shared-node"
 
     def __init__(
-        self, config: Config, forked: bool = False, may_start: bool = True, guest: bool = False, inherited: _Positions | None = None
+        self, config: Config, forked: bool = False, may_start: bool = True, guest: bool = False, inherited: Positions | None = None
     ) -> None:
         super().__init__(config.node_id)
         self.config, self._forked, self.may_start, self._guest = config, forked, may_start and not guest, guest
@@ -170,22 +156,18 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
         self._connected_at = 0.0
         self._attempt: LightFuture | None = None  # to connect
         self._failure: BaseException | None = None  # of the last attempt to connect
-        self._handlers: dict[int, RegisterHandler] = {}  # by the number that the node uses
-        self._last_handler = 0
-        self._watches: dict[int, WatchMap | WatchOwned] = {}  # by the number that the node uses
-        self._last_watch = 0
         self._last_command = 0  # index of the latest answered `StateCommand`
-        self._seen: dict[int, dict[str, int]] = {}  # {number: {topic: next record}} of handlers for each process
-        self._inherited = inherited or {}  # of handlers that are not registered in this process yet
         self._check_at = self._age_at = 0.0  # when to check requests that wait here, and those that the node has
         self._ages: dict[int, float] = {}  # seconds since the node got a request, by its number
-        self._own_actors: list[Ref[Any]] = []  # of the application, started from `config`
+        self.own_actors: list[Ref[Any]] = []
+        self.handlers = Handlers(lambda: self._latest, self.ref, inherited or {})
+        self._watches = Watches(lambda: self._latest)
 
     def on_start(self) -> None:
         self._events = EventBus.start(self.node)
         if Callbacks.wanted(self.config):
             callbacks = Callbacks.start(self.config)
-            self._own_actors.append(callbacks)
+            self.own_actors.append(callbacks)
             self._events.ask(Subscribe(callbacks, MAX_EVENTS))
         self._connect()
 
@@ -210,7 +192,7 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
             request.answer.fail(_unknown_outcome(request.message, self.node) if request.sent else self._stopped(request.message))
         self._events.stop()
         until = time.monotonic() + HANDLER_TIMEOUT
-        for actor in self._own_actors:
+        for actor in self.own_actors:
             with contextlib.suppress(pykka.Timeout):
                 actor.stop(timeout=max(0.1, until - time.monotonic()))
 
@@ -341,13 +323,15 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
     def on_receive(self, message: Any) -> Any:
         if isinstance(message, _Lost):
             return self._lost(*message)
-        if isinstance(message, _HandlerEnded):
-            return self._handler_ended(message.number)
+        if isinstance(message, HandlerEnded):
+            if (ended := self.handlers.withdraw(message.number)) is not None:
+                self.log.warning("the handler actor %s has stopped; register another one", ended.ref.actor_class.__name__)
+            return None
         if isinstance(message, RegisterHandler):
-            self._register(message, self.reply_to or LightFuture())
+            self.handlers.register(message, self.reply_to or LightFuture())
             return LATER
         if isinstance(message, (WatchMap, WatchOwned, StopWatch)):
-            return self._watch(message)
+            return self._watches.update(message)
         return self._events.ask(message)  # Subscribe
 
     def flush(self) -> None:
@@ -395,7 +379,7 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
             if age < timeout + 2 * GRACE:
                 self._ages[number] = age
             elif connection.give_up(number):
-                answer.fail(_no_answer(message, timeout))
+                answer.fail(no_answer(message, timeout))
 
     # -- the connection -------------------------------------------------------------------------------------------------------
 
@@ -480,11 +464,8 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
         if self._direct is not None:
             self._direct.close()
         self._latest, self._direct, self._traced, self._ages = connection, direct, False, {}
-        for number in self._watches:
-            self._open_watch(connection, number)
-        registered = [LightFuture() for _ in self._handlers]
-        for number, answer in zip(self._handlers, registered, strict=True):
-            self._offer(connection, number, answer)
+        self._watches.open_all(connection)
+        registered = self.handlers.offer_all(connection)
         if self._forked and not self.started.done:  # a child sends requests before its handlers have started
             registered.append(self.started)
         if registered:  # the node can't answer some requests without the handlers, and a new one would miss the records
@@ -520,9 +501,8 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
     def _lost(self, connection: Connection | DirectConnection, unanswered: Unanswered) -> None:
         """Keep requests that may be repeated for the next node, and report the others."""
         failed = []
-        for watch in self._watches.values() if connection is self._latest else ():
-            if isinstance(watch, WatchMap):
-                watch.ref.ask(MapChanges(watch.map, (), 0, live=False), block=False)
+        if connection is self._latest:
+            self._watches.mark_stale()
         with self._lock:
             if connection is self._latest:
                 self._connection, self._latest, self._leaving = None, None, False
@@ -562,7 +542,7 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
         try:
             for handler, ours in start_handlers(self.config.app_handlers):
                 if ours:
-                    self._own_actors.append(handler)
+                    self.own_actors.append(handler)
                 elif self._forked and handler.started_before_fork:
                     self.log.warning(
                         "%s does not run in this process, because it was started before the fork; pass its class or an object to Cluster instead",
@@ -570,80 +550,13 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
                     )
                     continue
                 registered.append(LightFuture())
-                self._register(RegisterHandler(handler), registered[-1])
+                self.handlers.register(RegisterHandler(handler), registered[-1])
         except Exception as error:
             if self._forked:
                 self.log.error("the handlers of this process did not start: %s", describe(error), exc_info=error)
             self.started.fail(error)
             return
         gather(registered).pass_to(self.started)
-
-    def _register(self, message: RegisterHandler, answer: LightFuture) -> None:
-        message = complete(message)
-        for number in [number for number, before in self._handlers.items() if before.name == message.name]:
-            del self._handlers[number]
-            self._seen.pop(number, None)
-        self._last_handler += 1
-        self._handlers[self._last_handler] = message
-        seen = self._inherited.pop(message.name, None)
-        if seen is not None and message.start_at == "oldest" and message.ref.actor_class is ObjectHandler:
-            self._seen[self._last_handler] = dict(seen)  # its memory has the earlier records already
-        if self._latest is not None:
-            self._offer(self._latest, self._last_handler, answer)
-        else:
-            answer.set(True)
-
-    def positions(self) -> _Positions:
-        """Return the positions of the objects and functions with `each="process"`.
-
-        A forked child calls this on its copy of the actor. It has a copy of their memory too.
-        """
-        objects = {number: handler.name for number, handler in self._handlers.items() if handler.ref.actor_class is ObjectHandler}
-        return self._inherited | {name: self._seen[number] for number, name in objects.items() if number in self._seen}
-
-    def _handler_ended(self, number: int) -> None:
-        """Let another process take over."""
-        ended = self._handlers.pop(number, None)
-        if ended is not None and self._latest is not None:
-            self.log.warning("the handler actor %s has stopped; register another one", ended.ref.actor_class.__name__)
-            self._latest.ask(OfferHandler(number, attrs.evolve(ended, ref=None), None), LightFuture())
-
-    def _offer(self, connection: Connection, number: int, answer: LightFuture) -> None:
-        handler = self._handlers[number]
-        support = getattr(handler.ref.actor, "command_support", None)
-        seen = dict(self._seen[number]) if number in self._seen else None
-        connection.ask(OfferHandler(number, attrs.evolve(handler, ref=None, seen=seen), support), answer)
-
-    # -- watches of the shared state ------------------------------------------------------------------------------------------
-
-    def _watch(self, message: WatchMap | WatchOwned | StopWatch) -> bool:
-        if not isinstance(message, StopWatch):
-            self._last_watch += 1
-            self._watches[self._last_watch] = message
-            if self._latest is not None:
-                self._open_watch(self._latest, self._last_watch)
-            return True
-        for number in [number for number, watch in self._watches.items() if watch.ref is message.ref]:
-            del self._watches[number]
-            if self._latest is not None:
-                self._latest.ask(CloseWatch(number), LightFuture())
-        return True
-
-    def _open_watch(self, connection: Connection, number: int) -> None:
-        connection.ask(OpenWatch(number, attrs.evolve(self._watches[number], ref=None)), LightFuture())
-
-    def _changed(self, message: CallWatch, reply: LightFuture) -> Any:
-        """Pass changes on to the watching actor. Runs in the connection's thread.
-
-        If the actor has stopped, the node gets an ActorDeadError and ends the watch.
-        """
-        watch = self._watches.get(message.number)
-        if watch is None:
-            return None  # `CloseWatch` is on its way
-        if not watch.ref.is_alive():
-            self._watches.pop(message.number, None)
-        watch.ref.ask_for(message.message, reply)
-        return LATER
 
     def _respond(self, message: Any, reply: LightFuture) -> Any:
         """Answer the node. Runs in the connection's thread."""
@@ -661,35 +574,10 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
             self._all_answered().pass_to(reply)
             return LATER
         if isinstance(message, CallWatch):
-            return self._changed(message, reply)
+            return self._watches.call(message, reply)
         assert isinstance(message, CallHandler)
         self._traces()
-        call, handler = message.message, self._handlers.get(message.number)
-        if handler is None:
-            raise HandlerFailed("another handler has replaced this one")
-        if message.check:
-            call = attrs.evolve(call, leadership=_Confirmation(self, message.check))
-        if not handler.ref.is_alive():
-            self.ref.send(_HandlerEnded(message.number))
-        if isinstance(call, RestoreCommands):
-            if not isinstance(call.chunks, StateFile):
-                raise HandlerFailed(f"the state can't be restored: {call.chunks}")
-            reply.on_done(call.chunks.close)
-        elif isinstance(call, BeginRecords):
-            seen = self._seen.setdefault(message.number, {})
-            for topic, cursor in call.cursors.items():
-                seen[topic] = max(cursor, seen.get(topic, 0))  # the handler may have got records already
-        elif isinstance(call, Deliver) and handler.each == "process":
-            reply.on_done(partial(self._note_position, message.number, call, reply))
-        handler.ref.ask_for(call, reply)  # if the actor has stopped, the reply is an ActorDeadError
-        return LATER
-
-    def _note_position(self, number: int, call: Deliver, answer: LightFuture) -> None:
-        """Remember the position of a handler with `each="process"`.
-
-        The handler continues there after a crash of the node.
-        """
-        self._seen.setdefault(number, {})[call.topic] = call.first_seq + Delivered.of(answer).count
+        return self.handlers.call(message, reply)
 
 
 def _close_unused(attempt: LightFuture) -> None:
@@ -699,21 +587,6 @@ def _close_unused(attempt: LightFuture) -> None:
         connection.close()
         if direct is not None:
             direct.close()
-
-
-class _Confirmation:
-    """The `LeadershipCheck` of a write, which asks the node."""
-
-    def __init__(self, node: SharedNode, check: int) -> None:
-        self._node, self._check = node, check
-
-    def confirm(self) -> int:
-        connection, answer = self._node._latest, LightFuture()
-        if connection is None:
-            raise HandlerFailed("the node has ended; the write did not run")
-        connection.ask(ConfirmLeadership(self._check), answer, at_once=True)
-        term: int = answer.get(timeout=CONFIRM_TIMEOUT)
-        return term
 
 
 def timeout_of(message: Any, default: float) -> float:
@@ -777,126 +650,11 @@ def _repeated(message: Any, node: str, attempt: LightFuture, answer: LightFuture
         attempt.pass_to(answer)
 
 
-def _no_answer(message: Any, timeout: float) -> DeadlineExceeded:
+def no_answer(message: Any, timeout: float) -> DeadlineExceeded:
     return DeadlineExceeded(f"{type(_untraced(message)).__name__}: no answer within {timeout:g} s; it may still take effect")
 
 
-# -- the reference ----------------------------------------------------------------------------------------------------------------
-
-
-class SharedRef(pykka.ActorRef[Any]):
-    """A reference to a node in another process, with the methods of `ClusterRef`.
-
-    The constructor raises the errors of the node's start. See `SharedNode` for `guest`.
-    """
-
-    def __init__(self, config: Config, guest: bool = False) -> None:
-        self._config = with_absolute_paths(config)
-        self._lock = threading.Lock()
-        self._open(SharedNode.start(self._config, guest=guest))
-        try:
-            self._node.actor.started.get()
-        except BaseException:
-            self._node.stop()
-            raise
-        _refs.add(self)
-
-    def _open(self, node: Ref[Any]) -> None:
-        self._node, self._forked = node, False
-        super().__init__(node.actor)
-
-    def _open_in_child(self) -> None:
-        parent = self._node.actor
-        may_start, inherited = (parent.may_start, parent.positions()) if parent is not None else (True, None)
-        self._open(SharedNode.start(self._config, forked=True, may_start=may_start, inherited=inherited))
-
-    def _current(self) -> Any:
-        """Return the actor of this process."""
-        if self._forked:
-            with self._lock:
-                if self._forked:
-                    self._open_in_child()
-        actor = self._node.actor
-        if actor is None or self._node.actor_stopped.is_set():
-            raise pykka.ActorDeadError(f"the node {self._config.node_id} is stopped")
-        return actor
-
-    def tell(self, message: Any) -> None:
-        """Send a message without an answer. Raises `pykka.ActorDeadError`."""
-        actor = self._current()
-        if isinstance(message, _WITH_ACTORS):
-            self._node.tell(message)
-        else:
-            actor.tell(message)
-
-    def ask(self, message: Any, *, block: bool = True, timeout: float | None = None) -> Any:
-        """Return the reply, or raise a typed error.
-
-        Arguments and errors are those of `ClusterRef.ask`.
-        """
-        future = LightFuture()
-        if timeout is None:
-            timeout = timeout_of(message, self._config.request_timeout) + GRACE
-        left = timeout
-        try:
-            actor = self._current()
-        except pykka.ActorDeadError as error:
-            future.fail(error)
-        else:
-            if isinstance(message, _WITH_ACTORS):
-                future = self._node.ask(message, block=False)
-            elif block:
-                left = actor.ask(message, future, timeout)
-            else:
-                actor.request(message, future)
-        if not block:
-            return future
-        try:
-            return future.get(timeout=left)
-        except DeadlineExceeded:
-            raise
-        except pykka.Timeout:
-            raise _no_answer(message, timeout) from None
-        finally:
-            del future  # the traceback of its error refers to this frame, which would keep the message in memory
-
-    def stop(self, *, block: bool = True, timeout: float | None = None) -> Any:
-        """Stop using the node. If no other process uses it, it stops gracefully first."""
-        if not self._forked:
-            return self._node.stop(block=block, timeout=timeout)
-        future = LightFuture()
-        future.set(False)  # this process has not used the node
-        return False if block else future
-
-    def is_alive(self) -> bool:
-        return self._forked or self._node.is_alive()
-
-    def addresses(self) -> dict[str, str]:
-        """Return the addresses that other nodes dial.
-
-        The keys are raft, gossip, mgmt, http and grpc, the values have the form host:port.
-        """
-        return dict(self._current().addresses)
-
-    def handlers(self) -> list[Ref[Any]]:
-        """Return the handlers that were started with this reference."""
-        actor = None if self._forked else self._node.actor
-        return list(actor._own_actors) if actor is not None else []
-
-    def set_handlers_for_children(self, handlers: list[Any]) -> None:
-        """Replace the `Config.app_handlers` that start in a forked child."""
-        self._config = attrs.evolve(self._config, app_handlers=handlers)
-
-    @property
-    def process(self) -> str:
-        """The name of this process as an owner of locks and runs."""
-        process: str = self._current().process
-        return process
-
-    def failure(self) -> CoterieError | None:
-        """Return the error with which the node has failed, None while it serves."""
-        error: CoterieError | None = self.ask(GetFailure())
-        return error
+# -- tools, which are not part of the service -------------------------------------------------------------------------------------
 
 
 def ask_node(directory: Path, message: Any, timeout: float) -> Any:
@@ -936,23 +694,3 @@ def replacing(directory: Path) -> Iterator[None]:
             stack.callback(unlock, lock_directory(directory))
             ask_node(directory, Restart(), GREET_TIMEOUT)
         yield
-
-
-_refs: Final[weakref.WeakSet[SharedRef]] = weakref.WeakSet()
-
-
-def _after_fork() -> None:
-    """Give each reference its own actor in the child.
-
-    The actor starts now if it has a handler or callbacks to serve, and otherwise at the first request.
-    """
-    for ref in tuple(_refs):
-        if ref._node.actor_stopped.happened:
-            continue
-        ref._lock = threading.Lock()
-        ref._forked = True
-        if ref._config.app_handlers is not None or Callbacks.wanted(ref._config):
-            ref._open_in_child()
-
-
-os.register_at_fork(after_in_child=_after_fork)

@@ -1,0 +1,205 @@
+"""The application's actors that a shared node calls: handlers and watches.
+
+The node knows each of them by a number. They outlive the node, so `SharedNode` announces them again on each new connection.
+The `call` methods run in the connection's thread, and the others in the thread of `SharedNode`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+import attrs
+
+from coterie.actors.errors import (
+    HandlerFailed,
+)
+from coterie.actors.handler import BeginRecords, Deliver, Delivered, ObjectHandler, RestoreCommands, StateFile, complete
+from coterie.actors.messages import (
+    RegisterHandler,
+)
+from coterie.actors.process.connection import Connection
+from coterie.actors.process.messages import (
+    CallHandler,
+    CallWatch,
+    CloseWatch,
+    ConfirmLeadership,
+    OfferHandler,
+    OpenWatch,
+)
+from coterie.actors.runtime import LATER, LightFuture, Ref
+from coterie.actors.state.messages import MapChanges, StopWatch, WatchMap, WatchOwned
+
+CONFIRM_TIMEOUT: Final = 10.0  # seconds; the node itself waits less
+
+Positions = dict[str | None, dict[str, int]]  # {name of a handler: {topic: next record}}
+CurrentConnection = Callable[[], Connection | None]  # returns None while there is no node
+
+
+class HandlerEnded(NamedTuple):
+    """The application has stopped a handler actor that is registered.
+
+    number: The handler's number, as sent to the node in `OfferHandler`.
+    """
+
+    number: int
+
+
+class Handlers:
+    """The handlers that this process offers to the node.
+
+    Args:
+        owner: The actor that calls `withdraw` for a handler that has stopped.
+        inherited: The `positions` of the parent process.
+    """
+
+    def __init__(self, connection: CurrentConnection, owner: Ref[HandlerEnded], inherited: Positions) -> None:
+        self._connection, self._owner = connection, owner
+        self._handlers: dict[int, RegisterHandler] = {}  # by the number that the node uses
+        self._last = 0
+        self._seen: dict[int, dict[str, int]] = {}  # {number: {topic: next record}} of handlers for each process
+        self._inherited = inherited  # of handlers that are not registered in this process yet
+
+    def register(self, message: RegisterHandler, answer: LightFuture) -> None:
+        """Add a handler, which replaces one with the same name. Raises InvalidRequest."""
+        message = complete(message)
+        for number in [number for number, before in self._handlers.items() if before.name == message.name]:
+            del self._handlers[number]
+            self._seen.pop(number, None)
+        self._last += 1
+        self._handlers[self._last] = message
+        seen = self._inherited.pop(message.name, None)
+        if seen is not None and message.start_at == "oldest" and message.ref.actor_class is ObjectHandler:
+            self._seen[self._last] = dict(seen)  # its memory has the earlier records already
+        if (connection := self._connection()) is not None:
+            self._offer(connection, self._last, answer)
+        else:
+            answer.set(True)
+
+    def withdraw(self, number: int) -> RegisterHandler | None:
+        """Let another process take over.
+
+        Returns the handler's registration if the node still had it.
+        """
+        ended, connection = self._handlers.pop(number, None), self._connection()
+        if ended is None or connection is None:
+            return None
+        connection.ask(OfferHandler(number, attrs.evolve(ended, ref=None), None), LightFuture())
+        return ended
+
+    def offer_all(self, connection: Connection) -> list[LightFuture]:
+        """Offer all handlers to a new node. Returns the futures of its answers."""
+        answers = [LightFuture() for _ in self._handlers]
+        for number, answer in zip(self._handlers, answers, strict=True):
+            self._offer(connection, number, answer)
+        return answers
+
+    def _offer(self, connection: Connection, number: int, answer: LightFuture) -> None:
+        handler = self._handlers[number]
+        support = getattr(handler.ref.actor, "command_support", None)
+        seen = dict(self._seen[number]) if number in self._seen else None
+        connection.ask(OfferHandler(number, attrs.evolve(handler, ref=None, seen=seen), support), answer)
+
+    def positions(self) -> Positions:
+        """Return the positions of the objects and functions with `each="process"`.
+
+        A forked child calls this on its copy of this object. It has a copy of their memory too.
+        """
+        objects = {number: handler.name for number, handler in self._handlers.items() if handler.ref.actor_class is ObjectHandler}
+        return self._inherited | {name: self._seen[number] for number, name in objects.items() if number in self._seen}
+
+    def call(self, message: CallHandler, reply: LightFuture) -> Any:
+        """Pass a call of the node on to the handler."""
+        call, handler = message.message, self._handlers.get(message.number)
+        if handler is None:
+            raise HandlerFailed("another handler has replaced this one")
+        if message.check:
+            call = attrs.evolve(call, leadership=_Confirmation(self._connection, message.check))
+        if not handler.ref.is_alive():
+            self._owner.send(HandlerEnded(message.number))
+        if isinstance(call, RestoreCommands):
+            if not isinstance(call.chunks, StateFile):
+                raise HandlerFailed(f"the state can't be restored: {call.chunks}")
+            reply.on_done(call.chunks.close)
+        elif isinstance(call, BeginRecords):
+            seen = self._seen.setdefault(message.number, {})
+            for topic, cursor in call.cursors.items():
+                seen[topic] = max(cursor, seen.get(topic, 0))  # the handler may have got records already
+        elif isinstance(call, Deliver) and handler.each == "process":
+            reply.on_done(partial(self._note_position, message.number, call, reply))
+        handler.ref.ask_for(call, reply)  # if the actor has stopped, the reply is an ActorDeadError
+        return LATER
+
+    def _note_position(self, number: int, call: Deliver, answer: LightFuture) -> None:
+        """Remember the position of a handler with `each="process"`.
+
+        The handler continues there after a crash of the node.
+        """
+        self._seen.setdefault(number, {})[call.topic] = call.first_seq + Delivered.of(answer).count
+
+
+class _Confirmation:
+    """The `LeadershipCheck` of a write, which asks the node."""
+
+    def __init__(self, connection: CurrentConnection, check: int) -> None:
+        self._connection, self._check = connection, check
+
+    def confirm(self) -> int:
+        connection, answer = self._connection(), LightFuture()
+        if connection is None:
+            raise HandlerFailed("the node has ended; the write did not run")
+        connection.ask(ConfirmLeadership(self._check), answer, at_once=True)
+        term: int = answer.get(timeout=CONFIRM_TIMEOUT)
+        return term
+
+
+class Watches:
+    """The actors of this process that watch the shared state."""
+
+    def __init__(self, connection: CurrentConnection) -> None:
+        self._connection = connection
+        self._watches: dict[int, WatchMap | WatchOwned] = {}  # by the number that the node uses
+        self._last = 0
+
+    def update(self, message: WatchMap | WatchOwned | StopWatch) -> bool:
+        """Open or close a watch. Returns True."""
+        connection = self._connection()
+        if not isinstance(message, StopWatch):
+            self._last += 1
+            self._watches[self._last] = message
+            if connection is not None:
+                self._open(connection, self._last)
+            return True
+        for number in [number for number, watch in self._watches.items() if watch.ref is message.ref]:
+            del self._watches[number]
+            if connection is not None:
+                connection.ask(CloseWatch(number), LightFuture())
+        return True
+
+    def open_all(self, connection: Connection) -> None:
+        """Open all watches on a new node."""
+        for number in self._watches:
+            self._open(connection, number)
+
+    def _open(self, connection: Connection, number: int) -> None:
+        connection.ask(OpenWatch(number, attrs.evolve(self._watches[number], ref=None)), LightFuture())
+
+    def mark_stale(self) -> None:
+        """Tell the copies of maps that their node has ended."""
+        for watch in self._watches.values():
+            if isinstance(watch, WatchMap):
+                watch.ref.ask(MapChanges(watch.map, (), 0, live=False), block=False)
+
+    def call(self, message: CallWatch, reply: LightFuture) -> Any:
+        """Pass changes on to the watching actor.
+
+        If the actor has stopped, the node gets an ActorDeadError and ends the watch.
+        """
+        watch = self._watches.get(message.number)
+        if watch is None:
+            return None  # `CloseWatch` is on its way
+        if not watch.ref.is_alive():
+            self._watches.pop(message.number, None)
+        watch.ref.ask_for(message.message, reply)
+        return LATER

@@ -1,0 +1,168 @@
+"""`SharedRef`, the reference to a node that runs in its own process.
+
+It accepts the same messages as the reference of a supervisor in this process, and gives the same replies, errors and events.
+A `SharedNode` does the work. After a fork, the child gets its own.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import weakref
+from typing import Any, Final
+
+import attrs
+import pykka
+
+from coterie.actors.config import Config
+from coterie.actors.errors import (
+    CoterieError,
+    DeadlineExceeded,
+)
+from coterie.actors.event_bus import Callbacks
+from coterie.actors.messages import (
+    GetFailure,
+    RegisterHandler,
+    Subscribe,
+)
+from coterie.actors.process.client import GRACE, SharedNode, no_answer, timeout_of
+from coterie.actors.process.launch import with_absolute_paths
+from coterie.actors.runtime import LightFuture, Ref
+from coterie.actors.state.messages import StopWatch, WatchMap, WatchOwned
+
+_WITH_ACTORS: Final = (RegisterHandler, Subscribe, WatchMap, WatchOwned, StopWatch)  # requests that name an actor of this process
+
+
+class SharedRef(pykka.ActorRef[Any]):
+    """A reference to a node in another process, with the methods of `ClusterRef`.
+
+    The constructor raises the errors of the node's start. See `SharedNode` for `guest`.
+    """
+
+    def __init__(self, config: Config, guest: bool = False) -> None:
+        self._config = with_absolute_paths(config)
+        self._lock = threading.Lock()
+        self._open(SharedNode.start(self._config, guest=guest))
+        try:
+            self._node.actor.started.get()
+        except BaseException:
+            self._node.stop()
+            raise
+        _refs.add(self)
+
+    def _open(self, node: Ref[Any]) -> None:
+        self._node, self._forked = node, False
+        super().__init__(node.actor)
+
+    def _open_in_child(self) -> None:
+        parent = self._node.actor
+        may_start, inherited = (parent.may_start, parent.handlers.positions()) if parent is not None else (True, None)
+        self._open(SharedNode.start(self._config, forked=True, may_start=may_start, inherited=inherited))
+
+    def _current(self) -> Any:
+        """Return the actor of this process."""
+        if self._forked:
+            with self._lock:
+                if self._forked:
+                    self._open_in_child()
+        actor = self._node.actor
+        if actor is None or self._node.actor_stopped.is_set():
+            raise pykka.ActorDeadError(f"the node {self._config.node_id} is stopped")
+        return actor
+
+    def tell(self, message: Any) -> None:
+        """Send a message without an answer. Raises `pykka.ActorDeadError`."""
+        actor = self._current()
+        if isinstance(message, _WITH_ACTORS):
+            self._node.tell(message)
+        else:
+            actor.tell(message)
+
+    def ask(self, message: Any, *, block: bool = True, timeout: float | None = None) -> Any:
+        """Return the reply, or raise a typed error.
+
+        Arguments and errors are those of `ClusterRef.ask`.
+        """
+        future = LightFuture()
+        if timeout is None:
+            timeout = timeout_of(message, self._config.request_timeout) + GRACE
+        left = timeout
+        try:
+            actor = self._current()
+        except pykka.ActorDeadError as error:
+            future.fail(error)
+        else:
+            if isinstance(message, _WITH_ACTORS):
+                future = self._node.ask(message, block=False)
+            elif block:
+                left = actor.ask(message, future, timeout)
+            else:
+                actor.request(message, future)
+        if not block:
+            return future
+        try:
+            return future.get(timeout=left)
+        except DeadlineExceeded:
+            raise
+        except pykka.Timeout:
+            raise no_answer(message, timeout) from None
+        finally:
+            del future  # the traceback of its error refers to this frame, which would keep the message in memory
+
+    def stop(self, *, block: bool = True, timeout: float | None = None) -> Any:
+        """Stop using the node. If no other process uses it, it stops gracefully first."""
+        if not self._forked:
+            return self._node.stop(block=block, timeout=timeout)
+        future = LightFuture()
+        future.set(False)  # this process has not used the node
+        return False if block else future
+
+    def is_alive(self) -> bool:
+        return self._forked or self._node.is_alive()
+
+    def addresses(self) -> dict[str, str]:
+        """Return the addresses that other nodes dial.
+
+        The keys are raft, gossip, mgmt, http and grpc, the values have the form host:port.
+        """
+        return dict(self._current().addresses)
+
+    def handlers(self) -> list[Ref[Any]]:
+        """Return the handlers that were started with this reference."""
+        actor = None if self._forked else self._node.actor
+        return list(actor.own_actors) if actor is not None else []
+
+    def set_handlers_for_children(self, handlers: list[Any]) -> None:
+        """Replace the `Config.app_handlers` that start in a forked child."""
+        self._config = attrs.evolve(self._config, app_handlers=handlers)
+
+    @property
+    def process(self) -> str:
+        """The name of this process as an owner of locks and runs."""
+        process: str = self._current().process
+        return process
+
+    def failure(self) -> CoterieError | None:
+        """Return the error with which the node has failed, None while it serves."""
+        error: CoterieError | None = self.ask(GetFailure())
+        return error
+
+
+_refs: Final[weakref.WeakSet[SharedRef]] = weakref.WeakSet()
+
+
+def _after_fork() -> None:
+    """Give each reference its own actor in the child.
+
+    The actor starts now if it has a handler or callbacks to serve, and otherwise at the first request.
+    """
+    for ref in tuple(_refs):
+        if ref._node.actor_stopped.happened:
+            continue
+        ref._lock = threading.Lock()
+        ref._forked = True
+        if ref._config.app_handlers is not None or Callbacks.wanted(ref._config):
+            ref._open_in_child()
+
+
+os.register_at_fork(after_in_child=_after_fork)
