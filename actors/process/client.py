@@ -6,6 +6,7 @@ It sends the application's requests, and keeps them while there is no node. `rec
 
 from __future__ import annotations
 
+import bisect
 import contextlib
 import logging
 import math
@@ -99,12 +100,17 @@ class _Lost(NamedTuple):
 
 
 class _Waiting(NamedTuple):
-    """A request that waits for a node. If `sent`, an earlier node may have got it."""
+    """A request that waits for a node.
+
+    sent: An earlier node may have carried it out.
+    new: No connection has taken it yet.
+    """
 
     message: Any
     answer: LightFuture
     until: float
     sent: bool
+    new: bool
     size: int
 
 
@@ -215,7 +221,7 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
             with self._lock:
                 connection = self._connection
                 if connection is None and not self.actor_stopped.happened:
-                    self._keep(message, answer, sent=False)
+                    self._keep(message, answer, new=True)
                     return
             if connection is None:
                 answer.fail(self._stopped(message))
@@ -241,10 +247,11 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
         self.request(message, answer, at_once=True)
         return timeout
 
-    def _keep(self, message: Any, answer: LightFuture, sent: bool) -> None:
+    def _keep(self, message: Any, answer: LightFuture, new: bool) -> None:
         """Keep a request for the next node. The caller holds the lock."""
-        request = _Waiting(message, answer, time.monotonic() + self._timeout(message), sent, _memory(message))
-        self._waiting.append(request)
+        sent = not new and not _harmless(_untraced(message))
+        request = _Waiting(message, answer, time.monotonic() + self._timeout(message), sent, new, _memory(message))
+        bisect.insort(self._waiting, request, key=lambda each: each.new)  # those of a lost connection are older than the new ones
         self._waiting_bytes += request.size
 
     def _track(self, command: StateCommand, answer: LightFuture) -> None:
@@ -516,7 +523,7 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
                 if isinstance(request, StateCommand):
                     request.again = True
                 if _repeatable(request):
-                    self._keep(message, answer, sent=not _harmless(request))
+                    self._keep(message, answer, new=False)
                 else:
                     failed.append((request, answer))
         if self._connection is not None:  # another one, since this message came late

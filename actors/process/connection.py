@@ -59,7 +59,7 @@ class Connection:
         respond: Called in the reader's thread with each request and the future for its answer. Must not block.
             Returns the answer, or LATER if it resolves the future later.
         closed: Called with this connection and the unanswered requests when it has ended, and again for requests that come later.
-            May run in any thread.
+            The calls report the requests of each thread in order. May run in any thread.
         on_garbage: Called before the connection closes because the other side has sent invalid data.
 
     Attributes:
@@ -86,6 +86,7 @@ class Connection:
         self._run: list[Any] | None = None  # the last waiting item, if it is a run that further publishes may join
         self._rest = b""  # the remainder of a partly sent frame
         self._idle, self._closed = True, False  # idle: no thread sends
+        self._reported = False  # whether the reader has passed its last requests to `closed`
         self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._writer = threading.Thread(target=self._write, name=f"{name}-writer", daemon=True)
         self._reader = threading.Thread(target=self._read, name=name, daemon=True)
@@ -96,7 +97,7 @@ class Connection:
         try:
             self._reader.start()
         except RuntimeError:
-            self._closed = True
+            self._closed = self._reported = True
             self._wake.put(None)  # ends the writer
             raise
 
@@ -141,7 +142,8 @@ class Connection:
             answer.fail(PayloadTooLarge(f"{type(message).__name__} has {len(item)} bytes, and the limit is {MAX_ITEM}; split it"))
             return
         self._asked[number] = message, answer
-        if not self._send(item, at_once) and self._asked.pop(number, None) is not None:
+        # Until `_reported`, the reader reports this request, after the earlier ones.
+        if not self._send(item, at_once) and self._reported and self._asked.pop(number, None) is not None:
             self._on_closed(self, [(message, answer)])
 
     def _join_run(self, message: Publish, answer: LightFuture) -> bool:
@@ -303,9 +305,15 @@ class Connection:
             self._wake.put(None)
             self._writer.join()
             self._sock.close()
-            # Another thread may take its own request back at the same time.
-            unanswered = [self._asked.pop(number, None) for number in tuple(self._asked)]
+            self._report_unanswered()
+
+    def _report_unanswered(self) -> None:
+        """Pass the unanswered requests to `closed`, also those that come meanwhile."""
+        while not self._reported:
+            unanswered = [self._asked.pop(number, None) for number in tuple(self._asked)]  # another thread may give one up
             self._on_closed(self, [request for request in unanswered if request is not None])
+            with self._lock:
+                self._reported = not self._asked
 
     def _received(self, kind: int, number: Any, *content: Any) -> None:
         if kind == _RUN_PUBLISHED:

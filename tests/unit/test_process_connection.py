@@ -127,3 +127,25 @@ def test_a_connection_continues_after_a_signal_has_interrupted_a_request(connect
         with pytest.raises(KeyboardInterrupt) if interrupted else contextlib.nullcontext():
             client.ask(Status(), answer, at_once=True)
         assert answer.get(timeout=60) == "answer"
+
+
+def test_a_request_after_the_end_is_reported_after_the_earlier_ones() -> None:
+    ours, other = socket.socketpair()
+    reporting, asked, reported = threading.Event(), threading.Event(), list[str]()
+
+    def closed(connection: Connection, unanswered: Any) -> None:
+        if not reporting.is_set():
+            reporting.set()
+            asked.wait(60)
+        reported.extend(message.op for message, _ in unanswered)
+
+    connection = Connection(ours, "test", lambda message, reply: None, closed)
+    connection.start()
+    connection.ask(Read("first"), LightFuture())
+    other.close()
+    assert reporting.wait(60)
+    connection.ask(Read("second"), LightFuture())
+    asked.set()
+    connection.wait_closed(60)
+    connection.ask(Read("third"), LightFuture())
+    assert reported == ["first", "second", "third"]
