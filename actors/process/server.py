@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import logging
+import os
 import socket
 import threading
 import time
@@ -21,6 +22,7 @@ import attrs
 import pykka
 from pykka.messages import ProxyGetAttr
 
+import coterie
 from coterie import __version__
 from coterie.actors.config import Config
 from coterie.actors.disk.data_dir import storage_errors
@@ -244,6 +246,8 @@ class ServiceServer(Actor[_Received | _Closed | Retire | Leaving | Event]):
         self._informed: ServiceProcess | None = None  # gets the log records and spans
         self._leaving = False
         self._served = False  # whether a process has used the node
+        self._parent, self._installed = os.getppid(), _installed()
+        self._parent_version = __version__  # of the process that has started this node; it differs after an upgrade on disk
         self._end_at: float | None = None  # when to end, because no process uses the node
         self._retire_at: float | None = None  # when to end, although processes use the node
         self._detaching: dict[ServiceProcess, float] = {}  # until when their handlers may finish
@@ -345,6 +349,8 @@ class ServiceServer(Actor[_Received | _Closed | Retire | Leaving | Event]):
             raise ConfigError(
                 "node_id", hello.settings.get("node_id"), f"node {self.node!r} serves this data_dir; use the same id in all processes"
             )
+        if hello.pid == self._parent:
+            self._parent_version = hello.version
         if self._served and not self._processes and self._outdated(hello):
             self._restart("with the settings of the service, which has restarted")
             return LATER  # the connection closes when the node has ended
@@ -371,7 +377,14 @@ class ServiceServer(Actor[_Received | _Closed | Retire | Leaving | Event]):
 
     def _outdated(self, *hellos: Hello) -> bool:
         """Whether none of these processes would start the node as it is."""
-        return self._linger is not None and all(hello.version != __version__ or self._differing(hello) for hello in hellos)
+        return self._linger is not None and all(self._starts_other_version(hello) or self._differing(hello) for hello in hellos)
+
+    def _starts_other_version(self, hello: Hello) -> bool:
+        """Whether a process would start a node of another version.
+
+        A process starts the version on disk, which may be newer than the one in its memory.
+        """
+        return hello.version != __version__ and (hello.version != self._parent_version or _installed() != self._installed)
 
     def _detach(self, process: ServiceProcess) -> bool:
         """Let another process take over.
@@ -530,6 +543,14 @@ def stop_node(node: ClusterRef, server: Ref[Leaving]) -> None:
     with contextlib.suppress(pykka.ActorDeadError):
         node.stop()
     server.stop()
+
+
+def _installed() -> bytes:
+    """Return the content of the file that has coterie's version, as it is on disk now."""
+    try:
+        return Path(coterie.__file__).read_bytes()
+    except OSError:
+        return b""
 
 
 def _fail(unanswered: Unanswered) -> None:
