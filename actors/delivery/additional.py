@@ -65,6 +65,7 @@ class AdditionalDelivery(Delivery):
         self._registration, self._main, self._cursors = handler, main, cursors
         self._counts = handler.each == "node"
         self._begun = False  # whether the main `Delivery` has answered
+        self._first_cursors: dict[str, int] = {}  # where the handler begins
         super().__init__(
             node,
             buffer,
@@ -97,6 +98,8 @@ class AdditionalDelivery(Delivery):
             if self._skips_old and self._resuming:
                 self._resuming, self._ready = False, dict.fromkeys(self._topics)
                 self._report_at = time.monotonic() if self._counts else None
+                if not self._counts:
+                    self._registration.ref.send(BeginRecords(self._first_cursors))
             return None
         return super().on_receive(message)
 
@@ -111,12 +114,12 @@ class AdditionalDelivery(Delivery):
             self._acks.acked[topic] = last
             if cursor <= last:
                 self._topics[topic] = TopicQueue(topic, cursor, last)
+        self._first_cursors, self._skips_old = cursors, known is None and not oldest
+        self._begun, self._resuming = True, self._skips_old and self._old is None
         if self._counts:
             self._moved = cursors
-        else:
+        elif not self._resuming:  # until then, the handler must count as new for the next node, which would not skip the old records
             self._registration.ref.send(BeginRecords(cursors))
-        self._skips_old = known is None and not oldest
-        self._begun, self._resuming = True, self._skips_old and self._old is None
         self._set_topology(message.topology)
         self._set_handler(self._registration.ref)
 
