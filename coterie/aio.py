@@ -112,7 +112,7 @@ class AsyncCluster(Decorators):
     async def start(self) -> AsyncCluster:
         """Start the node, as `async with` does.
 
-        If you cancel the call, the node is stopped.
+        If you cancel the call, the node is stopped. In a forked child of a process that has started a shared node, this starts the jobs.
 
         Raises:
             ConfigError: A setting is invalid.
@@ -120,7 +120,11 @@ class AsyncCluster(Decorators):
             BindFailed: The node cannot bind an address.
         """
         if self._ref is not None and self._ref.is_alive():
-            raise RuntimeError("this AsyncCluster is already running: create another AsyncCluster for another node")
+            if not self._functions.forked or getattr(self._ref, "started_before_fork", False):
+                raise RuntimeError("this AsyncCluster is already running: create another AsyncCluster for another node")
+            self._functions.loop.use_running()
+            self._functions.begin(self.config.node_id, self._ref)
+            return self
         config = self._functions.configure(self.config)
         with self._functions.loop.paused():  # the node delivers waiting records at once, and the functions may use this object
             starting = run_in_thread(f"{self.config.node_id}/start", lambda: ClusterSupervisor.start(config))

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from pathlib import Path
 
 WORKERS = """
 import os, sys
@@ -62,4 +63,41 @@ def test_forked_workers_can_start_their_own_nodes() -> None:
 
 def test_a_node_started_before_the_fork_belongs_to_the_parent_process_only() -> None:
     done = workers_of("runs")
+    assert done.stdout == "passed\n", done.stderr
+
+
+ASYNC_WORKER = """
+import asyncio, os, sys
+from coterie import AsyncCluster
+
+ANY = "127.0.0.1:0"
+cluster = AsyncCluster(node_id="n1", bootstrap=True, raft_addr=ANY, mem_bind=ANY, mgmt_addr=ANY, data_dir=sys.argv[1])
+asyncio.run(cluster.start())
+
+async def work():
+    ran, loop = asyncio.Event(), asyncio.get_running_loop()
+
+    @cluster.job(every="1s")
+    async def tick():
+        assert asyncio.get_running_loop() is loop
+        ran.set()
+
+    async with cluster:
+        await asyncio.wait_for(ran.wait(), 30)
+        try:
+            await cluster.start()
+        except RuntimeError:
+            print("passed", flush=True)
+
+if (worker := os.fork()) == 0:
+    asyncio.run(work())
+else:
+    os.waitpid(worker, 0)
+    asyncio.run(cluster.stop())
+"""
+
+
+def test_a_forked_worker_starts_an_async_cluster_to_run_its_jobs(tmp_path: Path) -> None:
+    command = [sys.executable, "-c", ASYNC_WORKER, str(tmp_path / "n1")]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
     assert done.stdout == "passed\n", done.stderr
