@@ -53,7 +53,7 @@ _UNTRACED: Final = contextlib.nullcontext()
 class Record:
     """The metadata of a published record.
 
-    `handle_sync` receives it if the method has the parameter `record`.
+    `handle_sync` receives it if the method has a third parameter, `record`.
 
     Attributes:
         seq: The sequence number in the topic, from 1.
@@ -98,9 +98,9 @@ class HandlerActor(Actor[Any]):
         super().__init__()
         _refuse_coroutines(self)
         # Names with two underscores can't collide with private names of subclasses.
-        self.__wants_record = "record" in inspect.signature(self.handle_sync).parameters
-        self.__wants_letter_record = "record" in list(inspect.signature(self.handle_dead_letter).parameters)[1:]  # the first is the letter
-        self.__wants_term = "term" in inspect.signature(self.handle_write).parameters
+        self.__wants_record = _takes(self.handle_sync, "record", after=2)
+        self.__wants_letter_record = _takes(self.handle_dead_letter, "record", after=1)
+        self.__wants_term = _takes(self.handle_write, "term", after=2)
         self.command_support = CommandSupport(
             *map(self.__overrides, ("handle_apply", "handle_snapshot", "handle_restore", "applied_index"))
         )
@@ -388,6 +388,12 @@ def complete(registration: RegisterHandler) -> RegisterHandler:
     if values["topics"] != ALL_TOPICS and not values["name"]:
         raise InvalidRequest(f"topics={values['topics']!r}: the main handler gets all topics; give this handler a name")
     return attrs.evolve(registration, **values)
+
+
+def _takes(method: Callable[..., Any], name: str, after: int) -> bool:
+    """Return whether a method has the parameter `name`, besides `after` positional ones."""
+    parameters = inspect.signature(method).parameters
+    return name in parameters and (parameters[name].kind is inspect.Parameter.KEYWORD_ONLY or name not in list(parameters)[:after])
 
 
 def _refuse_coroutines(handler: HandlerActor) -> None:

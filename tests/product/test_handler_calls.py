@@ -133,3 +133,16 @@ def test_registering_a_handler_again_keeps_the_result_of_its_running_command() -
         handler.gate.set()
         assert applied().result == b"result"
         assert handler.commands == [1]
+
+
+def test_the_parameter_for_the_data_may_have_the_name_record() -> None:
+    got: list[object] = []
+
+    class Orders:
+        def handle_sync(self, topic: str, record: bytes) -> None:
+            got.append(record)
+
+    with LocalCluster(1, handler=Orders) as cluster:
+        cluster.publish("orders", b"42")
+        cluster.wait_delivered("orders", b"42")
+    assert got == [b"42"]
