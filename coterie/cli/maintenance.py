@@ -17,7 +17,19 @@ import click
 
 from coterie.cli.client import Address, Target, stream
 from coterie.cli.flags import ID, OUTPUT, PATH, command, flag, target_options
-from coterie.cli.output import OK, REFUSED, CommandError, Document, as_table, exit_with, print_answer, print_json, progress
+from coterie.cli.output import (
+    FAILED,
+    OK,
+    REFUSED,
+    CommandError,
+    Document,
+    NoAnswer,
+    as_table,
+    exit_with,
+    print_answer,
+    print_json,
+    progress,
+)
 
 if TYPE_CHECKING:
     from coterie.actors.maintenance.backup import Verified
@@ -210,14 +222,24 @@ def _from_directory(directory: Path, buffer: Path | None, out: IO[bytes]) -> Non
 
 
 def _from_node(target: Target, out: IO[bytes]) -> None:
+    code = FAILED
+
+    def refused(text: str) -> NoAnswer:
+        nonlocal code
+        code = REFUSED
+        return NoAnswer(text, sent=True)  # another node may be able to give a backup
+
     def download(addr: Address) -> None:
         out.seek(0)
         out.truncate()
-        with stream(target, addr, "/backup", BACKUP_TIMEOUT, lambda text: CommandError(text, REFUSED)) as answer:
+        with stream(target, addr, "/backup", BACKUP_TIMEOUT, refused) as answer:
             while piece := answer.read(CHUNK, BACKUP_TIMEOUT):
                 out.write(piece)
 
-    target.require_http("backups are available").first_answer(download, repeatable=True)
+    try:
+        target.require_http("backups are available").first_answer(download, repeatable=True)
+    except NoAnswer as error:
+        raise CommandError(error.message, code) from None
 
 
 # -- restore ----------------------------------------------------------------------------------------------------------------------

@@ -488,3 +488,14 @@ def test_second_concurrent_backup_is_refused_until_the_first_client_disconnects(
     wait_closed(content)
     eventually(lambda: servers.backups == [False], "the server reports that the client did not get the whole backup")
     assert names(tmp_path) == {"snapshot"}
+
+
+def test_backup_asks_the_next_address_after_a_refusal(tmp_path: Path, servers: Servers, clusterctl: Any) -> None:
+    servers.cluster.answers[TakeBackup] = InvalidRequest("this node has lost its data")
+    code, _, err = clusterctl("backup", "--addr", f"{servers.addr},127.0.0.1:1", tmp_path / "b")
+    assert (code, "has lost its data" in err, "127.0.0.1:1 cannot be reached" in err, names(tmp_path)) == (1, True, True, set())
+    with LocalCluster(1, directory=tmp_path / "nodes") as cluster:
+        addr = cluster.leader.ref.addresses()["http"]
+        code, document, err = clusterctl("backup", "--addr", f"{servers.addr},{addr}", tmp_path / "b")
+    assert code == 0, err
+    assert document["node"] == "n1" and "has lost its data" in err
