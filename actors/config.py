@@ -21,10 +21,10 @@ from coterie.proto.gossip_security import LABEL_MAX, Security
 from coterie.transport.addresses import Address, parse_address
 from coterie.transport.errors import TlsFileError
 from coterie.transport.limits import LOG
-from coterie.transport.tokens import TokenFile, TokenFileError
 
 if TYPE_CHECKING:
     from coterie.transport.tls import Tls
+    from coterie.transport.tokens import TokenFile
 
 MIN_VOTERS: Final = 3  # the default, which must not refuse a smaller `max_voters`
 
@@ -384,6 +384,8 @@ def open_tokens(config: Config) -> TokenFile | None:
     """
     if not config.auth_file:
         return None
+    from coterie.transport.tokens import TokenFile, TokenFileError
+
     try:
         return TokenFile(config.auth_file, config.node_id)
     except TokenFileError as error:

@@ -17,7 +17,7 @@ import attrs
 
 from coterie.actors.durations import LONGEST, seconds
 from coterie.actors.errors import ConfigError
-from coterie.actors.handler import METHODS, HandlerActor
+from coterie.actors.imports import IMPORTING
 from coterie.actors.messages import Retention
 from coterie.proto.gossip_security import KEY_SIZES
 from coterie.proto.record_batch import MAX_NAME
@@ -243,6 +243,8 @@ def application(value: object) -> None:
 def _check_handler(value: object) -> None:
     if value is None or (hasattr(value, "actor_urn") and hasattr(value, "ask")):
         return
+    with IMPORTING:
+        from coterie.actors.handler import METHODS, HandlerActor
     if isinstance(value, type):
         if not issubclass(value, HandlerActor):
             raise ValueError("is a class that doesn't inherit from HandlerActor; inherit from HandlerActor, or pass an object")

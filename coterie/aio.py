@@ -43,12 +43,12 @@ from coterie.actors.messages import (
     Write,
 )
 from coterie.actors.runtime import LightFuture, gather, run_in_thread
+from coterie.contents import all_to_bytes, to_bytes
 from coterie.functions import REGISTER_PATIENCE, Decorators, Functions, configured
 from coterie.futures import AsyncStream, resolved
 from coterie.isolation import ClusterSupervisor
 from coterie.locks import AsyncLock, Locks
 from coterie.maps import AsyncMap, Maps
-from coterie.topics import all_to_bytes, to_bytes
 from coterie.transport.logs import Log
 
 LOG = Log("coterie.aio")

@@ -9,10 +9,10 @@ import os
 import threading
 import weakref
 from collections.abc import Sequence
-from typing import Any, Final, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
 from coterie.actors.config import Config
-from coterie.actors.event_bus import EventStream
+from coterie.actors.imports import IMPORTING
 from coterie.actors.messages import (
     Acks,
     Applied,
@@ -42,11 +42,14 @@ from coterie.actors.messages import (
     TransferLeadership,
     Write,
 )
+from coterie.contents import all_to_bytes, to_bytes
 from coterie.functions import Decorators, Functions, configured
 from coterie.isolation import ClusterSupervisor
-from coterie.locks import Lock, Locks
-from coterie.maps import Map, Maps
-from coterie.topics import all_to_bytes, to_bytes
+
+if TYPE_CHECKING:
+    from coterie.actors.event_bus import EventStream
+    from coterie.locks import Lock, Locks
+    from coterie.maps import Map, Maps
 
 T = TypeVar("T")
 
@@ -74,8 +77,8 @@ class Cluster(Decorators):
         self.config = configured(config, handler, fields)
         self._functions = Functions()
         self._ref: Any = None
-        self._maps: Maps[Map[Any]] = Maps(lambda: self.ref, Map)
-        self._locks = Locks(lambda: self.ref, self.config.node_id)
+        self._maps: Maps[Map[Any]] | None = None  # created at the first use, because the import takes long
+        self._locks: Locks | None = None
         self._starting = threading.Lock()
         _clusters.add(self)
 
@@ -112,8 +115,7 @@ class Cluster(Decorators):
                 except BaseException:
                     self._ref = stopped  # only the first start is implicit
                     raise
-                self._maps.close()  # they may still refer to a previous node that failed
-                self._locks.close()
+                self._close_maps_and_locks()  # they may still refer to a previous node that failed
                 self._ref = node  # only now, because other threads use it at once
             elif not self._functions.forked or getattr(self._ref, "started_before_fork", False):
                 return self
@@ -372,6 +374,11 @@ class Cluster(Decorators):
             type: The type of the values: a dataclass, an attrs, pydantic or msgspec type, `bytes`, or for example `list[int]`.
                 None means any JSON.
         """
+        if self._maps is None:
+            with IMPORTING:
+                from coterie.maps import Map, Maps
+
+                self._maps = self._maps or Maps(lambda: self.ref, Map)
         return self._maps.get(name, type)
 
     def lock(self, name: str, wait: Any = None, ttl: Any = 10.0) -> Lock:
@@ -383,6 +390,13 @@ class Cluster(Decorators):
             wait: Seconds to wait for the lock, or for example "5m". None: forever. 0: not at all.
             ttl: Seconds after which the lock is free if its holder's machine dies. If only the process dies, it is free at once.
         """
+        if self._locks is None:
+            with IMPORTING:
+                from coterie.locks import Locks
+
+                self._locks = self._locks or Locks(lambda: self.ref, self.config.node_id)
+        from coterie.locks import Lock
+
         return Lock(self._locks, name, wait, ttl)
 
     def stop(self) -> None:
@@ -393,11 +407,15 @@ class Cluster(Decorators):
         """
         if self._ref is not None:
             self._functions.end()
-        self._maps.close()
-        self._locks.close()
+        self._close_maps_and_locks()
         if self._ref is not None:
             self._ref.stop()
             self._functions.close()
+
+    def _close_maps_and_locks(self) -> None:
+        for used in (self._maps, self._locks):
+            if used is not None:
+                used.close()
 
     def __enter__(self) -> Cluster:
         return self.start()

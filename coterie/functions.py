@@ -6,7 +6,6 @@ They become active in each process that starts the cluster. Topic functions also
 
 from __future__ import annotations
 
-import asyncio
 import atexit
 import contextlib
 import difflib
@@ -15,41 +14,38 @@ import inspect
 import os
 import sys
 import threading
-import time
 import weakref
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future
 from datetime import timedelta
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import attrs
 import pykka
 
 from coterie.actors.config import Config
 from coterie.actors.errors import InvalidRequest, describe
-from coterie.actors.handler import ObjectHandler, finish_records
+from coterie.actors.imports import IMPORTING
 from coterie.actors.messages import Each, RegisterHandler, StartAt
 from coterie.actors.runtime import LightFuture, Ref, gather
-from coterie.topics import TopicFunction
 from coterie.transport.logs import Log
+
+if TYPE_CHECKING:
+    from coterie.coroutines import CoroutineRunner
+    from coterie.topics import TopicFunction
 
 LOG: Final = Log("coterie.functions")
 REGISTER_PATIENCE: Final = 5.0  # seconds
-LOOP_CHECK: Final = 1.0  # seconds between checks that a call's event loop still runs; a loop that is stopped this long has ended
-LOOP_POLL: Final = 0.02  # seconds between checks of a stopped event loop
 HANDLER_PATIENCE: Final = 2.0  # seconds for handlers to finish their current records, while they can still use the cluster
 
 F = TypeVar("F", bound=Callable[..., Any])
 
 
 class EventLoop:
-    """Runs coroutines on the application's event loop, or else on one in a thread."""
+    """Calls the application's functions, and runs `async` ones on an event loop."""
 
     def __init__(self) -> None:
-        self._given: asyncio.AbstractEventLoop | None = None  # the application's loop
-        self._own: asyncio.AbstractEventLoop | None = None
-        self._process = 0
+        self._runner: CoroutineRunner | None = None
         self._open = threading.Event()  # calls wait until it is set
         self._open.set()
 
@@ -64,10 +60,8 @@ class EventLoop:
 
     def use_running(self) -> None:
         """Use the event loop of the caller from now on, if there is one."""
-        try:
-            self._given, self._own, self._process = asyncio.get_running_loop(), None, os.getpid()
-        except RuntimeError:
-            return
+        if "asyncio" in sys.modules:  # otherwise there is none
+            self._coroutines().use_running()
 
     def call(self, function: Callable[..., Any], *args: Any, began: Callable[[Callable[[], object]], object] = lambda cancel: None) -> Any:
         """Call a function in this thread, and return its result.
@@ -82,80 +76,21 @@ class EventLoop:
         result = function(*args)
         if not inspect.isawaitable(result):
             return result
-        loop, ended, tasks = self._current(), Future[Any](), list[asyncio.Future[Any]]()
+        return self._coroutines().run(result, began)
 
-        def begin() -> None:
-            task = asyncio.ensure_future(result)
-            tasks.append(task)
-            task.add_done_callback(partial(_pass_on, ended))
-            began(partial(loop.call_soon_threadsafe, task.cancel))
+    def _coroutines(self) -> CoroutineRunner:
+        if self._runner is None:
+            with IMPORTING:
+                from coterie.coroutines import CoroutineRunner
 
-        beginning = loop.call_soon_threadsafe(begin)
-        while not ended.done():
-            with contextlib.suppress(TimeoutError):
-                ended.exception(LOOP_CHECK)
-            if not ended.done() and _has_ended(loop) and not ended.done():
-                beginning.cancel()  # the application may run the loop again, after the next call has begun
-                for task in tasks:
-                    with contextlib.suppress(RuntimeError):  # the loop is closed
-                        loop.call_soon_threadsafe(task.cancel)
-                raise RuntimeError("the application ended its event loop before the function ended")
-        return ended.result()
-
-    def _current(self) -> asyncio.AbstractEventLoop:
-        with _starting:
-            if self._process != os.getpid():  # the threads of the event loops don't survive a fork
-                self._given, self._own, self._process = None, None, os.getpid()
-            if self._given is not None and (self._given.is_running() or (self._own is None and not _has_ended(self._given))):
-                return self._given
-            if self._own is None or self._own.is_closed():
-                self._own, running = asyncio.new_event_loop(), threading.Event()
-                self._own.call_soon(running.set)
-                threading.Thread(target=_run, args=(self._own,), name="coterie/async-functions", daemon=True).start()
-                weakref.finalize(self, _end, self._own).atexit = False
-                running.wait()
-            return self._own
+                self._runner = self._runner or CoroutineRunner()
+        return self._runner
 
 
-def _has_ended(loop: asyncio.AbstractEventLoop) -> bool:
-    """Return whether an event loop is closed or stays stopped.
-
-    Between two calls of `run_until_complete`, it is stopped only for a moment.
-    """
-    until = time.monotonic() + LOOP_CHECK
-    while not loop.is_running() and not loop.is_closed() and time.monotonic() < until:
-        time.sleep(LOOP_POLL)
-    return not loop.is_running()
-
-
-def _run(loop: asyncio.AbstractEventLoop) -> None:
-    try:
-        loop.run_forever()
-    finally:  # also after a SystemExit in a function
-        loop.close()
-
-
-def _end(loop: asyncio.AbstractEventLoop) -> None:
-    with contextlib.suppress(RuntimeError):  # it is closed
-        loop.call_soon_threadsafe(loop.stop)
-
-
-def _pass_on(ended: Future[Any], task: asyncio.Future[Any]) -> None:
-    if task.cancelled():
-        ended.cancel()
-    elif (error := task.exception()) is not None:
-        ended.set_exception(error)
-    else:
-        ended.set_result(task.result())
-
-
-_starting = threading.Lock()
 _begun: Final[weakref.WeakSet[Functions]] = weakref.WeakSet()
 
 
 def _after_fork() -> None:
-    global _starting  # noqa: PLW0603 - another thread of the parent may have held it
-    _starting = threading.Lock()
     for functions in tuple(_begun):
         functions.forget()
 
@@ -234,6 +169,8 @@ class Functions:
                     gather(tuple(self.registering)).get(timeout=REGISTER_PATIENCE)
 
     def _register(self, function: TopicFunction) -> None:
+        from coterie.actors.handler import ObjectHandler  # the start of the node has imported it
+
         handler = ObjectHandler.start(function)
         self._handlers.append(handler)
         registered = self._ref.ask(RegisterHandler(handler), block=False)
@@ -328,6 +265,8 @@ class Functions:
         elif runner is not None:
             runner.stop()
         if gracefully and ref is not None:  # after the runs, which may wait for the handlers
+            from coterie.actors.handler import finish_records
+
             finish_records((*ref.handlers(), *self._handlers), HANDLER_PATIENCE)
 
     def stop_node(self) -> None:
@@ -408,6 +347,8 @@ class Decorators:
             raise TypeError('use @cluster.on("topic"), with the name of the topic')
         if not isinstance(topic, str) or not topic:
             raise InvalidRequest(f"topic={topic!r:.80}: give the name of a topic or a pattern, as in @cluster.on('orders.*')")
+        with IMPORTING:
+            from coterie.topics import TopicFunction
 
         def register(function: F) -> F:
             _refuse_generator(function)
@@ -453,7 +394,8 @@ class Decorators:
         """
         if function is not None:
             raise TypeError('use @cluster.job(every="1h"), or @cluster.job() for a function that always runs')
-        from coterie.jobs import Job
+        with IMPORTING:
+            from coterie.jobs import Job
 
         def register(function: F) -> F:
             _refuse_generator(function)

@@ -8,6 +8,7 @@ from typing import Any
 import pykka
 
 from coterie.actors.config import Config
+from coterie.actors.imports import IMPORTING
 
 
 class ClusterSupervisor(pykka.ThreadingActor):
@@ -28,9 +29,9 @@ class ClusterSupervisor(pykka.ThreadingActor):
         if config.switch_interval:
             sys.setswitchinterval(config.switch_interval)
         if config.runs_in_thread:
-            from coterie.actors.supervisor import Supervisor
-
+            with IMPORTING:
+                from coterie.actors.supervisor import Supervisor
             return Supervisor.start(config)
-        from coterie.actors.process.reference import SharedRef
-
+        with IMPORTING:
+            from coterie.actors.process.reference import SharedRef
         return SharedRef(config)

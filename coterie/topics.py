@@ -3,41 +3,17 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from fnmatch import fnmatchcase
 from functools import partial
 from typing import Any, Final, get_args
 
 from coterie.actors.errors import InvalidRequest, RejectRecord, UndecodablePayload
 from coterie.actors.handler import FOR_HANDLER, REQUEUED, Record
+from coterie.actors.imports import IMPORTING
 from coterie.actors.messages import DeadLetter, Each, StartAt
 
 _NO_TYPE: Final = inspect.Parameter.empty
-
-
-def to_bytes(value: Any) -> bytes:
-    """Return the content of a record: bytes unchanged, everything else as JSON.
-
-    Raises InvalidRequest.
-    """
-    if value.__class__ is bytes:
-        content: bytes = value
-        return content
-    from coterie import payloads  # most applications that publish bytes need no JSON
-
-    return payloads.encode(value)
-
-
-def all_to_bytes(values: Any) -> list[bytes]:
-    """Return the contents of several records.
-
-    Raises:
-        InvalidRequest: A value can't be encoded, or `values` is a single value, whose parts would otherwise become records.
-    """
-    one = isinstance(values, (bytes, bytearray, memoryview, str, Mapping)) or not isinstance(values, Iterable)
-    if one or hasattr(values, "model_dump_json"):  # a pydantic model, which iterates over its fields
-        raise InvalidRequest(f"data={values!r:.80}: give a list of records, or use publish for a single one")
-    return [to_bytes(value) for value in values]
 
 
 class TopicFunction:
@@ -112,8 +88,8 @@ class TopicFunction:
             else:
                 named[parameter.name] = value
         if self._type not in (bytes, DeadLetter):
-            from coterie import payloads
-
+            with IMPORTING:
+                from coterie import payloads
             self._decode = payloads.decoder(self._type)
         self._positional, self._named, self._names = positional, named, None
 

@@ -16,8 +16,6 @@ import threading
 from collections.abc import Mapping
 from typing import Any, Final
 
-from opentelemetry import trace
-
 from coterie.transport.background import Background
 
 MAX_WAITING: Final = 10_000  # maximum length of the queue; further records are dropped and counted
@@ -114,7 +112,10 @@ def span_fields() -> dict[str, str]:
 
     Returns {} outside a span.
     """
-    context = trace.get_current_span().get_span_context()
+    current_span = getattr(sys.modules.get("opentelemetry.trace"), "get_current_span", None)
+    if current_span is None:  # there are no spans before OpenTelemetry is imported, which takes long
+        return {}
+    context = current_span().get_span_context()
     return {"trace_id": f"{context.trace_id:032x}", "span_id": f"{context.span_id:016x}"} if context.is_valid else {}
 
 

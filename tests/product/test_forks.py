@@ -9,6 +9,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 WORKERS = """
 import os, sys
 from coterie import Cluster, Config, HandlerActor
@@ -101,3 +103,25 @@ def test_a_forked_worker_starts_an_async_cluster_to_run_its_jobs(tmp_path: Path)
     command = [sys.executable, "-c", ASYNC_WORKER, str(tmp_path / "n1")]
     done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
     assert done.stdout == "passed\n", done.stderr
+
+
+FIRST_USE = """
+import os, signal, sys, threading
+from coterie import Cluster
+
+cluster, importing = Cluster(node_id="n1"), threading.Event()
+sys.addaudithook(lambda event, arguments: event == "import" and arguments[0].startswith("coterie.") and importing.set())
+threading.Thread(target=eval, args=(sys.argv[1], globals())).start()
+importing.wait()
+if (worker := os.fork()) == 0:
+    signal.alarm(20)
+    eval(sys.argv[1])
+    os._exit(0)
+assert os.waitpid(worker, 0)[1] == 0, "the worker hangs"
+"""
+
+
+@pytest.mark.parametrize("use", ["cluster.map('flags')", "cluster.lock('billing')", "cluster.on('orders')", "cluster.job()"])
+def test_a_worker_can_use_a_feature_that_a_thread_of_its_parent_was_just_importing(use: str) -> None:
+    done = subprocess.run([sys.executable, "-c", FIRST_USE, use], capture_output=True, text=True, timeout=100, check=False)
+    assert done.returncode == 0, done.stderr

@@ -75,9 +75,36 @@ def test_import_loads_no_heavy_modules() -> None:
 
 
 def test_the_client_loads_no_server_modules() -> None:
-    script = "from coterie import AsyncCluster, Cluster; import coterie.actors.process.client, sys; print(*sys.modules)"
+    script = "from coterie import AsyncCluster, Cluster; import coterie.actors.process.reference, sys; print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", script], timeout=120, check=True, capture_output=True, text=True)
     assert not {"grpc", "lmdb", "uvicorn"} & set(done.stdout.split())
+
+
+ONLY_WHEN_USED = {"asyncio", "ssl", "msgspec", "coterie.jobs", "coterie.locks", "coterie.maps"}
+
+
+def test_creating_a_cluster_loads_nothing_that_only_its_start_needs() -> None:
+    script = "from coterie import Cluster; Cluster(node_id='n1'); import sys; print(*sys.modules)"
+    done = subprocess.run([sys.executable, "-c", script], timeout=120, check=True, capture_output=True, text=True)
+    assert not {*ONLY_WHEN_USED, "opentelemetry", "coterie.actors.handler", "coterie.transport.tokens"} & set(done.stdout.split())
+
+
+SERVICE = """
+import sys
+from coterie import Cluster
+
+ANY = "127.0.0.1:0"
+cluster = Cluster(node_id="n1", bootstrap=True, raft_addr=ANY, mem_bind=ANY, mgmt_addr=ANY, data_dir=sys.argv[1])
+cluster.on("orders")(lambda data: None)
+with cluster:
+    cluster.publish("orders", b"42", acks="all", timeout=60)
+print(*sys.modules)
+"""
+
+
+def test_a_service_loads_no_features_that_it_does_not_use(tmp_path: Path) -> None:
+    done = subprocess.run([sys.executable, "-c", SERVICE, str(tmp_path / "n1")], timeout=120, check=True, capture_output=True, text=True)
+    assert not {*ONLY_WHEN_USED, "grpc", "lmdb", "uvicorn"} & set(done.stdout.split())
 
 
 def test_supervisor_loads_tls_and_go_modules_only_when_needed() -> None:
