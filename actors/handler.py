@@ -391,7 +391,7 @@ def complete(registration: RegisterHandler) -> RegisterHandler:
 
 
 def _takes(method: Callable[..., Any], name: str, after: int) -> bool:
-    """Return whether a method has the parameter `name`, besides `after` positional ones."""
+    """Return whether a method takes `name` after its `after` positional arguments."""
     parameters = inspect.signature(method).parameters
     return name in parameters and (parameters[name].kind is inspect.Parameter.KEYWORD_ONLY or name not in list(parameters)[:after])
 

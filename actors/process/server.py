@@ -546,7 +546,7 @@ def stop_node(node: ClusterRef, server: Ref[Leaving]) -> None:
 
 
 def _installed() -> bytes:
-    """Return the content of the file that has coterie's version, as it is on disk now."""
+    """Return the current content of the file that has coterie's version."""
     try:
         return Path(coterie.__file__).read_bytes()
     except OSError:
