@@ -502,6 +502,7 @@ def test_maps_and_locks_continue_when_a_failed_cluster_starts_again(tmp_path: An
 def test_a_thread_that_uses_a_map_while_another_one_starts_the_cluster_keeps_its_watch(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster, opened = Cluster(node_id="n1"), LightFuture()
     other = threading.Thread(target=lambda: opened.set(cluster.map("numbers").watch()), daemon=True)
+    cluster.map("flags")  # the start closes maps only if there are some
     close = Maps.close
 
     def closing(maps: Maps[Any]) -> None:
