@@ -43,7 +43,7 @@ from coterie.actors.messages import (
     Write,
 )
 from coterie.actors.runtime import LightFuture, gather, run_in_thread
-from coterie.contents import all_to_bytes, to_bytes
+from coterie.cluster import all_to_bytes, to_bytes
 from coterie.functions import REGISTER_PATIENCE, Decorators, Functions, configured
 from coterie.futures import AsyncStream, resolved
 from coterie.isolation import ClusterSupervisor

@@ -5,13 +5,15 @@ Each method sends one message to the node.
 
 from __future__ import annotations
 
+import functools
 import os
 import threading
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
 from coterie.actors.config import Config
+from coterie.actors.errors import InvalidRequest
 from coterie.actors.imports import IMPORTING
 from coterie.actors.messages import (
     Acks,
@@ -42,7 +44,6 @@ from coterie.actors.messages import (
     TransferLeadership,
     Write,
 )
-from coterie.contents import all_to_bytes, to_bytes
 from coterie.functions import Decorators, Functions, configured
 from coterie.isolation import ClusterSupervisor
 
@@ -433,3 +434,33 @@ def _after_fork() -> None:
 
 
 os.register_at_fork(after_in_child=_after_fork)
+
+
+def to_bytes(value: Any) -> bytes:
+    """Return the content of a record: bytes unchanged, everything else as JSON.
+
+    Raises InvalidRequest.
+    """
+    if value.__class__ is bytes:
+        content: bytes = value
+        return content
+    return _encoder()(value)
+
+
+@functools.cache
+def _encoder() -> Callable[[Any], bytes]:
+    with IMPORTING:
+        from coterie.payloads import encode
+    return encode
+
+
+def all_to_bytes(values: Any) -> list[bytes]:
+    """Return the contents of several records.
+
+    Raises:
+        InvalidRequest: A value can't be encoded, or `values` is a single value, whose parts would otherwise become records.
+    """
+    one = isinstance(values, (bytes, bytearray, memoryview, str, Mapping)) or not isinstance(values, Iterable)
+    if one or hasattr(values, "model_dump_json"):  # a pydantic model, which iterates over its fields
+        raise InvalidRequest(f"data={values!r:.80}: give a list of records, or use publish for a single one")
+    return [to_bytes(value) for value in values]
