@@ -14,11 +14,9 @@ from typing import Any
 import pytest
 
 from tests.product.commands import CLUSTERCTL, Program, clusterctl
+from tests.product.services import Service
 from tests.product.test_shared_maps_and_locks import start
-from tests.product.test_shared_node import Service, directory, services
 from tests.waiting import eventually
-
-__all__ = ["directory", "services"]
 
 
 @pytest.fixture

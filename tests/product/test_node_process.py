@@ -15,10 +15,8 @@ import pytest
 from coterie.actors.process.client import ask_node
 from coterie.actors.process.messages import Restart
 from tests.product.nodes import node_of
-from tests.product.test_shared_node import Service, directory, kill_node, running_node, services
+from tests.product.services import Service, kill_node, running_node
 from tests.waiting import eventually
-
-__all__ = ["directory", "services"]  # fixtures
 
 
 @pytest.mark.parametrize("stop", [signal.SIGTERM, signal.SIGQUIT])

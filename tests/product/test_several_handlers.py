@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from coterie import Cluster, Config, HandlerActor, InvalidRequest, NotDelivered, ReplicationGap
-from tests.product.test_shared_node import Service, handled, kill_node
+from tests.product.services import Service, handled, kill_node
 from tests.waiting import eventually
 
 ANY = "127.0.0.1:0"

@@ -34,10 +34,8 @@ from coterie.locks import Lock, Locks
 from coterie.maps import Map, Maps
 from coterie.proto.raft_messages import VOTER, Configuration, Server
 from tests.product.nodes import node_of
-from tests.product.test_shared_node import Service, clusterctl_run, directory, kill_node, running_node, services
+from tests.product.services import Service, clusterctl_run, kill_node, running_node
 from tests.waiting import eventually
-
-__all__ = ["directory", "services"]
 
 SETUP = """
 import contextlib
