@@ -210,7 +210,7 @@ class HttpServer:
 
         Running requests have one second to finish.
         """
-        self._server.should_exit = True
+        self._server.stop()
         self._thread.join(timeout)
         self._sock.close()
 
@@ -221,15 +221,37 @@ class HttpServer:
 
 
 class _Server(uvicorn.Server):
+    """A server that stops without uvicorn's fixed waits of up to 0.2 seconds."""
+
     def __init__(self, config: uvicorn.Config) -> None:
         super().__init__(config)
         self.ready = threading.Event()
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._stopping = asyncio.Event()
+
+    def stop(self) -> None:
+        """Ask the server to stop. Any thread may call this."""
+        self.should_exit = True
+        if self._loop is not None:
+            with contextlib.suppress(RuntimeError):  # the loop has ended
+                self._loop.call_soon_threadsafe(self._stopping.set)
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         await super().startup(sockets)
         self.ready.set()
 
+    async def main_loop(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        while not await self.on_tick(0):  # tick 0 updates the Date header
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(1.0):
+                    await self._stopping.wait()
+
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
+        if not self.server_state.connections and len(asyncio.all_tasks()) == 1:  # another task is a request or a new connection
+            for server in self.servers:
+                server.close()
+            return
         await super().shutdown(sockets)
         for connection in list(self.server_state.connections):
             connection.evict()  # type: ignore[union-attr]  # this also closes connections whose client does not read

@@ -1,10 +1,11 @@
-"""Stopping the HTTP server while it handles a request."""
+"""Stopping the HTTP server."""
 
 from __future__ import annotations
 
 import asyncio
 import socket
 import threading
+import time
 
 import pytest
 
@@ -24,3 +25,16 @@ def test_request_interrupted_by_a_stop_leaves_no_traceback(caplog: pytest.LogCap
         assert handling.wait(10)
         server.close()
     assert "Traceback" not in caplog.text
+
+
+def test_a_server_without_connections_stops_at_once() -> None:
+    async def app(scope: object, receive: object, send: object) -> None:
+        pass
+
+    def seconds_to_stop() -> float:
+        server = HttpServer("127.0.0.1:0", app)
+        began = time.monotonic()
+        server.close()
+        return time.monotonic() - began
+
+    assert any(seconds_to_stop() < 0.1 for _ in range(20))  # uvicorn itself always takes longer, a busy machine sometimes
