@@ -33,8 +33,10 @@ _PATHS: Final = ("data_dir", "repl_buffer_dir", "file_path", "tls_ca", "tls_cert
 
 # `ps` shows this code, so the node's name comes first. `main` answers on standard output.
 # The pipe becomes standard output only just before `main`, because `sitecustomize` and `.pth` files may print there.
+# The imports leave almost no garbage, so collections during them would only delay the start.
 _MAIN: Final = (
-    "{name!a}; import os, sys; sys.path[:] = {path!r}; from coterie.actors.process.node import main; "
+    "{name!a}; import gc, os, sys; sys.path[:] = {path!r}; "
+    "gc.disable(); from coterie.actors.process.node import main; gc.freeze(); gc.enable(); "
     "sys.stdout.flush(); os.dup2({answer}, 1); os.close({answer}); main()"
 )
 
