@@ -6,17 +6,46 @@ import os
 import signal
 import subprocess
 import sys
+import tempfile
 import threading
 from collections.abc import Callable
 from pathlib import Path
 
+from tests.product.template import start_script
+
 ROOT = Path(__file__).parents[2]
 CLUSTERCTL = str(Path(sys.executable).parent / "clusterctl")
 
+# Only the parent of a process gets its exit code, so the script writes the code to a file.
+MAIN = """
+import pathlib, sys
+from coterie import cli
+
+try:
+    cli.main(sys.argv[2:])
+except SystemExit as end:
+    pathlib.Path(sys.argv[1]).write_text(str(end.code))
+"""
+
 
 def clusterctl(*arguments: str, timeout: float = 60) -> subprocess.CompletedProcess[str]:
-    """Run `clusterctl` to its end, with standard output in a pipe."""
-    return subprocess.run([CLUSTERCTL, *arguments], capture_output=True, text=True, timeout=timeout, cwd=ROOT, check=False)
+    """Run `clusterctl` to its end in another process, with standard output in a pipe."""
+    with tempfile.NamedTemporaryFile("w+") as code, tempfile.TemporaryFile("w+") as stderr:
+        process = start_script(MAIN, code.name, *arguments, stderr=stderr, cwd=ROOT)
+        deadline = threading.Timer(timeout, process.kill)
+        deadline.start()
+        try:
+            process.stdin.close()
+            with process.stdout:
+                output = process.stdout.read()
+            process.wait()
+        finally:
+            deadline.cancel()
+            process.kill()
+        stderr.seek(0)
+        errors, returncode = stderr.read(), code.read()
+    assert returncode, f"clusterctl {' '.join(arguments)} crashed, or did not end within {timeout} s:\n{output}{errors}"
+    return subprocess.CompletedProcess(["clusterctl", *arguments], int(returncode), output, errors)
 
 
 class Program:

@@ -12,7 +12,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from tests.product import commands
 from tests.product.nodes import node_of
+from tests.product.template import start_script
 from tests.waiting import eventually
 
 ANY = "127.0.0.1:0"
@@ -151,12 +153,7 @@ class Service:
     """A process that shares the node of `directory`. Call it with an expression to evaluate there."""
 
     def __init__(self, directory: Path, pause: float = 0.0, **settings: Any) -> None:
-        self.process = subprocess.Popen(
-            [sys.executable, "-c", SERVICE, str(directory), str(pause), repr(settings)],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            text=True,
-        )
+        self.process = start_script(SERVICE, str(directory), str(pause), repr(settings), stderr=sys.__stderr__, cwd=Path.cwd())
 
     def __call__(self, expression: str) -> Any:
         self.post(expression)
@@ -173,7 +170,10 @@ class Service:
 
     def kill(self) -> None:
         self.process.kill()
-        self.process.communicate()
+        self.process.wait()
+        for pipe in (self.process.stdin, self.process.stdout):
+            with contextlib.suppress(BrokenPipeError):
+                pipe.close()
 
 
 def running_node(directory: Path) -> int:
@@ -196,7 +196,7 @@ def handled(directory: Path) -> list[list[str]]:
 
 
 def clusterctl(*arguments: str) -> str:
-    done = subprocess.run([sys.executable, "-m", "coterie.cli", *arguments], capture_output=True, text=True, check=False)
+    done = commands.clusterctl(*arguments)
     assert done.returncode == 0, done.stderr
     return done.stdout
 

@@ -1,4 +1,4 @@
-"""Starts node processes quickly, by forking a process that has already imported their modules.
+"""Starts processes quickly, by forking a process that has already imported their modules.
 
 The imports take most of the processor time of a node's start, and the tests start hundreds of nodes. This needs Linux.
 """
@@ -20,8 +20,9 @@ import threading
 from collections.abc import Sequence
 from pathlib import Path
 from types import FrameType
-from typing import IO, Final, TextIO
+from typing import IO, Any, Final, TextIO
 
+ROOT: Final = Path(__file__).parents[2]
 MOST: Final = 1 << 17  # bytes of a request
 SUPPORTED: Final = hasattr(os, "pidfd_open")
 
@@ -68,7 +69,7 @@ class Template:
             )
         atexit.register(self._close)
 
-    def start(self, arguments: Sequence[str], stderr: IO[bytes]) -> ForkedProcess:
+    def start(self, arguments: Sequence[str], stderr: IO[Any]) -> ForkedProcess:
         """Run the program's `main` in a new process, with this process' environment."""
         request = json.dumps([arguments, dict(os.environ)]).encode()
         stdin, to_stdin = os.pipe()
@@ -99,6 +100,19 @@ def template(program: str, directory: Path, node: str) -> Template:
     n1, n2 and n3 get different ones. So the hashes of their texts differ, as if each had been started alone.
     """
     return _templates(program, directory)[ord(node[-1]) % 3]
+
+
+@functools.cache
+def _script_template() -> Template:
+    return Template("tests.product.script", ROOT)
+
+
+def start_script(source: str, *arguments: str, stderr: IO[Any], cwd: Path) -> ForkedProcess | subprocess.Popen[str]:
+    """Start `python -c source`, with pipes for its standard input and output."""
+    if SUPPORTED:
+        return _script_template().start([str(cwd), source, *arguments], stderr)
+    command = [sys.executable, "-c", source, *arguments]
+    return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=stderr, cwd=cwd, text=True)
 
 
 def reap(_signal: int, _frame: FrameType | None) -> None:
