@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
-from tests.product.template import start_script
+from tests.product.scripts import start_script
 
 ROOT = Path(__file__).parents[2]
 CLUSTERCTL = str(Path(sys.executable).parent / "clusterctl")
@@ -31,7 +31,7 @@ except SystemExit as end:
 def clusterctl(*arguments: str, timeout: float = 60) -> subprocess.CompletedProcess[str]:
     """Run `clusterctl` to its end in another process, with standard output in a pipe."""
     with tempfile.NamedTemporaryFile("w+") as code, tempfile.TemporaryFile("w+") as stderr:
-        process = start_script(MAIN, code.name, *arguments, stderr=stderr, cwd=ROOT)
+        process = start_script(MAIN, code.name, *arguments, stderr=stderr, cwd=ROOT, node=arguments[:1] == ("run",))
         deadline = threading.Timer(timeout, process.kill)
         deadline.start()
         try:

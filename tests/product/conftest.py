@@ -10,7 +10,15 @@ from typing import Any
 import pytest
 
 from tests.product.nodes import node_of
+from tests.product.scripts import forking_nodes
 from tests.product.services import Service, kill_node
+
+
+@pytest.fixture(scope="module")
+def forked_nodes() -> Iterator[None]:
+    """Save the imports of each node's process, in a module that does not test how this process starts."""
+    with forking_nodes():
+        yield
 
 
 @pytest.fixture

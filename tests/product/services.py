@@ -14,7 +14,7 @@ from typing import Any
 
 from tests.product import commands
 from tests.product.nodes import node_of
-from tests.product.template import start_script
+from tests.product.scripts import start_script
 from tests.waiting import eventually
 
 ANY = "127.0.0.1:0"

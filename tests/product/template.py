@@ -6,6 +6,8 @@ The imports take most of the processor time of a node's start, and the tests sta
 from __future__ import annotations
 
 import atexit
+import contextlib
+import fcntl
 import functools
 import gc
 import importlib
@@ -16,21 +18,20 @@ import signal
 import socket
 import subprocess
 import sys
-import threading
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from types import FrameType
-from typing import IO, Any, Final, TextIO
+from typing import IO, Any, Final
 
-ROOT: Final = Path(__file__).parents[2]
 MOST: Final = 1 << 17  # bytes of a request
+MOST_FILES: Final = 8
 SUPPORTED: Final = hasattr(os, "pidfd_open")
 
 
 class ForkedProcess:
     """A forked process, with the methods of `subprocess.Popen` that the tests need. Its exit code is unknown."""
 
-    def __init__(self, pid: int, descriptor: int, stdin: TextIO, stdout: TextIO) -> None:
+    def __init__(self, pid: int, descriptor: int, stdin: IO[Any], stdout: IO[Any] | None) -> None:
         self.pid, self.stdin, self.stdout = pid, stdin, stdout
         self._descriptor = descriptor  # refers to this process, even after another one got its id
 
@@ -57,8 +58,7 @@ class Template:
     """A process that forks one for each call of `start`."""
 
     def __init__(self, program: str, directory: Path) -> None:
-        self._lock = threading.Lock()
-        self._requests, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self.requests, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
             self._process = subprocess.Popen(
                 [sys.executable, "-m", __name__, program, str(theirs.fileno())],
@@ -69,24 +69,39 @@ class Template:
             )
         atexit.register(self._close)
 
-    def start(self, arguments: Sequence[str], stderr: IO[Any]) -> ForkedProcess:
-        """Run the program's `main` in a new process, with this process' environment."""
-        request = json.dumps([arguments, dict(os.environ)]).encode()
+    def start(self, arguments: Sequence[str], stderr: IO[Any], shared: Sequence[int] = ()) -> ForkedProcess:
+        """Run the program's `main` in a new process, which also gets the descriptors `shared`."""
         stdin, to_stdin = os.pipe()
         from_stdout, stdout = os.pipe()
         try:
-            with self._lock:
-                socket.send_fds(self._requests, [request], [stdin, stdout, stderr.fileno()])
-                answer, descriptors, _, _ = socket.recv_fds(self._requests, MOST, 1)
+            pid, descriptor = fork(self.requests, arguments, {0: stdin, 1: stdout, 2: stderr.fileno()} | {file: file for file in shared})
         finally:
             os.close(stdin)
             os.close(stdout)
-        assert descriptors, "the template process has ended"
-        return ForkedProcess(int(answer), descriptors[0], os.fdopen(to_stdin, "w"), os.fdopen(from_stdout))
+        return ForkedProcess(pid, descriptor, os.fdopen(to_stdin, "w"), os.fdopen(from_stdout))
 
     def _close(self) -> None:
-        self._requests.close()
+        self.requests.shutdown(socket.SHUT_WR)  # other processes may have a copy
+        self.requests.close()
         self._process.wait()
+
+
+def fork(requests: socket.socket, arguments: Sequence[str], files: Mapping[int, int]) -> tuple[int, int]:
+    """Ask a template for a process with this process' environment. Several threads and processes may ask at once.
+
+    Args:
+        files: {descriptor in the new process: descriptor in this one}
+
+    Returns:
+        The id of the process, and a descriptor that refers to it.
+    """
+    answers, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    with answers:
+        with theirs:
+            socket.send_fds(requests, [json.dumps([arguments, dict(os.environ), list(files)]).encode()], [theirs.fileno(), *files.values()])
+        pid, descriptors, _, _ = socket.recv_fds(answers, MOST, 1)
+    assert descriptors, "the template process has ended"
+    return int(pid), descriptors[0]
 
 
 @functools.cache
@@ -100,19 +115,6 @@ def template(program: str, directory: Path, node: str) -> Template:
     n1, n2 and n3 get different ones. So the hashes of their texts differ, as if each had been started alone.
     """
     return _templates(program, directory)[ord(node[-1]) % 3]
-
-
-@functools.cache
-def _script_template() -> Template:
-    return Template("tests.product.script", ROOT)
-
-
-def start_script(source: str, *arguments: str, stderr: IO[Any], cwd: Path) -> ForkedProcess | subprocess.Popen[str]:
-    """Start `python -c source`, with pipes for its standard input and output."""
-    if SUPPORTED:
-        return _script_template().start([str(cwd), source, *arguments], stderr)
-    command = [sys.executable, "-c", source, *arguments]
-    return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=stderr, cwd=cwd, text=True)
 
 
 def reap(_signal: int, _frame: FrameType | None) -> None:
@@ -130,7 +132,7 @@ def main() -> None:
     signal.signal(signal.SIGCHLD, reap)
     with socket.socket(fileno=int(sys.argv[2])) as requests:
         while True:
-            request, files, _, _ = socket.recv_fds(requests, MOST, 3)
+            request, files, _, _ = socket.recv_fds(requests, MOST, MOST_FILES)
             if not request:
                 return  # the tests have ended
             signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGCHLD])  # `reap` must not come before `pidfd_open`
@@ -138,16 +140,20 @@ def main() -> None:
             if pid == 0:
                 break
             descriptor = os.pidfd_open(pid)
-            socket.send_fds(requests, [str(pid).encode()], [descriptor])
+            with socket.socket(fileno=files.pop(0)) as answers, contextlib.suppress(ConnectionError):  # a test has killed the caller
+                socket.send_fds(answers, [str(pid).encode()], [descriptor])
             signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD])
             for file in (descriptor, *files):
                 os.close(file)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD])
-    for standard, file in enumerate(files):
-        os.dup2(file, standard)
+    arguments, environment, targets = json.loads(request)
+    moved = [fcntl.fcntl(file, fcntl.F_DUPFD, max(targets) + 1) for file in files[1:]]  # so that `dup2` overwrites none of them
+    for file in files:
         os.close(file)
-    arguments, environment = json.loads(request)
+    for file, target in zip(moved, targets, strict=True):
+        os.dup2(file, target)
+        os.close(file)
     os.environ.clear()
     os.environ.update(environment)
     sys.argv[1:] = arguments

@@ -18,6 +18,8 @@ from tests.product.services import Service
 from tests.product.test_shared_maps_and_locks import start
 from tests.waiting import eventually
 
+pytestmark = pytest.mark.usefixtures("forked_nodes")
+
 
 @pytest.fixture
 def service(services: Callable[..., Service]) -> Service:

@@ -21,6 +21,8 @@ from coterie.locks import Lock, Locks
 from coterie.testing import FREE_PORT, LocalCluster
 from tests.waiting import eventually
 
+pytestmark = pytest.mark.usefixtures("forked_nodes")
+
 HERE: dict[str, Any] = {"bootstrap": True, "raft_addr": FREE_PORT, "mem_bind": FREE_PORT, "mgmt_addr": FREE_PORT}
 LONG = 60.0  # seconds; a lease that never ends during a test
 

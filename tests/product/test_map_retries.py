@@ -22,6 +22,8 @@ from coterie.actors.state.messages import request
 from coterie.testing import FREE_PORT, LocalCluster, LocalNode
 from tests.product.nodes import node_of, pause_process
 
+pytestmark = pytest.mark.usefixtures("forked_nodes")
+
 LOST = Indeterminate("the connection ended before the answer")
 BOTH_ENDS = pytest.mark.parametrize("end", [signal.SIGCONT, signal.SIGKILL], ids=["the node continues", "the node restarts"])
 

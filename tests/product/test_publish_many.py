@@ -15,6 +15,8 @@ from coterie import AsyncCluster, Cluster, Config, HandlerActor, InvalidRequest,
 from coterie.testing import LocalCluster, in_memory
 from tests.waiting import eventually
 
+pytestmark = pytest.mark.usefixtures("forked_nodes")
+
 ANYWHERE = dict.fromkeys(("raft_addr", "mem_bind", "mgmt_addr"), "127.0.0.1:0")
 
 

@@ -13,6 +13,8 @@ from coterie.actors.replication.lmdb_buffer import LmdbBuffer
 from tests.ports import free_address
 from tests.waiting import eventually
 
+pytestmark = pytest.mark.usefixtures("forked_nodes")
+
 
 def run_once(config: Config, records: int) -> ClusterStatus:
     """Start the node, publish, stop it, and return its last status."""

@@ -14,6 +14,8 @@ from coterie import Cluster, Config, HandlerActor, InvalidRequest, NotDelivered,
 from tests.product.services import Service, handled, kill_node
 from tests.waiting import eventually
 
+pytestmark = pytest.mark.usefixtures("forked_nodes")
+
 ANY = "127.0.0.1:0"
 
 

@@ -37,6 +37,8 @@ from tests.product.nodes import node_of
 from tests.product.services import Service, clusterctl_run, kill_node, running_node
 from tests.waiting import eventually
 
+pytestmark = pytest.mark.usefixtures("forked_nodes")
+
 SETUP = """
 import contextlib
 

@@ -7,8 +7,12 @@ import signal
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
+
 from tests.product.services import Service, handled, kill_node
 from tests.waiting import eventually
+
+pytestmark = pytest.mark.usefixtures("forked_nodes")
 
 
 def test_processes_share_a_node_and_one_of_them_handles_all_records(directory: Path, services: Callable[..., Service]) -> None:

@@ -27,6 +27,8 @@ from tests.product.nodes import pause_process
 from tests.product.services import ANY, Service, clusterctl, kill_node, running_node
 from tests.waiting import eventually
 
+pytestmark = pytest.mark.usefixtures("forked_nodes")
+
 
 def test_the_node_counts_what_its_processes_lose(directory: Path) -> None:
     cluster = Cluster(node_id="n1", bootstrap=True, raft_addr=ANY, mem_bind=ANY, mgmt_addr=ANY, data_dir=directory)

@@ -28,6 +28,8 @@ from tests.ports import free_address, free_port
 from tests.product.commands import CLUSTERCTL, Program, clusterctl
 from tests.waiting import eventually
 
+pytestmark = pytest.mark.usefixtures("forked_nodes")
+
 PORTS = ("raft_addr", "mem_bind", "mgmt_addr", "grpc_addr")
 
 

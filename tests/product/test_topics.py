@@ -26,6 +26,8 @@ from tests.ports import free_address
 from tests.product.nodes import node_of
 from tests.waiting import eventually
 
+pytestmark = pytest.mark.usefixtures("forked_nodes")
+
 ANY = "127.0.0.1:0"
 
 

@@ -16,6 +16,8 @@ from coterie.actors.maintenance.check import inspect
 from tests.waiting import eventually
 from tools.make_data_dir_used import COMMANDS, HERE, MESSAGE_ID, RECORDS, SESSION, Sum, make, open_node
 
+pytestmark = pytest.mark.usefixtures("forked_nodes")
+
 TOTAL = sum(map(int, COMMANDS)) + 100
 
 

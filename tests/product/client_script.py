@@ -1,0 +1,11 @@
+"""The program of the template for services and `clusterctl`. It imports no code of a node."""
+
+import coterie
+import coterie.actors.process.client
+import coterie.cli.tables
+from tests.product.scripts import main
+
+__all__ = ["main"]
+
+for name in coterie.__all__:
+    getattr(coterie, name)

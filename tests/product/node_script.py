@@ -1,0 +1,7 @@
+"""The program of the template for `clusterctl run` and for the nodes that services start."""
+
+import coterie.actors.process.node
+import coterie.cli.run  # noqa: F401
+from tests.product.scripts import main
+
+__all__ = ["main"]

@@ -1,0 +1,88 @@
+"""Runs scripts like `python -c`, in forks of a template that has already imported coterie.
+
+A test of the imports, or of the way a process starts, must use `subprocess` instead.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import socket
+import subprocess
+import sys
+import types
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import IO, Any, Final
+
+from coterie.actors.process import launch
+from tests.product.template import SUPPORTED, ForkedProcess, Template, fork
+
+ROOT: Final = Path(__file__).parents[2]
+NODE_TEMPLATE: Final = "COTERIE_TEST_NODE_TEMPLATE"  # in the environment: the descriptor of that template's socket
+
+
+@functools.cache
+def _template(node: bool) -> Template:
+    return Template("tests.product.node_script" if node else "tests.product.client_script", ROOT)
+
+
+def start_script(source: str, *arguments: str, stderr: IO[Any], cwd: Path, node: bool = False) -> ForkedProcess | subprocess.Popen[str]:
+    """Start a script, with pipes for its standard input and output.
+
+    Args:
+        node: Whether the script runs a node itself.
+    """
+    if SUPPORTED:
+        shared = [int(os.environ[NODE_TEMPLATE])] if NODE_TEMPLATE in os.environ else []
+        return _template(node).start([str(cwd), source, *arguments], stderr, shared)
+    command = [sys.executable, "-c", source, *arguments]
+    return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=stderr, cwd=cwd, text=True)
+
+
+@contextlib.contextmanager
+def forking_nodes() -> Iterator[None]:
+    """Within the block, this process and its scripts fork the process of a node from a template."""
+    if not SUPPORTED:
+        yield
+        return
+    _template(node=False)  # now, because some tests check that they leave no socket open
+    requests = _template(node=True).requests
+    os.environ[NODE_TEMPLATE] = str(requests.fileno())
+    launch.subprocess = _NodeLauncher(requests)
+    try:
+        yield
+    finally:
+        launch.subprocess = subprocess
+        del os.environ[NODE_TEMPLATE]
+
+
+class _NodeLauncher:
+    """The part of `subprocess` with which a service starts its node."""
+
+    PIPE: Final = subprocess.PIPE
+
+    def __init__(self, requests: socket.socket) -> None:
+        self._requests = requests
+
+    def Popen(self, command: list[str], stdout: IO[bytes], stderr: IO[bytes], pass_fds: Sequence[int], **others: Any) -> ForkedProcess:
+        assert command[:2] == [sys.executable, "-c"] and others == {"stdin": self.PIPE, "start_new_session": True}
+        stdin, to_stdin = os.pipe()
+        files = {0: stdin, 1: stdout.fileno(), 2: stderr.fileno()} | {file: file for file in pass_fds}
+        try:
+            pid, descriptor = fork(self._requests, [str(Path.cwd()), f"import os; os.setsid(); {command[2]}", *command[3:]], files)
+        finally:
+            os.close(stdin)
+        return ForkedProcess(pid, descriptor, os.fdopen(to_stdin, "wb"), None)
+
+
+def main() -> None:
+    """Run the script in the fork."""
+    directory, source, *arguments = sys.argv[1:]
+    os.chdir(directory)
+    sys.argv[:] = ["-c", *arguments]
+    if NODE_TEMPLATE in os.environ and "coterie.actors.process.node" not in sys.modules:
+        launch.subprocess = _NodeLauncher(socket.socket(fileno=int(os.environ[NODE_TEMPLATE])))
+    module = sys.modules["__main__"] = types.ModuleType("__main__")
+    exec(source, vars(module))
