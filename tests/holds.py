@@ -13,7 +13,7 @@ from contextlib import contextmanager
 
 LONGEST = 0.050  # seconds; no input may hold the interpreter for longer
 
-LISTS = b"[" + b",".join([b"[]"] * (5 << 20)) + b"]"  # JSON of 16 MB
+LISTS = b"[" + b"[]," * ((5 << 20) - 1) + b"[]]"  # JSON of 16 MB
 
 
 def array(count: int, item: bytes) -> bytes:

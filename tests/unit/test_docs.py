@@ -70,6 +70,13 @@ def definitions(path: str) -> frozenset[str]:
     return frozenset(node.name for node in ast.walk(tree) if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)))
 
 
+@functools.cache
+def is_defined(name: str) -> bool:
+    """Return whether a file defines this class or function. Parses few files, because that is slow."""
+    sources = (path for path in all_files() if path.endswith(".py") and "_pb2" not in path)
+    return any(name in definitions(path) for path in sources if any(f"{word} {name}" in text_of(ROOT / path) for word in ("class", "def")))
+
+
 def heading_anchor(line: str) -> str:
     return re.sub(r"[^\w\- ]", "", line.lstrip("#").strip().lower()).replace(" ", "-")
 
@@ -156,11 +163,7 @@ def test_errors_and_messages_exist(page: Path) -> None:
         "CronTrigger",
         "IntervalTrigger",
     } | (OF_GO_CLUSTER if page.name == "migration.md" else frozenset())
-    defined = (
-        set(dir(builtins))
-        | set(coterie.__all__)
-        | {name for path in all_files() if path.endswith(".py") and "_pb2" not in path for name in definitions(path)}
-    )
+    defined = set(dir(builtins)) | set(coterie.__all__)
     defined |= set(
         re.findall(
             r"(?:service|message|rpc) (\w+)", "".join((ROOT / "proto" / f"{name}.proto").read_text() for name in ("cluster", "node"))
@@ -169,7 +172,7 @@ def test_errors_and_messages_exist(page: Path) -> None:
     fields = {key for keys in requests._KEYS.values() for key in keys.values()} | {"MedianBelow"}
     for word in in_backticks(page):
         for name in re.findall(r"(?<![\w.\"'-])[A-Z][a-z]+[A-Z]\w+(?![\w.\"'/-])", word):
-            assert name in defined | theirs | fields, f"{page.name}: {name}"
+            assert name in defined | theirs | fields or is_defined(name), f"{page.name}: {name}"
 
 
 def test_known_failures_name_existing_tests() -> None:
