@@ -4,9 +4,11 @@ VENV := .venv
 BIN := $(VENV)/bin
 SEEDS ?= 2000
 ROUNDS ?= 100
+# The files that have tests with the marker `alone`, so that their run need not import all others.
+ALONE = $(sort $(shell grep -rl --include='test_*.py' 'mark\.alone' tests))
 
 .DEFAULT_GOAL := help
-.PHONY: help install test lint types contracts unit long sim chaos stress failover calm endurance bench demo package docs reference screenshots proto clean
+.PHONY: help install test lint types contracts bytecode unit long sim chaos stress failover calm endurance bench demo package docs reference screenshots proto clean
 
 help:
 	@echo "make test       linter, type checker, import contracts and tests (creates the environment first)"
@@ -45,15 +47,21 @@ types: install
 contracts: install
 	$(BIN)/lint-imports --no-cache
 
-unit: install
-	$(BIN)/python -m pytest -n auto --dist worksteal -m "not long and not alone"
-	$(BIN)/python -m pytest -m "alone and not long"
+# Otherwise, each worker of pytest would compile all tests at the same time.
+bytecode: install
+	@$(BIN)/python -m pytest --collect-only -qq >/dev/null || true  # `unit` reports the errors
 
-test: lint types contracts unit
+unit: install
+	COTERIE_TEST_CAMPAIGNS=short $(BIN)/python -m pytest -n auto --dist worksteal -m "not long and not alone"
+	$(BIN)/python -m pytest -m "alone and not long" $(ALONE)
+
+test: install
+	@$(MAKE) --no-print-directory -j 2 bytecode lint types contracts
+	@$(MAKE) --no-print-directory unit
 
 long: install
-	$(BIN)/python -m pytest -n 2 --dist loadfile -m "long and not alone"
-	$(BIN)/python -m pytest -m "long and alone"
+	$(BIN)/python -m pytest -n 2 --dist loadfile -m "(long or campaign or hypothesis) and not alone"
+	$(BIN)/python -m pytest -m "long and alone" $(ALONE)
 
 sim: install
 	$(BIN)/python -m tests.sim --seeds $(SEEDS)

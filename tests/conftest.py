@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import gc
-import math
 import os
 import signal
 import sys
+from collections.abc import Generator
 
 import hypothesis
 import pytest
 
 from coterie.transport import logs
+from tests.campaigns import share
 
 # Many container images set this variable. Each of the hundreds of processes that the tests start would compile all modules again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -22,20 +23,25 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # no deadline for single examples: a busy machine may pause
-hypothesis.settings.register_profile("coterie", deadline=None)
+hypothesis.settings.register_profile("coterie", deadline=None, max_examples=share(100))
 hypothesis.settings.load_profile("coterie")
 
 
 @pytest.hookimpl(optionalhook=True)  # of pytest-xdist
 def pytest_xdist_auto_num_workers() -> int:
     """Use more workers than cores, because many tests wait for elections and timeouts."""
-    return math.ceil(1.5 * (os.cpu_count() or 1))
+    return (os.cpu_count() or 1) + 3
 
 
-def pytest_collection_finish() -> None:
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
     """Exclude the collected tests from garbage collection, which pauses all nodes in this process."""
-    gc.collect()
-    gc.freeze()
+    gc.disable()  # it would take a quarter of the time, and find little
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 class _Drained:

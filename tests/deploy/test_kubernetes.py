@@ -136,6 +136,7 @@ def test_the_maintenance_pod_mounts_the_volume_like_the_node() -> None:
     assert pod["volumes"][0]["persistentVolumeClaim"]["claimName"] == "data-coterie-0"
 
 
+@pytest.mark.long
 def test_the_runbook_recovers_the_last_node_of_a_cluster(tmp_path: Path) -> None:
     """Run the page's maintenance commands on the last node of a cluster."""
     with process_cluster(tmp_path) as cluster:

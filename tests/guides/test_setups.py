@@ -76,10 +76,10 @@ def answer(method: str, url: str) -> Any:
     [
         ("fastapi", ("", "")),
         ("gunicorn", ("", "")),
-        ("gunicorn", (" --preload", "")),
-        ("flask", ("", "")),
-        ("flask", (" --preload", "")),
-        ("django", ("", "")),
+        pytest.param("gunicorn", (" --preload", ""), marks=pytest.mark.long),
+        pytest.param("flask", ("", ""), marks=pytest.mark.long),
+        pytest.param("flask", (" --preload", ""), marks=pytest.mark.long),
+        pytest.param("django", ("", ""), marks=pytest.mark.long),
     ],
 )
 def test_all_workers_share_one_node(tmp_path: Path, setup: str, change: tuple[str, str]) -> None:
@@ -104,6 +104,7 @@ def test_a_node_ends_gracefully_before_the_first_process_of_a_container(tmp_path
     assert not (tmp_path / "data" / "node.sock").exists()
 
 
+@pytest.mark.long
 def test_all_processes_of_a_celery_worker_share_one_node(tmp_path: Path) -> None:
     for name in ("control", "data_in"):
         (tmp_path / name).mkdir()

@@ -14,6 +14,7 @@ from tests.guides.shell import ROOT
 mkdocs = Path(sys.executable).parent / "mkdocs"
 
 
+@pytest.mark.long
 @pytest.mark.timeout(180)
 @pytest.mark.skipif(not mkdocs.exists(), reason="mkdocs is not installed (the extra 'docs')")
 def test_the_site_builds_without_a_warning(tmp_path: Path) -> None:

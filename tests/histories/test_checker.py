@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.campaigns import share
 from tests.histories.checker import check, check_key, smallest
 from tests.histories.history import OPEN, History, Operation, load
 from tests.histories.models import REFUSED, AppendList, Register
@@ -157,14 +158,14 @@ def histories(draw):
     return operations
 
 
-@settings(max_examples=500, deadline=None)
+@settings(max_examples=share(500), deadline=None)
 @given(histories(), st.lists(st.sampled_from([None, 1.0, 2.0, 3.0, 4.0]), min_size=7, max_size=7))
 def test_hints_do_not_change_the_verdict(operations, hints):
     hinted = [attrs.evolve(one, hint=hint) for one, hint in zip(operations, hints, strict=False)]
     assert check_key(hinted, Register).linearizable is check_all_orders(operations, Register)
 
 
-@settings(max_examples=500, deadline=None)
+@settings(max_examples=share(500), deadline=None)
 @given(histories())
 def test_register_verdicts_match_those_of_trying_every_order(operations):
     assert check_key(operations, Register).linearizable is check_all_orders(operations, Register)
@@ -184,7 +185,7 @@ def list_histories(draw):
     return operations
 
 
-@settings(max_examples=500, deadline=None)
+@settings(max_examples=share(500), deadline=None)
 @given(list_histories())
 def test_list_verdicts_match_those_of_trying_every_order(operations):
     assert check_key(operations, AppendList).linearizable is check_all_orders(operations, AppendList)

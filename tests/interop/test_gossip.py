@@ -17,7 +17,7 @@ from coterie.proto.gossip_messages import ALIVE, DEAD, LEFT
 from tests.interop.our_gossip import GossipPeer
 from tests.interop.support import LinePeer, believes
 
-pytestmark = [pytest.mark.go, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.go, pytest.mark.long, pytest.mark.timeout(300)]
 
 StartGo = Callable[..., LinePeer]
 StartOurs = Callable[..., GossipPeer]

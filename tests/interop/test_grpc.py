@@ -26,7 +26,7 @@ from tests.authority import Authority, Files
 from tests.interop.support import LinePeer, PeerEvent
 from tests.waiting import eventually
 
-pytestmark = [pytest.mark.go, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.go, pytest.mark.long, pytest.mark.timeout(300)]
 
 ANYWHERE = {"raft_addr": "127.0.0.1:0", "mem_bind": "127.0.0.1:0", "mgmt_addr": "127.0.0.1:0"}
 TIMEOUT = 30.0

@@ -19,7 +19,7 @@ from tests.product.failover import first_write
 from tests.product.nodes import CommandFailed, Node, ProcessCluster
 from tests.waiting import eventually
 
-pytestmark = [pytest.mark.go, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.go, pytest.mark.long, pytest.mark.timeout(300)]
 
 StartGo = Callable[..., GoNode]
 
@@ -60,7 +60,6 @@ def warned(node: Node) -> bool:
 # -- leaders of both kinds ------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.long
 def test_five_killed_leaders_of_both_kinds_lose_no_acknowledged_record(ours: Callable[..., ProcessCluster], go_node: StartGo) -> None:
     cluster = ours().start()
     go = go_node("g1", [cluster.seed])
@@ -130,7 +129,6 @@ def test_with_take_over_from_go_off_a_publish_fails_with_the_go_leaders_name(our
     assert go.leads()
 
 
-@pytest.mark.long
 def test_a_node_that_a_go_leader_removed_returns_with_a_join(ours: Callable[..., ProcessCluster], go_node: StartGo) -> None:
     """Leaders of go-cluster remove nodes that gossip reports as failed.
 

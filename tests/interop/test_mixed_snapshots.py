@@ -25,7 +25,7 @@ from tests.product.failover import first_write
 from tests.product.nodes import Node, ProcessCluster
 from tests.waiting import eventually
 
-pytestmark = [pytest.mark.go, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.go, pytest.mark.long, pytest.mark.timeout(240)]
 
 StartGo = Callable[..., GoNode]
 
@@ -165,7 +165,6 @@ def reason_not_ready(node: Node) -> str:
     return "" if status == 200 else text
 
 
-@pytest.mark.long
 def test_our_only_node_restores_a_go_leaders_snapshot_and_reports_the_missing_records(ours: ProcessCluster, go_node: StartGo) -> None:
     """First it is new and no other node can send it the state.
 
@@ -225,7 +224,6 @@ def test_our_only_node_restores_a_go_leaders_snapshot_and_reports_the_missing_re
     assert not gaps(n1)
 
 
-@pytest.mark.long
 def test_our_node_restores_its_state_from_another_of_ours_if_a_go_leader_compacted_the_log(ours: ProcessCluster, go_node: StartGo) -> None:
     """n2 is down while g1 compact what it needs.
 

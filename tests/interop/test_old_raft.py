@@ -16,7 +16,7 @@ from tests.interop.our_raft import RaftPeer
 from tests.interop.support import LinePeer, build_old_quorum
 from tests.interop.test_raft import agree, apply, lead
 
-pytestmark = [pytest.mark.go, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.go, pytest.mark.long, pytest.mark.timeout(300)]
 
 
 class Relay:

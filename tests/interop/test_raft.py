@@ -17,7 +17,7 @@ from coterie.proto.raft_messages import COMMAND, CONFIGURATION, Entry
 from tests.interop.our_raft import RaftPeer
 from tests.interop.support import LinePeer, LogEntry, PeerError, from_go, from_ours
 
-pytestmark = [pytest.mark.go, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.go, pytest.mark.long, pytest.mark.timeout(300)]
 
 StartGo = Callable[[str], LinePeer]
 StartOurs = Callable[..., RaftPeer]

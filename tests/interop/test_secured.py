@@ -24,7 +24,7 @@ from tests.interop.test_gossip import all_see_all, meta_of
 from tests.interop.test_raft import agree, apply, lead, new_leader
 from tests.waiting import eventually
 
-pytestmark = [pytest.mark.go, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.go, pytest.mark.long, pytest.mark.timeout(300)]
 
 KEY = bytes(range(32))
 BLUE = Security(b"blue", (KEY,))

@@ -76,6 +76,7 @@ def test_a_record_that_one_handler_rejects_becomes_a_dead_letter_and_blocks_no_n
     assert status_code == 400 and b"letter=99" in text
 
 
+@pytest.mark.long
 def test_each_failing_node_writes_each_dead_letter_once_although_the_leader_dies(cluster: ProcessCluster) -> None:
     leader = cluster.leader()
     others = cluster.others(leader)
@@ -109,6 +110,7 @@ def test_each_failing_node_writes_each_dead_letter_once_although_the_leader_dies
             assert had | passed == set(range(1, max(had | passed) + 1)), "a record is neither handled nor a dead letter"
 
 
+@pytest.mark.long
 def test_delivery_waits_without_a_quorum_reports_it_and_resumes_afterwards(cluster: ProcessCluster) -> None:
     """Jepsen found subscribers of Bufstream that stop for ever after a fault.
 

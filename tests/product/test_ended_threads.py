@@ -41,6 +41,8 @@ def threads() -> dict[str, str]:
 
 EVENT_LOOPS = ("http", "grpc-json")
 ENDS_THE_NODE = sorted(name for name, then in threads().items() if then == "the node fails")
+# A node takes seconds to notice the end of a thread. So `make test` tries one of each kind, and `make long` the others.
+SAMPLE = ("supervisor", "raft", "events", "gossip-udp", "http")
 
 
 class Sink(HandlerActor):
@@ -125,7 +127,7 @@ def test_architecture_docs_list_every_thread_of_a_node(node: Node) -> None:
     )
 
 
-@pytest.mark.parametrize("name", ENDS_THE_NODE)
+@pytest.mark.parametrize("name", [name if name in SAMPLE else pytest.param(name, marks=pytest.mark.long) for name in ENDS_THE_NODE])
 def test_the_probes_and_the_status_report_a_thread_that_has_ended(tmp_path: Path, name: str) -> None:
     """Event loops run in their own process.
 

@@ -111,6 +111,7 @@ def kill_whoever_runs(hosts: Hosts, rounds: int) -> None:
     assert all(count <= 2 for count in collections.Counter(run["id"] for run in hosts.calls("run", "victim")).values())
 
 
+@pytest.mark.long
 def test_a_due_time_has_one_run_while_workers_restart(hosts: Hosts) -> None:
     restart_workers_around_due_times(hosts, 3)
 

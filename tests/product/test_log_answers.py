@@ -63,6 +63,7 @@ def service(tmp_path: Path) -> Iterator[Service]:
         program.kill()
 
 
+@pytest.mark.long
 def test_the_logs_explain_each_change_of_leader_and_quorum_once_on_every_node(service: Service) -> None:
     service.once("n1", r"^n3 at \S+ joined the quorum as a voter, requested by 127\.0\.0\.1:\d+")
     service.once("n2", r"^n3 at \S+ joined the quorum as a voter; the log of the leader n1 says who requested this")

@@ -55,6 +55,7 @@ def reason_to_stop(node: Node) -> str:
     return str(eventually(lambda: [text for text in node.status(local=True)["warnings"] if "no longer serves" in text])[0])
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)  # starts nine processes
 @pytest.mark.parametrize("others", [["other"], []], ids=["another record has its seq", "the topic ends before it"])
 def test_a_node_stops_if_a_snapshot_contradicts_its_records(tmp_path: Path, others: list[str]) -> None:

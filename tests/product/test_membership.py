@@ -86,6 +86,7 @@ def test_the_last_voter_cannot_leave(tmp_path):
         cluster.nodes[0].ask("leave", id="n1")
 
 
+@pytest.mark.long
 def test_a_node_returns_as_a_voter_with_only_its_data_directory(tmp_path):
     with process_cluster(tmp_path) as cluster:
         leader = cluster.leader()

@@ -14,6 +14,7 @@ OTHERS = 70_000  # an earlier version forgot the first id after 65,536 others
 AT_ONCE = 10_000
 
 
+@pytest.mark.long
 def test_a_retry_is_deduplicated_after_70000_other_publishes() -> None:
     with LocalCluster(1, repl_window=AT_ONCE) as cluster:
         node = cluster["n1"]

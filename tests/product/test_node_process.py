@@ -70,6 +70,7 @@ def test_relative_paths_keep_their_meaning_when_the_application_changes_its_work
     assert list(after.iterdir()) == []
 
 
+@pytest.mark.long
 def test_a_node_that_restarts_does_not_leave_the_quorum(directory: Path, services: Callable[..., Service]) -> None:
     """With `leave_on_stop`, it leaves only at the end of the service."""
     first = services()

@@ -141,6 +141,7 @@ def test_the_window_opens_when_the_blocked_member_dies(tmp_path):
         check_same(cluster.nodes)
 
 
+@pytest.mark.long
 def test_a_failing_handler_does_not_stop_a_topic(tmp_path):
     """Its node delivers all records from its buffer later, in order.
 
@@ -226,6 +227,7 @@ def test_a_hanging_handler_stops_neither_commands_nor_large_publishes(role):
         cluster.wait_until(lambda: not healthy.status().warnings, what=lambda: str(healthy.status().warnings))
 
 
+@pytest.mark.long
 def test_a_paused_follower_stops_publishers_for_one_lease_at_most(tmp_path):
     with process_cluster(tmp_path, repl_window=64) as cluster:
         leader = cluster.leader()
@@ -253,6 +255,7 @@ def _published(node, topic):
     return True
 
 
+@pytest.mark.long
 def test_large_publishes_without_a_quorum_use_bounded_memory(tmp_path):
     """Clients send 400 MiB at once.
 

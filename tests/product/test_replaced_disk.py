@@ -65,7 +65,10 @@ def test_a_node_with_a_new_disk_resumes_where_its_handler_was(tmp_path: Path) ->
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize(("deliver_from", "new", "replaced"), [("resume", 600, 600), ("start", 600, 1200), ("end", 100, 100)])
+@pytest.mark.parametrize(
+    ("deliver_from", "new", "replaced"),
+    [pytest.param("resume", 600, 600, marks=pytest.mark.long), ("start", 600, 1200), pytest.param("end", 100, 100, marks=pytest.mark.long)],
+)
 def test_deliver_from_decides_where_an_unknown_node_begins(tmp_path: Path, deliver_from: str, new: int, replaced: int) -> None:
     with process_cluster(tmp_path, 1) as cluster:
         n1 = cluster.nodes[0]
@@ -84,6 +87,7 @@ def test_deliver_from_decides_where_an_unknown_node_begins(tmp_path: Path, deliv
         assert len(received(n2)) == replaced
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_a_new_node_delivers_records_that_it_stored_before_its_handler_was_registered(tmp_path: Path) -> None:
     """`end` skips only records from before the node joined.

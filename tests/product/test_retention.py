@@ -24,7 +24,7 @@ def clusterctl(capsys: pytest.CaptureFixture[str], *arguments: str) -> dict[str,
     return dict(json.loads(captured.out))
 
 
-@pytest.mark.parametrize("proto", ["http", "grpc"])
+@pytest.mark.parametrize("proto", ["http", pytest.param("grpc", marks=pytest.mark.long)])
 def test_deleting_a_topic_frees_space_for_new_records_on_every_node(tmp_path: Path, capsys: pytest.CaptureFixture[str], proto: str) -> None:
     with LocalCluster(directory=tmp_path, retain_topics="metrics: records=5") as cluster:
 

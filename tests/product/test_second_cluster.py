@@ -120,6 +120,7 @@ def test_a_first_node_forms_a_cluster_only_after_every_seed_has_answered(start: 
     assert not warned(first, "bootstrap:")
 
 
+@pytest.mark.long
 def test_a_first_node_does_not_bootstrap_when_a_seed_knows_only_dead_members_of_its_cluster(
     local: LocalCluster, tmp_path: Path, start: Start
 ) -> None:

@@ -166,6 +166,7 @@ def test_a_view_says_that_it_is_old_while_the_node_hangs(directory: Path, servic
     eventually(lambda: worker("numbers.view.age") == 0)
 
 
+@pytest.mark.long
 @pytest.mark.timeout(240)
 def test_a_watch_that_is_cut_off_past_compaction_gets_the_map_again(tmp_path: Path) -> None:
     """Meanwhile the other nodes remove the commands that its node lacks."""
@@ -251,6 +252,7 @@ def test_processes_watch_the_shared_state_also_after_the_node_has_crashed(direct
     assert second("content()") == {}
 
 
+@pytest.mark.long
 def test_a_lock_passes_on_when_its_process_dies_but_not_when_the_node_does(directory: Path, services: Callable[..., Service]) -> None:
     first, second = services(), services()
     for service in (first, second):
@@ -318,6 +320,7 @@ def test_a_process_keeps_its_locks_if_its_old_connection_ends_after_it_has_conne
     locks.close()
 
 
+@pytest.mark.long
 def test_a_process_that_outlives_a_restore_learns_what_it_has_lost(directory: Path) -> None:
     """The restored cluster counts its commands from an earlier one on, and doesn't know the locks since then."""
     with clusterctl_run(directory):

@@ -101,6 +101,7 @@ def test_a_write_whose_process_dies_is_indeterminate(directory: Path, services: 
     assert second("cluster.write('who')") == str(second.process.pid).encode()
 
 
+@pytest.mark.long
 def test_a_process_can_stop_while_its_handler_hangs(directory: Path, services: Callable[..., Service]) -> None:
     first, second = services(), services()
     first("cluster.start() and 0")

@@ -66,6 +66,7 @@ def test_a_node_that_was_down_gets_a_snapshot_and_all_retained_records(tmp_path:
         assert check_outcomes(history, cluster.nodes, ["first", "away0", "away1", "after"])["acked"] == 200 + 4000 + 500
 
 
+@pytest.mark.long
 def test_a_wiped_server_joins_again_from_a_snapshot_over_mutual_tls(tmp_path: Path) -> None:
     authority, cluster = Authority(), ProcessCluster(tmp_path, **SHORT)
     for node in cluster.nodes:

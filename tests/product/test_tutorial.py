@@ -237,6 +237,7 @@ def test_wrong_usage_exits_with_2_and_prints_one_line(tutorial: Tutorial) -> Non
         assert re.fullmatch(r"clusterctl: .+\n", ran.stderr), ran.stderr
 
 
+@pytest.mark.long
 def test_exit_codes_follow_the_state_of_the_cluster_while_nodes_stop_and_return(tutorial: Tutorial) -> None:
     """1 without one voter, 2 without a quorum or any node.
 

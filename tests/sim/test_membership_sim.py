@@ -10,12 +10,16 @@ import pytest
 from coterie.actors.membership.members import Suspicion
 from coterie.actors.membership.updates import Updates
 from coterie.proto.gossip_messages import ALIVE, DEAD, LEFT
+from tests.campaigns import share_of
 from tests.sim.membership_world import MembershipWorld, run_membership
 
 
-@pytest.mark.parametrize(("nodes", "seeds"), [(3, range(40)), (5, range(100, 140)), (32, range(200, 202))])
+@pytest.mark.campaign
+@pytest.mark.parametrize(
+    ("nodes", "seeds"), [(3, range(40)), (5, range(100, 140)), pytest.param(32, range(200, 202), marks=pytest.mark.long)]
+)
 def test_all_nodes_agree_after_a_run_with_faults(nodes, seeds):
-    for seed in seeds:
+    for seed in share_of(seeds):
         run_membership(seed, nodes)
 
 

@@ -11,6 +11,7 @@ from coterie.actors.replication import ack_window
 from coterie.actors.replication.ack_window import AllAcks, Window
 from coterie.actors.replication.buffer import BufferWrite
 from coterie.actors.replication.state_machine import Formats, LogClock, StateMachine
+from tests.campaigns import share_of
 from tests.sim.acks_world import AllAcked
 from tests.sim.handler_writes import HandlerWrite
 from tests.sim.kernel import InvariantViolated
@@ -18,9 +19,10 @@ from tests.sim.publish_world import Publishing, PublishState
 from tests.sim.raft_world import run
 
 
+@pytest.mark.campaign
 @pytest.mark.parametrize("tens", range(3))
 def test_every_record_keeps_its_seq_under_faults(tens):
-    for seed in range(1000 + 10 * tens, 1010 + 10 * tens):
+    for seed in share_of(range(1000 + 10 * tens, 1010 + 10 * tens)):
         world = run(seed, application=Publishing)
         assert world.application.acknowledged, f"seed {seed} tested nothing"
 
@@ -137,7 +139,7 @@ settle, answer = AllAcks._settle, AllAcks.answered
         (ack_window._Group, "heard", silent_members_count_as_delivered),
         (AllAcks, "_settle", a_quorum_is_enough),
         (Window, "acked", acks_of_other_topics_count),
-        (AllAcks, "answered", query_counts_as_acknowledgement),
+        pytest.param(AllAcks, "answered", query_counts_as_acknowledgement, marks=pytest.mark.long),  # needs many seeds
     ],
 )
 def test_the_simulator_finds_planted_bugs_of_acks_all(target, name, bug):

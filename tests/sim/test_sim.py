@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.campaigns import SHARE, share_of
 from tests.scenarios.runner import play
 from tests.scenarios.test_scenarios import FILES
 from tests.sim.bugs import BUGS, planted
@@ -19,9 +20,10 @@ from tests.sim.smaller import smaller
 SEEDS_FOR_A_BUG = 200
 
 
+@pytest.mark.campaign
 @pytest.mark.parametrize("tens", range(6))
 def test_raft_keeps_its_guarantees_under_faults(tens: int) -> None:
-    for seed in range(10 * tens, 10 * tens + 10):
+    for seed in share_of(range(10 * tens, 10 * tens + 10)):
         run(seed)
 
 
@@ -30,6 +32,7 @@ def test_the_final_check_waits_until_a_restored_snapshot_is_in_the_log() -> None
     run(2613, 5)
 
 
+@pytest.mark.long
 def test_forty_seeds_cover_almost_all_features_of_the_simulator() -> None:
     """A campaign covers the rare ones, and fails if one is missing."""
     seen: Counter[str] = Counter()
@@ -38,7 +41,8 @@ def test_forty_seeds_cover_almost_all_features_of_the_simulator() -> None:
     assert len(missing("raft", seen)) <= 4, missing("raft", seen)
 
 
-@pytest.mark.parametrize("bug", sorted(BUGS))
+@pytest.mark.campaign
+@pytest.mark.parametrize("bug", sorted(BUGS)[:: round(1 / SHARE)])
 def test_scenarios_or_the_simulator_find_each_planted_bug(bug: str) -> None:
     """Try the scenarios first, because they are fast."""
     with planted(bug):

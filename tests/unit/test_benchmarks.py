@@ -30,7 +30,7 @@ def benchmark(*arguments: str, timeout: float = 90) -> subprocess.CompletedProce
         ("benchmarks.ceiling", "--packed"),
         ("benchmarks.raft_alone",),
         ("benchmarks.publish",),
-        ("benchmarks.publish", "--from-follower", "--acks", "leader"),
+        pytest.param(("benchmarks.publish", "--from-follower", "--acks", "leader"), marks=pytest.mark.long),
         ("benchmarks.pysyncobj_peer",),
     ],
     ids=" ".join,
@@ -56,6 +56,7 @@ def test_each_trial_reports_its_rows(name: str, tmp_path: Path) -> None:
     assert all(row["figure"] >= 0 for row in rows)
 
 
+@pytest.mark.long
 @pytest.mark.go
 def test_go_peer_is_measured_or_reports_why_it_was_skipped() -> None:
     done = benchmark("benchmarks.go_peer", "--scale", "0.001", "--levels", "1,256")
@@ -67,6 +68,7 @@ def test_go_peer_is_measured_or_reports_why_it_was_skipped() -> None:
     assert all(figures["rate"] > 0 for figures in levels.values())
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="reads /proc")
 def test_idle_benchmark_reports_cpu_and_memory_of_each_node() -> None:
     done = benchmark("benchmarks.idle", "--scale", "0.01")
@@ -88,6 +90,7 @@ def test_busy_process_is_awaited_and_killed_with_a_warning_after_the_timeout(cap
     assert output == "the profile\nthe process 'n3' did not end within 0.05 s and was killed: its output is incomplete\n"
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_profile_names_the_threads() -> None:
     done = benchmark("benchmarks.profile", "raft", "--scale", "0.01", "--levels", "1024", "--how", "threads", timeout=280)
@@ -96,6 +99,7 @@ def test_profile_names_the_threads() -> None:
     assert "n1/raft" in done.stderr
 
 
+@pytest.mark.long
 @pytest.mark.skipif(sys.version_info >= (3, 12), reason="since Python 3.12 cProfile watches one thread of a process only")
 @pytest.mark.timeout(300)
 def test_profile_names_the_functions_of_each_thread() -> None:

@@ -17,6 +17,7 @@ from coterie.logs import JsonFormatter, QuietLibraries, TextFormatter, configure
 from coterie.transport import logs
 from coterie.transport.limits import Complaints, Counters, Repeats
 from coterie.transport.logs import Backlog, Log
+from tests.campaigns import share
 from tests.waiting import eventually
 
 
@@ -194,7 +195,7 @@ def test_json_contains_the_current_span():
 plain = st.none() | st.floats() | st.text(max_size=20) | st.binary(max_size=5)
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=share(60), deadline=None)
 @given(st.text(max_size=50), st.dictionaries(st.sampled_from(["x_a", "x_b", "x_c"]), plain | st.lists(plain, max_size=3)))
 def test_json_is_valid_for_any_message_and_fields(message, fields):
     text = JsonFormatter().format(record("%s", message, **fields))

@@ -13,6 +13,7 @@ from coterie.actors.membership.messages import Member
 from coterie.actors.node.quorum import SMALL_LAG, STEADY, QuorumPolicy, Step
 from coterie.actors.node.topology import META_CLUSTER, META_RAFT, META_WANTS, NO_CLUSTER
 from coterie.actors.raft.messages import RaftView, ServerView
+from tests.campaigns import share
 
 CLUSTER = "c1"
 
@@ -262,7 +263,7 @@ EVENTS = st.lists(
 )
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=share(60), deadline=None)
 @given(EVENTS, st.sampled_from([1, 3, 5]), st.sampled_from([3, 5]), st.integers(1, 3), st.booleans())
 def test_random_events_never_cost_the_cluster_its_quorum(
     events: list[tuple[str, str]], voters: int, most: int, least: int, auto: bool

@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from coterie.actors.raft.log import ENTRY_OVERHEAD, LogCache
 from coterie.proto.raft_messages import COMMAND, Entry
+from tests.campaigns import share
 from tests.sim.disk import SimDisk
 
 steps = st.lists(
@@ -21,7 +22,7 @@ steps = st.lists(
 )
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=share(150), deadline=None)
 @given(steps, st.sampled_from([200, 1000, 1 << 20]))
 def test_cache_returns_the_same_entries_as_a_list(series: list[tuple[str, int]], max_bytes: int) -> None:
     disk, model, term = SimDisk(), [], 1

@@ -15,6 +15,7 @@ from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.raft.log import HardState, MemoryLog, RaftLog, SnapshotMark
 from coterie.proto.raft_codec import encode_configuration
 from coterie.proto.raft_messages import COMMAND, CONFIGURATION, NONVOTER, NOOP, Configuration, Entry, Server
+from tests.campaigns import share
 
 ME = Identity("n1", "a" * 32)
 UNBOUNDED = 1 << 40
@@ -176,13 +177,13 @@ def configured_at(place: int, count: int) -> int | None:
 
 
 @given(appends)
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=share(60), deadline=None)
 def test_random_appends_in_memory_match_a_list(script: list[tuple[int, int | None, int | None, int]]) -> None:
     compare_with_list(MemoryLog(), lambda log: log, script)
 
 
 @given(appends, st.booleans())
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=share(25), deadline=None)
 def test_random_appends_on_disk_match_a_list(script: list[tuple[int, int | None, int | None, int]], reopens: bool) -> None:
     with tempfile.TemporaryDirectory() as directory:
 

@@ -27,6 +27,7 @@ from coterie.actors.replication.buffer_format import pack_applied, pack_document
 from coterie.actors.replication.lmdb_buffer import LmdbBuffer
 from coterie.proto.command import STATE_TOPIC
 from coterie.proto.raft_messages import COMMAND, NONVOTER, VOTER, Configuration, Entry, Server
+from tests.campaigns import share
 from tests.sim.disk import SimDisk
 from tests.unit.raft_cluster import Member, RaftCluster, server
 from tests.unit.stored import SERVERS, TERM, change, fingerprints, make
@@ -200,7 +201,7 @@ def survivors(draw: st.DrawFn) -> list[list[Entry]]:
     return [history[: random.randint(1, len(history))] for history in random.choices(histories, k=draw(st.integers(2, 4)))]
 
 
-@settings(max_examples=300)
+@settings(max_examples=share(300))
 @given(survivors(), st.integers(1, 10))
 def test_forced_entries_keep_the_order_of_the_logs_and_the_log_matching_property(logs: list[list[Entry]], shared_in: int) -> None:
     """The leader of the term `shared_in` wrote commands for the shared state."""
@@ -241,7 +242,7 @@ def servers(logs: list[list[Entry]], *voters: int) -> Configuration:
     return Configuration(tuple(server(f"n{n + 1}", VOTER if n in voters or not voters else NONVOTER) for n in range(len(logs))))
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=share(60), deadline=None)
 @given(survivors())
 def test_recovered_servers_become_one_cluster_whatever_logs_are_left(logs: list[list[Entry]]) -> None:
     members = recovered(logs, servers(logs)).alive()
@@ -254,7 +255,7 @@ def test_recovered_servers_become_one_cluster_whatever_logs_are_left(logs: list[
         assert first[: len(longest)] == longest
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=share(60), deadline=None)
 @given(survivors())
 def test_server_with_the_longest_log_as_the_only_voter_loses_nothing(logs: list[list[Entry]]) -> None:
     longest = max(range(len(logs)), key=lambda number: ends(logs[number]))

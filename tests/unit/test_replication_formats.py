@@ -29,6 +29,7 @@ from coterie.actors.replication.state_machine import (
     recovered,
 )
 from coterie.proto.record_batch import decode_timed, encode_batch, encode_entry
+from tests.campaigns import share
 from tests.unit.replication_support import cluster
 from tests.waiting import eventually
 
@@ -66,7 +67,7 @@ entries = st.lists(
 )
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=share(60), deadline=None)
 @given(entries, st.integers(0, 40), st.integers(0, 12))
 def test_ids_are_remembered_for_a_time_and_number_also_after_a_restart_and_a_snapshot(log, cut, switch):
     """The log begins with `switch` entries of format 1.

@@ -27,6 +27,7 @@ from coterie.proto.frames import encode_frame
 from coterie.proto.record_batch import encode_batch
 from coterie.proto.roster import RosterRow, encode_document
 from coterie.proto.snapshot import BATCH, END, HEAD, MAGIC, TOPIC
+from tests.campaigns import share
 
 ME = Identity("n1", "a" * 32)
 MUCH = 1 << 40
@@ -345,7 +346,7 @@ def good() -> bytes:
 
 
 @given(st.data())
-@settings(max_examples=60, suppress_health_check=[HealthCheck.too_slow], deadline=None)
+@settings(max_examples=share(60), suppress_health_check=[HealthCheck.too_slow], deadline=None)
 def test_flipped_bit_or_truncation_anywhere_is_found(data: st.DataObject) -> None:
     whole = bytearray(good())
     if data.draw(st.booleans()):

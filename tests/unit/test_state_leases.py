@@ -26,6 +26,7 @@ from coterie.actors.state.leases import (
     Owned,
 )
 from coterie.actors.state.state import KeyChanged, LockGranted, Lost, SharedState
+from tests.campaigns import share
 
 
 def do(state: SharedState, command: Command) -> None:
@@ -260,7 +261,7 @@ class Simulation:
         self.later(to, arrive)
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=share(200), deadline=None)
 @given(st.integers(0, 1 << 32))
 def test_a_holder_always_knows_before_another_one_gets_the_lock(seed: int) -> None:
     Simulation(seed).run(10 * TTL)

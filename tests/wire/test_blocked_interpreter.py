@@ -196,9 +196,11 @@ HOSTILE = {
     "a snapshot frame of lists in lists": lambda: by_snapshot(frame(b"\x92\x04" + lists_in_lists(100))),
     "a snapshot block of lists in lists": lambda: lambda: decode_block(b"\x92\x02" + lists_in_lists(100)),
 }
+# It takes seconds to make each of these inputs.
+SLOW = {"a gossip packet that expands", "a gossip stream that expands", "a gossip stream of many members", "protobuf of many headers"}
 
 
-@pytest.mark.parametrize("name", HOSTILE)
+@pytest.mark.parametrize("name", [pytest.param(name, marks=pytest.mark.long) if name in SLOW else name for name in HOSTILE])
 def test_hostile_input_is_refused_before_it_blocks_the_interpreter(name):
     read = HOSTILE[name]()
 

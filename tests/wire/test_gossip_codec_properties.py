@@ -14,6 +14,7 @@ from coterie.proto.gossip_codec import COMPOUND_PARTS, decode_packet, encode_mes
 from coterie.proto.gossip_messages import Ack, Alive, Dead, Err, IndirectPing, Nack, NodeState, Ping, PushPull, Suspect, User
 from coterie.proto.gossip_security import PLAIN, Security
 from coterie.proto.gossip_stream import StreamDecoder, encode_stream
+from tests.campaigns import share
 from tests.wire.go_gossip import compressed_packet, compressed_stream, encode_compressed
 from tests.wire.random_input import decode_or_refuse, mutated
 from tests.wire.vectors import MEMBERLIST
@@ -127,13 +128,13 @@ PACKETS = [vector.raw for vector in MEMBERLIST.values() if vector.transport == "
 STREAMS = [vector.raw for vector in MEMBERLIST.values() if vector.transport == "tcp"]
 
 
-@settings(deadline=None, max_examples=400)
+@settings(deadline=None, max_examples=share(400))
 @given(st.binary(max_size=300) | mutated(PACKETS), rings)
 def test_random_packets_raise_only_wire_error(data, security):
     decode_or_refuse(decode_packet, data, security)
 
 
-@settings(deadline=None, max_examples=200)
+@settings(deadline=None, max_examples=share(200))
 @given(st.binary(max_size=300) | mutated(PACKETS), rings)
 def test_random_encrypted_packets_raise_only_wire_error(data, security):
     sealed = security.seal(data, security.label) if security.encrypts else data
@@ -141,7 +142,7 @@ def test_random_encrypted_packets_raise_only_wire_error(data, security):
     decode_or_refuse(decode_packet, encode_compressed(data))
 
 
-@settings(deadline=None, max_examples=400)
+@settings(deadline=None, max_examples=share(400))
 @given(st.binary(max_size=300) | mutated(STREAMS), rings, st.booleans())
 def test_random_streams_raise_only_wire_error(data, security, answer):
     decode_or_refuse(StreamDecoder(security, answer).feed, data)

@@ -44,6 +44,7 @@ from coterie.proto.raft_messages import (
     VoteResponse,
 )
 from coterie.proto.raft_stream import RequestDecoder, ResponseDecoder, SnapshotData
+from tests.campaigns import share
 from tests.wire.random_input import decode_or_refuse, mutated
 from tests.wire.vectors import RAFT
 
@@ -207,13 +208,13 @@ REQUEST_BYTES = [vector.raw for vector in RAFT.values() if vector.direction.star
 RESPONSE_BYTES = [vector.raw for vector in RAFT.values() if vector.direction == "response"]
 
 
-@settings(deadline=None, max_examples=400)
+@settings(deadline=None, max_examples=share(400))
 @given(st.binary(max_size=300) | mutated(REQUEST_BYTES))
 def test_random_requests_raise_only_wire_error(data):
     decode_or_refuse(RequestDecoder().feed, data)
 
 
-@settings(deadline=None, max_examples=400)
+@settings(deadline=None, max_examples=share(400))
 @given(st.binary(max_size=300) | mutated(RESPONSE_BYTES), st.sampled_from(list(responses)))
 def test_random_responses_raise_only_wire_error(data, kind):
     decoder = ResponseDecoder()
@@ -222,7 +223,7 @@ def test_random_responses_raise_only_wire_error(data, kind):
     decode_or_refuse(decoder.feed, data)
 
 
-@settings(deadline=None, max_examples=200)
+@settings(deadline=None, max_examples=share(200))
 @given(st.binary(max_size=200))
 def test_random_configurations_raise_only_wire_error(data):
     decode_or_refuse(decode_configuration, data)
@@ -236,7 +237,7 @@ def decoded(decode, *arguments):
         return "refused"
 
 
-@settings(deadline=None, max_examples=600)
+@settings(deadline=None, max_examples=share(600))
 @given(mutated([data[1:] for data in REQUEST_BYTES if data[0] == 0]))
 def test_fast_decoder_of_requests_agrees_with_the_general_one(body):
     fast = decoded(decode_request, 0, body)
@@ -247,7 +248,7 @@ def test_fast_decoder_of_requests_agrees_with_the_general_one(body):
 LARGE_ENTRY = AppendRequest(Header("n1", "h:1"), 2, 6, 2, 5, (Entry(7, 2, COMMAND, b"Data" * 100, None, time_from_unix(1)),))
 
 
-@settings(deadline=None, max_examples=600)
+@settings(deadline=None, max_examples=share(600))
 @given(mutated([encode_request(LARGE_ENTRY)[1:]]))
 def test_fast_decoder_of_large_entries_agrees_with_the_general_one(body):
     with mock.patch.object(raft_codec, "SMALL", 300):
@@ -264,7 +265,7 @@ def test_request_with_a_large_entry_takes_the_fast_decoder():
             assert decode_request(0, body) == decode_request(0, bytearray(body)) == request
 
 
-@settings(deadline=None, max_examples=600)
+@settings(deadline=None, max_examples=share(600))
 @given(mutated([data[1:] for data in RESPONSE_BYTES if data[:1] == b"\xa0"]))
 def test_fast_decoder_of_responses_agrees_with_the_general_one(body):
     fast = decoded(decode_response, AppendRequest, body)
