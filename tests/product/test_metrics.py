@@ -36,7 +36,7 @@ class Node:
         self.url = f"http://{cluster.ref.addresses()['http']}/metrics"
 
     def text(self, **headers: str) -> str:
-        answer = httpx.get(self.url, headers=headers, timeout=WAIT)
+        answer = httpx.get(self.url, headers=headers, timeout=WAIT, verify=False)  # which saves the time to load certificates
         assert answer.status_code == 200
         assert answer.headers["content-type"] == "text/plain; version=0.0.4; charset=utf-8"
         return answer.text

@@ -10,7 +10,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import httpx
 import pytest
 
 from coterie import (
@@ -23,6 +22,7 @@ from coterie import (
     Subscribe,
 )
 from coterie.actors.process.launch import lock_directory, unlock
+from tests.http import fetch
 from tests.product.nodes import pause_process
 from tests.product.services import ANY, Service, clusterctl, kill_node, running_node
 from tests.waiting import eventually
@@ -40,9 +40,9 @@ def test_the_node_counts_what_its_processes_lose(directory: Path) -> None:
     with cluster, cluster.ref.ask(Subscribe(capacity=1)):
         url = f"http://{cluster.ref.addresses()['http']}/metrics"
         cluster.ref.tell(Publish("", b"x"))
-        eventually(lambda: 'coterie_dropped_total{reason="told_InvalidRequest"} 1.0' in httpx.get(url).text)
+        eventually(lambda: 'coterie_dropped_total{reason="told_InvalidRequest"} 1.0' in fetch(url, timeout=60)[1])
         cluster.publish_many("t", [b"1", b"2", b"3"])
-        eventually(lambda: "coterie_events_missed_total 0.0" not in httpx.get(url).text)
+        eventually(lambda: "coterie_events_missed_total 0.0" not in fetch(url, timeout=60)[1])
 
 
 def test_requests_end_while_the_node_hangs(directory: Path, services: Callable[..., Service]) -> None:
