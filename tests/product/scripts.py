@@ -24,7 +24,7 @@ NODE_TEMPLATE: Final = "COTERIE_TEST_NODE_TEMPLATE"  # in the environment: the d
 
 
 @functools.cache
-def _template(node: bool) -> Template:
+def _template(*, node: bool) -> Template:
     return Template("tests.product.node_script" if node else "tests.product.client_script", ROOT)
 
 
@@ -36,7 +36,7 @@ def start_script(source: str, *arguments: str, stderr: IO[Any], cwd: Path, node:
     """
     if SUPPORTED:
         shared = [int(os.environ[NODE_TEMPLATE])] if NODE_TEMPLATE in os.environ else []
-        return _template(node).start([str(cwd), source, *arguments], stderr, shared)
+        return _template(node=node).start([str(cwd), source, *arguments], stderr, shared)
     command = [sys.executable, "-c", source, *arguments]
     return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=stderr, cwd=cwd, text=True)
 
