@@ -8,7 +8,7 @@ ROUNDS ?= 100
 ALONE = $(sort $(shell grep -rl --include='test_*.py' 'mark\.alone' tests))
 
 .DEFAULT_GOAL := help
-.PHONY: help install test lint types contracts bytecode unit long sim chaos stress failover calm endurance bench demo package docs reference screenshots proto clean
+.PHONY: help install test lint types contracts bytecode checks alone parallel unit long sim chaos stress failover calm endurance bench demo package docs reference screenshots proto clean
 
 help:
 	@echo "make test       linter, type checker, import contracts and tests (creates the environment first)"
@@ -49,15 +49,23 @@ contracts: install
 
 # Otherwise, each worker of pytest would compile all tests at the same time.
 bytecode: install
-	@$(BIN)/python -m pytest --collect-only -qq >/dev/null || true  # `unit` reports the errors
+	@$(BIN)/python -m pytest --collect-only -qq >/dev/null || true  # `parallel` reports the errors
 
-unit: install
+checks: install
+	@nice -n 19 $(MAKE) --no-print-directory -j 1 lint types contracts bytecode
+
+alone: install
+	$(BIN)/python -m pytest -q -m "alone and not long" $(ALONE)
+
+parallel: install
 	COTERIE_TEST_CAMPAIGNS=short $(BIN)/python -m pytest -n auto --dist worksteal -m "not long and not alone"
-	$(BIN)/python -m pytest -m "alone and not long" $(ALONE)
 
+unit: parallel alone
+
+# The tests with the marker `alone` mostly wait. Meanwhile, the checks use the idle processor time.
 test: install
-	@$(MAKE) --no-print-directory -j 2 bytecode lint types contracts
-	@$(MAKE) --no-print-directory unit
+	@$(MAKE) --no-print-directory -j 2 checks alone
+	@$(MAKE) --no-print-directory parallel
 
 long: install
 	$(BIN)/python -m pytest -n 2 --dist loadfile -m "(long or campaign or hypothesis) and not alone"

@@ -339,10 +339,10 @@ def test_decoder_bombs_on_a_stream_are_refused_by_their_announced_size(announced
         tracemalloc.stop()
 
 
-@pytest.mark.parametrize(
-    "packet", [encode_compressed(b"\x08" + bytes(9 << 20)), b"\x07\xff", b"\x07\x01\xff\xff", b"\x01\xc0", b"\x04", b""]
-)
+@pytest.mark.parametrize("packet", ["9 MiB, compressed", b"\x07\xff", b"\x07\x01\xff\xff", b"\x01\xc0", b"\x04", b""])
 def test_decoder_bombs_in_a_packet_are_refused_or_have_no_messages(packet):
+    if isinstance(packet, str):  # made here, because it would delay every collection of the tests by a second
+        packet = encode_compressed(b"\x08" + bytes(9 << 20))
     try:
         decoded = decode_packet(packet)
     except WireError:

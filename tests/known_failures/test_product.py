@@ -133,6 +133,7 @@ def test_a_dead_or_paused_node_does_not_slow_down_the_others(tmp_path):
         check_outcomes(check_same(cluster.nodes), cluster.nodes, ["warm", "healthy", "frozen", "dead"])
 
 
+@pytest.mark.long
 def test_holding_the_interpreter_lock_for_a_moment_causes_no_election(tmp_path):
     """A risk of every embedded Python library.
 
@@ -151,6 +152,7 @@ def test_holding_the_interpreter_lock_for_a_moment_causes_no_election(tmp_path):
         assert {m["state"] for m in cluster.leader().status()["members"]} == {"alive"}
 
 
+@pytest.mark.long
 def test_a_blocked_log_sink_does_not_stop_the_cluster(tmp_path):
     """etcd #22214.
 

@@ -175,6 +175,7 @@ def test_metrics_show_the_leader_the_members_and_the_progress_of_each_node(servi
     assert all((services.metric(name, "go_cluster_leader_changes_total") or 0) >= 1 for name in NAMES)
 
 
+@pytest.mark.long
 def test_the_others_continue_when_the_leader_stops(services: Services) -> None:
     assert services.running["n1"].stop(signal.SIGTERM) == 0, services.running["n1"].text
     left = NAMES[1:]

@@ -122,6 +122,7 @@ def test_fastapi_example_lists_its_orders_again_after_a_restart(tmp_path: Path, 
 # -- a job on the leader ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_leader_job_runs_only_on_the_leader_and_its_fencing_token_grows(tmp_path: Path) -> None:
     path = tmp_path / "ledger.json"
     ledger = Ledger(path)

@@ -26,6 +26,8 @@ from tests.product.nodes import node_of
 from tests.product.services import ANY, Service, handled, kill_node, running_node
 from tests.waiting import eventually
 
+pytestmark = pytest.mark.usefixtures("forked_nodes")
+
 
 def test_the_node_starts_again_after_a_crash(directory: Path, services: Callable[..., Service]) -> None:
     worker = services()

@@ -171,6 +171,7 @@ def test_clusterctl_run_replaces_the_node_of_a_service(directory: Path, services
         assert node_of(directory) == node
 
 
+@pytest.mark.long
 def test_a_forked_child_waits_for_the_next_node_of_clusterctl_run(directory: Path, services: Callable[..., Service]) -> None:
     parent = services()
     with clusterctl_run(directory):

@@ -894,6 +894,7 @@ with cluster:
 """
 
 
+@pytest.mark.long
 def test_a_function_can_use_the_cluster_until_it_ends_while_the_cluster_stops(settings: dict[str, Any]) -> None:
     """And nothing is logged. The rest of the records is kept for the next start."""
     settings |= {name: free_address() for name in ("raft_addr", "mem_bind", "mgmt_addr", "grpc_addr")}

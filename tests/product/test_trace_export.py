@@ -126,6 +126,7 @@ def test_trace_option_logs_each_span_as_a_line(monkeypatch: pytest.MonkeyPatch) 
     assert publish["milliseconds"] > 0
 
 
+@pytest.mark.long
 def test_an_unreachable_collector_does_not_disturb_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:1")
     monkeypatch.setenv("OTEL_BSP_SCHEDULE_DELAY", "50")

@@ -46,7 +46,7 @@ def state_of(world, observer, name):
     return {member.name: member.state for member in world.nodes[observer].core.members()}.get(name)
 
 
-@pytest.mark.parametrize("nodes", [3, 5, 32])
+@pytest.mark.parametrize("nodes", [3, 5, pytest.param(32, marks=pytest.mark.long)])
 def test_all_nodes_report_a_crash_and_accuse_no_other_node(nodes):
     world = settled(11, nodes)
     world.crash(world.nodes["n0"])
@@ -55,7 +55,7 @@ def test_all_nodes_report_a_crash_and_accuse_no_other_node(nodes):
     assert {failed for _, _, failed in world.failures} == {"n0"}
 
 
-@pytest.mark.parametrize("nodes", [3, 5, 32])
+@pytest.mark.parametrize("nodes", [3, 5, pytest.param(32, marks=pytest.mark.long)])
 def test_all_nodes_report_a_leave_and_no_failure(nodes):
     world = settled(15, nodes)
     world.loss = 0.1

@@ -192,6 +192,7 @@ def test_three_of_several_nodes_form_exactly_one_cluster_under_failures(count: i
     assert count > 3 or 5 < formed_early < 55, "the failures must end before some clusters are formed, and after others"
 
 
+@pytest.mark.long
 def test_lost_disks_cause_no_second_cluster_when_all_nodes_are_seeds() -> None:
     simulations = [run(seed, 5, 3, seeds=5, losses=True) for seed in range(150)]
     assert not [(seed, simulation.second_clusters) for seed, simulation in enumerate(simulations) if simulation.second_clusters]

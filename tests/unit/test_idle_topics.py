@@ -28,6 +28,7 @@ def fill(node, prefix, count):
         future.get(timeout=WAIT)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("with_handler", [True, False])
 def test_idle_topic_costs_a_few_hundred_bytes_per_node(tmp_path, with_handler):
     buffers = {name: LmdbBuffer.open(tmp_path / name, Identity(name, "a" * 32)) for name in ("n1", "n2")}

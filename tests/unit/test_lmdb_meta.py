@@ -55,6 +55,7 @@ def flips(path: Path, first: int, last: int) -> Iterator[tuple[int, int, int]]:
                 file.write(bytes((value,)))
 
 
+@pytest.mark.long
 def test_flipped_bit_in_a_meta_page_is_harmless_or_found(stored: Path) -> None:
     log = LmdbLog.open_read_only(stored, ME)
     wanted = state(log)

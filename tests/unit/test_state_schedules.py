@@ -58,6 +58,7 @@ def test_intervals_follow_the_clock(interval: object, text: str, first: str | No
     assert parse(text).latest(due - 1, due - length) is None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("tz", [HELSINKI, PACIFIC])
 @pytest.mark.parametrize("expression", ["0 0 * * *", "30 2 * * *", "30 3 * * *", "59 1 * * *", "*/30 2 * * *", "15 3,14 * * *"])
 def test_in_ten_years_due_times_always_advance_and_no_day_is_missing(expression: str, tz: str) -> None:

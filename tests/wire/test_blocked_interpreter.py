@@ -196,11 +196,23 @@ HOSTILE = {
     "a snapshot frame of lists in lists": lambda: by_snapshot(frame(b"\x92\x04" + lists_in_lists(100))),
     "a snapshot block of lists in lists": lambda: lambda: decode_block(b"\x92\x02" + lists_in_lists(100)),
 }
-# It takes seconds to make each of these inputs.
-SLOW = {"a gossip packet that expands", "a gossip stream that expands", "a gossip stream of many members", "protobuf of many headers"}
+# Most of these inputs have tens of megabytes, and take long to make. `make test` tries one for each kind of input.
+SAMPLE = {
+    "JSON of empty lists over gRPC",
+    "JSON of empty lists over HTTP",
+    "protobuf of unknown fields",
+    "a forwarded batch of lists in lists",
+    "a log entry of lists in lists",
+    "a command of lists",
+    "a Raft message of lists in lists",
+    "a gossip packet of many messages",
+    "a gossip error that is no text",
+    "a long message id",
+    "a snapshot frame of lists in lists",
+}
 
 
-@pytest.mark.parametrize("name", [pytest.param(name, marks=pytest.mark.long) if name in SLOW else name for name in HOSTILE])
+@pytest.mark.parametrize("name", [name if name in SAMPLE else pytest.param(name, marks=pytest.mark.long) for name in HOSTILE])
 def test_hostile_input_is_refused_before_it_blocks_the_interpreter(name):
     read = HOSTILE[name]()
 
