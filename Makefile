@@ -52,7 +52,7 @@ bytecode: install
 	@$(BIN)/python -m pytest --collect-only -qq >/dev/null || true  # `parallel` reports the errors
 
 checks: install
-	@nice -n 19 $(MAKE) --no-print-directory -j 1 lint types contracts bytecode
+	@nice -n 19 $(MAKE) --no-print-directory lint types contracts bytecode
 
 alone: install
 	$(BIN)/python -m pytest -q -m "alone and not long" $(ALONE)
