@@ -42,8 +42,8 @@ T = TypeVar("T")
 NEW: Final = ".new"
 JOIN_AGAIN: Final = "Remove this server from the quorum, empty its data directory (and repl_buffer_dir), and join it again"
 BY_HAND: Final = (
-    "remedy: `clusterctl check` shows what is damaged; remove this server from the quorum, move its data directory away, and join it again empty; "
-    "if no quorum is left without it, use `clusterctl recover`"
+    "Run `clusterctl check` to see what is damaged. To repair it, remove this server from the quorum, move its data directory away, and join it "
+    "again empty. If no quorum is left without it, use `clusterctl recover`"
 )
 
 # -- the log and the state machine -------------------------------------------------------------------------------------------------------
@@ -208,17 +208,17 @@ def _read(path: Path, identity: Identity) -> _Found:
             except ValueError as error:
                 raise Damaged(
                     path,
-                    f"the Raft log in {path}: {key.decode()} is damaged ({error}), so this server may have forgotten a vote; {BY_HAND}",
+                    f"the Raft log in {path}: {key.decode()} is damaged ({error}), so this server may have forgotten a vote. {BY_HAND}",
                 ) from error
 
         for key, wanted in ((KEY_NODE, identity.node_id), (KEY_INCARNATION, identity.incarnation_id)):
             if meta(key, bytes.decode) != wanted:
                 raise StorageError(
-                    f"the Raft log in {path}: this log does not belong to {identity.node_id!r} and this data directory; {BY_HAND}"
+                    f"the Raft log in {path}: this log does not belong to {identity.node_id!r} and this data directory. {BY_HAND}"
                 )
         hard, start = meta(KEY_HARD_STATE, unpack_hard_state), meta(KEY_START, unpack_start)
         if start is None or (hard is None and view.count("log")):
-            raise Damaged(path, f"the Raft log in {path}: its hard state or its start is missing; {BY_HAND}")
+            raise Damaged(path, f"the Raft log in {path}: its hard state or its start is missing. {BY_HAND}")
         entries, last, complete = _entries(view, "log")
         configurations: dict[int, Configuration] = {}
         stored, _, whole = _entries(view, "configurations")
@@ -277,7 +277,7 @@ def _keep(found: _Found, applied: tuple[int, int]) -> _Kept:
         return _Kept(None, entries, doubt)
     in_force = max((index for index in found.configurations if index <= before), default=None)
     if in_force is None:
-        raise StorageError(f"the Raft log: the configuration that was in force at entry {before} is damaged; {BY_HAND}")
+        raise StorageError(f"the Raft log: the configuration that was in force at entry {before} is damaged. {BY_HAND}")
     return _Kept(SnapshotMark(before, term, in_force, found.configurations[in_force]), entries, doubt)
 
 
@@ -286,5 +286,5 @@ def _check_others_exist(path: Path, me: str, found: _Found) -> None:
     if found.configurations and [server.id for server in found.configurations[max(found.configurations)].voters()] == [me]:
         raise StorageError(
             f"the Raft log in {path}: entries are lost that the state machine lacks, and no other server has them, since this is the only voter of its "
-            f"cluster; nothing was changed; {BY_HAND}"
+            f"cluster; nothing was changed. {BY_HAND}"
         )

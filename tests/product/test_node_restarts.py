@@ -16,10 +16,8 @@ from coterie.actors.process.client import ask_node
 from coterie.actors.process.messages import Restart
 from coterie.testing import LocalCluster
 from tests.product.nodes import node_of, pause_process
-from tests.product.test_shared_node import ANY, Service, directory, running_node, services
+from tests.product.services import ANY, Service, running_node
 from tests.waiting import eventually
-
-__all__ = ["directory", "services"]  # fixtures
 
 
 def test_publishes_that_are_repeated_after_a_crash_keep_their_order(directory: Path) -> None:

@@ -228,7 +228,7 @@ def test_a_directory_of_an_earlier_version_opens_and_refuses_that_version_after_
         assert cluster.publish("t", b"3").seq == 3
     with LocalCluster(1, directory=tmp_path) as cluster:
         assert isinstance(apply(cluster["n1"], Put("flags", "a", b"x")), Done)
-    with earlier, pytest.raises(StorageError, match="run the newer version"):
+    with earlier, pytest.raises(StorageError, match="Run the newer version"):
         LocalCluster(1, directory=tmp_path)
 
 
