@@ -68,7 +68,7 @@ def read_letter(seq: int, time: float, record: Record) -> DeadLetter | None:
     """Decode record `seq` of the dead-letter topic.
 
     Returns:
-        None if the record is not a dead letter, because an application has published it there.
+        None for an ordinary record that an application published to that topic.
     """
     data, headers = content_of(record)
     if headers is None:

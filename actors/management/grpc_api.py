@@ -69,7 +69,7 @@ class RequestCodec:
 def sendable(reply: bytes) -> bytes:
     """Return the reply if gRPC can send it.
 
-    Raises Indeterminate if it is too large, because gRPC's own error does not say that the request was carried out.
+    An oversized reply raises Indeterminate, because gRPC's own error would hide that the request was carried out.
     """
     if len(reply) > MAX_MESSAGE:
         raise Indeterminate(

@@ -423,7 +423,7 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
             except BaseException:
                 connection.close()
                 raise
-        raise Unreachable(f"the node {self.node} accepts no process: {problem}; see {OUTPUT} in its data_dir")
+        raise Unreachable(f"cannot connect to the node {self.node}: {problem}; see {OUTPUT} in its data_dir")
 
     def _connect_directly(self) -> DirectConnection | None:
         """Open a second connection to the node.

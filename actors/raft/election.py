@@ -142,10 +142,10 @@ def take_over(node: Node, leader_id: str) -> bool:
 
 
 def on_timeout_now(node: Node, request: TimeoutNowRequest) -> TimeoutNowResponse:
-    """Campaign without pre-votes, because the leader hands over (Raft thesis, 3.10).
+    """Campaign without pre-votes in a leadership transfer (Raft thesis, 3.10).
 
-    Only the leader that this server follows may request this, and only in its current term. The votes of this election ignore every lease,
-    but the leader has given up only the lease of its current leadership. Requests without a term come from hashicorp/raft or an earlier
+    Only the leader that this server follows may request this, and only in its current term. Voters ignore all leases in this election,
+    but the leader has given up only the lease of its current term. Requests without a term come from hashicorp/raft or an earlier
     version of coterie.
     """
     hands_over = _leads(node, node.server_of(request.header)) and request.term in (0, node.term)

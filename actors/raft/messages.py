@@ -320,7 +320,7 @@ class ServerReport:
     """One server of the configuration, as the reporting node knows it.
 
     Attributes:
-        state: The role of the reporting node, or "" if the state is unknown. For a leader's follower, one of
+        state: "" if unknown. In the entry of the reporting node, its role. For a follower of the reporting leader, one of
             "probe": The leader searches for the last common entry.
             "replicate": The logs match.
             "snapshot": The follower needs compacted entries.

@@ -242,7 +242,7 @@ def _unpack_whole(key: bytes, body: bytes) -> Entry:
 
 
 def _entries(view: LmdbView, table: str) -> tuple[dict[int, Entry], int, bool]:
-    """Return the intact entries, the highest index, and whether all rows were read."""
+    """Return (intact entries, highest index, whether all rows were readable)."""
     found: dict[int, Entry] = {}
     last = count = 0
     try:

@@ -96,7 +96,7 @@ class Collaborators(NamedTuple):
 
 
 class Proposal:
-    """The publishes of a log entry that the Raft actor is replicating.
+    """A log entry that the Raft actor is replicating, with its waiting callers.
 
     It is the context of the `Propose` message, and comes back with the outcome.
 

@@ -27,7 +27,7 @@ PAUSE: Final = 0.25  # seconds between two updates of the metrics
 Ends = Callable[[], Mapping[str, int]]  # the next sequence number of each topic; any thread may call it
 
 
-class Progress:
+class MemberProgress:
     """Tracks one member's position in each topic, and on which topics it is stalled.
 
     A handler makes progress if, within `patience` seconds, it handles all waiting records of a topic or at least a tenth of the window.
@@ -130,7 +130,7 @@ class Subscriber(Actor[SubscriberMessage]):
         self,
         node: str,
         peer: str,
-        progress: Progress,
+        progress: MemberProgress,
         ends: Ends,
         to_publisher: Callable[[PeerAcks], object],
         metrics: ReplicationMetrics,
@@ -296,5 +296,5 @@ class Subscribers:
             ref.stop()
 
     def _start(self, member: str) -> Ref[SubscriberMessage]:
-        progress = Progress(self._ends, self._window, self._patience)
+        progress = MemberProgress(self._ends, self._window, self._patience)
         return Subscriber.start(self._node, member, progress, self._ends, self._to_publisher, self._metrics, self._on_crash)

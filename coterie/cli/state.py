@@ -296,7 +296,7 @@ def _guarded_group() -> Iterator[int]:
 def _in_foreground(group: int) -> Iterator[None]:
     """Let the group read from the terminal, if this process may do so.
 
-    Enter this before the command starts, because reading too early would stop it.
+    Enter this before the command starts, because an early read would suspend it.
     """
     try:
         foreground, piped = os.tcgetpgrp(0) == os.getpgrp(), stat.S_ISFIFO(os.fstat(1).st_mode)

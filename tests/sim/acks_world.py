@@ -21,7 +21,7 @@ from coterie.actors.raft.node import Role
 from coterie.actors.replication.ack_window import AckReports, AllAcks, Window
 from coterie.actors.replication.messages import ForwardedBatch
 from coterie.actors.replication.publish_queue import ManyChunk, Place
-from coterie.actors.replication.subscriber import Progress
+from coterie.actors.replication.subscriber import MemberProgress
 from coterie.actors.runtime import LightFuture
 from tests.sim.node import SimNode
 from tests.sim.publish_world import Publishing
@@ -35,7 +35,7 @@ class Waits:
     def __init__(self, application: AllAcked, node: SimNode) -> None:
         self.application, self.node, self.life = application, node, node.life
         self.window = Window(1 << 30, node.state.machine.last_seq)
-        self.members: dict[str, Progress] = {}
+        self.members: dict[str, MemberProgress] = {}
         self.held = AllAcks(node.id, 1 << 30)
         self.reports = AckReports(self.window.acked)
         self.leader = ""
@@ -113,7 +113,7 @@ class Waits:
 
     def received(self, member: str, acks: dict[str, int], announce: bool) -> None:
         if self.leads:
-            progress = self.members.setdefault(member, Progress(lambda: self.node.state.machine.next_seqs, 1 << 30, 1e9))
+            progress = self.members.setdefault(member, MemberProgress(lambda: self.node.state.machine.next_seqs, 1 << 30, 1e9))
             fresh = progress.acknowledge(acks, announce)
             self.window.update(member, {topic: progress.acked[topic] for topic in fresh}, announce)
             self.held.look(self.window.acked, fresh)

@@ -19,7 +19,7 @@ from coterie.actors.replication.memory_buffer import MemoryBuffer
 from coterie.actors.replication.messages import AcksArrived, NewBatch, TopicsMoved, Topology
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.replication.publish_queue import Limits, PublishQueue, Ticket
-from coterie.actors.replication.subscriber import Progress, Subscribers
+from coterie.actors.replication.subscriber import MemberProgress, Subscribers
 from coterie.actors.runtime import LightFuture
 from tests.waiting import eventually
 
@@ -39,7 +39,7 @@ class Leader:
 
     def __init__(self, last, limit=10, patience=10.0):
         self.window, self.members = Window(limit, lambda topic: last.get(topic, 0)), {}
-        self.new_member = lambda: Progress(lambda: {topic: seq + 1 for topic, seq in last.items()}, limit, patience)
+        self.new_member = lambda: MemberProgress(lambda: {topic: seq + 1 for topic, seq in last.items()}, limit, patience)
 
     def acknowledge(self, member, acks, announce, stuck=()):
         """Return {topic: number of newly acknowledged records}."""
