@@ -406,7 +406,7 @@ groups:
           severity: warning
         annotations:
           summary: "Certificate {{ $labels.certificate }} of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
-          description: "Replace the file. The node reloads it without a restart."
+          description: "Replace the file. The node reloads it by itself, except under the systemd unit, which needs a restart."
           runbook: docs/monitoring.md#coteriecertificateexpires
 
       - alert: CoterieCertificateExpiresSoon
