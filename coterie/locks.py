@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import itertools
 import math
-import os
 import threading
 import time
 import weakref
@@ -33,6 +32,7 @@ from coterie.actors.errors import (
     NotLeader,
     Overloaded,
 )
+from coterie.actors.imports import reset_after_fork
 from coterie.actors.runtime import LATER, Actor, LightFuture, Ref
 from coterie.actors.state.commands import Acquire, Command, Done, Granted, Queued, Release, Taken, check, decode_result
 from coterie.actors.state.leases import ASK, LOST, HolderLease
@@ -654,4 +654,4 @@ def _after_fork() -> None:
         claim.lost.set()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+reset_after_fork(_after_fork)

@@ -7,7 +7,6 @@ An actor keeps the copy up to date with one stream of changes from the node.
 from __future__ import annotations
 
 import math
-import os
 import threading
 import time
 import weakref
@@ -21,6 +20,7 @@ import pykka
 
 from coterie.actors.durations import seconds
 from coterie.actors.errors import CoterieError, DeadlineExceeded, InvalidRequest, RevisionConflict, UndecodablePayload
+from coterie.actors.imports import reset_after_fork
 from coterie.actors.messages import Applied
 from coterie.actors.runtime import LATER, Actor, LightFuture, Ref
 from coterie.actors.state import commands
@@ -831,4 +831,4 @@ def _after_fork() -> None:
         each._view._forget()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+reset_after_fork(_after_fork)

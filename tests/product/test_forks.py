@@ -125,3 +125,22 @@ assert os.waitpid(worker, 0)[1] == 0, "the worker hangs"
 def test_a_worker_can_use_a_feature_that_a_thread_of_its_parent_was_just_importing(use: str) -> None:
     done = subprocess.run([sys.executable, "-c", FIRST_USE, use], capture_output=True, text=True, timeout=100, check=False)
     assert done.returncode == 0, done.stderr
+
+
+EARLY_IN_CHILD = """
+import os, sys
+from coterie import Cluster
+
+ANY = "127.0.0.1:0"
+with Cluster(node_id="n1", bootstrap=True, data_dir=sys.argv[1], raft_addr=ANY, mem_bind=ANY, mgmt_addr=ANY, grpc_addr=ANY) as cluster:
+    os.register_at_fork(after_in_child=lambda: os._exit(0 if held.lost.is_set() else 1))  # runs just after the child's handlers start
+    with cluster.lock("billing") as held:
+        if (worker := os.fork()) != 0:
+            assert os.waitpid(worker, 0)[1] == 0, "the child believes that it holds the lock"
+"""
+
+
+def test_a_child_has_lost_the_locks_of_its_parent_before_its_handlers_start(tmp_path: Path) -> None:
+    command = [sys.executable, "-c", EARLY_IN_CHILD, str(tmp_path / "n1")]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+    assert done.returncode == 0, done.stderr
