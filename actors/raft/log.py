@@ -474,6 +474,7 @@ class Configurations:
     def _update(self) -> None:
         self.index, self.latest = self._history[-1]
         self.voters = [server.id for server in self.latest.voters()]
+        self.voting = frozenset(filter(self.latest.is_voter, self.voters))  # if an id occurs twice, its first row decides
         self.quorum = quorum(len(self.voters))
 
     def lists(self, server_id: str) -> bool:

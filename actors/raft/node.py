@@ -1,4 +1,4 @@
-"""The state of one Raft server, including a leader's `Progress` for each follower.
+"""The state of one Raft server, with a leader's `Progress` for each follower.
 
 All state is in one mutable object, like the table in figure 2 of the Raft paper. The functions in `election`, `leader` and `follower`
 change it. They add the messages to send and the events to report to its output fields, which `RaftCore.ready` collects. The role changes
@@ -323,7 +323,7 @@ class Node:
 
     @property
     def is_voter(self) -> bool:
-        return self.me.id in self.configurations.voters
+        return self.me.id in self.configurations.voting
 
     @property
     def may_campaign(self) -> bool:
