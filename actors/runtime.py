@@ -220,6 +220,10 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
         """Let the actor's own thread call `flush` again, before any other message."""
         self._unfinished = True
 
+    def refuse_waiting(self) -> None:
+        """Fail the requests in the inbox now. Call this first in a slow `on_stop`."""
+        _drain(self.actor_inbox, str(self.ref))
+
     def when_done(self, future: LightFuture, then: Callable[[LightFuture], object], *, at_once: bool = False) -> None:
         """Call `then(future)` as part of this actor when `future` is resolved.
 

@@ -234,6 +234,7 @@ class Supervisor(Actor[SupervisorMessage]):
 
     def on_stop(self) -> None:
         self._stopping = True
+        self.refuse_waiting()  # a peer that stops too may wait for its answer, while this node waits for that peer
         self._router.close()
         if self._interpreter is not None:
             self._interpreter.stop()

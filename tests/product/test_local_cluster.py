@@ -13,8 +13,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from pykka.messages import _ActorStop
 
-from coterie import Cluster, HandlerActor, HandlerFailed, Unreachable
+from coterie import Cluster, HandlerActor, HandlerFailed, Leave, Unreachable
 from coterie.testing import FREE_PORT, LocalCluster, in_memory
 from tests.waiting import eventually
 
@@ -163,6 +164,17 @@ def test_a_node_keeps_its_quorum_if_the_two_others_leave_it_at_the_same_moment()
         for thread in leaving:
             thread.join()
         assert cluster["n3"].publish("t", b"1").seq == 1
+
+
+def test_a_request_that_arrives_just_behind_the_stop_does_not_wait_for_the_end_of_the_stop() -> None:
+    """Otherwise, two nodes that ask each other to leave would both give up."""
+    with LocalCluster() as cluster:
+        node, answered = cluster.leader.ref, []
+        stopped = node.ask(_ActorStop(), block=False)
+        asked = node.ask(Leave("n2"), block=False)
+        stopped.on_done(lambda: answered.append(asked.done))
+        cluster.wait_until(lambda: answered, TIMEOUT, "the end of the stop")
+        assert answered == [True]
 
 
 def test_a_node_outside_the_quorum_does_not_try_to_leave_it(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
