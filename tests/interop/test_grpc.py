@@ -250,7 +250,7 @@ def test_a_go_leader_executes_our_writes_and_our_publishes_wait_for_one_of_our_l
     node = ours("n1", seeds_csv=leader.address)
     eventually(lambda: leads(node.cluster, "g1"), "n1 knows the leader", within=30)
     assert node.cluster.write("demo", b"abc", timeout=TIMEOUT) == b"go:abc"
-    assert leader.said("write")[-1]["op"] == "demo"
+    assert leader.wait_for("write", within=TIMEOUT)["op"] == "demo"  # its output may arrive after its answer
     leader.ask("refuse", reason="sold out")
     with pytest.raises(HandlerFailed, match="sold out"):
         node.cluster.write("demo", timeout=TIMEOUT)
