@@ -112,27 +112,9 @@ def encode_response(response: Response | RpcError) -> bytes:
 
     If an error has no body, nil follows the error, because Go would interpret a missing body as a closed connection.
     """
-    if isinstance(response, AppendResponse) and not (response.conflict or response.doubt or response.room):
-        return NO_ERROR + _encode_usual_answer(response)
     if isinstance(response, RpcError):
         return pack(response.error) + (b"\xc0" if response.body is None else _encode(response.body))
     return NO_ERROR + _encode(response)
-
-
-def _encode_usual_answer(response: AppendResponse) -> bytes:
-    """Encode like `_encode`, but faster, because a single publish waits for it."""
-    header = response.header
-    return pack(
-        {
-            "Addr": header.address or None,
-            "ID": header.id or None,
-            "LastLog": response.last_index,
-            "NoRetryBackoff": response.no_retry_backoff,
-            "ProtocolVersion": header.version,
-            "Success": response.success,
-            "Term": response.term,
-        }
-    )
 
 
 def _encode(message: Request | Response) -> bytes:

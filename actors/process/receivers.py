@@ -12,13 +12,9 @@ from typing import Any, Final, NamedTuple
 
 import attrs
 
-from coterie.actors.errors import (
-    HandlerFailed,
-)
+from coterie.actors.errors import HandlerFailed
 from coterie.actors.handler import BeginRecords, Deliver, Delivered, ObjectHandler, RestoreCommands, StateFile, complete
-from coterie.actors.messages import (
-    RegisterHandler,
-)
+from coterie.actors.messages import RegisterHandler
 from coterie.actors.process.connection import Connection
 from coterie.actors.process.messages import (
     CallHandler,
