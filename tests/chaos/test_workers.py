@@ -27,6 +27,8 @@ ROUNDS = int(os.environ.get("ROUNDS", "30"))
 WORKERS = 4
 PATIENCE = 120.0
 HELD = 10  # seconds
+# If a worker is killed before it answers uvicorn's health check, uvicorn replaces it only after this many seconds.
+HEALTH_TIMEOUT = 3 * HELD
 
 
 class Host:
@@ -53,7 +55,7 @@ class Host:
         command = ["uvicorn", "tests.chaos.shop:app", "--workers", str(WORKERS), "--port", str(self.port)]
         with (self.directory / "output").open("ab") as output:
             self.server = subprocess.Popen(
-                [sys.executable, "-m", *command, "--timeout-worker-healthcheck", str(int(PATIENCE))],
+                [sys.executable, "-m", *command, "--timeout-worker-healthcheck", str(HEALTH_TIMEOUT)],
                 cwd=self.directory,
                 env=os.environ | {"PYTHONPATH": str(ROOT), "SETTINGS": json.dumps(self.settings)},
                 stdout=output,
@@ -116,6 +118,7 @@ def start(tmp_path: Path) -> Iterator[Callable[..., list[Host]]]:
     yield start
     for host in hosts:
         host.kill()
+        print(f"{host.name}:", (host.directory / "output").read_text()[-3000:])  # pytest shows it after a failure
 
 
 def publishing(host: Host, workers: set[int]) -> bool:
