@@ -77,7 +77,7 @@ from coterie.actors.raft.doubt import Outgrown
 from coterie.actors.raft.messages import GetRaftReport, GetRaftView, PeerSeen, RaftView
 from coterie.actors.raft.ready import ElectionStarted
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref
-from coterie.actors.state.messages import ProcessEnded, ProcessStarted, StateCommand, StateRead, StopWatch, WatchMap, WatchOwned
+from coterie.actors.state.messages import ProcessEnded, ProcessStarted, StateBatch, StateCommand, StateRead, StopWatch, WatchMap, WatchOwned
 from coterie.actors.tracing import TRACING, Traced, TracedPublisher
 from coterie.proto.command import STATE_TOPIC
 from coterie.transport.background import NodeThread
@@ -560,7 +560,7 @@ _INTERNAL: Final[dict[type, Callable[[Supervisor, Any], Any]]] = {
 # Each function resolves the reply itself, immediately or later.
 _REQUESTS: Final[dict[type, Callable[[Supervisor, Any, LightFuture], object]]] = {
     Apply: _ask(lambda components: components.commands),
-    StateCommand: _ask(lambda components: components.replication.commands_of[STATE_TOPIC]),
+    **dict.fromkeys((StateCommand, StateBatch), _ask(lambda components: components.replication.commands_of[STATE_TOPIC])),
     StateRead: _ask(lambda components: components.replication.state_reads),
     **dict.fromkeys((WatchMap, WatchOwned, StopWatch, ProcessStarted, ProcessEnded), _ask(lambda components: components.replication.state)),
     Publish: _ask(lambda components: components.publisher),

@@ -1,6 +1,6 @@
 """Measures maps and locks on three nodes, beside etcd if it is installed. `python -m benchmarks.maps`.
 
-Both are used from asyncio, as an application would: `AsyncMap` here, and grpcio with etcd.
+Both are used from asyncio, as an application would: `AsyncMap` here, and grpcio with etcd. Figures are medians of rounds in which both take turns.
 """
 
 from __future__ import annotations
@@ -9,12 +9,15 @@ import asyncio
 import json
 import shutil
 import socket
+import statistics
 import subprocess
 import tempfile
 import time
 import timeit
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import ExitStack
+from collections import defaultdict
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import ExitStack, asynccontextmanager
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -24,12 +27,15 @@ from benchmarks.rows import Row, absolute, info, ratio, report
 from coterie.locks import Lock, Locks
 from coterie.maps import AsyncMap, Map, Maps
 
-IN_FLIGHT = {1: 1_000, 256: 40_000}  # {requests in flight: number of requests}
+ROUNDS = 5
+IN_FLIGHT = {1: 200, 256: 20_000}  # {requests in flight: number of requests in a round}
 KEYS = 1_000
 VALUE = "x" * 100
 ETCD_START = 30.0  # seconds
 
 Call = Callable[[int], Awaitable[Any]]
+Calls = dict[str, Call]  # by what they do
+Figures = dict[tuple[str, int], dict[str, float]]  # by what the calls do, and how many are in flight
 
 
 async def drive(call: Call, in_flight: int, count: int) -> dict[str, float]:
@@ -48,13 +54,24 @@ async def drive(call: Call, in_flight: int, count: int) -> dict[str, float]:
     return {"rate": rate, "p50_ms": sorted(times)[len(times) // 2] * 1e3}
 
 
-async def measure(put: Call, get: Call, scale: float) -> dict[tuple[str, int], dict[str, float]]:
-    await drive(put, 64, KEYS)
-    return {
-        (what, in_flight): await drive(call, in_flight, max(in_flight, int(count * scale)))
-        for in_flight, count in IN_FLIGHT.items()
-        for what, call in (("put", put), ("linearizable get", get))
+async def measure(texts: AsyncMap[str], scale: float) -> tuple[Figures, Figures]:
+    """Return the figures of a map, and those of etcd."""
+    ours: Calls = {
+        "put": lambda number: texts.put(str(number % KEYS), VALUE),
+        "linearizable get": lambda number: texts.get(str(number % KEYS)),
     }
+    async with etcd() as theirs:
+        rounds: dict[tuple[bool, str, int], list[dict[str, float]]] = defaultdict(list)
+        systems = (ours, theirs) if theirs else (ours,)
+        for calls in systems:
+            await drive(calls["put"], 64, KEYS)
+        for _, (in_flight, count), what, calls in product(range(max(1, round(ROUNDS * scale))), IN_FLIGHT.items(), ours, systems):
+            figures = await drive(calls[what], in_flight, max(in_flight, int(count * min(scale, 1))))
+            rounds[calls is theirs, what, in_flight].append(figures)
+    medians: tuple[Figures, Figures] = {}, {}
+    for (of_etcd, what, in_flight), found in rounds.items():
+        medians[of_etcd][what, in_flight] = {name: statistics.median(figures[name] for figures in found) for name in found[0]}
+    return medians
 
 
 # -- etcd -------------------------------------------------------------------------------------------------------------------------
@@ -72,31 +89,15 @@ def _free_port() -> int:
         return port
 
 
-def etcd(scale: float) -> dict[tuple[str, int], dict[str, float]]:
-    """Measure three servers of etcd. Returns {} if it is not installed."""
+@asynccontextmanager
+async def etcd() -> AsyncIterator[Calls]:
+    """Run three servers of etcd, and yield the calls. Yields {} if it is not installed."""
     import grpc
 
     program = shutil.which("etcd")
     if program is None:
-        return {}
-
-    async def both(port: int) -> dict[tuple[str, int], dict[str, float]]:
-        async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
-            put, get = (channel.unary_unary(f"/etcdserverpb.KV/{method}") for method in ("Put", "Range"))
-            until = time.monotonic() + ETCD_START
-            while True:
-                try:
-                    await put(_field(1, b"key") + _field(2, VALUE.encode()), timeout=1)
-                    break
-                except grpc.RpcError:
-                    if time.monotonic() > until:
-                        raise
-            return await measure(
-                lambda number: put(_field(1, b"%d" % (number % KEYS)) + _field(2, VALUE.encode())),
-                lambda number: get(_field(1, b"%d" % (number % KEYS))),
-                scale,
-            )
-
+        yield {}
+        return
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="etcd-")))
         ports = {name: (_free_port(), _free_port()) for name in ("n1", "n2", "n3")}
@@ -116,7 +117,20 @@ def etcd(scale: float) -> dict[tuple[str, int], dict[str, float]]:
             )
             stack.callback(server.wait)
             stack.callback(server.kill)
-        return asyncio.run(both(ports["n1"][0]))
+        async with grpc.aio.insecure_channel(f"127.0.0.1:{ports['n1'][0]}") as channel:
+            put, get = (channel.unary_unary(f"/etcdserverpb.KV/{method}") for method in ("Put", "Range"))
+            until = time.monotonic() + ETCD_START
+            while True:
+                try:
+                    await put(_field(1, b"key") + _field(2, VALUE.encode()), timeout=1)
+                    break
+                except grpc.RpcError:
+                    if time.monotonic() > until:
+                        raise
+            yield {
+                "put": lambda number: put(_field(1, b"%d" % (number % KEYS)) + _field(2, VALUE.encode())),
+                "linearizable get": lambda number: get(_field(1, b"%d" % (number % KEYS))),
+            }
 
 
 # -- coterie ----------------------------------------------------------------------------------------------------------------------
@@ -125,8 +139,7 @@ def etcd(scale: float) -> dict[tuple[str, int], dict[str, float]]:
 def rows(trio: publish.Trio, scale: float) -> Iterator[Row]:
     ref = trio.leader.cluster
     texts: AsyncMap[str] = Maps(lambda: ref, AsyncMap).get("benchmark", str)
-    ours = asyncio.run(measure(lambda number: texts.put(str(number % KEYS), VALUE), lambda number: texts.get(str(number % KEYS)), scale))
-    theirs = etcd(scale)
+    ours, theirs = asyncio.run(measure(texts, scale))
     for (what, in_flight), figures in ours.items():
         title = f"{what}, {in_flight} in flight"
         if in_flight == 1:

@@ -21,10 +21,10 @@ import pykka
 from coterie.actors.durations import seconds
 from coterie.actors.errors import CoterieError, DeadlineExceeded, InvalidRequest, RevisionConflict, UndecodablePayload
 from coterie.actors.imports import reset_after_fork
-from coterie.actors.messages import Applied
 from coterie.actors.runtime import LATER, Actor, LightFuture, Ref
 from coterie.actors.state import commands
-from coterie.actors.state.messages import MapChanges, StateCommand, StateRead, WatchMap, request
+from coterie.actors.state.messages import MapChanges, StateRead, WatchMap, request
+from coterie.batching import Batcher
 from coterie.futures import AsyncStream, resolved
 from coterie.payloads import decoder, encode
 from coterie.proto.packing import pack
@@ -585,7 +585,7 @@ class _Requests(Generic[T]):
 
     # -- messages and answers -------------------------------------------------------------------------------------------------
 
-    def _put(self, key: str, value: T, if_revision: int | None, ttl: Any, timeout: float | None) -> StateCommand:
+    def _put(self, key: str, value: T, if_revision: int | None, ttl: Any) -> commands.Put:
         if isinstance(value, (bytes, bytearray, memoryview)) != (self._kind is bytes):
             remedy = "this map has the type bytes" if self._kind is bytes else "use `cluster.map(name, bytes)` for bytes"
             raise InvalidRequest(f"map {self.name!r}, key {key!r}: got {type(value).__name__}; {remedy}")
@@ -598,10 +598,7 @@ class _Requests(Generic[T]):
             lives = None if ttl is None else seconds(ttl)
         except ValueError as error:
             raise InvalidRequest(f"ttl={ttl!r}: {error}") from None
-        return request(commands.Put(self.name, key, data, if_revision, lives), timeout)
-
-    def _delete(self, key: str, if_revision: int | None, timeout: float | None) -> StateCommand:
-        return request(commands.Delete(self.name, key, if_revision), timeout)
+        return commands.Put(self.name, key, data, if_revision, lives)
 
     def _read(self, op: str, text: str, timeout: float | None) -> StateRead:
         if not isinstance(text, str):
@@ -609,15 +606,15 @@ class _Requests(Generic[T]):
         commands.utf8("key", text)
         return StateRead(op, pack((self.name, text)), timeout)
 
-    def _revision(self, key: str, applied: Applied) -> int:
-        result = commands.decode_result(applied.result)
+    def _revision(self, key: str, encoded: bytes) -> int:
+        result = commands.decode_result(encoded)
+        if isinstance(result, commands.Done):
+            return result.revision
         if isinstance(result, commands.Conflict):
             now = f"has revision {result.revision}" if result.revision else "is absent"
             raise RevisionConflict(f"map {self.name!r}: the key {key!r} {now}; read it again, and repeat the change", result.revision)
-        if isinstance(result, commands.Refused):
-            raise InvalidRequest(result.text)
-        assert isinstance(result, commands.Done)
-        return result.revision
+        assert isinstance(result, commands.Refused)
+        raise InvalidRequest(result.text)
 
     def _entry(self, key: str, answer: bytes) -> Entry[T] | None:
         found = msgpack.unpackb(answer)
@@ -711,17 +708,11 @@ class Map(_Requests[T]):
             NoQuorum, Overloaded: Nothing was changed.
             Indeterminate: The change may or may not take effect.
         """
-        revision = self._revision(key, self._node().ask(self._put(key, value, if_revision, ttl, timeout)))
-        for seen in self._behind(revision, timeout):
-            seen.get()
-        return revision
+        return self._change(self._put(key, value, if_revision, ttl), timeout)
 
     def delete(self, key: str, if_revision: int | None = None, *, timeout: float | None = None) -> bool:
         """Delete a key. Returns whether it existed. The errors are those of `put`."""
-        revision = self._revision(key, self._node().ask(self._delete(key, if_revision, timeout)))
-        for seen in self._behind(revision, timeout):
-            seen.get()
-        return revision > 0
+        return self._change(commands.Delete(self.name, key, if_revision), timeout) > 0
 
     def keys(self, prefix: str = "", *, timeout: float | None = None) -> list[str]:
         """Return all keys that begin with `prefix`, sorted."""
@@ -736,12 +727,22 @@ class Map(_Requests[T]):
         """Return the map and then its changes, as an iterator. See `Watch`."""
         return Watch(self._copied())
 
+    def _change(self, command: commands.Put | commands.Delete, timeout: float | None) -> int:
+        revision = self._revision(command.key, self._node().ask(request(command, timeout)).result)
+        for seen in self._behind(revision, timeout):
+            seen.get()
+        return revision
+
 
 class AsyncMap(_Requests[T]):
     """A map for asyncio, with the methods of `Map` as coroutines.
 
     Create it with `cluster.map(name)`.
     """
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._batcher = Batcher(self._node)
 
     async def view(self) -> View[T]:
         """Return this process's copy of the map.
@@ -763,14 +764,14 @@ class AsyncMap(_Requests[T]):
 
     async def put(self, key: str, value: T, if_revision: int | None = None, ttl: Any = None, *, timeout: float | None = None) -> int:
         """Set a key, and return the new revision. See `Map.put`."""
-        revision = self._revision(key, await self._ask(self._put(key, value, if_revision, ttl, timeout)))
+        revision = self._revision(key, await self._batcher.apply(self._put(key, value, if_revision, ttl), timeout))
         for seen in self._behind(revision, timeout):
             await resolved(seen)
         return revision
 
     async def delete(self, key: str, if_revision: int | None = None, *, timeout: float | None = None) -> bool:
         """Delete a key. Returns whether it existed. See `Map.delete`."""
-        revision = self._revision(key, await self._ask(self._delete(key, if_revision, timeout)))
+        revision = self._revision(key, await self._batcher.apply(commands.Delete(self.name, key, if_revision), timeout))
         for seen in self._behind(revision, timeout):
             await resolved(seen)
         return revision > 0

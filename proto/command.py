@@ -12,10 +12,13 @@ Commands are records of a reserved topic, a *command channel*. `coterie.commands
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from typing import Final
+
+from msgspec import Struct
+from msgspec.msgpack import encode
 
 from coterie.proto.errors import WireError, brief
-from coterie.proto.packing import pack, unpack
+from coterie.proto.packing import unpack
 from coterie.proto.record_batch import MAX_NAME
 
 COMMANDS_TOPIC: Final = "coterie.commands"  # commands for the application's `handle_apply`
@@ -34,7 +37,7 @@ class UnknownCommand(WireError):
     """
 
 
-class Command(NamedTuple):
+class Command(Struct, frozen=True, gc=False):
     op: str
     data: bytes
     origin: bytes = b""
@@ -46,8 +49,8 @@ class Command(NamedTuple):
 def encode_command(op: str, data: bytes, origin: bytes, ticket: int, session: str | None = None, number: int = 0) -> bytes:
     """Encode a command. The caller must have checked the values."""
     if session is None:
-        return pack((FORMAT, op, data, origin, ticket))
-    return pack((FORMAT, op, data, origin, ticket, session, number))
+        return encode((FORMAT, op, data, origin, ticket))
+    return encode((FORMAT, op, data, origin, ticket, session, number))
 
 
 def decode_command(data: bytes) -> Command:
@@ -74,4 +77,4 @@ def decode_command(data: bytes) -> Command:
         raise WireError("command: op, origin or ticket is out of range")
     if session is not None and not (1 <= len(session.encode()) <= MAX_NAME and 1 <= number <= MAX_NUMBER):
         raise WireError("command: session or number is out of range")
-    return Command._make(values)
+    return Command(*values)

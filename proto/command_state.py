@@ -14,7 +14,10 @@ Chunks are never split, so `handle_restore` receives exactly the chunks that `ha
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from itertools import islice
 from typing import Any, Final
+
+import msgspec
 
 from coterie.proto.errors import WireError
 from coterie.proto.packing import pack, unpack
@@ -48,15 +51,14 @@ def chunk_blocks(chunks: Iterable[bytes]) -> Iterator[bytes]:
         yield pack([CHUNKS, waiting])
 
 
-def row_blocks(rows: Iterable[Row]) -> Iterator[bytes]:
+def row_blocks(rows: Iterable[Row | msgspec.Struct]) -> Iterator[bytes]:
     """Encode rows as blocks. Yields at least one block, so that no snapshot is empty."""
-    waiting: list[Row] = []
-    for row in rows:
-        waiting.append(row)
-        if len(waiting) == MAX_ROWS:
-            yield pack([ROWS, waiting])
-            waiting = []
-    yield pack([ROWS, waiting])
+    rest = iter(rows)
+    while True:
+        block = list(islice(rest, MAX_ROWS))
+        yield msgspec.msgpack.encode([ROWS, block])
+        if len(block) < MAX_ROWS:
+            return
 
 
 def unpack_row(data: bytes) -> Row:

@@ -14,7 +14,7 @@ from coterie.proto.gomsgpack import check_parts
 
 
 def pack(value: object) -> bytes:
-    data: bytes = msgpack.packb(value, use_bin_type=True)
+    data: bytes = msgpack.Packer(buf_size=512).pack(value)  # `packb` takes twice as long, because it allocates 256 KiB
     return data
 
 

@@ -45,7 +45,7 @@ from coterie.proto.command_state import ROWS, decode_block
 from coterie.proto.errors import WireError
 
 MAX_COMMANDS: Final = 1024  # commands in one message to the handler
-FEW: Final = 64  # commands that the thread of `Commands` may apply to the shared state itself
+FEW: Final = 256  # commands that the thread of `Commands` may apply to the shared state itself
 REPORT_PAUSE: Final = 0.01  # seconds between reports of the position
 COMMAND_BYTES: Final = 16  # the next snapshot of the shared state waits for one command per this many bytes of the last one
 LONGEST_WAIT: Final = 10  # for such a snapshot, as a multiple of `snapshot_every`

@@ -7,13 +7,15 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 import attrs
+import msgpack
 
 from coterie.actors.delivery.sessions import CommandLog
-from coterie.actors.errors import CoterieError, Indeterminate, NoQuorum
+from coterie.actors.errors import CoterieError, Indeterminate, NoQuorum, SessionExpired
 from coterie.actors.messages import Applied, Apply, Published
 from coterie.actors.replication.messages import ProposeCommands
 from coterie.actors.replication.publish_queue import Limits, check_command, check_timeout, too_large
 from coterie.actors.runtime import LightFuture
+from coterie.actors.state.messages import AppliedBatch, StateBatch
 from coterie.proto.command import decode_command, encode_command
 from coterie.proto.record_batch import Record, content_of
 
@@ -21,7 +23,27 @@ RETRY_MARGIN: Final = 0.1  # a command is not proposed again if it has fewer sec
 EXPIRY_DELAY: Final = 0.2  # seconds to wait after the deadline for the publisher's error, which gives a better reason
 
 
-@attrs.define(eq=False)
+class BatchReply:
+    """Collects the outcomes of a `StateBatch`, and answers when it has all of them."""
+
+    def __init__(self, first_ticket: int, count: int) -> None:
+        self._first_ticket, self._left = first_ticket, count
+        self._applied = AppliedBatch(0, [b""] * count)
+
+    def add(self, pending: PendingCommand, outcome: Applied | CoterieError) -> None:
+        applied, position = self._applied, pending.ticket - self._first_ticket
+        if isinstance(outcome, Applied):
+            applied.index, applied.outcomes[position] = outcome.index, outcome.result
+        elif isinstance(outcome, SessionExpired) and pending.doubt is not None:  # another attempt may still take effect
+            applied.outcomes[position] = pending.doubt
+        else:
+            applied.outcomes[position] = outcome
+        self._left -= 1
+        if not self._left:
+            pending.reply.set(applied)
+
+
+@attrs.define(eq=False, weakref_slot=False)
 class PendingCommand:
     """A command whose caller still waits for the answer.
 
@@ -35,6 +57,7 @@ class PendingCommand:
     reply: LightFuture
     on_refused: Callable[[PendingCommand], object]
     after: int  # index of a command that was committed before this one was first sent
+    batch: BatchReply | None = None  # None: `reply` is only for this command
     index: int = 0  # Raft index of its log entry, 0 until the entry is committed
     error: CoterieError | None = None  # why the publisher last refused the command
     doubt: Indeterminate | None = None  # an earlier error after which the log may still contain the command
@@ -78,7 +101,9 @@ class Proposals:
         self.expire_at: float | None = None  # when to call `expire`, in monotonic seconds
 
     def add(self, message: Apply, headers: dict[str, str] | None, reply: LightFuture | None, after: int, again: bool) -> None:
-        """Queue a command. Raises InvalidRequest, PayloadTooLarge.
+        """Queue a command, or those of a `StateBatch`.
+
+        Raises InvalidRequest, PayloadTooLarge.
 
         Args:
             headers: Trace headers for the command's record, None without tracing.
@@ -90,20 +115,24 @@ class Proposals:
         if len(data) > self._limits.max_payload:
             raise too_large(self._channel, len(data), self._limits.max_payload)
         timeout = check_timeout(message.timeout, self._limits.request_timeout)
-        self._ticket += 1
-        command = encode_command(message.op, data, self._origin, self._ticket, message.session, message.number or 0)
-        record: Record = command if headers is None else [command, None, headers]
-        pending = None
-        if reply is not None:
-            deadline = time.monotonic() + timeout
-            pending = PendingCommand(self._ticket, record, message.session, deadline, reply, self._on_refused, after)
-            self._pending[self._ticket] = pending
-            if self.expire_at is None or deadline + EXPIRY_DELAY < self.expire_at:
-                self.expire_at = deadline + EXPIRY_DELAY
-            if again:
+        deadline = time.monotonic() + timeout
+        if reply is not None and (self.expire_at is None or deadline + EXPIRY_DELAY < self.expire_at):
+            self.expire_at = deadline + EXPIRY_DELAY
+        commands, batch, session = [(message.op, data)], None, message.session
+        if message.__class__ is StateBatch:
+            commands = msgpack.unpackb(data)
+            batch = BatchReply(self._ticket + 1, len(commands))
+        for number, (op, payload) in enumerate(commands, message.number or 0):
+            self._ticket = ticket = self._ticket + 1
+            command = encode_command(op, payload, self._origin, ticket, session, number)
+            record: Record = command if headers is None else [command, None, headers]
+            pending = None
+            if reply is not None:
+                pending = self._pending[ticket] = PendingCommand(ticket, record, session, deadline, reply, self._on_refused, after, batch)
+            if again and pending is not None:
                 pending.fail(Indeterminate("the node restarted before it answered: the command may or may not take effect"))
-                return
-        self._queued.append((record, timeout, pending))
+            else:
+                self._queued.append((record, timeout, pending))
 
     def flush(self) -> None:
         if self._queued:
@@ -139,7 +168,7 @@ class Proposals:
             self.answer([(pending.ticket, outcome)])
         elif log.sessions.find(command.session or "", command.number) is not None:
             pending.fail(pending.doubt)  # the handler is applying the first attempt, so catch up again
-        elif log.remembers(pending.after):
+        elif log.sessions.remembers(pending.after):
             self.retry(pending)
         else:
             self.answer([(pending.ticket, pending.doubt)])
@@ -150,7 +179,9 @@ class Proposals:
             pending = self._pending.pop(ticket, None)
             if pending is None or pending.done:
                 continue
-            if isinstance(outcome, CoterieError):
+            if pending.batch is not None:
+                pending.batch.add(pending, outcome)
+            elif isinstance(outcome, CoterieError):
                 pending.reply.fail(outcome)
             else:
                 pending.reply.set(outcome)

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections import OrderedDict, deque
 from collections.abc import Collection, Iterable, Iterator
 from operator import attrgetter
-from typing import ClassVar, Final, NamedTuple
+from typing import ClassVar, Final
 
-import attrs
+import msgspec
 
 from coterie.actors.errors import AlreadyApplied, CoterieError, HandlerFailed, SessionExpired, StorageError
 from coterie.actors.messages import Applied
@@ -35,8 +35,8 @@ STATE_ROWS: Final = 16_384  # as `MAX_ROWS`, for the shared state
 Result = tuple[bool, bytes]
 
 
-@attrs.define(eq=False, weakref_slot=False)
-class Row:
+# Each command needs three objects. As structs they are quick to create, and the garbage collector doesn't scan them.
+class Row(msgspec.Struct, eq=False, gc=False, array_like=True):
     """A command of a session that was applied, with its result."""
 
     index: int
@@ -58,7 +58,7 @@ class Row:
         return [self.index, self.session, self.number, self.result, self.dropped]
 
 
-class Verdict(NamedTuple):
+class Verdict(msgspec.Struct, frozen=True, gc=False):
     """The decision about a command.
 
     Attributes:
@@ -140,6 +140,13 @@ class Sessions:
     def find(self, session: str, number: int) -> Row | None:
         return self._sessions.get(session, {}).get(number)
 
+    def remembers(self, after: int) -> bool:
+        """Return whether it is certain that no session with a later command was forgotten."""
+        if self._count <= max(0, self.max_rows - PER_SESSION):  # forgetting a session would have left more
+            return True
+        oldest = next(iter(self._sessions.values()))  # each forgotten session had its last command before this one
+        return max(row.index for row in oldest.values()) <= after + 1
+
     def rows(self) -> Iterator[Row]:
         """Return the remembered rows, ordered by index."""
         return iter(sorted([row for known in self._sessions.values() for row in known.values()], key=attrgetter("index")))
@@ -154,8 +161,8 @@ class Sessions:
         return type(self)(sorted([*live, *restored, *dropped], key=lambda row: row.index), self._exact_from)
 
     def _put(self, row: Row) -> None:
-        known = self._sessions[row.session] = self._sessions.pop(row.session, {})  # moves the session to the end
-        known[row.number] = row
+        self._sessions.setdefault(row.session, {})[row.number] = row
+        self._sessions.move_to_end(row.session)
         self._count += 1
 
     def _drop(self, rows: Collection[Row], index: int) -> None:
@@ -225,11 +232,11 @@ class Sessions:
 
     def blocks(self) -> Iterator[bytes]:
         """Yield the first blocks of a snapshot of the handler's state."""
-        yield from row_blocks(row.values() for row in self.rows())
+        yield from row_blocks(self.rows())
 
 
 class StateSessions(Sessions):
-    """The sessions of the shared state, where most commands have their own session.
+    """The sessions of the shared state, where each request has its own session.
 
     Its handler never gets a command again, so it needs no history.
     """
@@ -238,8 +245,7 @@ class StateSessions(Sessions):
     max_history = 0
 
 
-@attrs.define(eq=False, weakref_slot=False)
-class Step:
+class Step(msgspec.Struct, eq=False, gc=False):
     """A record in the log, and the decision about it."""
 
     index: int  # of the command
@@ -312,7 +318,8 @@ class CommandLog:
         new = index > self._applied
         if command.session is None:
             return Step(index, command, given=new)
-        row, again = self.sessions.decide(index, command.session, command.number)
+        verdict = self.sessions.decide(index, command.session, command.number)
+        row, again = verdict.row, verdict.again
         if again or row is None:
             self.counters["commands_repeated" if again else "commands_expired"] += 1
             new = False
@@ -324,13 +331,6 @@ class CommandLog:
         if row is None or row.index > self.position:
             return None
         return _outcome(Step(row.index, command, row, again=True), command, None)
-
-    def remembers(self, after: int) -> bool:
-        """Return whether all sessions that began after this index are still known.
-
-        Assumes one command per session, as in the shared state.
-        """
-        return self.position + len(self._steps) - after <= self.sessions.max_rows
 
     def to_apply(self) -> list[tuple[int, str, bytes]]:
         """Return the decided commands that the handler must apply, as (index, op, data)."""

@@ -19,7 +19,7 @@ from coterie.actors.messages import Apply, GetAddresses, GetFailure, Publish, Pu
 from coterie.actors.node.messages import SupervisorMessage
 from coterie.actors.replication.publisher import PublisherMessage
 from coterie.actors.runtime import LightFuture, Ref
-from coterie.actors.state.messages import StateCommand, StateRead
+from coterie.actors.state.messages import StateBatch, StateCommand, StateRead
 from coterie.actors.tracing import TRACING, Traced, TracedPublisher, ask_traced, tell_traced
 
 if TYPE_CHECKING:
@@ -108,7 +108,7 @@ class ClusterRef(Ref[SupervisorMessage]):
             actor = self.commands
         elif kind is Read and message.consistency is not None:
             actor = self.reads
-        elif kind is StateCommand:
+        elif kind is StateCommand or kind is StateBatch:
             actor = self.state_commands
         elif kind is StateRead:
             actor = self.state_reads

@@ -37,6 +37,7 @@ from coterie.actors.errors import (
     PayloadTooLarge,
     StorageError,
     Unreachable,
+    VersionMismatch,
     describe,
 )
 from coterie.actors.event_bus import Callbacks, Emit, EventBus, ForgetState, GetMissed
@@ -114,7 +115,8 @@ class _Waiting(NamedTuple):
     size: int
 
 
-_REFUSALS: Final = (NotLeader, NoQuorum, Overloaded, DiskFull, PayloadTooLarge, InvalidRequest)  # they say that a request had no effect
+# Errors which say that a request had no effect.
+_REFUSALS: Final = (NotLeader, NoQuorum, Overloaded, DiskFull, PayloadTooLarge, InvalidRequest, VersionMismatch)
 
 
 class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | StopWatch | _Lost | HandlerEnded]):
@@ -209,7 +211,7 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
 
         Any thread may call this.
         """
-        if message.__class__ is StateCommand:
+        if isinstance(message, StateCommand):
             self._track(message, answer)
         if self._traces():
             message = self._with_context(message)
@@ -239,7 +241,7 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
         """
         connection, direct, until = self._connection, self._direct, time.monotonic() + timeout
         if connection is not None and direct is not None and not connection.busy:
-            if message.__class__ is StateCommand:
+            if isinstance(message, StateCommand):
                 self._track(message, answer)
             traced = self._with_context(message) if self._traces() else message
             if direct.ask(traced, answer, timeout):
@@ -496,7 +498,8 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
                     return
             for request in waiting:
                 answer, inner = request.answer, _untraced(request.message)
-                if request.sent and not isinstance(inner, StateCommand):  # the node keeps the outcome of a `StateCommand` open itself
+                # The node keeps the outcome of a `StateCommand` open itself. An older node may refuse a `StateBatch`.
+                if request.sent and inner.__class__ is not StateCommand:
                     answer = LightFuture()
                     answer.on_done(partial(_repeated, inner, self.node, answer, request.answer))
                 connection.ask(_with_timeout(request.message, max(0.001, request.until - time.monotonic())), answer)

@@ -12,10 +12,10 @@ from __future__ import annotations
 
 import math
 import types
-from collections.abc import Callable
-from typing import Any, Final, NamedTuple, get_origin, get_type_hints
+from typing import Annotated, Any, Final, Literal, NamedTuple, get_origin, get_type_hints
 
 import msgpack
+import msgspec
 
 from coterie.actors.durations import LONGEST
 from coterie.actors.errors import InvalidRequest
@@ -276,13 +276,17 @@ OPS: Final[dict[str, type[Any]]] = {
 _NAMES: Final = {kind: op for op, kind in OPS.items()}
 
 
-class Done(NamedTuple):
+class _Result(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """The base class of results. The `tag` of a subclass is its kind on the wire."""
+
+
+class Done(_Result, frozen=True, tag=0):
     """The command was applied. `revision` is its revision, or 0 if nothing changed."""
 
     revision: int
 
 
-class Conflict(NamedTuple):
+class Conflict(_Result, frozen=True, tag=1):
     """The key's revision differs from `if_revision`.
 
     Attributes:
@@ -292,13 +296,13 @@ class Conflict(NamedTuple):
     revision: int
 
 
-class Refused(NamedTuple):
+class Refused(_Result, frozen=True, tag=2):
     """The command is not valid or exceeds a limit. `text` says which one."""
 
     text: str
 
 
-class Granted(NamedTuple):
+class Granted(_Result, frozen=True, tag=3):
     """The caller has the lock or the run.
 
     Attributes:
@@ -310,11 +314,11 @@ class Granted(NamedTuple):
     attempt: int = 1
 
 
-class Queued(NamedTuple):
+class Queued(_Result, frozen=True, tag=4):
     """The caller waits for the lock. A `LockGranted` follows when it gets the lock."""
 
 
-class Taken(NamedTuple):
+class Taken(_Result, frozen=True, tag=5):
     """Another process has the lock or the run.
 
     Attributes:
@@ -324,7 +328,7 @@ class Taken(NamedTuple):
     node: str = ""
 
 
-class Registered(NamedTuple):
+class Registered(_Result, frozen=True, tag=6):
     """The job is registered.
 
     Attributes:
@@ -336,8 +340,7 @@ class Registered(NamedTuple):
 
 
 Result = Done | Conflict | Refused | Granted | Queued | Taken | Registered
-_RESULTS: Final[tuple[type[Any], ...]] = (Done, Conflict, Refused, Granted, Queued, Taken, Registered)  # their positions are on the wire
-_KINDS: Final = {made: kind for kind, made in enumerate(_RESULTS)}
+_RESULT: Final[msgspec.msgpack.Decoder[Result]] = msgspec.msgpack.Decoder(Result)
 
 
 def encode(command: Command) -> tuple[str, bytes]:
@@ -359,6 +362,8 @@ def decode(op: str, data: bytes) -> Command:
         InvalidRequest: The command is not valid.
         UnknownCommand: The command needs a later version of coterie.
     """
+    if op == "put" and (put := _decode_usual(data)) is not None:
+        return put
     kind = OPS.get(op)
     if kind is None:
         raise UnknownCommand(f"shared state: command {op!r}; this version does not know it")
@@ -375,16 +380,13 @@ def decode(op: str, data: bytes) -> Command:
     return command
 
 
-def encode_result(result: Result, pack: Callable[[Any], bytes] = pack) -> bytes:
-    return pack((_KINDS[type(result)], *result))
+def encode_result(result: Result) -> bytes:
+    return msgspec.msgpack.encode(result)
 
 
 def decode_result(data: bytes) -> Result:
     """Decode a result. The data must come from `SharedState.apply`."""
-    kind, *values = msgpack.unpackb(data)
-    made = _RESULTS[kind]
-    result: Result = made(*values[: len(made._fields)])
-    return result
+    return _RESULT.decode(data)
 
 
 # -- checks ---------------------------------------------------------------------------------------------------------------------
@@ -448,6 +450,20 @@ def _is_usual(put: Put) -> bool:
         and 0 < len(key) <= MAX_KEY
         and len(value) <= MAX_VALUE
     )
+
+
+_Name = Annotated[str, msgspec.Meta(min_length=1, max_length=MAX_NAME // 4)]  # a character has up to four bytes
+_Key = Annotated[str, msgspec.Meta(min_length=1, max_length=MAX_KEY // 4)]
+_Value = Annotated[bytes, msgspec.Meta(max_length=MAX_VALUE)]
+_USUAL: Final = msgspec.msgpack.Decoder(tuple[Literal[1], _Name, _Key, _Value, int | None, None])
+
+
+def _decode_usual(data: bytes) -> Put | None:
+    """Decode and check the most frequent command in one step, or return None."""
+    try:
+        return tuple.__new__(Put, _USUAL.decode(data)[1:])
+    except (msgspec.DecodeError, ValueError):
+        return None
 
 
 def utf8(name: str, value: str) -> bytes:

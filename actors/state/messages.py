@@ -10,12 +10,17 @@ from __future__ import annotations
 
 import os
 import random
+from collections.abc import Sequence
 from typing import Any, Final
 
 import attrs
 
+from coterie.actors.errors import CoterieError
 from coterie.actors.messages import Apply, Consistency, Read
 from coterie.actors.state.commands import Command, encode
+from coterie.proto.packing import pack
+
+MAX_BATCH: Final = 128  # commands in a `StateBatch`; the cluster remembers this many of one session
 
 
 @attrs.define(slots=True)
@@ -34,6 +39,29 @@ class StateCommand(Apply):
     again: bool = False
 
 
+@attrs.define(slots=True)
+class StateBatch(StateCommand):
+    """Apply several commands, each with its own outcome. Returns AppliedBatch.
+
+    The log gets the usual record for each command. They share a session, and have the numbers from 1 on.
+    `data` is the msgpack list of their `op` and `data`. A node of an earlier version raises VersionMismatch.
+    """
+
+
+@attrs.define(eq=False)
+class AppliedBatch:
+    """The outcomes of a `StateBatch`.
+
+    Attributes:
+        index: The index of one of its commands. 0 if none was applied.
+        outcomes: The result or the error of each command. SessionExpired means that this command was not applied, because the first one
+            did not reach the log before it.
+    """
+
+    index: int
+    outcomes: list[bytes | CoterieError]
+
+
 # We don't use `secrets` because it releases the GIL for each name. A busy process takes half a millisecond to get it back.
 _sessions: Final = random.Random()
 os.register_at_fork(after_in_child=_sessions.seed)
@@ -44,7 +72,15 @@ def request(command: Command, timeout: float | None = None) -> StateCommand:
 
     The request has its own session, so it can be retried when a leader or a node fails, and is still applied only once.
     """
-    return StateCommand(*encode(command), session=f"{_sessions.getrandbits(64):016x}", number=1, timeout=timeout)
+    return request_encoded([encode(command)], timeout)
+
+
+def request_encoded(commands: Sequence[tuple[str, bytes]], timeout: float | None) -> StateCommand:
+    """Like `request`, for up to `MAX_BATCH` results of `commands.encode`."""
+    session = f"{_sessions.getrandbits(64):016x}"
+    if len(commands) == 1:
+        return StateCommand(*commands[0], session=session, number=1, timeout=timeout)
+    return StateBatch("batch", pack(commands), session=session, number=1, timeout=timeout)
 
 
 @attrs.define(frozen=True)

@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 
 import attrs
 import msgpack
+import msgspec
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.state import schedules
@@ -143,7 +144,7 @@ class Registration(NamedTuple):
 # -- changes ----------------------------------------------------------------------------------------------------------------------
 
 
-class KeyChanged(NamedTuple):
+class KeyChanged(msgspec.Struct, frozen=True, gc=False):  # faster than a named tuple
     """A key of a map was set or removed.
 
     Attributes:
@@ -362,7 +363,6 @@ class SharedState:
 
     def __init__(self) -> None:
         self.changes: list[Change] = []
-        self._pack: Callable[[Any], bytes] = msgpack.Packer().pack  # faster than a new one for each result
         self._clear()
         self._commands: dict[type[Any], Callable[[Any, int], Result]] = {
             Put: self._put,
@@ -400,7 +400,7 @@ class SharedState:
         else:
             result = self._commands[type(command)](command, index + self.skipped)
         self.applied(index)
-        return encode_result(result, self._pack)
+        return encode_result(result)
 
     @property
     def index(self) -> int:
@@ -667,9 +667,9 @@ class SharedState:
 
         The caller must not apply commands until it has the last chunk.
         """
-        chunk = bytearray()
+        chunk, pack = bytearray(), msgpack.Packer().pack
         for row in self._rows():
-            chunk += self._pack(row)
+            chunk += pack(row)
             if len(chunk) >= CHUNK_BYTES:
                 yield bytes(chunk)
                 chunk.clear()

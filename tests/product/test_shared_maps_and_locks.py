@@ -214,7 +214,7 @@ class Watcher(Actor):
         self.seen.append(message)
 
 def apply(command):
-    return tuple(decode_result(cluster.ref.ask(request(command, timeout=60.0)).result))
+    return msgspec.structs.astuple(decode_result(cluster.ref.ask(request(command, timeout=60.0)).result))
 
 def content():
     # Returns the map, from the last snapshot and the changes after it.

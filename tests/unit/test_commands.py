@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -59,7 +60,7 @@ def test_random_bytes_decode_to_a_command_or_raise_wire_error(data):
         command = decode_command(data)
     except WireError:
         return
-    assert decode_command(encode_command(*command)) == command
+    assert decode_command(encode_command(*msgspec.structs.astuple(command))) == command
 
 
 @pytest.mark.parametrize("damage", [b"", b"\x90", b"\x95\x01", b"\xc0", record("a") + b"x", record("a")[:-1]])
@@ -204,6 +205,20 @@ def decide_all(sessions, log, first=1):
 
 def outcome(verdict):
     return None if verdict.row is None else (verdict.row.index, verdict.row.session, verdict.row.number)
+
+
+@given(tries)
+def test_sessions_never_claim_to_remember_a_command_of_a_forgotten_session(small_bounds, log):
+    sessions, latest = Sessions(), {}  # {session: its last command}
+    forgotten = 0
+    for index, (session, number) in enumerate(log, 1):
+        verdict = sessions.decide(index, session, number)
+        if verdict.row is not None and not verdict.again:
+            latest[session] = index
+        for name in latest.keys() - {row.session for row in sessions.rows()}:
+            forgotten = max(forgotten, latest.pop(name))
+        assert not any(sessions.remembers(after) for after in range(forgotten))
+        assert sessions.remembers(index)
 
 
 @given(tries)

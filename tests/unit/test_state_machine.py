@@ -237,6 +237,39 @@ def test_no_data_stops_a_node(log: list[tuple[str, list[Any]]]) -> None:
     assert list(state.restored().snapshot()) == list(state.snapshot())
 
 
+@given(
+    st.sampled_from([1, 1, 1, True, 1.0, 0]),
+    st.sampled_from(["a", "", "m" * 63, "\U0001f600" * 63, "\U0001f600" * 64, "m" * 255, b"a", None]),
+    st.sampled_from(["a", "", "\U0001f600" * 256, "\U0001f600" * 257, "k" * MAX_KEY, b"a", 1]),
+    st.sampled_from([b"", b"x", bytes(MAX_VALUE), bytes(MAX_VALUE + 1), "x", "eA==", None, [1]]),
+    st.sampled_from([None, 0, -1, (1 << 64) - 1, True, 1.0, "1"]),
+    st.sampled_from([b"", b"", b"\x00"]),
+)
+def test_a_put_is_valid_whether_or_not_it_is_decoded_the_fast_way(
+    version: Any, name: Any, key: Any, value: Any, revision: Any, trailing: bytes
+) -> None:
+    """Only a put without further fields takes the fast way. Earlier versions have none."""
+    fast, slow = (Replica().apply(1, "put", pack([version, name, key, value, revision, None, *more]) + trailing) for more in ([], [0]))
+    assert fast == slow
+
+
+@pytest.mark.parametrize(
+    ("result", "values"),
+    [
+        (Done(5), [0, 5]),
+        (commands.Conflict(5), [1, 5]),
+        (Refused("why"), [2, "why"]),
+        (commands.Granted(5), [3, 5, 1]),
+        (commands.Queued(), [4]),
+        (commands.Taken("n1"), [5, "n1"]),
+        (commands.Registered(5, {"1h": "n2"}), [6, 5, {"1h": "n2"}]),
+    ],
+)
+def test_results_keep_the_encoding_of_earlier_versions(result: commands.Result, values: list[Any]) -> None:
+    assert commands.encode_result(result) == pack(values)
+    assert decode_result(pack(values)) == result
+
+
 def test_a_node_never_skips_a_command_of_a_later_version(state: Replica) -> None:
     with pytest.raises(UnknownCommand, match="put_many"):
         state.apply(1, "put_many", pack([1]))
