@@ -1,12 +1,14 @@
 """Compares nodes in a thread with nodes in their own process. `python -m benchmarks.isolation`.
 
-Meanwhile 0, 1 or 2 threads of the leader's application compute. On one machine, they also take a core from the other nodes. So we also measure beside an
-unrelated process that computes. Rates count until all handlers have every record. Figures are medians of rounds in which all cases take turns.
+Meanwhile 0, 1 or 2 threads of the leader's application compute. On one machine, they also take a core from the other nodes. So we also
+measure beside an unrelated process that computes, and with threads that hold the interpreter without using a core.
+Rates count until all handlers have every record. Figures are medians of rounds in which all cases take turns.
 """
 
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import json
 import statistics
 import subprocess
@@ -15,6 +17,7 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Iterator
+from itertools import product
 
 from benchmarks import node as nodes
 from benchmarks import rows
@@ -25,9 +28,12 @@ ROUNDS = 7
 SINGLE, MANY = 200, 30_000  # publishes in a round, with 1 and 1,024 in flight
 IDLE, UNRELATED = "idle", "unrelated busy process"
 BUSY = {"1 busy thread": 1, "2 busy threads": 2}
+HOLDING = {"1 busy thread with a spare core": 1, "2 busy threads with a spare core": 2}
+WIDE = "process, repl_window=4096"
+SETTINGS = {"thread": {"isolation": "thread"}, "process": {"isolation": "process"}, WIDE: {"isolation": "process", "repl_window": 4096}}
 APPLICATION, FOLLOWER, WORKER = "the application", "a follower", "another worker"
 
-Case = tuple[str, str, str]  # (isolation, load, publisher)
+Case = tuple[str, str, str]  # (key of SETTINGS, load, publisher)
 
 
 @contextlib.contextmanager
@@ -35,15 +41,20 @@ def computing(load: str) -> Iterator[None]:
     """Keep threads of this process, or another process, busy during a `with` block."""
     over = threading.Event()
 
+    sleep_with_interpreter = ctypes.PyDLL(None).usleep
+
     def compute() -> None:
         while not over.is_set():
-            sum(range(1000))
+            if load in HOLDING:
+                sleep_with_interpreter(500)
+            else:
+                sum(range(1000))
 
     with contextlib.ExitStack() as stack:
         if load == UNRELATED:
             script = "import os\nparent = os.getppid()\nwhile os.getppid() == parent: sum(range(100_000))"
             stack.callback(stack.enter_context(subprocess.Popen([sys.executable, "-c", script])).kill)
-        for _ in range(BUSY.get(load, 0)):
+        for _ in range((BUSY | HOLDING).get(load, 0)):
             thread = threading.Thread(target=compute)
             thread.start()
             stack.callback(thread.join)
@@ -52,15 +63,15 @@ def computing(load: str) -> Iterator[None]:
 
 
 class OneIsolated(Trio):
-    """Three nodes. Only the leader uses `isolation`, since all share the cores of one machine."""
+    """Three nodes. Only the leader uses the settings, since all share the cores of one machine."""
 
     worker: Child | None = None  # a second process on the leader's node
 
-    def __init__(self, isolation: str) -> None:
+    def __init__(self, setup: str) -> None:
         options = nodes.parser().parse_args([])
-        options.settings = settings = {"isolation": isolation, "linger": 0.5}
+        options.settings = settings = {**SETTINGS[setup], "linger": 0.5}
         super().__init__(options)
-        if isolation == "process":
+        if setup != "thread":
             self.worker = Child(nodes.MODULE, "n1", "--directory", self.directory, "--bootstrap", "--settings", json.dumps(settings))
             self.worker.receive()
         self.level(16, WARM_UP)
@@ -89,14 +100,15 @@ def measure(scale: float) -> tuple[dict[Case, float], dict[Case, float]]:
     """Return the latency of a single publish and the rate at 1,024 in flight, by case."""
     cases = [("thread", load, who) for load in (*BUSY, IDLE) for who in (FOLLOWER, APPLICATION)]
     cases += [("process", load, APPLICATION) for load in (IDLE, *BUSY)]
-    cases += [("process", load, who) for who in (FOLLOWER, WORKER) for load in (IDLE, UNRELATED, *BUSY)]
+    cases += [("process", load, who) for who in (FOLLOWER, WORKER) for load in (IDLE, UNRELATED, *BUSY, *HOLDING)]
+    cases += [(WIDE, load, who) for who in (FOLLOWER, WORKER) for load in (IDLE, *HOLDING)]
     latencies: dict[Case, list[float]] = defaultdict(list)
     rates: dict[Case, list[float]] = defaultdict(list)
-    with OneIsolated("thread") as thread, OneIsolated("process") as process:
+    with contextlib.ExitStack() as stack:
+        trios = {setup: stack.enter_context(OneIsolated(setup)) for setup in SETTINGS}
         for case in cases * max(1, round(ROUNDS * scale)):
-            isolation, load, who = case
-            trio = thread if isolation == "thread" else process
-            slow = load in BUSY and (trio is thread or who == APPLICATION)
+            setup, load, who = case
+            trio, slow = trios[setup], load in BUSY and (setup == "thread" or who == APPLICATION)
             share = min(scale, 1) / (15 if slow else 1)
             with computing(load):
                 latencies[case].append(trio.publish(who, 1, max(5, int(SINGLE * share)))["p50_ms"])
@@ -119,6 +131,10 @@ def compare(latency: dict[Case, float], rate: dict[Case, float]) -> Iterator[row
                 case, baseline = ("process", load, who), ("process", beside, who)
                 yield rows.ratio(f"{title}: publishes of {who}", rate[case], "/s", beside, rate[baseline], 0.8)
                 yield rows.ratio(f"{title}: single publish of {who}", latency[case], "ms", beside, latency[baseline], 1.3, at_least=False)
+    for setup, load, who in product(("process", WIDE), HOLDING, (FOLLOWER, WORKER)):
+        case, baseline = (setup, load, who), (setup, IDLE, who)
+        yield rows.ratio(f"{setup}, {load}: publishes of {who}", rate[case], "/s", IDLE, rate[baseline], 0.8)
+        yield rows.ratio(f"{setup}, {load}: single publish of {who}", latency[case], "ms", IDLE, latency[baseline], 1.3, at_least=False)
     for load in (IDLE, *BUSY):
         for who in (APPLICATION, FOLLOWER):
             yield rows.info(f"thread, {load}: single publish of {who}", latency["thread", load, who], "ms")

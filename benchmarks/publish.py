@@ -12,6 +12,7 @@ import json
 import shutil
 import tempfile
 import time
+from typing import Self
 
 from benchmarks import common, profiling
 from benchmarks import node as nodes
@@ -75,7 +76,7 @@ class Trio:
         for child in self.children:
             child.receive()
 
-    def __enter__(self) -> Trio:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:

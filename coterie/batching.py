@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
@@ -28,6 +29,11 @@ class _Batch:
     commands: list[tuple[str, bytes]] = attrs.field(factory=list)  # `op` and `data`
     results: list[asyncio.Future[bytes]] = attrs.field(factory=list)
     size: int = 0
+    began: float = attrs.field(factory=time.monotonic)
+
+    @property
+    def time_left(self) -> float | None:
+        return None if self.timeout is None else max(0.001, self.began + self.timeout - time.monotonic())
 
 
 class Batcher:
@@ -82,6 +88,6 @@ class Batcher:
             if not isinstance(outcome, BaseException):
                 result.set_result(outcome)
             elif isinstance(outcome, (SessionExpired, VersionMismatch)) and not alone:  # not applied; see `StateBatch`
-                self._send(_Batch(batch.loop, batch.timeout, [command], [result]))
+                self._send(_Batch(batch.loop, batch.time_left, [command], [result]))
             else:
                 result.set_exception(outcome)

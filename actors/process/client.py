@@ -266,7 +266,7 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
 
     def _command_answered(self, answer: LightFuture) -> None:
         if answer.error is None:
-            self._last_command = answer.get().index
+            self._last_command = answer.get().index or self._last_command  # 0: a batch had no effect
 
     def tell(self, message: Any) -> None:
         """Send a request whose answer nobody reads, and log its failure.
@@ -324,7 +324,8 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
             self._traced = True
             connection.tell(StartTracing())
         context = current_context()
-        return Traced(message, context) if context is not None else message
+        # These have no spans. An older node also recognizes an unknown `StateBatch` only without a wrapper.
+        return Traced(message, context) if context is not None and not isinstance(message, StateCommand) else message
 
     def _timeout(self, message: Any) -> float:
         return timeout_of(_untraced(message), self.config.request_timeout)

@@ -8,18 +8,19 @@ import os
 import signal
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from functools import partial, wraps
-from itertools import count
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 import pytest
+from opentelemetry.trace import NonRecordingSpan, SpanContext, TraceFlags, use_span
 
 from coterie import AsyncCluster, InvalidRequest, Overloaded, RevisionConflict
 from coterie.actors.delivery.sessions import PER_SESSION
 from coterie.actors.replication.forwarding import Reception
 from coterie.actors.replication.publish_queue import ForwardedChunk, PublishQueue
 from coterie.actors.state.messages import MAX_BATCH, StateBatch, StateCommand
+from coterie.actors.tracing import TRACING
 from coterie.maps import AsyncMap
 from coterie.testing import FREE_PORT, LocalCluster
 from tests.product.nodes import node_of, pause_process
@@ -126,29 +127,36 @@ async def test_changes_before_the_start_say_what_to_do(tmp_path: Path) -> None:
 
 
 @in_event_loop
-async def test_the_others_take_effect_when_the_first_change_is_refused(tmp_path: Path) -> None:
-    add, calls = PublishQueue.add_command, count()
+async def test_the_others_take_effect_in_their_time_when_the_first_change_is_refused(tmp_path: Path) -> None:
+    add, timeouts = PublishQueue.add_command, []
 
-    def refuse_first(*arguments: Any) -> None:
-        if not next(calls):
+    def refuse_first(queue: PublishQueue, channel: str, record: Any, timeout: float, reply: Any) -> None:
+        timeouts.append(timeout)
+        if len(timeouts) == 1:
             raise Overloaded("the queue is full", reason="queue_full")
-        add(*arguments)
+        add(queue, channel, record, timeout, reply)
 
     async with alone(tmp_path) as cluster:
         numbers = cluster.map("numbers", int)
         with mock.patch.object(PublishQueue, "add_command", refuse_first):
-            outcomes = await asyncio.gather(*create(numbers, 3), return_exceptions=True)
+            outcomes = await asyncio.gather(*(numbers.put(str(key), key, timeout=60) for key in range(3)), return_exceptions=True)
         assert list(map(type, outcomes)) == [Overloaded, int, int]
+        assert [timeout < 60 for timeout in timeouts] == [False] * 3 + [True] * 2
         assert await numbers.keys() == ["1", "2"]
 
 
+@pytest.mark.parametrize("traced", [False, True])
 @in_event_loop
-async def test_a_node_that_knows_no_batches_gets_each_change_alone(tmp_path: Path, request: pytest.FixtureRequest) -> None:
+async def test_a_node_that_knows_no_batches_gets_each_change_alone(
+    tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, traced: bool
+) -> None:
+    monkeypatch.setattr(type(TRACING), "refresh", lambda _: None)
+    monkeypatch.setattr(TRACING, "on", traced)
     async with alone(tmp_path, "process") as cluster:
         request.addfinalizer(partial(setattr, StateBatch, "__name__", StateBatch.__name__))
         StateBatch.__name__ = "OfALaterVersion"  # the name under which this process sends it
         numbers = cluster.map("numbers", int)
-        with commands_sent(cluster) as sent:
+        with commands_sent(cluster) as sent, use_span(NonRecordingSpan(SpanContext(1, 1, False, TraceFlags(TraceFlags.SAMPLED)))):
             assert len(set(await asyncio.gather(*create(numbers, 10)))) == len(await numbers.keys()) == 10
         assert sent == [StateBatch] + [StateCommand] * 10
 

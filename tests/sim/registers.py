@@ -105,7 +105,8 @@ class Registers(Application):
     def _decide(self, node: SimNode, index: int, data: bytes) -> int:
         """Return the index at which the command took effect; all nodes must agree."""
         session, number = data.split(b" ", 1)[0].decode().split(".")
-        row, again = node.state.sessions.decide(index, session, int(number))
+        verdict = node.state.sessions.decide(index, session, int(number))
+        row, again = verdict.row, verdict.again
         if row is None:
             self.world.kernel.fail(f"{node.id}: {data!r} at {index} is refused, as if its session were unknown or ahead")
         if again and row.index >= index:
