@@ -248,6 +248,10 @@ class _Server(uvicorn.Server):
                     await self._stopping.wait()
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
+        # asyncio leaks a connection that it has accepted but not set up when its server closes.
+        for sock in sockets or ():
+            asyncio.get_running_loop().remove_reader(sock)
+        await asyncio.sleep(0)
         if not self.server_state.connections and len(asyncio.all_tasks()) == 1:  # another task is a request or a new connection
             for server in self.servers:
                 server.close()

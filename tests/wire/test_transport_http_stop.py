@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import gc
 import socket
 import threading
 import time
@@ -38,3 +40,18 @@ def test_a_server_without_connections_stops_at_once() -> None:
         return time.monotonic() - began
 
     assert any(seconds_to_stop() < 0.1 for _ in range(20))  # uvicorn itself always takes longer, a busy machine sometimes
+
+
+def test_a_connection_that_arrives_during_the_stop_is_closed(recwarn: pytest.WarningsRecorder) -> None:
+    async def app(scope: object, receive: object, send: object) -> None:
+        pass
+
+    for _ in range(30):
+        server = HttpServer("127.0.0.1:0", app)
+        closing = threading.Thread(target=server.close)
+        closing.start()
+        with contextlib.suppress(ConnectionError):
+            socket.create_connection(("127.0.0.1", server.port), 10).close()
+        closing.join()
+    gc.collect()
+    assert not [warning for warning in recwarn if warning.category is ResourceWarning]
