@@ -34,7 +34,14 @@ ISOLATION: Final = os.environ.get("COTERIE_TEST_ISOLATION", "thread")  # of all 
 def pause_process(pid: int) -> None:
     """Send SIGSTOP, and wait until it has taken effect."""
     os.kill(pid, signal.SIGSTOP)
-    eventually(lambda: Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "T")
+    eventually(lambda: all(_paused(thread) for thread in Path(f"/proc/{pid}/task").iterdir()))
+
+
+def _paused(thread: Path) -> bool:
+    try:
+        return (thread / "stat").read_text().rpartition(")")[2].split()[0] == "T"
+    except OSError:  # it has just ended
+        return True
 
 
 def node_of(directory: Path) -> int:

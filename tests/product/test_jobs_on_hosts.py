@@ -12,6 +12,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.product.job_worker import HUNT, Hosts
+from tests.product.nodes import pause_process
 from tests.waiting import eventually
 
 
@@ -134,7 +135,7 @@ def publish_while_a_node_is_paused(hosts: Hosts, seconds: float) -> None:
     node, pids = hosts.node(name), {process.pid for host, process in hosts.workers if host == name}
     eventually(lambda: pids <= {call["pid"] for call in hosts.calls("started")}, "replaced workers run", within=60)
     start = len(hosts.calls("record", "news"))
-    os.kill(node, signal.SIGSTOP)
+    pause_process(node)
     try:
         until, number = time.monotonic() + seconds, 0
         while time.monotonic() < until or number < 10:

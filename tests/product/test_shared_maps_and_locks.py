@@ -33,7 +33,7 @@ from coterie.actors.state.messages import ProcessStarted, StateRead, request
 from coterie.locks import Lock, Locks
 from coterie.maps import Map, Maps
 from coterie.proto.raft_messages import VOTER, Configuration, Server
-from tests.product.nodes import node_of
+from tests.product.nodes import node_of, pause_process
 from tests.product.services import Service, clusterctl_run, kill_node, running_node
 from tests.waiting import eventually
 
@@ -94,7 +94,7 @@ def test_a_lock_is_free_at_once_when_its_process_dies(services: Callable[..., Se
 def test_a_paused_process_keeps_its_lock_because_the_node_renews_the_lease(services: Callable[..., Service]) -> None:
     first, second = start(services, 2)
     first("take(ttl=2)")
-    os.kill(first.process.pid, signal.SIGSTOP)
+    pause_process(first.process.pid)
     assert second("attempt(wait=4)") == "LockTimeout"
     os.kill(first.process.pid, signal.SIGCONT)
     assert first("(held.check(), held.lost.is_set(), entered.close())") == (None, False, None)
@@ -158,7 +158,7 @@ def test_a_view_says_that_it_is_old_while_the_node_hangs(directory: Path, servic
     assert worker("numbers.put('a', 1) and numbers.view['a']") == 1
     eventually(lambda: worker("numbers.view.age") == 0)
     node = running_node(directory)
-    os.kill(node, signal.SIGSTOP)
+    pause_process(node)
     try:
         eventually(lambda: worker("numbers.view.age") > 1)
     finally:
@@ -187,7 +187,7 @@ def test_a_watch_that_is_cut_off_past_compaction_gets_the_map_again(tmp_path: Pa
         eventually(lambda: reader("len(numbers.view)") == 2)
         reader("globals().update(watch=numbers.watch()) or type(next(watch)).__name__")
         frozen = running_node(tmp_path / "n3")
-        os.kill(frozen, signal.SIGSTOP)
+        pause_process(frozen)
         try:
             # n3 reads the buffers of its connection when it continues, so the entries must not fit into them.
             writer("[cluster.publish('filler', bytes(500_000), timeout=60).seq for _ in range(60)]")
@@ -374,7 +374,7 @@ def test_no_live_process_loses_its_lock_while_the_leader_is_frozen(tmp_path: Pat
             assert len(workers[name](f"apply(Acquire('of {name}', {name!r}, cluster.ref.process, 1, {ttl}))")) == 2
         time.sleep(ttl / 2)  # the leases are renewed
         leader = running_node(directories["n1"])
-        os.kill(leader, signal.SIGSTOP)
+        pause_process(leader)
         until = time.monotonic() + 3 * ttl
         while time.monotonic() < until:
             assert workers["n3"](f"apply(Acquire('of n2', 'n3', cluster.ref.process, 1, {ttl}, False))") == ("n2",)
@@ -406,7 +406,7 @@ def test_only_the_holder_on_a_frozen_leader_loses_its_lock(tmp_path: Path) -> No
         (first_name, first), (_, second) = workers.items()
         node = running_node(tmp_path / leader)
         assert cut_off("held.check()") is None
-        os.kill(node, signal.SIGSTOP)
+        pause_process(node)
         try:
             second.post(f"attempt({first_name!r}, wait={3 * ttl})")
             assert first(f"attempt({leader!r}, wait=90)") > tokens[leader]

@@ -49,7 +49,7 @@ def test_requests_end_while_the_node_hangs(directory: Path, services: Callable[.
     worker = services()
     worker("cluster.start() and 0")
     node = running_node(directory)
-    os.kill(node, signal.SIGSTOP)
+    pause_process(node)
     try:
         assert worker("outcome(cluster.ref.ask(Publish('t', b'x', timeout=0.5), block=False).get, timeout=60)") == "DeadlineExceeded"
     finally:
@@ -82,7 +82,7 @@ def test_a_late_answer_is_not_mistaken_for_the_next_one(directory: Path, service
     worker = services()
     worker("cluster.start() and 0")
     node = running_node(directory)
-    os.kill(node, signal.SIGSTOP)
+    pause_process(node)
     try:
         assert worker("outcome(cluster.publish, 'late', b'x', timeout=0.1)") == "DeadlineExceeded"
         assert worker("interrupted(cluster.publish, 'interrupted', b'x')") == "InterruptedError"
@@ -96,7 +96,7 @@ def test_signals_do_not_prolong_a_call(directory: Path, services: Callable[..., 
     worker("cluster.start() and 0")
     node = running_node(directory)
     worker("[signal.signal(signal.SIGALRM, lambda *_: None), signal.setitimer(signal.ITIMER_REAL, 0.05, 0.05)] and 0")
-    os.kill(node, signal.SIGSTOP)
+    pause_process(node)
     try:
         assert worker("outcome(cluster.publish, 't', b'x', timeout=0.1)") == "DeadlineExceeded"
     finally:
@@ -107,7 +107,7 @@ def test_a_node_that_ends_during_a_call_leaves_its_outcome_open(directory: Path,
     worker = services()
     for call, expected in (("'t', b'x'", "Indeterminate"), ("'t', b'x', message_id='a', timeout=60", "Published")):
         worker("cluster.publish('t', b'first', timeout=60) and 0")
-        os.kill(running_node(directory), signal.SIGSTOP)
+        pause_process(running_node(directory))
         worker.post(f"(lambda found: found if isinstance(found, str) else type(found).__name__)(outcome(cluster.publish, {call}))")
         time.sleep(0.3)  # until the call waits for the answer
         kill_node(directory)

@@ -23,7 +23,7 @@ from coterie.actors.process.client import ask_node
 from coterie.actors.process.messages import Restart
 from coterie.testing import LocalCluster, in_memory
 from tests.ports import free_address
-from tests.product.nodes import node_of
+from tests.product.nodes import node_of, pause_process
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.usefixtures("forked_nodes")
@@ -573,7 +573,7 @@ def test_a_function_never_blocks_the_event_loop_when_it_is_registered_late(tmp_p
         cluster.on("orders", name="while it starts")(receive)
         await starting
         node = eventually(lambda: node_of(tmp_path / "n1"))
-        os.kill(node, signal.SIGSTOP)
+        pause_process(node)
         try:
             began = time.monotonic()
             cluster.on("orders", name="later")(receive)
