@@ -16,8 +16,8 @@ import attrs
 from coterie.actors import config_fields as fields
 from coterie.actors.errors import ConfigError
 from coterie.actors.messages import LeaderInfo, Retention
-from coterie.proto.command import CHANNELS
 from coterie.proto.gossip_security import LABEL_MAX, Security
+from coterie.proto.record_batch import RESERVED_TOPICS
 from coterie.transport.addresses import Address, parse_address
 from coterie.transport.errors import TlsFileError
 from coterie.transport.limits import LOG
@@ -242,7 +242,7 @@ class Config:
             raise self._refused("lease_timeout", remedy)
         if self.heartbeat_timeout > self.election_timeout:
             raise self._refused("heartbeat_timeout", f"must be at most election_timeout ({self.election_timeout} s)")
-        if self.dead_letter_topic in CHANNELS:
+        if self.dead_letter_topic in RESERVED_TOPICS:
             raise self._refused("dead_letter_topic", "is reserved for replicated commands; choose another name")
         if self.isolation == "process" and not self.data_dir:
             raise self._refused("isolation", "needs data_dir, where the processes find the node")

@@ -19,11 +19,11 @@ from msgspec.msgpack import encode
 
 from coterie.proto.errors import WireError, brief
 from coterie.proto.packing import unpack
-from coterie.proto.record_batch import MAX_NAME
+from coterie.proto.record_batch import MAX_NAME, RESERVED_TOPICS
 
-COMMANDS_TOPIC: Final = "coterie.commands"  # commands for the application's `handle_apply`
-STATE_TOPIC: Final = "coterie.state"  # commands for the shared state
-CHANNELS: Final = (COMMANDS_TOPIC, STATE_TOPIC)  # applications cannot publish to these topics
+CHANNELS: Final = RESERVED_TOPICS  # applications cannot publish to these topics
+COMMANDS_TOPIC: Final = CHANNELS[0]  # commands for the application's `handle_apply`
+STATE_TOPIC: Final = CHANNELS[1]  # commands for the shared state
 FORMAT: Final = 1
 ORIGIN_BYTES: Final = 8
 MAX_NUMBER: Final = (1 << 63) - 1

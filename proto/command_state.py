@@ -13,11 +13,9 @@ Chunks are never split, so `handle_restore` receives exactly the chunks that `ha
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Any, Final
-
-import msgspec
 
 from coterie.proto.errors import WireError
 from coterie.proto.packing import pack, unpack
@@ -51,12 +49,16 @@ def chunk_blocks(chunks: Iterable[bytes]) -> Iterator[bytes]:
         yield pack([CHUNKS, waiting])
 
 
-def row_blocks(rows: Iterable[Row | msgspec.Struct]) -> Iterator[bytes]:
-    """Encode rows as blocks. Yields at least one block, so that no snapshot is empty."""
+def row_blocks(rows: Iterable[Any], encode: Callable[[Any], bytes] = pack) -> Iterator[bytes]:
+    """Encode rows as blocks. Yields at least one block, so that no snapshot is empty.
+
+    Args:
+        encode: The msgpack encoder, which must write each row as a `Row`.
+    """
     rest = iter(rows)
     while True:
         block = list(islice(rest, MAX_ROWS))
-        yield msgspec.msgpack.encode([ROWS, block])
+        yield encode([ROWS, block])
         if len(block) < MAX_ROWS:
             return
 

@@ -141,7 +141,7 @@ class Sessions:
         return self._sessions.get(session, {}).get(number)
 
     def remembers(self, after: int) -> bool:
-        """Return whether it is certain that no session with a later command was forgotten."""
+        """Return True only if no session with a later command was forgotten."""
         if self._count <= max(0, self.max_rows - PER_SESSION):  # forgetting a session would have left more
             return True
         oldest = next(iter(self._sessions.values()))  # each forgotten session had its last command before this one
@@ -232,7 +232,7 @@ class Sessions:
 
     def blocks(self) -> Iterator[bytes]:
         """Yield the first blocks of a snapshot of the handler's state."""
-        yield from row_blocks(self.rows())
+        yield from row_blocks(self.rows(), msgspec.msgpack.encode)
 
 
 class StateSessions(Sessions):

@@ -11,14 +11,17 @@ from __future__ import annotations
 import os
 import random
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import attrs
 
 from coterie.actors.errors import CoterieError
+from coterie.actors.imports import IMPORTING
 from coterie.actors.messages import Apply, Consistency, Read
-from coterie.actors.state.commands import Command, encode
 from coterie.proto.packing import pack
+
+if TYPE_CHECKING:
+    from coterie.actors.state.commands import Command
 
 MAX_BATCH: Final = 128  # commands in a `StateBatch`; the cluster remembers this many of one session
 
@@ -72,6 +75,9 @@ def request(command: Command, timeout: float | None = None) -> StateCommand:
 
     The request has its own session, so it can be retried when a leader or a node fails, and is still applied only once.
     """
+    with IMPORTING:  # a service without maps, locks and jobs needs neither the commands nor msgspec
+        from coterie.actors.state.commands import encode
+
     return request_encoded([encode(command)], timeout)
 
 
