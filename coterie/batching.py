@@ -1,4 +1,4 @@
-"""Sends the changes that the tasks of an event loop make together as one request.
+"""Sends the map changes of one event loop iteration as one request.
 
 A request costs more time than the change in it. Each change still has its own revision, result and error.
 """

@@ -35,7 +35,8 @@ STATE_ROWS: Final = 16_384  # as `MAX_ROWS`, for the shared state
 Result = tuple[bool, bytes]
 
 
-# Each command needs three objects. As structs they are quick to create, and the garbage collector doesn't scan them.
+# Each command needs a `Row`, a `Verdict` and a `Step`. Structs are quick to create, and the garbage collector doesn't scan them.
+# Don't reorder the fields of `Row`: `Sessions.blocks` writes them into snapshots in this order.
 class Row(msgspec.Struct, eq=False, gc=False, array_like=True):
     """A command of a session that was applied, with its result."""
 

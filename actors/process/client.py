@@ -324,7 +324,7 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
             self._traced = True
             connection.tell(StartTracing())
         context = current_context()
-        # These have no spans. An older node also recognizes an unknown `StateBatch` only without a wrapper.
+        # A `StateCommand` has no span. Inside `Traced`, an older node would refuse a `StateBatch` with the wrong error.
         return Traced(message, context) if context is not None and not isinstance(message, StateCommand) else message
 
     def _timeout(self, message: Any) -> float:
