@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 import attrs
 
-from coterie.actors.durations import LONGEST, seconds
 from coterie.actors.errors import ConfigError
-from coterie.actors.imports import IMPORTING
 from coterie.actors.messages import Retention
+from coterie.actors.runtime.durations import LONGEST, seconds
+from coterie.actors.runtime.imports import IMPORTING
 from coterie.proto.gossip_security import KEY_SIZES
 from coterie.proto.record_batch import MAX_NAME
 from coterie.transport.addresses import Address, is_ip, parse_address

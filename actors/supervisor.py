@@ -67,12 +67,12 @@ from coterie.actors.node.messages import (
     SupervisorMessage,
 )
 from coterie.actors.node.metrics import MetricsUpdater
-from coterie.actors.node.quorum import QuorumManager
 from coterie.actors.node.reference import ClusterRef
 from coterie.actors.node.requests import Requests, Router
 from coterie.actors.node.start import Components
 from coterie.actors.node.status import RecentWarnings, StatusReporter
-from coterie.actors.node.topology import Observed, own_meta
+from coterie.actors.quorum.manager import QuorumManager
+from coterie.actors.quorum.topology import Observed, own_meta
 from coterie.actors.raft.doubt import Outgrown
 from coterie.actors.raft.messages import GetRaftReport, GetRaftView, PeerSeen, RaftView
 from coterie.actors.raft.ready import ElectionStarted

@@ -39,7 +39,7 @@ _NAMES = {
         "Read RegisterHandler ReplicationGap Requeue Retention RosterMember SetRetention Status Subscribe "
         "TopicStatus TransferLeadership Write"
     ),
-    "coterie.isolation": "ClusterSupervisor",
+    "coterie.actors.service.isolation": "ClusterSupervisor",
     "coterie.aio": "AsyncCluster",
     "coterie.cluster": "Cluster",
     "coterie.jobs": "Run",

@@ -71,9 +71,9 @@ from coterie.actors.messages import Subscribe as Subscribe
 from coterie.actors.messages import TopicStatus as TopicStatus
 from coterie.actors.messages import TransferLeadership as TransferLeadership
 from coterie.actors.messages import Write as Write
+from coterie.actors.service.isolation import ClusterSupervisor as ClusterSupervisor
 from coterie.aio import AsyncCluster as AsyncCluster
 from coterie.cluster import Cluster as Cluster
-from coterie.isolation import ClusterSupervisor as ClusterSupervisor
 from coterie.jobs import Run as Run
 
 __version__: str

@@ -43,10 +43,10 @@ from coterie.actors.messages import (
     Write,
 )
 from coterie.actors.runtime import LightFuture, gather, run_in_thread
+from coterie.actors.service.functions import REGISTER_PATIENCE, Decorators, Functions, configured
+from coterie.actors.service.futures import AsyncStream, resolved
+from coterie.actors.service.isolation import ClusterSupervisor
 from coterie.cluster import all_to_bytes, to_bytes
-from coterie.functions import REGISTER_PATIENCE, Decorators, Functions, configured
-from coterie.futures import AsyncStream, resolved
-from coterie.isolation import ClusterSupervisor
 from coterie.locks import AsyncLock, Locks
 from coterie.maps import AsyncMap, Maps
 from coterie.transport.logs import Log

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
 from coterie.actors.config import Config
 from coterie.actors.errors import InvalidRequest
-from coterie.actors.imports import IMPORTING
 from coterie.actors.messages import (
     Acks,
     Applied,
@@ -44,8 +43,9 @@ from coterie.actors.messages import (
     TransferLeadership,
     Write,
 )
-from coterie.functions import Decorators, Functions, configured
-from coterie.isolation import ClusterSupervisor
+from coterie.actors.runtime.imports import IMPORTING
+from coterie.actors.service.functions import Decorators, Functions, configured
+from coterie.actors.service.isolation import ClusterSupervisor
 
 if TYPE_CHECKING:
     from coterie.actors.event_bus import EventStream
@@ -450,7 +450,7 @@ def to_bytes(value: Any) -> bytes:
 @functools.cache
 def _encoder() -> Callable[[Any], bytes]:
     with IMPORTING:
-        from coterie.payloads import encode
+        from coterie.actors.service.payloads import encode
     return encode
 
 

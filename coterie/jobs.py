@@ -25,9 +25,9 @@ import attrs
 import msgpack
 import pykka
 
-from coterie.actors.durations import seconds
 from coterie.actors.errors import CoterieError, DiskFull, InvalidRequest, NoQuorum, Overloaded, RunLost, describe
 from coterie.actors.runtime import LATER, Actor, LightFuture
+from coterie.actors.runtime.durations import seconds
 from coterie.actors.state import commands, schedules
 from coterie.actors.state.commands import (
     FAILED,

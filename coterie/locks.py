@@ -20,7 +20,6 @@ from typing import Any, Final, Generic, TypeVar
 import attrs
 import msgpack
 
-from coterie.actors.durations import LONGEST, seconds
 from coterie.actors.errors import (
     CoterieError,
     DiskFull,
@@ -32,12 +31,13 @@ from coterie.actors.errors import (
     NotLeader,
     Overloaded,
 )
-from coterie.actors.imports import reset_after_fork
 from coterie.actors.runtime import LATER, Actor, LightFuture, Ref
+from coterie.actors.runtime.durations import LONGEST, seconds
+from coterie.actors.runtime.imports import reset_after_fork
+from coterie.actors.service.futures import resolved
 from coterie.actors.state.commands import Acquire, Command, Done, Granted, Queued, Release, Taken, check, decode_result
 from coterie.actors.state.leases import ASK, LOST, HolderLease
 from coterie.actors.state.messages import OwnedChanges, StateRead, WatchOwned, request
-from coterie.futures import resolved
 from coterie.proto.packing import pack
 
 FIRST_ANSWER: Final = 2.0  # minimum seconds to wait for the first answer, so that `wait=0` gets one

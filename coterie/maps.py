@@ -18,15 +18,15 @@ import attrs
 import msgpack
 import pykka
 
-from coterie.actors.durations import seconds
 from coterie.actors.errors import CoterieError, DeadlineExceeded, InvalidRequest, RevisionConflict, UndecodablePayload
-from coterie.actors.imports import reset_after_fork
 from coterie.actors.runtime import LATER, Actor, LightFuture, Ref
+from coterie.actors.runtime.durations import seconds
+from coterie.actors.runtime.imports import reset_after_fork
+from coterie.actors.service.batching import Batcher
+from coterie.actors.service.futures import AsyncStream, resolved
+from coterie.actors.service.payloads import decoder, encode
 from coterie.actors.state import commands
 from coterie.actors.state.messages import MapChanges, StateRead, WatchMap, request
-from coterie.batching import Batcher
-from coterie.futures import AsyncStream, resolved
-from coterie.payloads import decoder, encode
 from coterie.proto.packing import pack
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 

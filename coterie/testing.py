@@ -33,12 +33,12 @@ from coterie.actors.config import Config
 from coterie.actors.errors import CoterieError
 from coterie.actors.handler import HandlerActor, ObjectHandler
 from coterie.actors.messages import Applied, Published, PublishedMany
+from coterie.actors.service.functions import Decorators, Functions
+from coterie.actors.service.topics import TopicFunction
 from coterie.aio import AsyncCluster
 from coterie.cluster import Cluster
-from coterie.functions import Decorators, Functions
 from coterie.locks import Lock
 from coterie.maps import Map
-from coterie.topics import TopicFunction
 from coterie.transport.addresses import parse_address
 
 __all__ = ["LocalCluster", "LocalNode", "in_memory"]

@@ -13,12 +13,12 @@ import sys
 from pathlib import Path
 from typing import NamedTuple
 
+from coterie.actors.buffer.contract import BufferWrite, KnownMessageId, StoredBatch
+from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.disk.data_dir import DataDir
 from coterie.actors.disk.lmdb_env import Identity
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.raft.log import HardState
-from coterie.actors.replication.buffer import BufferWrite, KnownMessageId, StoredBatch
-from coterie.actors.replication.lmdb_buffer import LmdbBuffer
 from coterie.proto.raft_codec import encode_configuration
 from coterie.proto.raft_messages import BARRIER, COMMAND, CONFIGURATION, NONVOTER, NOOP, Configuration, Entry, Server
 

@@ -20,13 +20,13 @@ from typing import Any, ClassVar, Final, Protocol
 import attrs
 import pykka
 
+from coterie.actors.buffer.contract import BufferState, Gap, ReplicationBuffer
 from coterie.actors.delivery.ack_sender import AckSender, SendAcks
 from coterie.actors.delivery.dead_letters import Letters, read_letter
 from coterie.actors.delivery.topic_queue import TopicQueue
 from coterie.actors.errors import RejectRecord, describe
 from coterie.actors.handler import ALL_TOPICS, Deliver, Delivered, SetHandler
 from coterie.actors.messages import Publish, ReplicationGap
-from coterie.actors.replication.buffer import BufferState, Gap, ReplicationBuffer
 from coterie.actors.replication.messages import (
     MOST_TROUBLES,
     AcksArrived,

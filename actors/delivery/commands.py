@@ -17,6 +17,7 @@ from typing import Any, ClassVar, Final
 
 import pykka
 
+from coterie.actors.buffer.contract import BufferState, Gap, NewState, ReplicationBuffer, StateHead
 from coterie.actors.delivery.actor import CommandsMoved, DeliverySettings
 from coterie.actors.delivery.proposals import PendingCommand, Proposals
 from coterie.actors.delivery.sessions import CommandLog, Row, Sessions, StateSessions
@@ -33,7 +34,6 @@ from coterie.actors.handler import (
     StateFile,
 )
 from coterie.actors.messages import Apply, ReplicationGap
-from coterie.actors.replication.buffer import BufferState, Gap, NewState, ReplicationBuffer, StateHead
 from coterie.actors.replication.messages import CommandsDone, KeepState, NewBatches, ProposeCommands, Restored, Stored, Topology
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.replication.publish_queue import PublishStatistics

@@ -19,7 +19,7 @@ from coterie.actors.disk.data_dir import room_in
 from coterie.actors.errors import CoterieError
 from coterie.actors.management.client import NodeClient
 from coterie.actors.management.messages import StateEnd, StateReach
-from coterie.actors.node.topology import META_GRPC, is_foreign
+from coterie.actors.quorum.topology import META_GRPC, is_foreign
 from coterie.actors.raft.log import SnapshotMark
 from coterie.actors.raft.log_format import pack_mark
 from coterie.actors.raft.messages import InstallRoster, InstallSnapshot

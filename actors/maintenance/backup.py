@@ -17,6 +17,9 @@ from typing import IO, Final, cast
 import attrs
 
 from coterie import __version__
+from coterie.actors.buffer import snapshots
+from coterie.actors.buffer.contract import BufferWrite
+from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.disk.data_dir import HANDLERS_FILE, keep_owner, make_directory, new_node_directory
 from coterie.actors.disk.lmdb_env import HARMLESS
 from coterie.actors.errors import StorageError
@@ -30,9 +33,6 @@ from coterie.actors.raft.follower import KNOWN_KINDS
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.raft.log import HardState, SnapshotMark
 from coterie.actors.raft.log_format import pack_mark
-from coterie.actors.replication import snapshots
-from coterie.actors.replication.buffer import BufferWrite
-from coterie.actors.replication.lmdb_buffer import LmdbBuffer
 from coterie.proto import backup
 from coterie.proto.command import CHANNELS, COMMANDS_TOPIC, STATE_TOPIC
 from coterie.proto.errors import WireError

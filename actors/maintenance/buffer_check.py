@@ -10,11 +10,8 @@ from typing import Final, TypeVar
 
 import attrs
 
-from coterie.actors.disk.lmdb_env import META
-from coterie.actors.disk.lmdb_view import LmdbView
-from coterie.actors.maintenance.findings import Reporter
-from coterie.actors.replication.buffer import MAX_TOPIC_BYTES, StateHead, TopicState
-from coterie.actors.replication.buffer_format import (
+from coterie.actors.buffer.contract import MAX_TOPIC_BYTES, StateHead, TopicState
+from coterie.actors.buffer.format import (
     ID_BYTES,
     ID_VERSION,
     KEY_APPLIED,
@@ -36,7 +33,10 @@ from coterie.actors.replication.buffer_format import (
     unpack_state,
     unpack_topic,
 )
-from coterie.actors.replication.lmdb_buffer import STATES
+from coterie.actors.buffer.lmdb_buffer import STATES
+from coterie.actors.disk.lmdb_env import META
+from coterie.actors.disk.lmdb_view import LmdbView
+from coterie.actors.maintenance.findings import Reporter
 from coterie.actors.replication.state_machine import DEDUPE_WINDOW
 from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.command_state import CHUNKS, ROWS, decode_block, unpack_row

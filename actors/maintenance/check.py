@@ -19,6 +19,7 @@ from typing import Any, Final, TypeVar
 
 import attrs
 
+from coterie.actors.buffer import lmdb_buffer
 from coterie.actors.disk.data_dir import DAMAGE_FILE, HANDLERS_FILE, LOCK_FILE, NODE_FILE, POSITIONS_FILE, locked_for_reading, read_node
 from coterie.actors.disk.lmdb_env import DATA_FILE, KEY_FORMAT, KEY_INCARNATION, KEY_NODE, META, Damaged, Identity, Layout, unpack_format
 from coterie.actors.disk.lmdb_view import LmdbView
@@ -28,11 +29,10 @@ from coterie.actors.maintenance.configuration import peers_document
 from coterie.actors.maintenance.findings import REMEDY, Finding, Reporter, Tell
 from coterie.actors.maintenance.log_check import LogCheck, LogSummary
 from coterie.actors.maintenance.stopped import stopped_node
-from coterie.actors.node.identities import read_quorum_file
 from coterie.actors.node.storage import check_return
-from coterie.actors.node.topology import SOME_CLUSTER
+from coterie.actors.quorum.identities import read_quorum_file
+from coterie.actors.quorum.topology import SOME_CLUSTER
 from coterie.actors.raft import lmdb_log
-from coterie.actors.replication import lmdb_buffer
 from coterie.proto.command import COMMANDS_TOPIC, STATE_TOPIC
 from coterie.proto.raft_messages import BARRIER, COMMAND, CONFIGURATION, NOOP
 

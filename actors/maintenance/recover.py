@@ -12,6 +12,7 @@ from pathlib import Path
 
 import attrs
 
+from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.disk.data_dir import HANDLERS_FILE, POSITIONS_FILE, RESERVE, DataDir
 from coterie.actors.errors import StorageError
 from coterie.actors.maintenance.configuration import check_among, forced_entries, forced_state
@@ -22,7 +23,6 @@ from coterie.actors.node.storage import read_entries
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.raft.log import Doubt, HardState
 from coterie.actors.raft.recovery import finish_installation
-from coterie.actors.replication.lmdb_buffer import LmdbBuffer
 from coterie.proto.command import STATE_TOPIC
 from coterie.proto.raft_messages import Configuration, Entry
 from coterie.proto.record_batch import is_shared

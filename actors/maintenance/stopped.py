@@ -11,12 +11,12 @@ from pathlib import Path
 
 import attrs
 
+from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.disk.data_dir import locked_for_reading, read_node
 from coterie.actors.disk.lmdb_env import Identity
 from coterie.actors.errors import StorageError
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.raft.recovery import check_start, unfinished_installation
-from coterie.actors.replication.lmdb_buffer import LmdbBuffer
 from coterie.proto.raft_messages import Configuration
 
 

@@ -13,6 +13,7 @@ from typing import Any, Final, TypeVar
 from google.protobuf.message import DecodeError, Message
 from opentelemetry.trace import SpanContext
 
+from coterie.actors.buffer.contract import StoredBatch
 from coterie.actors.errors import CoterieError, Indeterminate, NotLeader, Unreachable
 from coterie.actors.management.access import ON_BEHALF_OF
 from coterie.actors.management.failures import from_answer, from_failure
@@ -21,7 +22,6 @@ from coterie.actors.management.messages import StateEnd, StateReach
 from coterie.actors.management.node_api import Kept, decode_cursors, encode_cursors
 from coterie.actors.management.requests import parse_status
 from coterie.actors.messages import Applied, Joined, Left, Published, Retention
-from coterie.actors.replication.buffer import StoredBatch
 from coterie.actors.replication.messages import HandlerTrouble, ReadFrom
 from coterie.actors.runtime import LightFuture
 from coterie.actors.tracing import headers_of

@@ -13,7 +13,6 @@ from typing import Any, Final, NamedTuple, TypeVar
 import attrs
 from google.protobuf.message import Message
 
-from coterie.actors.durations import seconds
 from coterie.actors.errors import InvalidRequest, NotDelivered, NotLeader
 from coterie.actors.management.failures import kind_of, to_coterie_error
 from coterie.actors.messages import (
@@ -45,6 +44,7 @@ from coterie.actors.messages import (
     Write,
 )
 from coterie.actors.raft.messages import RaftReport, ServerReport
+from coterie.actors.runtime.durations import seconds
 from coterie.proto import cluster_json
 from coterie.proto.errors import WireError
 from coterie.proto.generated import client_pb2 as client

@@ -14,11 +14,11 @@ from typing import Any, Final
 import msgpack
 import pykka
 
-from coterie.actors.durations import seconds
 from coterie.actors.errors import InvalidRequest, RevisionConflict
 from coterie.actors.management.requests import Document, Operation, named, refusal_document
 from coterie.actors.messages import Applied
 from coterie.actors.runtime import LightFuture
+from coterie.actors.runtime.durations import seconds
 from coterie.actors.state.commands import BreakLock, Conflict, Delete, Done, Put, Refused, Result, decode_result
 from coterie.actors.state.messages import MapChanges, StateCommand, StateRead, request
 from coterie.proto.packing import pack

@@ -9,8 +9,8 @@ from collections.abc import Mapping
 
 import attrs
 
+from coterie.actors.buffer.contract import ReplicationBuffer
 from coterie.actors.node.positions import KeptPositions
-from coterie.actors.replication.buffer import ReplicationBuffer
 from coterie.proto import backup
 from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.command_state import ROWS, decode_block, row_blocks, unpack_row

@@ -15,7 +15,7 @@ from coterie.actors.delivery.actor import OldRecords
 from coterie.actors.handler import AwaitCommands
 from coterie.actors.messages import NO_LEADER, ClusterStatus
 from coterie.actors.node.start import Components
-from coterie.actors.node.topology import Observed
+from coterie.actors.quorum.topology import Observed
 from coterie.actors.replication.messages import CommandsUpTo
 from coterie.actors.runtime import LightFuture, WhenDone, gather
 from coterie.proto.command import CHANNELS

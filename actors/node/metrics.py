@@ -18,7 +18,7 @@ from coterie.actors.membership.messages import GetMembership
 from coterie.actors.metrics.metrics import SAMPLE_EVERY
 from coterie.actors.node.start import Components
 from coterie.actors.node.status import living_voters
-from coterie.actors.node.topology import Observed
+from coterie.actors.quorum.topology import Observed
 from coterie.actors.raft.messages import GetRaftView, RaftView
 from coterie.actors.replication.messages import GetReplicationView, Topology
 from coterie.actors.runtime import LightFuture, Ref, WhenDone

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
+from coterie.actors.buffer.contract import ReplicationBuffer, StateHead, StoredBatch
 from coterie.actors.disk.data_dir import POSITIONS_FILE
 from coterie.actors.errors import CoterieError, InvalidRequest, NotLeader
 from coterie.actors.handler import StateFile
@@ -23,7 +24,6 @@ from coterie.actors.node.positions import KeptPositions, RemotePositions
 from coterie.actors.node.replication import PeerLinks, Replication
 from coterie.actors.raft.log import RaftLog
 from coterie.actors.raft.messages import MakeDurable, TakeSnapshot
-from coterie.actors.replication.buffer import ReplicationBuffer, StateHead, StoredBatch
 from coterie.actors.replication.following import FollowStream
 from coterie.actors.replication.messages import AcksArrived, ForwardedBatch, HandlerTrouble, SessionClosed, Topology
 from coterie.actors.runtime import LightFuture

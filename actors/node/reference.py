@@ -13,12 +13,12 @@ import pykka
 from prometheus_client import Counter
 
 from coterie.actors.delivery.commands import CommandsMessage
-from coterie.actors.durations import LONGEST
 from coterie.actors.errors import CoterieError, DeadlineExceeded
 from coterie.actors.messages import Apply, GetAddresses, GetFailure, Publish, PublishMany, Read
 from coterie.actors.node.messages import SupervisorMessage
 from coterie.actors.replication.publisher import PublisherMessage
 from coterie.actors.runtime import LightFuture, Ref
+from coterie.actors.runtime.durations import LONGEST
 from coterie.actors.state.messages import StateBatch, StateCommand, StateRead
 from coterie.actors.tracing import TRACING, Traced, TracedPublisher, ask_traced, tell_traced
 

@@ -12,6 +12,9 @@ from typing import Any, Final
 import attrs
 import pykka
 
+from coterie.actors.buffer.contract import Kept, ReplicationBuffer, RetentionPolicy, StateHead
+from coterie.actors.buffer.snapshots import StateTransfer
+from coterie.actors.buffer.writer import BufferWriter, BufferWriterMessage
 from coterie.actors.config import Config
 from coterie.actors.delivery.ack_sender import SendAcks
 from coterie.actors.delivery.actor import Delivery, DeliveryMessage, DeliverySettings, HandlerPositions, OldRecords
@@ -28,15 +31,12 @@ from coterie.actors.node.backup_header import Handlers
 from coterie.actors.node.positions import KeptPositions
 from coterie.actors.raft.messages import EntriesApplied, Propose, ReadIndex
 from coterie.actors.replication.administration import Report
-from coterie.actors.replication.buffer import Kept, ReplicationBuffer, RetentionPolicy, StateHead
-from coterie.actors.replication.buffer_writer import BufferWriter, BufferWriterMessage
 from coterie.actors.replication.following import FollowHub, OpenStream, StreamFollower
 from coterie.actors.replication.forwarding import LeaderLink
 from coterie.actors.replication.messages import CursorsMoved, HandlerPresent, OwnPublish, Stored, Topology
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.replication.publish_queue import Limits
 from coterie.actors.replication.publisher import Collaborators, Publisher, PublisherMessage
-from coterie.actors.replication.snapshots import StateTransfer
 from coterie.actors.replication.state_machine import Past, recovered
 from coterie.actors.replication.subscriber import Subscribers
 from coterie.actors.runtime import Crash, LightFuture, Ref

@@ -24,7 +24,7 @@ from coterie.actors.management.service import refused, then
 from coterie.actors.messages import DeleteTopics, Join, Joined, Leave, Left, Read, RegisterHandler, SetRetention, TransferLeadership, Write
 from coterie.actors.node.backup_header import Handlers
 from coterie.actors.node.start import Components
-from coterie.actors.node.topology import (
+from coterie.actors.quorum.topology import (
     META_CLUSTER,
     META_HTTP,
     META_LEADS,

@@ -18,6 +18,9 @@ from typing import Any, Final
 import pykka
 
 from coterie import __version__
+from coterie.actors.buffer.contract import ReplicationBuffer
+from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
+from coterie.actors.buffer.memory_buffer import MemoryBuffer
 from coterie.actors.config import Config, check_network, gossip_security, open_tls, open_tokens, unverified_ids
 from coterie.actors.delivery.commands import CommandsMessage
 from coterie.actors.disk.data_dir import DataDir, refuse_shared
@@ -35,23 +38,20 @@ from coterie.actors.membership.discovery import configured_discovery, has_seeds
 from coterie.actors.membership.messages import GetMembership, LeaveGossip, MembershipEvent, MembershipView
 from coterie.actors.messages import Condition, Here, Read, Subscribe, TransferLeadership
 from coterie.actors.metrics.metrics import Metrics
-from coterie.actors.node.identities import QuorumFile
 from coterie.actors.node.interop import Interop
 from coterie.actors.node.messages import LeaderReported, MembershipChanged, QuorumFileFailed, RaftChanged
 from coterie.actors.node.peers import Peers
 from coterie.actors.node.reference import ClusterRef
 from coterie.actors.node.replication import Replication, ReplicationSettings
 from coterie.actors.node.storage import leave_second_cluster, note_damage, open_stores, read_entries
-from coterie.actors.node.topology import SOME_CLUSTER, members_by_host, own_meta
+from coterie.actors.quorum.identities import QuorumFile
+from coterie.actors.quorum.topology import SOME_CLUSTER, members_by_host, own_meta
 from coterie.actors.raft.actor import RaftActor
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.raft.log import MemoryLog, RaftLog
 from coterie.actors.raft.messages import GetRaftView, RaftMessage, RaftView, SetSink
 from coterie.actors.raft.recovery import check_start, finish_installation
 from coterie.actors.raft.settings import Settings
-from coterie.actors.replication.buffer import ReplicationBuffer
-from coterie.actors.replication.lmdb_buffer import LmdbBuffer
-from coterie.actors.replication.memory_buffer import MemoryBuffer
 from coterie.actors.replication.messages import Topology
 from coterie.actors.replication.publisher import PublisherMessage
 from coterie.actors.runtime import Actor, Crash, Message, Ref

@@ -16,9 +16,9 @@ import attrs
 from coterie.actors.event_bus import MISSED, GetMissed
 from coterie.actors.membership.messages import GetMembership, Member, MembershipView
 from coterie.actors.messages import ClusterStatus, JobStatus, MemberStatus, Status
-from coterie.actors.node.quorum import TWO_CLUSTERS, wanted_voters
 from coterie.actors.node.start import Components
-from coterie.actors.node.topology import LIVE, META_RAFT, META_WANTS, Observed
+from coterie.actors.quorum.manager import TWO_CLUSTERS, wanted_voters
+from coterie.actors.quorum.topology import LIVE, META_RAFT, META_WANTS, Observed
 from coterie.actors.raft.messages import GetRaftView, RaftView, ServerView
 from coterie.actors.replication.messages import GetReplicationView, ReplicationView
 from coterie.actors.replication.publish_queue import check_timeout

@@ -14,6 +14,9 @@ from itertools import chain
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from coterie.actors.buffer.contract import BufferWrite
+from coterie.actors.buffer.format import unpack_topic
+from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.disk.data_dir import DAMAGE_FILE, DataDir, write_durably
 from coterie.actors.disk.lmdb_env import Damaged, sync_directory
 from coterie.actors.disk.lmdb_view import LmdbView
@@ -21,9 +24,6 @@ from coterie.actors.errors import StorageError
 from coterie.actors.raft import recovery
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.raft.log import LogReader
-from coterie.actors.replication.buffer import BufferWrite
-from coterie.actors.replication.buffer_format import unpack_topic
-from coterie.actors.replication.lmdb_buffer import LmdbBuffer
 from coterie.proto.raft_messages import COMMAND, Entry
 from coterie.proto.record_batch import kind_of
 from coterie.transport.logs import Log

@@ -1,4 +1,4 @@
 """A node in its own process, shared by all processes of a service.
 
-`client` is the service's side. `server` and `node` are the node's side.
+This is the node's end of the connection. `service` has the other end.
 """

@@ -7,16 +7,16 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from heapq import nsmallest
 from typing import Any, NamedTuple
 
-from coterie.actors.durations import LONGEST
+from coterie.actors.buffer.contract import ReplicationBuffer, RetentionPolicy
 from coterie.actors.errors import CoterieError, InvalidRequest, NoQuorum, NotLeader
 from coterie.actors.messages import DeleteTopics, Retention, RosterMember, SetRetention, TopicStatus
 from coterie.actors.raft.messages import Propose
-from coterie.actors.replication.buffer import ReplicationBuffer, RetentionPolicy
 from coterie.actors.replication.messages import DeliveryView, GetDeliveryView, GetStalled, ReplicationView, Topology
 from coterie.actors.replication.publish_queue import check_name, check_timeout, check_topic
 from coterie.actors.replication.state_machine import Formats, StateMachine
 from coterie.actors.replication.subscriber import MOST_SAID
 from coterie.actors.runtime import LightFuture, Ref, gather
+from coterie.actors.runtime.durations import LONGEST
 from coterie.proto.errors import brief
 from coterie.proto.topic_command import MAX_RULES, MAX_TOPICS, Rule, TopicCommand, encode_topics
 

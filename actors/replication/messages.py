@@ -7,8 +7,8 @@ from typing import IO, Any, Final, NamedTuple
 
 import attrs
 
+from coterie.actors.buffer.contract import NewState, StoredBatch
 from coterie.actors.messages import Failing, Publish, RosterMember, TopicStatus
-from coterie.actors.replication.buffer import NewState, StoredBatch
 from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.record_batch import Record
 

@@ -13,7 +13,6 @@ from typing import Any, Final, NamedTuple
 
 import attrs
 
-from coterie.actors.durations import LONGEST
 from coterie.actors.errors import (
     CoterieError,
     DiskFull,
@@ -29,6 +28,7 @@ from coterie.actors.messages import Acks, Apply, Publish, Published, PublishedMa
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.replication.publish_run import PublishRun, RunReply
 from coterie.actors.runtime import LightFuture
+from coterie.actors.runtime.durations import LONGEST
 from coterie.proto.command import CHANNELS, MAX_NUMBER
 from coterie.proto.errors import brief
 from coterie.proto.forwarding import Duplicates, encode_answer

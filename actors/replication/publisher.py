@@ -16,6 +16,7 @@ from typing import Any, ClassVar, Final, NamedTuple
 
 from opentelemetry.trace import Span
 
+from coterie.actors.buffer.snapshots import Content, Installed, StateTransfer
 from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, NoQuorum, NotLeader, Overloaded
 from coterie.actors.messages import DeleteTopics, Publish, PublishMany, SetRetention
 from coterie.actors.raft.actor import SMALL
@@ -60,7 +61,6 @@ from coterie.actors.replication.messages import (
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.replication.publish_queue import Chunk, ForwardedChunk, Limits, Place, PublishQueue, PublishStatistics, answer_batch
 from coterie.actors.replication.publish_run import PublishRun, RunReply
-from coterie.actors.replication.snapshots import Content, Installed, StateTransfer
 from coterie.actors.replication.spans import EntrySpans
 from coterie.actors.replication.state_machine import Changes, EntryReader, Formats, StateMachine
 from coterie.actors.replication.subscriber import Subscribers

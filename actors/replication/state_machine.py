@@ -16,8 +16,8 @@ from typing import Final, NamedTuple
 
 import attrs
 
+from coterie.actors.buffer.contract import BufferState, BufferWrite, IdBlock, KnownMessageId, ReplicationBuffer, StoredBatch, TopicState
 from coterie.actors.errors import CoterieError, InvalidRequest, NoQuorum, Overloaded, StorageError
-from coterie.actors.replication.buffer import BufferState, BufferWrite, IdBlock, KnownMessageId, ReplicationBuffer, StoredBatch, TopicState
 from coterie.actors.replication.messages import NewBatch, Topology
 from coterie.proto.command import STATE_TOPIC
 from coterie.proto.errors import WireError

@@ -17,8 +17,8 @@ from typing import Annotated, Any, Final, Literal, NamedTuple, get_origin, get_t
 import msgpack
 import msgspec
 
-from coterie.actors.durations import LONGEST
 from coterie.actors.errors import InvalidRequest
+from coterie.actors.runtime.durations import LONGEST
 from coterie.proto.command import UnknownCommand
 from coterie.proto.packing import pack
 from coterie.proto.record_batch import MAX_NAME

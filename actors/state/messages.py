@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, Final
 import attrs
 
 from coterie.actors.errors import CoterieError
-from coterie.actors.imports import IMPORTING
 from coterie.actors.messages import Apply, Consistency, Read
+from coterie.actors.runtime.imports import IMPORTING
 from coterie.proto.packing import pack
 
 if TYPE_CHECKING:

@@ -14,8 +14,8 @@ from zoneinfo import ZoneInfo
 
 from cronsim import CronSim, CronSimError
 
-from coterie.actors import durations
 from coterie.actors.errors import InvalidRequest
+from coterie.actors.runtime import durations
 
 ALWAYS: Final = "always"
 SECOND, MINUTE, DAY = 1000, 60_000, 86_400_000  # milliseconds

@@ -356,7 +356,7 @@ def parse_duration(flag: str, text: str) -> float:
 
     Raises CommandError with the name of the flag.
     """
-    from coterie.actors.durations import seconds
+    from coterie.actors.runtime.durations import seconds
 
     try:
         number = float(text) if text.replace(".", "", 1).isdigit() else seconds(text)

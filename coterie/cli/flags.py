@@ -125,7 +125,7 @@ def _address_of(directory: Path, protocol: str) -> str:
 
 def ask_node(directory: Path, message: Any) -> Any:
     """Ask the node that serves a data directory on this machine. Raises CommandError."""
-    import coterie.actors.process.client as client
+    import coterie.actors.service.client as client
     from coterie.actors.errors import CoterieError
 
     try:

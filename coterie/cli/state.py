@@ -212,7 +212,7 @@ def lock(name: str, command: Sequence[str], data: Path, wait: str | None, ttl: s
     from coterie.actors.config import Config
     from coterie.actors.errors import CoterieError, LockLost, LockTimeout
     from coterie.actors.messages import Status
-    from coterie.actors.process.reference import SharedRef
+    from coterie.actors.service.reference import SharedRef
     from coterie.locks import Lock, Locks
 
     seconds_to_wait = None if wait is None else 0.0 if wait == "0" else parse_duration("--wait", wait)

@@ -14,10 +14,10 @@ import httpx
 import pytest
 
 from coterie import Cluster, Config, HandlerActor, StorageError
+from coterie.actors.buffer.contract import BufferWrite, KnownMessageId, StoredBatch
+from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.disk.lmdb_env import Identity
 from coterie.actors.raft.lmdb_log import LmdbLog
-from coterie.actors.replication.buffer import BufferWrite, KnownMessageId, StoredBatch
-from coterie.actors.replication.lmdb_buffer import LmdbBuffer
 from coterie.proto.raft_messages import COMMAND, Entry
 from tests.ports import free_address
 from tests.waiting import eventually

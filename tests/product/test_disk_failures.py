@@ -29,8 +29,8 @@ import os, sys
 from pathlib import Path
 from coterie import DiskFull
 from coterie.actors.disk.lmdb_env import Identity
-from coterie.actors.replication.buffer import BufferWrite, StoredBatch
-from coterie.actors.replication.lmdb_buffer import LmdbBuffer
+from coterie.actors.buffer.contract import BufferWrite, StoredBatch
+from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.proto.record_batch import encode_batch
 
 buffer = LmdbBuffer.open(Path(sys.argv[1]), Identity("n1", "a" * 32))

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from coterie import Cluster, ClusterStatus, Config, RosterMember
+from coterie.actors.buffer.format import KEY_ROSTER
+from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.disk.data_dir import DataDir
-from coterie.actors.replication.buffer_format import KEY_ROSTER
-from coterie.actors.replication.lmdb_buffer import LmdbBuffer
 from tests.ports import free_address
 from tests.waiting import eventually
 

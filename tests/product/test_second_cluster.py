@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from coterie import Cluster, Config, StorageError
-from coterie.actors.node.topology import META_CLUSTER, NO_CLUSTER, SOME_CLUSTER
+from coterie.actors.quorum.topology import META_CLUSTER, NO_CLUSTER, SOME_CLUSTER
 from coterie.proto.raft_codec import encode_request
 from coterie.proto.raft_messages import AppendRequest, Header, Notes, Seen
 from coterie.testing import LocalCluster

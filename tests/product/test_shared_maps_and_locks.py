@@ -20,13 +20,13 @@ from coterie import Config, LockTimeout, __version__
 from coterie.actors import supervisor
 from coterie.actors.maintenance import backup
 from coterie.actors.node.reference import ClusterRef
-from coterie.actors.process.client import LAST_PAUSE, ask_node
 from coterie.actors.process.connection import Connection
 from coterie.actors.process.launch import connect
 from coterie.actors.process.messages import Hello, Restart
-from coterie.actors.process.reference import SharedRef
 from coterie.actors.process.server import ServiceServer
 from coterie.actors.runtime import LightFuture
+from coterie.actors.service.client import LAST_PAUSE, ask_node
+from coterie.actors.service.reference import SharedRef
 from coterie.actors.state.commands import Acquire
 from coterie.actors.state.handler import RECONNECT_PATIENCE
 from coterie.actors.state.messages import ProcessStarted, StateRead, request

@@ -24,8 +24,8 @@ from coterie import (
     StorageError,
     Unreachable,
 )
-from coterie.actors.process.client import ask_node
 from coterie.actors.process.server import ServiceServer
+from coterie.actors.service.client import ask_node
 from tests.product.nodes import node_of
 from tests.product.services import ANY, Service, clusterctl, clusterctl_run, running_node
 from tests.waiting import eventually

@@ -16,9 +16,9 @@ import msgpack
 import pytest
 
 from coterie import Config, InvalidRequest, Status, StorageError
+from coterie.actors.buffer.lmdb_buffer import LAYOUT, LmdbBuffer
 from coterie.actors.maintenance import backup, recover
 from coterie.actors.management import client
-from coterie.actors.replication.lmdb_buffer import LAYOUT, LmdbBuffer
 from coterie.actors.state.commands import Acquire, Command, Done, Granted, Put, Result, Taken, decode_result
 from coterie.actors.state.messages import StateRead, request
 from coterie.proto.command import STATE_TOPIC

@@ -18,7 +18,7 @@ from coterie.actors.errors import CoterieError
 from coterie.actors.management.client import NodeClient
 from coterie.actors.membership.actor import MembershipActor
 from coterie.actors.membership.discovery import configured_discovery
-from coterie.actors.node.topology import META_DIRECTORY, META_RAFT
+from coterie.actors.quorum.topology import META_DIRECTORY, META_RAFT
 from coterie.cli.client import Target, request
 from coterie.cli.tls import Credentials, make_files
 from coterie.proto.raft_codec import encode_request

@@ -19,8 +19,8 @@ import pydantic
 import pytest
 
 from coterie import AsyncCluster, Cluster, Config, DeadLetter, InvalidRequest, Publish, Record, RejectRecord
-from coterie.actors.process.client import ask_node
 from coterie.actors.process.messages import Restart
+from coterie.actors.service.client import ask_node
 from coterie.testing import LocalCluster, in_memory
 from tests.ports import free_address
 from tests.product.nodes import node_of, pause_process
@@ -757,7 +757,7 @@ def test_functions_run_in_forked_workers(tmp_path: Path, parent: str) -> None:
 
 BUSY = """
 import os, signal, threading
-from coterie.functions import EventLoop
+from coterie.actors.service.functions import EventLoop
 
 loop = EventLoop()
 

@@ -17,13 +17,13 @@ import io
 from random import Random
 from typing import Any, NamedTuple
 
+from coterie.actors.buffer.contract import BufferWrite, KnownMessageId
+from coterie.actors.buffer.memory_buffer import MemoryBuffer
+from coterie.actors.buffer.snapshots import check, dump, restore
 from coterie.actors.raft.log import SnapshotMark
 from coterie.actors.raft.node import Role
 from coterie.actors.raft.refusals import Refusal
-from coterie.actors.replication.buffer import BufferWrite, KnownMessageId
-from coterie.actors.replication.memory_buffer import MemoryBuffer
 from coterie.actors.replication.messages import Topology
-from coterie.actors.replication.snapshots import check, dump, restore
 from coterie.actors.replication.state_machine import Formats, StateMachine, recovered
 from coterie.proto.raft_messages import COMMAND, Entry
 from coterie.proto.record_batch import FORMAT, Batch, decode_batch, decode_timed, encode_batch, encode_entry

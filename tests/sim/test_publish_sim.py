@@ -7,9 +7,9 @@ from unittest import mock
 
 import pytest
 
+from coterie.actors.buffer.contract import BufferWrite
 from coterie.actors.replication import ack_window
 from coterie.actors.replication.ack_window import AllAcks, Window
-from coterie.actors.replication.buffer import BufferWrite
 from coterie.actors.replication.state_machine import Formats, LogClock, StateMachine
 from tests.campaigns import share_of
 from tests.sim.acks_world import AllAcked

@@ -5,13 +5,13 @@ from __future__ import annotations
 import threading
 from contextlib import contextmanager
 
+from coterie.actors.buffer.contract import DEFAULT, Kept, RetentionPolicy
+from coterie.actors.buffer.memory_buffer import MemoryBuffer
 from coterie.actors.delivery.actor import DeliverySettings, OldRecords
 from coterie.actors.errors import NotLeader
 from coterie.actors.handler import HandlerActor
 from coterie.actors.node.replication import PeerLinks, Replication, ReplicationSettings
 from coterie.actors.raft.messages import Appended, Committed, EntriesApplied, ProposalsFailed, Propose, TakeOver
-from coterie.actors.replication.buffer import DEFAULT, Kept, RetentionPolicy
-from coterie.actors.replication.memory_buffer import MemoryBuffer
 from coterie.actors.replication.messages import AcksArrived, ForwardedBatch, GetDeliveryView, GetReplicationView, SessionClosed, Topology
 from coterie.actors.replication.publish_queue import Limits
 from coterie.actors.runtime import LATER, Actor, LightFuture

@@ -8,14 +8,14 @@ from typing import Final
 
 import lmdb
 
+from coterie.actors.buffer import lmdb_buffer
+from coterie.actors.buffer.contract import BufferWrite, KnownMessageId, NewState, StateHead, StoredBatch
+from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.disk.data_dir import DataDir
 from coterie.actors.disk.lmdb_env import open_engine
 from coterie.actors.raft import lmdb_log
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.raft.log import HardState
-from coterie.actors.replication import lmdb_buffer
-from coterie.actors.replication.buffer import BufferWrite, KnownMessageId, NewState, StateHead, StoredBatch
-from coterie.actors.replication.lmdb_buffer import LmdbBuffer
 from coterie.actors.replication.state_machine import dedupe_key
 from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.command_state import chunk_blocks, row_blocks

@@ -13,6 +13,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from coterie.actors.buffer.contract import BufferWrite
+from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.disk.data_dir import DataDir, read_node
 from coterie.actors.errors import StorageError
 from coterie.actors.maintenance.backup import Verified, restore, take, verify
@@ -20,8 +22,6 @@ from coterie.actors.maintenance.check import inspect
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.raft.log import FORCED_TERMS, HardState
 from coterie.actors.raft.recovery import check_start, finish_installation
-from coterie.actors.replication.buffer import BufferWrite
-from coterie.actors.replication.lmdb_buffer import LmdbBuffer
 from coterie.proto import backup, frames
 from coterie.proto.errors import WireError
 from coterie.proto.raft_messages import CONFIGURATION, NONVOTER, Configuration, Entry, Server

@@ -13,16 +13,8 @@ from typing import Any
 
 import pytest
 
-from coterie.actors.disk.data_dir import DataDir
-from coterie.actors.disk.lmdb_env import seal, unseal
-from coterie.actors.errors import StorageError
-from coterie.actors.maintenance import check
-from coterie.actors.maintenance.check import MOST_OF_A_KIND, Inspection, inspect
-from coterie.actors.maintenance.findings import Finding
-from coterie.actors.raft.log import HardState, SnapshotMark
-from coterie.actors.raft.log_format import index_key, pack_entries, pack_hard_state, pack_mark, pack_snapshot, pack_start
-from coterie.actors.replication.buffer import IdBlock, KnownMessageId, StoredBatch, TopicState
-from coterie.actors.replication.buffer_format import (
+from coterie.actors.buffer.contract import IdBlock, KnownMessageId, StoredBatch, TopicState
+from coterie.actors.buffer.format import (
     batch_key,
     block_key,
     order_key,
@@ -35,6 +27,14 @@ from coterie.actors.replication.buffer_format import (
     pack_topic,
     result_key,
 )
+from coterie.actors.disk.data_dir import DataDir
+from coterie.actors.disk.lmdb_env import seal, unseal
+from coterie.actors.errors import StorageError
+from coterie.actors.maintenance import check
+from coterie.actors.maintenance.check import MOST_OF_A_KIND, Inspection, inspect
+from coterie.actors.maintenance.findings import Finding
+from coterie.actors.raft.log import HardState, SnapshotMark
+from coterie.actors.raft.log_format import index_key, pack_entries, pack_hard_state, pack_mark, pack_snapshot, pack_start
 from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.packing import pack
 from coterie.proto.raft_codec import encode_configuration

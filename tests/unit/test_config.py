@@ -15,9 +15,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie.actors.config import Config
-from coterie.actors.durations import seconds
 from coterie.actors.errors import ConfigError
 from coterie.actors.messages import Retention
+from coterie.actors.runtime.durations import seconds
 
 # -- durations --------------------------------------------------------------------------------------------------------------------
 

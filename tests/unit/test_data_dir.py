@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
+from coterie.actors.buffer.contract import BufferWrite
+from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.disk.data_dir import DataDir
 from coterie.actors.errors import StorageError
-from coterie.actors.replication.buffer import BufferWrite
-from coterie.actors.replication.lmdb_buffer import LmdbBuffer
 
 
 def test_new_directory_gets_an_identity_and_keeps_it(tmp_path: Path) -> None:

@@ -8,13 +8,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from coterie.actors.buffer.contract import BufferWrite, StoredBatch
+from coterie.actors.buffer.memory_buffer import MemoryBuffer
 from coterie.actors.delivery.dead_letters import PREFIX, DeadLetterService, letter_id, read_letter, requeued, write_letter
 from coterie.actors.errors import InvalidRequest, describe
 from coterie.actors.handler import HandlerActor, ObjectHandler
 from coterie.actors.management.requests import OPERATIONS, letters_document, parse_letters
 from coterie.actors.messages import DeadLetter, DeadLettered, DeadLetters, Publish, RegisterHandler, Requeue
-from coterie.actors.replication.buffer import BufferWrite, StoredBatch
-from coterie.actors.replication.memory_buffer import MemoryBuffer
 from coterie.actors.replication.messages import Topology
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.replication.publish_queue import MAX_HEADERS, OWN_BYTES, OWN_HEADERS, Limits, record_size

@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
+from coterie.actors.buffer.contract import Gap, TopicState
+from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.disk.data_dir import DataDir
 from coterie.actors.errors import StorageError
 from coterie.actors.raft.lmdb_log import LmdbLog
-from coterie.actors.replication.buffer import Gap, TopicState
-from coterie.actors.replication.lmdb_buffer import LmdbBuffer
 from coterie.proto.raft_messages import COMMAND, Configuration, Entry
 from tools.make_data_dir_v1 import HERE, Content, content, make
 

@@ -9,8 +9,8 @@ from typing import Any, cast
 import pytest
 
 from coterie.actors.membership.messages import Member
-from coterie.actors.node.founding import FirstNode, Founding
-from coterie.actors.node.topology import (
+from coterie.actors.quorum.founding import FirstNode, Founding
+from coterie.actors.quorum.topology import (
     META_CLUSTER,
     META_DIRECTORY,
     META_EXPECT,

@@ -16,6 +16,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from coterie.actors.buffer.contract import BufferWrite
+from coterie.actors.buffer.memory_buffer import MemoryBuffer
 from coterie.actors.errors import Unreachable
 from coterie.actors.gocluster import snapshots
 from coterie.actors.gocluster.snapshots import (
@@ -35,8 +37,6 @@ from coterie.actors.raft.log import MemoryLog, SnapshotMark
 from coterie.actors.raft.log_format import unpack_mark
 from coterie.actors.raft.messages import InstallRoster, InstallSnapshot, MakeDurable, Snapshot, TakeSnapshot
 from coterie.actors.raft.snapshot_manager import ForeignSnapshots
-from coterie.actors.replication.buffer import BufferWrite
-from coterie.actors.replication.memory_buffer import MemoryBuffer
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
 from coterie.proto.raft_codec import encode_configuration

@@ -13,9 +13,9 @@ from coterie.actors.config import Config
 from coterie.actors.errors import StorageError
 from coterie.actors.maintenance.configuration import forced_state
 from coterie.actors.membership.messages import Member
-from coterie.actors.node import identities as quorum_file
-from coterie.actors.node.identities import Identities, QuorumFile, QuorumState, formed_alone, may_follow, strangers, two_clusters
-from coterie.actors.node.topology import META_CLUSTER, META_DIRECTORY, META_RAFT, NO_CLUSTER, SOME_CLUSTER
+from coterie.actors.quorum import identities as quorum_file
+from coterie.actors.quorum.identities import Identities, QuorumFile, QuorumState, formed_alone, may_follow, strangers, two_clusters
+from coterie.actors.quorum.topology import META_CLUSTER, META_DIRECTORY, META_RAFT, NO_CLUSTER, SOME_CLUSTER
 from coterie.actors.raft.log import HardState
 from coterie.actors.raft.messages import RaftView, ServerView
 from coterie.proto.raft_messages import Configuration, Server

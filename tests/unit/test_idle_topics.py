@@ -8,11 +8,11 @@ from unittest import mock
 
 import pytest
 
+from coterie.actors.buffer import lmdb_buffer
+from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.delivery import ack_sender, actor
 from coterie.actors.disk.lmdb_env import Identity
 from coterie.actors.messages import Publish
-from coterie.actors.replication import lmdb_buffer
-from coterie.actors.replication.lmdb_buffer import LmdbBuffer
 from tests.unit.actors import actor_of
 from tests.unit.replication_support import cluster
 from tests.waiting import eventually

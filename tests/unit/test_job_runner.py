@@ -19,6 +19,7 @@ from coterie.actors.errors import Indeterminate, NoQuorum
 from coterie.actors.handler import ApplyCommands, HandleReads, RestoreCommands
 from coterie.actors.messages import Applied
 from coterie.actors.runtime import LightFuture, run_in_thread
+from coterie.actors.service.functions import EventLoop
 from coterie.actors.state.commands import (
     Claim,
     Command,
@@ -33,7 +34,6 @@ from coterie.actors.state.commands import (
 from coterie.actors.state.handler import StateHandler
 from coterie.actors.state.messages import ProcessStarted, StateCommand, StateRead
 from coterie.actors.state.state import SharedState
-from coterie.functions import EventLoop
 from coterie.jobs import Job, JobRunner, Run
 from tests.waiting import eventually
 

@@ -11,12 +11,12 @@ import attrs
 import lmdb
 import pytest
 
+from coterie.actors.buffer.contract import BufferWrite, IdBlock, KnownMessageId, NewState, StateHead, StoredBatch
+from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
+from coterie.actors.buffer.writer import BufferWriter
 from coterie.actors.disk.lmdb_env import Identity
 from coterie.actors.errors import DiskFull, StorageError
 from coterie.actors.raft.lmdb_log import LmdbLog
-from coterie.actors.replication.buffer import BufferWrite, IdBlock, KnownMessageId, NewState, StateHead, StoredBatch
-from coterie.actors.replication.buffer_writer import BufferWriter
-from coterie.actors.replication.lmdb_buffer import LmdbBuffer
 from coterie.actors.replication.messages import KeepState
 from tests.waiting import eventually
 

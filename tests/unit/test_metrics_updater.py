@@ -10,7 +10,7 @@ import pytest
 from coterie.actors.membership.messages import Member, MembershipView
 from coterie.actors.metrics.metrics import Metrics
 from coterie.actors.node.metrics import MetricsUpdater
-from coterie.actors.node.topology import Observed
+from coterie.actors.quorum.topology import Observed
 from coterie.actors.raft.messages import RaftView, ServerView
 
 ALL = MembershipView(tuple(Member(name, f"{name}:7946", {}, "alive") for name in ("n1", "n2", "n3")))

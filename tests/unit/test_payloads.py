@@ -14,7 +14,7 @@ import pytest
 from coterie import InvalidRequest, UndecodablePayload
 from coterie.actors.management.requests import parse_object
 from coterie.actors.management.state_api import STATE_OPERATIONS
-from coterie.payloads import decoder, encode
+from coterie.actors.service.payloads import decoder, encode
 
 
 @dataclass

@@ -10,9 +10,9 @@ import pytest
 
 from coterie import Config
 from coterie.actors.membership.messages import Member, MembershipView
-from coterie.actors.node.identities import QuorumFile
-from coterie.actors.node.quorum import LEADERLESS, QuorumManager
-from coterie.actors.node.topology import META_CLUSTER, META_GRPC, META_LEADS, META_WANTS, NO_CLUSTER, SOME_CLUSTER, Observed
+from coterie.actors.quorum.identities import QuorumFile
+from coterie.actors.quorum.manager import LEADERLESS, QuorumManager
+from coterie.actors.quorum.topology import META_CLUSTER, META_GRPC, META_LEADS, META_WANTS, NO_CLUSTER, SOME_CLUSTER, Observed
 from coterie.actors.raft.log import FORCED_TERMS
 from coterie.actors.raft.messages import RaftView, ServerView
 from coterie.actors.runtime import LightFuture

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from coterie.actors.config import Config
 from coterie.actors.membership.messages import Member
-from coterie.actors.node.quorum import SMALL_LAG, STEADY, QuorumPolicy, Step
-from coterie.actors.node.topology import META_CLUSTER, META_RAFT, META_WANTS, NO_CLUSTER
+from coterie.actors.quorum.manager import SMALL_LAG, STEADY, QuorumPolicy, Step
+from coterie.actors.quorum.topology import META_CLUSTER, META_RAFT, META_WANTS, NO_CLUSTER
 from coterie.actors.raft.messages import RaftView, ServerView
 from tests.campaigns import share
 

@@ -11,6 +11,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from coterie.actors.buffer.contract import BufferWrite
+from coterie.actors.buffer.format import pack_applied, pack_document
+from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.disk.data_dir import DataDir
 from coterie.actors.disk.lmdb_env import seal
 from coterie.actors.errors import InvalidRequest, StorageError
@@ -22,9 +25,6 @@ from coterie.actors.node.positions import KeptPositions
 from coterie.actors.node.storage import read_entries
 from coterie.actors.raft.log import FORCED_TERMS, Doubt, HardState, SnapshotMark
 from coterie.actors.raft.log_format import pack_doubt, pack_mark
-from coterie.actors.replication.buffer import BufferWrite
-from coterie.actors.replication.buffer_format import pack_applied, pack_document
-from coterie.actors.replication.lmdb_buffer import LmdbBuffer
 from coterie.proto.command import STATE_TOPIC
 from coterie.proto.raft_messages import COMMAND, NONVOTER, VOTER, Configuration, Entry, Server
 from tests.campaigns import share

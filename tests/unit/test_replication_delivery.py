@@ -8,14 +8,14 @@ from types import SimpleNamespace
 
 import pytest
 
+from coterie.actors.buffer.contract import BufferWrite, Gap, StoredBatch
+from coterie.actors.buffer.memory_buffer import MemoryBuffer
 from coterie.actors.delivery.actor import OldRecords
 from coterie.actors.errors import StorageError
 from coterie.actors.messages import Publish, RegisterHandler, ReplicationGap, Retention
 from coterie.actors.metrics.metrics import Metrics
 from coterie.actors.raft.messages import Committed
-from coterie.actors.replication.buffer import BufferWrite, Gap, StoredBatch
 from coterie.actors.replication.following import READ_BYTES, FollowHub
-from coterie.actors.replication.memory_buffer import MemoryBuffer
 from coterie.actors.replication.messages import Stored, StreamedBatches, Topology
 from coterie.actors.runtime import Actor
 from coterie.proto.command import STATE_TOPIC

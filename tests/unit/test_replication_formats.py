@@ -10,12 +10,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from coterie.actors.buffer.contract import BufferWrite
+from coterie.actors.buffer.memory_buffer import MemoryBuffer
+from coterie.actors.buffer.snapshots import check, dump, restore
 from coterie.actors.errors import Overloaded
 from coterie.actors.messages import Publish
-from coterie.actors.replication.buffer import BufferWrite
-from coterie.actors.replication.memory_buffer import MemoryBuffer
 from coterie.actors.replication.messages import Topology
-from coterie.actors.replication.snapshots import check, dump, restore
 from coterie.actors.replication.state_machine import (
     DEDUPE_WINDOW,
     MIN_REMEMBERED_IDS,

@@ -8,11 +8,11 @@ import tracemalloc
 import pykka
 import pytest
 
+from coterie.actors.buffer.memory_buffer import MemoryBuffer
 from coterie.actors.errors import Indeterminate, InvalidRequest, NoQuorum, NotLeader, Overloaded, PayloadTooLarge, StorageError
 from coterie.actors.messages import Publish, Published
 from coterie.actors.raft.messages import Committed
 from coterie.actors.replication import publisher
-from coterie.actors.replication.memory_buffer import MemoryBuffer
 from coterie.actors.replication.messages import AcksArrived, CommandsUpTo, GetReplicationView, Stored, Topology
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.replication.publish_queue import Limits

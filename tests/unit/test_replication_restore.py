@@ -7,13 +7,13 @@ import time
 
 import pytest
 
+from coterie.actors.buffer import snapshots
+from coterie.actors.buffer.contract import BufferWrite, KnownMessageId, StoredBatch
+from coterie.actors.buffer.memory_buffer import MemoryBuffer
+from coterie.actors.buffer.snapshots import dump, restore_roster
 from coterie.actors.errors import Indeterminate, InvalidRequest
 from coterie.actors.messages import Publish, ReplicationGap
 from coterie.actors.raft.messages import Committed, InstallRoster, InstallSnapshot
-from coterie.actors.replication import snapshots
-from coterie.actors.replication.buffer import BufferWrite, KnownMessageId, StoredBatch
-from coterie.actors.replication.memory_buffer import MemoryBuffer
-from coterie.actors.replication.snapshots import dump, restore_roster
 from coterie.actors.replication.state_machine import recovered
 from coterie.proto.errors import WireError
 from coterie.proto.record_batch import encode_batch

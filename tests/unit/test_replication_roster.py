@@ -8,13 +8,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from coterie.actors.buffer.contract import BufferState, BufferWrite, ReplicationBuffer
+from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
+from coterie.actors.buffer.memory_buffer import MemoryBuffer
 from coterie.actors.disk.lmdb_env import Identity
 from coterie.actors.errors import StorageError
 from coterie.actors.messages import RosterMember
 from coterie.actors.raft.messages import Committed
-from coterie.actors.replication.buffer import BufferState, BufferWrite, ReplicationBuffer
-from coterie.actors.replication.lmdb_buffer import LmdbBuffer
-from coterie.actors.replication.memory_buffer import MemoryBuffer
 from coterie.actors.replication.state_machine import NOTHING, EntryReader, Roster, StateMachine, recovered
 from coterie.proto.raft_messages import COMMAND, NOOP, Entry
 from coterie.proto.record_batch import encode_batch, encode_entry

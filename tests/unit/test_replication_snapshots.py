@@ -14,13 +14,13 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from coterie.actors.buffer import snapshots
+from coterie.actors.buffer.contract import BufferWrite, Gap, KnownMessageId, ReplicationBuffer, StoredBatch
+from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
+from coterie.actors.buffer.memory_buffer import MemoryBuffer
+from coterie.actors.buffer.snapshots import Streamed, check, dump, restore, restore_arriving
 from coterie.actors.disk.lmdb_env import Identity
 from coterie.actors.errors import CoterieError, Overloaded, StorageError
-from coterie.actors.replication import snapshots
-from coterie.actors.replication.buffer import BufferWrite, Gap, KnownMessageId, ReplicationBuffer, StoredBatch
-from coterie.actors.replication.lmdb_buffer import LmdbBuffer
-from coterie.actors.replication.memory_buffer import MemoryBuffer
-from coterie.actors.replication.snapshots import Streamed, check, dump, restore, restore_arriving
 from coterie.actors.replication.state_machine import recovered
 from coterie.proto.errors import WireError
 from coterie.proto.frames import encode_frame

@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.actors.replication.buffer import BufferWrite
-from coterie.actors.replication.memory_buffer import MemoryBuffer
+from coterie.actors.buffer.contract import BufferWrite
+from coterie.actors.buffer.memory_buffer import MemoryBuffer
 from coterie.actors.replication.state_machine import StateMachine, dedupe_key, recovered
 from coterie.proto.record_batch import decode_batch, decode_timed, encode_batch, encode_entry
 

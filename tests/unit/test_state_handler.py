@@ -11,15 +11,15 @@ import attrs
 import msgpack
 import pytest
 
+from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
+from coterie.actors.buffer.memory_buffer import MemoryBuffer
+from coterie.actors.buffer.snapshots import check, dump, restore, restore_arriving
 from coterie.actors.disk.data_dir import DataDir
 from coterie.actors.errors import HandlerFailed, NotLeader
 from coterie.actors.handler import ApplyCommands
 from coterie.actors.messages import Publish
 from coterie.actors.raft.messages import Leadership, ReadPoint
-from coterie.actors.replication.lmdb_buffer import LmdbBuffer
-from coterie.actors.replication.memory_buffer import MemoryBuffer
 from coterie.actors.replication.messages import MakeSafe, Topology
-from coterie.actors.replication.snapshots import check, dump, restore, restore_arriving
 from coterie.actors.runtime import Actor, LightFuture
 from coterie.actors.state.commands import (
     Acquire,

@@ -11,7 +11,7 @@ from coterie.actors.management.requests import parse_status, status_document
 from coterie.actors.membership.messages import Member, MembershipView
 from coterie.actors.messages import ClusterStatus, TopicStatus
 from coterie.actors.node.status import combine
-from coterie.actors.node.topology import META_WANTS
+from coterie.actors.quorum.topology import META_WANTS
 from coterie.actors.raft.messages import RaftView, ServerView
 from coterie.actors.replication.messages import ReplicationView
 

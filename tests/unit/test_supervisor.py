@@ -26,12 +26,12 @@ from coterie import (
     Subscribe,
     Write,
 )
+from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.event_bus import Emit
 from coterie.actors.membership.messages import Member, MembershipEvent, MembershipView
 from coterie.actors.node.messages import MembershipChanged, Started
 from coterie.actors.raft.messages import GetRaftView, RaftView
-from coterie.actors.replication.lmdb_buffer import LmdbBuffer
 from coterie.actors.runtime import MAX_RESTARTS
 from tests.unit.actors import actor_of
 from tests.waiting import eventually

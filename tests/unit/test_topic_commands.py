@@ -14,13 +14,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from coterie.actors.buffer import contract
+from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
+from coterie.actors.buffer.memory_buffer import MemoryBuffer
+from coterie.actors.buffer.snapshots import check, dump, restore
 from coterie.actors.disk.lmdb_env import Identity
 from coterie.actors.errors import InvalidRequest, NoQuorum, NotLeader, StorageError
 from coterie.actors.messages import DeleteTopics, Publish, ReplicationGap, Retention, SetRetention
-from coterie.actors.replication import buffer as contract
-from coterie.actors.replication.lmdb_buffer import LmdbBuffer
-from coterie.actors.replication.memory_buffer import MemoryBuffer
-from coterie.actors.replication.snapshots import check, dump, restore
 from coterie.proto.errors import WireError
 from coterie.proto.record_batch import UnknownFormat, decode_timed, encode_batch, kind_of
 from coterie.proto.topic_command import Rule, TopicCommand, decode_rules, decode_topics, encode_rules, encode_topics

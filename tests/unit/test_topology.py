@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from coterie.actors.membership.messages import Member, MembershipView
 from coterie.actors.messages import RosterMember
-from coterie.actors.node.topology import leader_by_gossip, own_meta, topology
+from coterie.actors.quorum.topology import leader_by_gossip, own_meta, topology
 from coterie.actors.raft.messages import RaftView, ServerView
 
 

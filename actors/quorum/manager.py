@@ -18,10 +18,10 @@ from coterie.actors.errors import AlreadyMember, CoterieError, StorageError
 from coterie.actors.membership.discovery import has_seeds
 from coterie.actors.membership.messages import Member, MembershipView
 from coterie.actors.messages import ClusterStatus
-from coterie.actors.node.founding import FirstNode, Founding
-from coterie.actors.node.identities import Identities, cluster_ids, formed_alone, may_follow, strangers, two_clusters
 from coterie.actors.node.start import Components
-from coterie.actors.node.topology import (
+from coterie.actors.quorum.founding import FirstNode, Founding
+from coterie.actors.quorum.identities import Identities, cluster_ids, formed_alone, may_follow, strangers, two_clusters
+from coterie.actors.quorum.topology import (
     LIVE,
     META_CLUSTER,
     META_DIRECTORY,

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from heapq import nsmallest
 from itertools import chain, islice
 
-from coterie.actors.replication.buffer import (
+from coterie.actors.buffer.contract import (
     BufferState,
     BufferWrite,
     Frozen,

@@ -16,8 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import attrs
 
-from coterie.actors.disk.lmdb_env import META, Layout, LmdbEnvironment, LmdbStore, seal
-from coterie.actors.replication.buffer import (
+from coterie.actors.buffer.contract import (
     Anew,
     BufferState,
     BufferWrite,
@@ -42,7 +41,7 @@ from coterie.actors.replication.buffer import (
     trimmed,
     window_change,
 )
-from coterie.actors.replication.buffer_format import (
+from coterie.actors.buffer.format import (
     KEY_APPLIED,
     KEY_DELETING,
     KEY_MARK,
@@ -76,6 +75,7 @@ from coterie.actors.replication.buffer_format import (
     unpack_state,
     unpack_topic,
 )
+from coterie.actors.disk.lmdb_env import META, Layout, LmdbEnvironment, LmdbStore, seal
 from coterie.proto.command import COMMANDS_TOPIC, STATE_TOPIC
 from coterie.proto.record_batch import SHARED, TIMED, TOPICS
 

@@ -10,8 +10,8 @@ from typing import Any, Final, get_args
 
 from coterie.actors.errors import InvalidRequest, RejectRecord, UndecodablePayload
 from coterie.actors.handler import FOR_HANDLER, REQUEUED, Record
-from coterie.actors.imports import IMPORTING
 from coterie.actors.messages import DeadLetter, Each, StartAt
+from coterie.actors.runtime.imports import IMPORTING
 
 _NO_TYPE: Final = inspect.Parameter.empty
 
@@ -89,7 +89,7 @@ class TopicFunction:
                 named[parameter.name] = value
         if self._type not in (bytes, DeadLetter):
             with IMPORTING:
-                from coterie import payloads
+                from coterie.actors.service import payloads
             self._decode = payloads.decoder(self._type)
         self._positional, self._named, self._names = positional, named, None
 

@@ -1,4 +1,4 @@
-"""The actor runtime: the base class of all actors, references and futures.
+"""The base class of all actors, and references to them.
 
 It builds on pykka. Our actors are faster than pykka's, handle messages in batches, have a timer, and restart after errors (see `Actor`). We
 don't use `pykka.ActorRegistry` to find or stop actors, because the application may use pykka too.
@@ -6,13 +6,11 @@ don't use `pykka.ActorRegistry` to find or stop actors, because the application 
 
 from __future__ import annotations
 
-import _thread
 import os
 import queue
-import sys
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from itertools import count
 from typing import Any, ClassVar, Final, Generic, TypeVar
 
@@ -20,6 +18,7 @@ import pykka
 from pykka import messages as pykka_messages
 
 from coterie.actors.errors import CoterieError, StorageError
+from coterie.actors.runtime.futures import LightFuture
 from coterie.transport.logs import Log
 
 Message = TypeVar("Message", contravariant=True)  # the messages that an actor accepts
@@ -440,158 +439,3 @@ def _drain(inbox: Any, name: str) -> None:
                 reply.set(None)
             else:
                 reply.fail(pykka.ActorDeadError(f"{name} stopped before handling the message"))
-
-
-LOG = Log("coterie.future")
-
-WhenDone = Callable[["LightFuture", Callable[["LightFuture"], object]], None]  # the type of `Actor.when_done`
-
-_waiting = threading.Lock()  # guards the waiter lists of all futures; held for a few instructions
-
-
-def _after_fork() -> None:
-    global _waiting  # noqa: PLW0603 - a thread of the parent process may have held the lock
-    _waiting = threading.Lock()
-
-
-os.register_at_fork(after_in_child=_after_fork)
-
-
-class LightFuture(pykka.Future[Any]):
-    """A faster `pykka.Future` with callbacks."""
-
-    __slots__ = ("_done", "_error", "_value", "_waiters")
-
-    # pykka keeps its get-hook in instance attributes. As class attributes, they need no memory in futures without a hook.
-    _get_hook: Callable[[float | None], Any] | None = None
-    _get_hook_result: Any = None
-
-    def __init__(self) -> None:
-        self._done = False
-        self._value: Any = None
-        self._error: BaseException | None = None
-        self._waiters: tuple[Callable[[], Any], ...] = ()
-
-    @property
-    def done(self) -> bool:
-        return self._done
-
-    def set(self, value: Any = None) -> None:
-        """Resolve the future with a value.
-
-        Raises:
-            queue.Full: The future is already resolved, as in pykka.
-        """
-        if self._done or self._get_hook is not None:
-            raise queue.Full
-        self._value = value
-        self._done = True
-        if self._waiters:
-            self._wake()
-
-    def fail(self, error: BaseException) -> None:
-        """Resolve the future with an error, which `get` then raises."""
-        if self._done or self._get_hook is not None:
-            raise queue.Full
-        self._error = error
-        self._done = True
-        if self._waiters:
-            self._wake()
-
-    def set_exception(self, exc_info: Any = None) -> None:
-        error = (exc_info or sys.exc_info())[1]
-        self.fail(error if error is not None else RuntimeError("set_exception was called without an exception"))
-
-    def set_get_hook(self, func: Any) -> None:
-        if self._done:
-            raise queue.Full
-        self._get_hook = func
-
-    def on_done(self, callback: Callable[[], Any]) -> None:
-        """Call `callback()` when the future is resolved, or now if it already is.
-
-        The callback usually runs in the thread that resolves the future. It must not block or raise.
-        """
-        with _waiting:
-            self._waiters = (*self._waiters, callback)
-        if self._done:
-            self._wake()
-
-    def pass_to(self, other: LightFuture | None) -> None:
-        """Pass this future's value or error on to `other`, unless that is resolved."""
-
-        def passed() -> None:
-            if other is not None and not other.done:
-                if self._error is not None:
-                    other.fail(self._error)
-                else:
-                    other.set(self._value)
-
-        self.on_done(passed)
-
-    def get(self, *, timeout: float | None = None) -> Any:
-        """Return the value or raise the error.
-
-        Raises:
-            pykka.Timeout: The future was not resolved within `timeout` seconds.
-        """
-        if not self._done:
-            if self._get_hook is not None:
-                self._value = self._get_hook(timeout)
-                self._done = True
-                return self._value
-            lock = _thread.allocate_lock()
-            lock.acquire()
-            self.on_done(lock.release)
-            if not lock.acquire(timeout=-1 if timeout is None else max(0.0, timeout)):
-                raise pykka.Timeout(f"{timeout} seconds")
-        if self._error is not None:
-            try:
-                raise self._error.with_traceback(None)
-            finally:
-                self = None  # type: ignore[assignment]  # noqa: PLW0642 - otherwise the traceback would keep this future and the callers' variables in memory
-        return self._value
-
-    @property
-    def error(self) -> BaseException | None:
-        """The error, or None if the future has a value or is not resolved yet."""
-        return self._error
-
-    def _wake(self) -> None:
-        with _waiting:
-            waiters, self._waiters = self._waiters, ()
-        for waiter in waiters:
-            try:
-                waiter()
-            except Exception:
-                LOG.exception("a callback of a future failed")
-
-
-def gather(futures: Sequence[LightFuture]) -> LightFuture:
-    """Return a future that yields None once all `futures` have a value or an error."""
-    gathered = LightFuture()
-    if not futures:
-        gathered.set(None)
-    countdown = iter(range(len(futures) - 1, -1, -1))  # next() is atomic, so exactly one callback sees 0
-
-    def one_more() -> None:
-        if next(countdown) == 0:
-            gathered.set(None)
-
-    for future in futures:
-        future.on_done(one_more)
-    return gathered
-
-
-def run_in_thread(name: str, work: Callable[[], Any]) -> LightFuture:
-    """Run `work` in a new thread. Returns the future of its result."""
-    future = LightFuture()
-
-    def run() -> None:
-        try:
-            future.set(work())
-        except BaseException as error:  # noqa: BLE001 - raised where the future is read
-            future.fail(error)
-
-    threading.Thread(target=run, name=name, daemon=True).start()
-    return future

@@ -17,11 +17,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import IO, Any, Final, NamedTuple, cast
 
-from coterie.actors.disk.data_dir import room_in
-from coterie.actors.disk.lmdb_env import Damaged
-from coterie.actors.errors import CoterieError, InvalidRequest, Overloaded, StorageError
-from coterie.actors.raft.messages import Committed, InstallRoster, InstallSnapshot, Snapshot
-from coterie.actors.replication.buffer import (
+from coterie.actors.buffer.contract import (
     BufferState,
     BufferWrite,
     Frozen,
@@ -33,7 +29,11 @@ from coterie.actors.replication.buffer import (
     StoredBatch,
     TopicState,
 )
-from coterie.actors.replication.buffer_format import ID_BYTES
+from coterie.actors.buffer.format import ID_BYTES
+from coterie.actors.disk.data_dir import room_in
+from coterie.actors.disk.lmdb_env import Damaged
+from coterie.actors.errors import CoterieError, InvalidRequest, Overloaded, StorageError
+from coterie.actors.raft.messages import Committed, InstallRoster, InstallSnapshot, Snapshot
 from coterie.actors.replication.messages import MakeSafe, Restore, RestoreRoster
 from coterie.actors.replication.state_machine import next_seq_at, reached
 from coterie.actors.runtime import LightFuture, Ref

@@ -16,7 +16,7 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, Final
 
-from coterie.actors.imports import reset_after_fork
+from coterie.actors.runtime.imports import reset_after_fork
 
 LOOP_CHECK: Final = 1.0  # seconds between checks that a call's event loop still runs; a loop that is stopped this long has ended
 LOOP_POLL: Final = 0.02  # seconds between checks of a stopped event loop

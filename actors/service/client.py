@@ -24,7 +24,6 @@ import pykka
 
 from coterie import __version__
 from coterie.actors.config import Config
-from coterie.actors.durations import LONGEST
 from coterie.actors.errors import (
     CoterieError,
     DeadlineExceeded,
@@ -70,8 +69,9 @@ from coterie.actors.process.messages import (
     StartTracing,
     Welcome,
 )
-from coterie.actors.process.receivers import HandlerEnded, Handlers, Positions, Watches
 from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, gather, run_in_thread
+from coterie.actors.runtime.durations import LONGEST
+from coterie.actors.service.receivers import HandlerEnded, Handlers, Positions, Watches
 from coterie.actors.state.messages import StateCommand, StopWatch, WatchMap, WatchOwned
 from coterie.actors.tracing import TRACING, Traced, current_context
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged

@@ -16,10 +16,7 @@ from typing import Any, ClassVar, Final
 
 import attrs
 
-from coterie.actors.disk.data_dir import least_free
-from coterie.actors.errors import DiskFull, InvalidRequest
-from coterie.actors.messages import Retention
-from coterie.actors.replication.buffer import (
+from coterie.actors.buffer.contract import (
     UNBOUNDED,
     BufferState,
     BufferWrite,
@@ -33,7 +30,11 @@ from coterie.actors.replication.buffer import (
     extended,
     level,
 )
-from coterie.actors.replication.lmdb_buffer import LmdbBuffer
+from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
+from coterie.actors.buffer.snapshots import Content, check, restore, restore_arriving, restore_roster
+from coterie.actors.disk.data_dir import least_free
+from coterie.actors.errors import DiskFull, InvalidRequest
+from coterie.actors.messages import Retention
 from coterie.actors.replication.messages import (
     CommandsDone,
     CursorsMoved,
@@ -45,7 +46,6 @@ from coterie.actors.replication.messages import (
     Stored,
 )
 from coterie.actors.replication.metrics import ReplicationMetrics
-from coterie.actors.replication.snapshots import Content, check, restore, restore_arriving, restore_roster
 from coterie.actors.replication.state_machine import Changes, reached
 from coterie.actors.runtime import Actor, Crash
 from coterie.proto.command import CHANNELS, STATE_TOPIC

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 import attrs
 
 from coterie.actors.membership.messages import Member
-from coterie.actors.node.topology import (
+from coterie.actors.quorum.topology import (
     LIVE,
     META_CLUSTER,
     META_DIRECTORY,

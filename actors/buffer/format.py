@@ -11,7 +11,7 @@ from typing import Final
 
 import msgpack
 
-from coterie.actors.replication.buffer import IdBlock, KnownMessageId, StateHead, StoredBatch, TopicState
+from coterie.actors.buffer.contract import IdBlock, KnownMessageId, StateHead, StoredBatch, TopicState
 
 _VERSION: Final = 1
 ID_VERSION: Final = 2  # the version of a block of message ids. In version 1, a record contains a single message id

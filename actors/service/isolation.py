@@ -8,7 +8,7 @@ from typing import Any
 import pykka
 
 from coterie.actors.config import Config
-from coterie.actors.imports import IMPORTING
+from coterie.actors.runtime.imports import IMPORTING
 
 
 class ClusterSupervisor(pykka.ThreadingActor):
@@ -33,5 +33,5 @@ class ClusterSupervisor(pykka.ThreadingActor):
                 from coterie.actors.supervisor import Supervisor
             return Supervisor.start(config)
         with IMPORTING:
-            from coterie.actors.process.reference import SharedRef
+            from coterie.actors.service.reference import SharedRef
         return SharedRef(config)

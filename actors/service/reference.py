@@ -25,9 +25,9 @@ from coterie.actors.messages import (
     RegisterHandler,
     Subscribe,
 )
-from coterie.actors.process.client import GRACE, SharedNode, no_answer, timeout_of
 from coterie.actors.process.launch import with_absolute_paths
 from coterie.actors.runtime import LightFuture, Ref
+from coterie.actors.service.client import GRACE, SharedNode, no_answer, timeout_of
 from coterie.actors.state.messages import StopWatch, WatchMap, WatchOwned
 
 _WITH_ACTORS: Final = (RegisterHandler, Subscribe, WatchMap, WatchOwned, StopWatch)  # requests that name an actor of this process

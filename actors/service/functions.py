@@ -25,14 +25,14 @@ import pykka
 
 from coterie.actors.config import Config
 from coterie.actors.errors import InvalidRequest, describe
-from coterie.actors.imports import IMPORTING
 from coterie.actors.messages import Each, RegisterHandler, StartAt
 from coterie.actors.runtime import LightFuture, Ref, gather
+from coterie.actors.runtime.imports import IMPORTING
 from coterie.transport.logs import Log
 
 if TYPE_CHECKING:
-    from coterie.coroutines import CoroutineRunner
-    from coterie.topics import TopicFunction
+    from coterie.actors.service.coroutines import CoroutineRunner
+    from coterie.actors.service.topics import TopicFunction
 
 LOG: Final = Log("coterie.functions")
 REGISTER_PATIENCE: Final = 5.0  # seconds
@@ -81,7 +81,7 @@ class EventLoop:
     def _coroutines(self) -> CoroutineRunner:
         if self._runner is None:
             with IMPORTING:
-                from coterie.coroutines import CoroutineRunner
+                from coterie.actors.service.coroutines import CoroutineRunner
 
                 self._runner = self._runner or CoroutineRunner()
         return self._runner
@@ -348,7 +348,7 @@ class Decorators:
         if not isinstance(topic, str) or not topic:
             raise InvalidRequest(f"topic={topic!r:.80}: give the name of a topic or a pattern, as in @cluster.on('orders.*')")
         with IMPORTING:
-            from coterie.topics import TopicFunction
+            from coterie.actors.service.topics import TopicFunction
 
         def register(function: F) -> F:
             _refuse_generator(function)

@@ -20,7 +20,7 @@ from coterie.actors.config import Config
 from coterie.actors.disk.data_dir import write_durably
 from coterie.actors.errors import StorageError
 from coterie.actors.membership.messages import Member
-from coterie.actors.node.topology import LIVE, META_CLUSTER, META_DIRECTORY, META_RAFT, NO_CLUSTER, SOME_CLUSTER
+from coterie.actors.quorum.topology import LIVE, META_CLUSTER, META_DIRECTORY, META_RAFT, NO_CLUSTER, SOME_CLUSTER
 from coterie.actors.raft.log import FORCED_TERMS
 from coterie.actors.raft.messages import RaftView, ServerView
 from coterie.transport.addresses import is_loopback, parse_address

@@ -1,0 +1,1 @@
+"""The replication buffer: where records are stored, its writer and its snapshots."""

@@ -1,0 +1,1 @@
+"""Decides who votes: founding a cluster, identities, joining and removing."""
