@@ -119,11 +119,20 @@ def test_a_service_in_uwsgi_starts_its_node_with_python(services: Callable[..., 
 
 
 OTHER_USER = """
-import os, sys
-import coterie.actors.disk.data_dir  # this user may not read the modules later
+import importlib._bootstrap as imports, os, sys
 from coterie import *
 
-os.setuid(65534)
+# The other user may be unable to read the clone or the environment, so imports run as root.
+def as_root(*arguments, load=imports._find_and_load):
+    user = os.geteuid()
+    os.seteuid(0)
+    try:
+        return load(*arguments)
+    finally:
+        os.seteuid(user)
+
+imports._find_and_load = as_root
+os.setresuid(65534, 65534, 0)
 try:
     Cluster(node_id="n1", data_dir=sys.argv[1]).start()
 except StorageError as error:
@@ -135,5 +144,6 @@ except StorageError as error:
 def test_a_process_of_another_user_learns_what_to_do(directory: Path) -> None:
     """For example a worker of a server whose first process has started the node as root."""
     directory.mkdir(mode=0o700)
-    done = subprocess.run([sys.executable, "-c", OTHER_USER, str(directory)], capture_output=True, text=True, check=True)
+    done = subprocess.run([sys.executable, "-c", OTHER_USER, str(directory)], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
     assert "(Permission denied). Run this as the user of the directory" in done.stdout
