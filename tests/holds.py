@@ -11,6 +11,8 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+from tests.speed import scaled
+
 LONGEST = 0.050  # seconds; no input may hold the interpreter for longer
 
 LISTS = b"[" + b"[]," * ((5 << 20) - 1) + b"[]]"  # JSON of 16 MB
@@ -28,6 +30,13 @@ def lists_in_lists(count: int) -> bytes:
 def in_append(key: bytes, value: bytes) -> bytes:
     """Return an AppendEntries request with only this field."""
     return b"\x00\x81" + bytes((0xA0 | len(key),)) + key + value
+
+
+def check_holds(work: Callable[[], object]) -> None:
+    """Check that `work` never holds the interpreter for `LONGEST`, or for as much longer as this machine is slower."""
+    limit = scaled(LONGEST)
+    longest = longest_hold(work, limit)
+    assert longest < limit, f"held the interpreter for {longest:.3f} s, and the limit on this machine is {limit:.3f} s"
 
 
 def longest_hold(work: Callable[[], object], enough: float = LONGEST, runs: int = 10) -> float:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 import random
-import time
 
 import attrs
 import pytest
@@ -15,6 +14,7 @@ from tests.campaigns import share
 from tests.histories.checker import check, check_key, smallest
 from tests.histories.history import OPEN, History, Operation, load
 from tests.histories.models import REFUSED, AppendList, Register
+from tests.speed import at_most
 
 
 def op(action, argument, result, called, returned, process="c"):
@@ -235,10 +235,9 @@ def executed(seed, count, clients, unknown=0.1):
 @pytest.mark.parametrize("seed", range(5))
 def test_long_histories_with_open_operations_are_decided(seed):
     operations = executed(seed, 1500, 8)
-    began = time.process_time()
-    verdict = check_key(operations, Register)
+    with at_most(20):
+        verdict = check_key(operations, Register)
     assert verdict.linearizable is True
-    assert time.process_time() - began < 20.0
 
 
 @pytest.mark.parametrize("seed", range(5))

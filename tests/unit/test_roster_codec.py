@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import json
-import time
 
 import pytest
 from hypothesis import given
@@ -23,6 +22,7 @@ from coterie.proto.roster import (
     encode_command,
     encode_document,
 )
+from tests.speed import at_most
 
 # Written by Go 1.26's encoding/json from struct{Op string; Payload []byte} and the member's struct.
 ODD = RosterRow("n<1>\u2028é\b\f\x00\x7f/", "a:1", {"b": "&", "a": '"\\', "é": "x"})
@@ -140,10 +140,8 @@ def test_unknown_operation_raises_unknown_op(op: str) -> None:
 
 
 def test_unterminated_quotes_take_linear_time() -> None:
-    begun = time.monotonic()
-    with pytest.raises(WireError):
+    with at_most(2), pytest.raises(WireError):
         decode_command(b'{"' + b'\\"' * 32_000)
-    assert time.monotonic() - begun < 2.0
 
 
 @pytest.mark.parametrize(

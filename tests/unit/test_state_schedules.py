@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
@@ -14,6 +13,7 @@ from hypothesis import strategies as st
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.state.schedules import ALWAYS, cron, every, parse
+from tests.speed import at_most
 
 HOUR, DAY = 3_600_000, 86_400_000
 HELSINKI, PACIFIC = "Europe/Helsinki", "US/Pacific"
@@ -122,9 +122,8 @@ def test_the_latest_due_time_of_a_rare_schedule() -> None:
 def test_the_latest_of_many_due_times_is_found_fast() -> None:
     """Nodes look for it at each change of the job, and meanwhile answer nobody else."""
     schedule = parse(cron("* * * 1 *"))
-    began = time.process_time()
-    assert schedule.latest(ms("2026-12-10"), 0) == ms("2026-01-31 23:59")
-    assert time.process_time() - began < 0.5
+    with at_most(0.5):
+        assert schedule.latest(ms("2026-12-10"), 0) == ms("2026-01-31 23:59")
 
 
 def test_text_of_a_schedule() -> None:

@@ -36,7 +36,7 @@ from coterie.proto.raft_stream import RequestDecoder, ResponseDecoder
 from coterie.proto.record_batch import decode_timed, encode_batch, encode_entry
 from coterie.proto.untrusted import dump_json, parse_protobuf
 from coterie.transport.grpc_server import Refused
-from tests.holds import LISTS, LONGEST, array, in_append, lists_in_lists, longest_hold
+from tests.holds import LISTS, array, check_holds, in_append, lists_in_lists
 from tests.wire.go_gossip import compressed_stream, encode_compressed
 
 MIB = 1 << 20
@@ -220,7 +220,7 @@ def test_hostile_input_is_refused_before_it_blocks_the_interpreter(name):
         with contextlib.suppress(WireError, InvalidRequest, Refused):
             read()
 
-    assert longest_hold(refused) < LONGEST
+    check_holds(refused)
 
 
 PAYLOAD = bytes(range(256)) * (16 * MIB // 256)
@@ -244,7 +244,7 @@ def test_payload_of_16_mib_is_read_in_slices(by, broken):
     read = by(json.dumps({"topic": "größe", "data": broken(TEXT)}).encode())
     found = read()
     assert (found.topic, found.data) == ("größe", PAYLOAD)
-    assert longest_hold(read) < LONGEST
+    check_holds(read)
 
 
 @pytest.mark.parametrize("size", [0, 1, 200_000, 16 * MIB])
@@ -259,7 +259,7 @@ def test_response_is_written_in_slices(size):
         document = json.loads(write())
         assert base64.b64decode(document.pop(name)) == data
         assert document == ({"index": 7} if name == "result" else {})
-        assert longest_hold(write) < LONGEST
+        check_holds(write)
 
 
 def test_escaped_slash_is_accepted():
@@ -308,7 +308,7 @@ def test_largest_requests_of_a_leader_are_read_in_slices(entries):
     read = by_raft(encode_request(AppendRequest(HEADER, 1, 0, 0, 0, tuple(entries))))
     (found,) = read()
     assert found.entries == tuple(entries)
-    assert longest_hold(read) < LONGEST
+    check_holds(read)
 
 
 @pytest.mark.parametrize(
@@ -327,7 +327,7 @@ def test_large_batches_are_read_in_slices(records):
     assert decode_forward(encode_forward(batch.data, False, 1, 1.0)).batch == batch
     assert decode_timed(encode_entry([batch.data]))[1] == [batch]
     assert decode_timed(encode_entry([batch.data] * 2))[1] == [batch] * 2
-    assert longest_hold(by_log(batch.data)) < LONGEST
+    check_holds(by_log(batch.data))
 
 
 def test_limits_for_new_records_do_not_apply_to_the_log():

@@ -18,24 +18,25 @@ from coterie.proto.gossip_stream import StreamDecoder, encode_stream
 from coterie.proto.raft_codec import MAX_ENTRIES, decode_configuration
 from coterie.proto.raft_messages import AppendRequest
 from coterie.proto.raft_stream import RequestDecoder, ResponseDecoder
+from tests.speed import at_most, scaled
 from tests.wire.go_gossip import compressed_stream, encode_compressed
 
 MIB = 1 << 20
 
 
 class Cost:
-    """Measures the time and peak memory of a block.
+    """Measures the processor time and peak memory of a block.
 
     tracemalloc sees Python objects and the lists of msgpack.
     """
 
     def __enter__(self):
         tracemalloc.start()
-        self._started = time.perf_counter()
+        self._started = time.thread_time()
         return self
 
     def __exit__(self, *_):
-        self.seconds = time.perf_counter() - self._started
+        self.seconds = time.thread_time() - self._started
         self.peak = tracemalloc.get_traced_memory()[1]
         tracemalloc.stop()
 
@@ -63,7 +64,7 @@ def test_hostile_raft_request_uses_little_memory_and_time(name):
     with Cost() as cost:
         raft_refuses(BOMBS[name])
     assert cost.peak < 16 * MIB
-    assert cost.seconds < 5
+    assert cost.seconds < scaled(5)
 
 
 @pytest.mark.parametrize("key", [b"Entries", b"Unknown", b"Addr"])
@@ -90,10 +91,9 @@ def test_message_of_exactly_the_maximal_size_is_read():
 def test_message_fed_byte_by_byte_takes_linear_time():
     message = b"\x00" + pack({"Entries": [{"Data": bytes(100), "Index": i} for i in range(600)]})
     decoder = RequestDecoder()
-    started = time.perf_counter()
-    found = [item for byte in message for item in decoder.feed(bytes((byte,)))]
+    with at_most(10):  # a decoder that restarts at each byte takes minutes
+        found = [item for byte in message for item in decoder.feed(bytes((byte,)))]
     assert len(found) == 1
-    assert time.perf_counter() - started < 10  # a decoder that restarts at each byte takes minutes
 
 
 def test_endless_response_is_refused():
@@ -122,7 +122,7 @@ def test_packet_may_expand_to_the_size_of_a_datagram():
                 with pytest.raises(WireError, match="expands to more than"):
                     decode_packet(packet)
         assert cost.peak < 48 * MIB
-        assert cost.seconds < 10
+        assert cost.seconds < scaled(10)
 
 
 def test_nested_compressed_messages_share_one_limit():

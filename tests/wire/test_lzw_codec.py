@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-import time
 
 import pytest
 from hypothesis import given, settings
@@ -11,6 +10,7 @@ from hypothesis import strategies as st
 
 from coterie.proto.errors import WireError
 from coterie.proto.lzw import decompress
+from tests.speed import at_most
 from tests.wire.go_gossip import compress
 
 
@@ -68,7 +68,5 @@ def test_limit_is_exact():
 
 def test_data_that_expands_too_much_is_refused_quickly():
     bomb = compress(bytes(8 << 20))
-    started = time.perf_counter()
-    with pytest.raises(WireError, match="more than"):
+    with at_most(5), pytest.raises(WireError, match="more than"):
         decompress(bomb, (8 << 20) - 1)
-    assert time.perf_counter() - started < 5
