@@ -6,13 +6,16 @@ SEEDS ?= 2000
 ROUNDS ?= 100
 # The files that have tests with the marker `alone`, so that their run need not import all others.
 ALONE = $(sort $(shell grep -rl --include='test_*.py' 'mark\.alone' tests))
+# The slow tests that CI runs: upgrades, faults on real processes, and Go peers. The slowest come first.
+INTEGRATION := tests/chaos/test_upgrade.py tests/chaos/test_rounds.py tests/interop
 
 .DEFAULT_GOAL := help
-.PHONY: help install test lint types contracts bytecode checks alone parallel unit long sim chaos stress failover calm endurance bench demo package docs reference screenshots proto clean
+.PHONY: help install test lint types contracts bytecode checks alone parallel unit peers integration long sim chaos stress failover calm endurance bench demo wheel package docs reference screenshots proto clean
 
 help:
 	@echo "make test       linter, type checker, import contracts and tests (creates the environment first)"
-	@echo "make long       the slow tests"
+	@echo "make integration  rolling upgrades, a few rounds of faults, and clusters with Go peers"
+	@echo "make long       all other slow tests"
 	@echo "make demo       three processes survive the loss of their leader"
 	@echo "make bench      benchmarks, beside similar systems"
 	@echo "make sim        deterministic simulation of clusters with faults (SEEDS=2000)"
@@ -67,8 +70,16 @@ test: install
 	@$(MAKE) --no-print-directory -j 2 checks alone
 	@$(MAKE) --no-print-directory parallel
 
+# The tests build the Go peers themselves. This target only does it ahead of time.
+peers:
+	cd tests/interop/go && CGO_ENABLED=0 GOWORK=off go build ./... && CGO_ENABLED=0 GOWORK=off go build -modfile=raft_1_6.mod -o /dev/null ./quorum
+
+# These tests mostly wait for elections and timeouts.
+integration: install
+	$(BIN)/python -m pytest -n 4 --dist load --maxschedchunk 1 --durations 5 -m long $(INTEGRATION)
+
 long: install
-	$(BIN)/python -m pytest -n 2 --dist loadfile -m "(long or campaign or hypothesis) and not alone"
+	$(BIN)/python -m pytest -n 2 --dist loadfile -m "(long or campaign or hypothesis) and not alone" $(INTEGRATION:%=--ignore=%)
 	$(BIN)/python -m pytest -m "long and alone" $(ALONE)
 
 sim: install
@@ -95,13 +106,15 @@ bench: install
 demo: install
 	$(BIN)/python -m examples.demo
 
-# The demo runs in another directory, so that it imports the wheel and not the clone.
-package: install
+wheel: install
 	rm -rf build/dist build/trial
 	$(BIN)/python -m build --quiet --outdir build/dist
 	$(BIN)/twine check --strict build/dist/*
 	$(PYTHON) -m venv build/trial
 	build/trial/bin/python -m pip install --quiet --disable-pip-version-check build/dist/*.whl
+
+# The demo runs in another directory, so that it imports the wheel and not the clone.
+package: wheel
 	cp -R examples build/trial/
 	cd build/trial && bin/python -m examples.demo --isolation process
 
