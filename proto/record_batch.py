@@ -3,7 +3,7 @@
 A Raft entry contains all records that were published together, as msgpack with one batch for each topic:
 
     entry  = [1, batch...]                      1 is the version of the format
-           | [2, log time, batch...]            log time: milliseconds, see `actors/replication/state_machine.py`
+           | [2, log time, batch...]            log time: milliseconds, see `actors/replication/message_ids.py`
            | [4, log time | nil, batch...]      with commands for the shared state, which earlier versions would give to the application
     batch  = [topic, time, [record...]]         time: milliseconds since the epoch when the batch was created
     record = data | [data, message id | nil, headers | nil]

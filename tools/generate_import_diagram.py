@@ -34,12 +34,13 @@ def part_of(module: str, packages: frozenset[str]) -> str:
         return "coterie/cli" if path[0] == "cli" else "coterie"
     if f"coterie.actors.{path[1]}" in packages:
         return f"actors/{path[1]}"
-    return "actors/supervisor.py" if path[1] == "supervisor" else SHARED
+    return f"actors/{path[1]}.py" if path[1] in ("supervisor", "errors") else SHARED
 
 
 def imports() -> dict[str, set[str]]:
     """Return {box: the boxes that it imports}. Imports for type checkers alone don't count."""
     graph = grimp.build_graph("coterie", exclude_type_checking_imports=True, cache_dir=None)
+    graph.remove_import(importer="coterie.actors.service.functions", imported="coterie.jobs")  # loaded at the first job
     packages = frozenset(module for module in graph.modules if graph.find_children(module))
     found: dict[str, set[str]] = {part_of(module, packages): set() for module in sorted(graph.modules)}
     for module in graph.modules:

@@ -109,7 +109,7 @@ class KnownMessageId(NamedTuple):
 
 
 class IdBlock(NamedTuple):
-    """Message ids of format 2 (see `state_machine.MessageIds`).
+    """Message ids of format 2 (see `replication.message_ids.MessageIds`).
 
     Attributes:
         generation: The number of the generation. All its ids are forgotten together.

@@ -30,12 +30,12 @@ from coterie.actors.buffer.contract import (
     TopicState,
 )
 from coterie.actors.buffer.format import ID_BYTES
+from coterie.actors.buffer.messages import MakeSafe, Restore, RestoreRoster
+from coterie.actors.buffer.recovery import next_seq_at, reached
 from coterie.actors.disk.data_dir import room_in
 from coterie.actors.disk.lmdb_env import Damaged
 from coterie.actors.errors import CoterieError, InvalidRequest, Overloaded, StorageError
 from coterie.actors.raft.messages import Committed, InstallRoster, InstallSnapshot, Snapshot
-from coterie.actors.replication.messages import MakeSafe, Restore, RestoreRoster
-from coterie.actors.replication.state_machine import next_seq_at, reached
 from coterie.actors.runtime import LightFuture, Ref
 from coterie.proto import snapshot
 from coterie.proto.command import CHANNELS, COMMANDS_TOPIC, STATE_TOPIC

@@ -31,11 +31,8 @@ from coterie.actors.buffer.contract import (
     level,
 )
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
-from coterie.actors.buffer.snapshots import Content, check, restore, restore_arriving, restore_roster
-from coterie.actors.disk.data_dir import least_free
-from coterie.actors.errors import DiskFull, InvalidRequest
-from coterie.actors.messages import Retention
-from coterie.actors.replication.messages import (
+from coterie.actors.buffer.messages import (
+    Changes,
     CommandsDone,
     CursorsMoved,
     HandlerPresent,
@@ -45,8 +42,12 @@ from coterie.actors.replication.messages import (
     RestoreRoster,
     Stored,
 )
-from coterie.actors.replication.metrics import ReplicationMetrics
-from coterie.actors.replication.state_machine import Changes, reached
+from coterie.actors.buffer.metrics import BufferMetrics
+from coterie.actors.buffer.recovery import reached
+from coterie.actors.buffer.snapshots import Content, check, restore, restore_arriving, restore_roster
+from coterie.actors.disk.data_dir import least_free
+from coterie.actors.errors import DiskFull, InvalidRequest
+from coterie.actors.messages import Retention
 from coterie.actors.runtime import Actor, Crash
 from coterie.proto.command import CHANNELS, STATE_TOPIC
 from coterie.proto.errors import WireError
@@ -116,7 +117,7 @@ class BufferWriter(Actor[BufferWriterMessage]):
         retention: RetentionPolicy | None = None,
         lacks_room: Callable[[], bool] = lambda: False,
         wall: Callable[[], float] = time.time,
-        metrics: ReplicationMetrics | None = None,
+        metrics: BufferMetrics | None = None,
         on_crash: Callable[[Crash], None] | None = None,
     ) -> None:
         super().__init__(node, on_crash)
@@ -126,7 +127,7 @@ class BufferWriter(Actor[BufferWriterMessage]):
         self._pass_at: float | None = self._rest_until  # when the next pass begins or the present one continues
         self._pass_after: str | None = None  # the last topic that the pass has checked. None: no pass is under way
         self._pass_size, self._pass_took = UNBOUNDED, 0.0
-        self._metrics = metrics or ReplicationMetrics()
+        self._metrics = metrics or BufferMetrics()
         had_handler = any(topic.cursor > 1 for name, topic in state.topics.items() if name != STATE_TOPIC)
         # Monotonic time until which unhandled records are kept. math.inf while a handler is registered.
         self._handler_until = time.monotonic() + HANDLER_PATIENCE if had_handler else 0.0

@@ -21,6 +21,7 @@ import attrs
 import pykka
 
 from coterie.actors.buffer.contract import BufferState, Gap, ReplicationBuffer
+from coterie.actors.buffer.messages import CursorsMoved, HandlerPresent, NewBatch, Stored
 from coterie.actors.delivery.ack_sender import AckSender, SendAcks
 from coterie.actors.delivery.dead_letters import Letters, read_letter
 from coterie.actors.delivery.topic_queue import TopicQueue
@@ -30,16 +31,12 @@ from coterie.actors.messages import Publish, ReplicationGap
 from coterie.actors.replication.messages import (
     MOST_TROUBLES,
     AcksArrived,
-    CursorsMoved,
     DeliveryView,
     GetDeliveryView,
-    HandlerPresent,
     HandlerTrouble,
-    NewBatch,
     NewBatches,
     Recalled,
     Restored,
-    Stored,
     Topology,
 )
 from coterie.actors.replication.metrics import ReplicationMetrics

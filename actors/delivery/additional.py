@@ -14,12 +14,12 @@ from typing import Any, Protocol
 import attrs
 
 from coterie.actors.buffer.contract import BufferState, ReplicationBuffer
+from coterie.actors.buffer.messages import CursorsMoved, HandlerPresent
 from coterie.actors.delivery.actor import Delivery, DeliverySettings, Followed, FollowRecords, OldRecords, OthersAcknowledged
 from coterie.actors.delivery.topic_queue import TopicQueue
 from coterie.actors.errors import StorageError
 from coterie.actors.handler import ALL_TOPICS, OF_PROCESS, BeginRecords
 from coterie.actors.messages import DeadLettered, Publish, RegisterHandler
-from coterie.actors.replication.messages import CursorsMoved, HandlerPresent
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.runtime import Crash, LightFuture, Ref
 

@@ -16,11 +16,11 @@ from typing import Any, ClassVar, Final
 import attrs
 
 from coterie.actors.buffer.contract import Gap, ReplicationBuffer
+from coterie.actors.buffer.messages import NewBatch
 from coterie.actors.delivery.topic_queue import TopicQueue, decode_stored
 from coterie.actors.errors import InvalidRequest, NoQuorum, describe
 from coterie.actors.handler import FOR_HANDLER, REQUEUED
 from coterie.actors.messages import DeadLetter, DeadLettered, DeadLetters, Failing, LetterPage, Publish, Requeue
-from coterie.actors.replication.messages import NewBatch
 from coterie.actors.replication.publish_queue import check_timeout, check_topic
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, WhenDone
 from coterie.actors.runtime.durations import brief_duration

@@ -18,8 +18,8 @@ from typing import Final
 import attrs
 
 from coterie.actors.buffer.contract import ReplicationBuffer, StoredBatch
+from coterie.actors.buffer.messages import NewBatch
 from coterie.actors.errors import StorageError
-from coterie.actors.replication.messages import NewBatch
 from coterie.actors.runtime import LightFuture
 from coterie.proto.errors import WireError
 from coterie.proto.record_batch import Batch, Record, decode_batch

@@ -37,7 +37,7 @@ from coterie.actors.buffer.lmdb_buffer import STATES
 from coterie.actors.disk.lmdb_env import META
 from coterie.actors.disk.lmdb_view import LmdbView
 from coterie.actors.maintenance.findings import Reporter
-from coterie.actors.replication.state_machine import DEDUPE_WINDOW
+from coterie.actors.replication.message_ids import DEDUPE_WINDOW
 from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.command_state import CHUNKS, ROWS, decode_block, unpack_row
 from coterie.proto.errors import WireError

@@ -15,11 +15,12 @@ from typing import Final, NamedTuple
 import attrs
 
 from coterie.actors.buffer.contract import BufferState, Gap, ReplicationBuffer, StoredBatch
+from coterie.actors.buffer.messages import Stored
 from coterie.actors.errors import AlreadyMember, CoterieError, InvalidRequest, NotLeader, Overloaded, StorageError, Unreachable
 from coterie.actors.management.grpc_api import RequestCodec, is_forwarded, refuse_errors
 from coterie.actors.management.node_api import Refusal, refuse
 from coterie.actors.management.requests import check_id, check_topic
-from coterie.actors.replication.messages import Stored, Topology
+from coterie.actors.replication.messages import Topology
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.proto.command import STATE_TOPIC
 from coterie.proto.errors import WireError

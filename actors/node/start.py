@@ -337,6 +337,10 @@ class Components:
         """Pass on the leader that a go-cluster node has reported. Thread-safe."""
         self._supervisor.send(LeaderReported(term, leader))
 
+    def reads_log(self, node: str) -> bool:
+        """Return False if `node` has reported that it cannot read all of the log."""
+        return self.replication.reads_log(node)
+
     def set_topology(self, topology: Topology) -> None:
         self.peers.topology = topology
         self.health.topology(bool(topology.leader_id), topology.leads)

@@ -9,18 +9,19 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, Protocol
 
 import attrs
 
 from coterie.actors.config import Config
+from coterie.actors.disk.data_dir import DataDir
 from coterie.actors.errors import AlreadyMember, CoterieError, StorageError
+from coterie.actors.management.client import NodeClient
 from coterie.actors.membership.discovery import has_seeds
 from coterie.actors.membership.messages import Member, MembershipView
 from coterie.actors.messages import ClusterStatus
-from coterie.actors.node.start import Components
 from coterie.actors.quorum.founding import FirstNode, Founding
-from coterie.actors.quorum.identities import Identities, cluster_ids, formed_alone, may_follow, strangers, two_clusters
+from coterie.actors.quorum.identities import Identities, QuorumFile, cluster_ids, formed_alone, may_follow, strangers, two_clusters
 from coterie.actors.quorum.topology import (
     LIVE,
     META_CLUSTER,
@@ -36,8 +37,17 @@ from coterie.actors.quorum.topology import (
     leader_by_gossip,
 )
 from coterie.actors.raft.log import FORCED_TERMS
-from coterie.actors.raft.messages import Bootstrap, ChangeQuorum, FoundingAgreed, GetRaftView, PeersElsewhere, RaftView, ServerView
-from coterie.actors.runtime import LightFuture, WhenDone
+from coterie.actors.raft.messages import (
+    Bootstrap,
+    ChangeQuorum,
+    FoundingAgreed,
+    GetRaftView,
+    PeersElsewhere,
+    RaftMessage,
+    RaftView,
+    ServerView,
+)
+from coterie.actors.runtime import LightFuture, Ref, WhenDone
 
 SMALL_LAG: Final = 64  # entries that a learner may lack and still count as caught up
 STEADY: Final = 2.0  # seconds for which a learner must have kept up
@@ -199,6 +209,20 @@ def wanted_voters(available: int, most: int) -> int:
     return possible - (1 - possible % 2)
 
 
+class QuorumComponents(Protocol):
+    """The components of a node that `QuorumManager` uses."""
+
+    config: Config
+    addresses: dict[str, str]
+    directory: DataDir | None
+    quorum_file: QuorumFile
+    raft: Ref[RaftMessage]
+    client: NodeClient
+
+    def reads_log(self, node: str) -> bool:
+        """Return False if `node` has reported that it cannot read all of the log."""
+
+
 class QuorumManager:
     """Changes the quorum and forms clusters. Runs in the supervisor's thread.
 
@@ -211,7 +235,7 @@ class QuorumManager:
 
     def __init__(
         self,
-        components: Components,
+        components: QuorumComponents,
         observed: Observed,
         notes: dict[str, str],
         when_done: WhenDone,
@@ -396,7 +420,7 @@ class QuorumManager:
                 self._log.warning("could not change the quorum (%s %s): %s", step.kind, step.id, asked.error)
             self._policy.done(step, asked.error is not None, now)
 
-        if step.kind in ("learn", "promote") and not self._components.replication.reads_log(step.id):
+        if step.kind in ("learn", "promote") and not self._components.reads_log(step.id):
             self._log.warning("%s can't join the quorum: its version of coterie can't read the log; upgrade it", step.id)
             self._policy.done(step, True, now)
             return

@@ -14,7 +14,8 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, ClassVar, Final
 
 from coterie.actors.buffer.contract import BufferState, Gap, ReplicationBuffer, StoredBatch
-from coterie.actors.replication.messages import LinkClosed, Stored, StreamedBatches, Topology
+from coterie.actors.buffer.messages import Stored
+from coterie.actors.replication.messages import LinkClosed, StreamedBatches, Topology
 from coterie.actors.runtime import Actor, Crash
 from coterie.proto.command import STATE_TOPIC
 

@@ -3,36 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Hashable, Sequence
-from typing import IO, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import attrs
 
-from coterie.actors.buffer.contract import NewState, StoredBatch
+from coterie.actors.buffer.contract import StoredBatch
+from coterie.actors.buffer.messages import CommandsDone as CommandsDone
+from coterie.actors.buffer.messages import CursorsMoved as CursorsMoved
+from coterie.actors.buffer.messages import HandlerPresent as HandlerPresent
+from coterie.actors.buffer.messages import KeepState as KeepState
+from coterie.actors.buffer.messages import MakeSafe as MakeSafe
+from coterie.actors.buffer.messages import NewBatch as NewBatch
+from coterie.actors.buffer.messages import Restore as Restore
+from coterie.actors.buffer.messages import RestoreRoster as RestoreRoster
+from coterie.actors.buffer.messages import Stored as Stored
 from coterie.actors.messages import Failing, Publish, RosterMember, TopicStatus
 from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.record_batch import Record
-
-
-class NewBatch(NamedTuple):
-    """A committed batch, whose records begin at `first_seq`.
-
-    Attributes:
-        time: When the leader created the batch, in seconds since the epoch.
-        size: The stored bytes.
-        trace: The context of its trace, None if it is not traced.
-    """
-
-    topic: str
-    first_seq: int
-    index: int  # type: ignore[assignment]  # the Raft index; tuple.index() is never wanted here
-    time: float
-    records: list[Record]
-    size: int
-    trace: Any = None
-
-    @property
-    def last_seq(self) -> int:
-        return self.first_seq + len(self.records) - 1
 
 
 class NewBatches:
@@ -42,73 +29,6 @@ class NewBatches:
 
     def __init__(self, batches: list[NewBatch]) -> None:
         self.batches = batches
-
-
-class MakeSafe:
-    """Ask the buffer writer to write and sync its data.
-
-    Returns the last applied log entry that would survive a power failure.
-    """
-
-    __slots__ = ()
-
-
-class Restore:
-    """Ask the buffer writer to replace the buffer with the snapshot in `content`.
-
-    The snapshot must end with the entry `applied` (index, term).
-
-    Returns:
-        The `snapshots.Content`.
-
-    Raises:
-        InvalidRequest: The snapshot is invalid. The buffer is unchanged, unless `content` is not seekable (see `restore_arriving`).
-        StorageError: The disk failed, or the snapshot contradicts the records in the buffer.
-    """
-
-    __slots__ = ("applied", "content", "mark")
-
-    def __init__(self, content: IO[bytes], applied: tuple[int, int], mark: bytes) -> None:
-        self.content, self.applied, self.mark = content, applied, mark
-
-
-class RestoreRoster:
-    """Ask the buffer writer to replace only the roster with `document`.
-
-    `document` is the snapshot of a go-cluster node, and ends with the entry `applied` (index, term). Returns and raises the same as
-    `Restore`.
-    """
-
-    __slots__ = ("applied", "document", "mark")
-
-    def __init__(self, document: bytes, applied: tuple[int, int], mark: bytes) -> None:
-        self.document, self.applied, self.mark = document, applied, mark
-
-
-class KeepState:
-    """Ask the buffer writer to replace a channel's handler state. Returns True."""
-
-    __slots__ = ("channel", "new")
-
-    def __init__(self, new: NewState, channel: str = COMMANDS_TOPIC) -> None:
-        self.new, self.channel = new, channel
-
-
-class CommandsDone:
-    """From `Commands` to the buffer writer: the progress of the handler.
-
-    Attributes:
-        channel: The topic of the commands.
-        cursor: The next command for the handler.
-        hold: The first command that must be kept. None: only the retention limits apply.
-        rows: Changed rows of the sessions, by index. None means that the row is removed.
-        anew: Remove all earlier rows first.
-    """
-
-    __slots__ = ("anew", "channel", "cursor", "hold", "rows")
-
-    def __init__(self, channel: str, cursor: int, hold: int | None, rows: dict[int, bytes | None], anew: bool) -> None:
-        self.channel, self.cursor, self.hold, self.rows, self.anew = channel, cursor, hold, rows, anew
 
 
 class Restored:
@@ -125,18 +45,6 @@ class Restored:
         self.next_seqs, self.unknown = next_seqs, unknown
 
 
-class CursorsMoved:
-    """From delivery to the buffer writer: the next seq to deliver, by topic.
-
-    `handler` is the name of the handler, "" for the main one.
-    """
-
-    __slots__ = ("cursors", "handler")
-
-    def __init__(self, cursors: dict[str, int], handler: str = "") -> None:
-        self.cursors, self.handler = cursors, handler
-
-
 class Recalled:
     """The next record of this node's handler by topic, as other nodes store it.
 
@@ -147,36 +55,6 @@ class Recalled:
 
     def __init__(self, cursors: dict[str, int] | None) -> None:
         self.cursors = cursors
-
-
-class HandlerPresent:
-    """From delivery to the buffer writer: whether a handler is registered.
-
-    If so, the buffer writer keeps the records that the handler has not handled.
-
-    Attributes:
-        handler: Name of the handler. "" for the main one.
-        topics: The pattern of its topics.
-    """
-
-    __slots__ = ("handler", "present", "topics")
-
-    def __init__(self, present: bool, handler: str = "", topics: str = "*") -> None:
-        self.present, self.handler, self.topics = present, handler, topics
-
-
-class Stored:
-    """From the buffer writer: a transaction is committed.
-
-    Attributes:
-        topics: {changed topic: (first retained seq, next seq)}.
-        size, batches: The number of bytes and batches written.
-    """
-
-    __slots__ = ("applied", "batches", "size", "topics")
-
-    def __init__(self, applied: int, topics: dict[str, tuple[int, int]], size: int, batches: int = 0) -> None:
-        self.applied, self.topics, self.size, self.batches = applied, topics, size, batches
 
 
 class AcksArrived:

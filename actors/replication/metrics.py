@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from coterie.actors.buffer.metrics import BufferMetrics
 
-class ReplicationMetrics:
+
+class ReplicationMetrics(BufferMetrics):
     """Ignores all values. A subclass overrides the methods that it exports.
 
     Several threads call the methods, at most once per batch. They must not block or raise.
@@ -40,9 +42,6 @@ class ReplicationMetrics:
     def dead_letter(self, topic: str) -> None:
         """A record of `topic` became a dead letter."""
 
-    def undelivered(self, topic: str, n: int) -> None:
-        """`n` unhandled records were removed, because the disk was full."""
-
     def subscribers(self, n: int) -> None:
         """The number of other members that report to this leader. 0 on other nodes."""
 
@@ -70,6 +69,3 @@ class ReplicationMetrics:
 
     def commit_seconds(self, seconds: float, n: int) -> None:
         """A batch of `n` records of this node took `seconds` from packing to commit."""
-
-    def buffer_write_seconds(self, seconds: float, n: int) -> None:
-        """A buffer transaction with `n` batches took `seconds`."""

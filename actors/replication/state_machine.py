@@ -8,17 +8,27 @@ record batch.
 from __future__ import annotations
 
 import contextlib
-import struct
-from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from hashlib import blake2b
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 import attrs
 
-from coterie.actors.buffer.contract import BufferState, BufferWrite, IdBlock, KnownMessageId, ReplicationBuffer, StoredBatch, TopicState
-from coterie.actors.errors import CoterieError, InvalidRequest, NoQuorum, Overloaded, StorageError
-from coterie.actors.replication.messages import NewBatch, Topology
+from coterie.actors.buffer.contract import BufferState, BufferWrite, IdBlock, KnownMessageId, ReplicationBuffer, StoredBatch
+from coterie.actors.buffer.messages import Changes as Changes
+from coterie.actors.buffer.messages import NewBatch
+from coterie.actors.buffer.recovery import reached
+from coterie.actors.errors import CoterieError, InvalidRequest, NoQuorum, StorageError
+from coterie.actors.replication.entries import EntryReader as EntryReader
+from coterie.actors.replication.message_ids import (
+    DEDUPE_WINDOW,
+    LogClock,
+    MessageIds,
+    dedupe_key,
+    digest_of,
+)
+from coterie.actors.replication.message_ids import MIN_REMEMBERED_MS as MIN_REMEMBERED_MS
+from coterie.actors.replication.messages import Topology
+from coterie.actors.replication.roster import Roster
 from coterie.proto.command import STATE_TOPIC
 from coterie.proto.errors import WireError
 from coterie.proto.forwarding import Duplicates
@@ -30,17 +40,11 @@ from coterie.proto.record_batch import (
     TOPICS,
     Batch,
     Record,
-    UnknownFormat,
-    decode_batch,
-    decode_timed,
     encode_batch,
     kind_of,
 )
-from coterie.proto.roster import RosterCommand, RosterRow, UnknownOp, decode_command, decode_document, encode_document, in_order
-from coterie.proto.topic_command import Rule, TopicCommand, decode_rules, decode_topics, encode_rules
-from coterie.transport.logs import Log
-
-DEDUPE_WINDOW: Final = 65_536  # message ids that format 1 remembers
+from coterie.proto.roster import RosterCommand, decode_command
+from coterie.proto.topic_command import Rule, TopicCommand, decode_rules, encode_rules
 
 
 class Placed(NamedTuple):
@@ -54,98 +58,6 @@ class Placed(NamedTuple):
 
     first_seq: int
     duplicates: Duplicates | None
-
-
-class Changes:
-    """What some log entries have changed, for the buffer writer and for delivery.
-
-    Attributes:
-        applied: The (index, term) of the last of these entries. None for batches from a leader's stream.
-        batches: Batches to store, in order.
-        fresh: The same batches, decoded for delivery.
-        next_seqs: The next sequence number of each changed topic.
-        ids: Message ids of format 1 in order: (key, KnownMessageId) if they are new, (key, None) if they are forgotten.
-        id_blocks, first_generation: Changed message ids of format 2. See `BufferWrite`.
-        roster, retention: The new document. None if it has not changed.
-        deleted: {topic: seq}: the records of the topic below this sequence number are deleted.
-    """
-
-    __slots__ = ("applied", "batches", "deleted", "first_generation", "fresh", "id_blocks", "ids", "next_seqs", "retention", "roster")
-
-    def __init__(self, batches: list[StoredBatch] | None = None, fresh: list[NewBatch] | None = None) -> None:
-        self.applied: tuple[int, int] | None = None
-        self.batches, self.fresh = batches or [], fresh or []
-        self.next_seqs: dict[str, int] = {}
-        self.ids: list[tuple[bytes, KnownMessageId | None]] = []
-        self.id_blocks: list[IdBlock] = []
-        self.first_generation = 0
-        self.roster: bytes | None = None
-        self.retention: bytes | None = None
-        self.deleted: dict[str, int] = {}
-
-
-def dedupe_key(topic: str, message_id: str) -> bytes:
-    """Return the key of a message id: the topic's length, the topic, and the id.
-
-    Different pairs have different keys.
-    """
-    name = topic.encode()
-    return bytes((len(name),)) + name + message_id.encode()
-
-
-class Roster:
-    """The cluster's members, as the log's AddNode and RemoveNode entries define them.
-
-    The leader proposes these entries (`gocluster/quorum`).
-
-    Args:
-        document: The stored document. None if there is none, as in the data directories of early versions.
-
-    Raises:
-        WireError: The document is not valid.
-    """
-
-    __slots__ = ("_changed", "_rows")
-
-    def __init__(self, document: bytes | None = None) -> None:
-        self._rows: dict[str, RosterRow] = {}
-        self.become(document)
-
-    def become(self, document: bytes | None) -> None:
-        """Replace the content with `document`. On WireError, nothing has changed."""
-        rows = {row.id: row for row in decode_document(document)} if document is not None else {}
-        self._rows.clear()
-        self._rows.update(rows)
-        self._changed = document is None  # so that `take_changed` returns the document, and it is stored
-
-    @property
-    def rows(self) -> Mapping[str, RosterRow]:
-        """The rows by id."""
-        return self._rows
-
-    def sorted(self) -> list[RosterRow]:
-        """The rows in the order of the document."""
-        return in_order(self._rows.values())
-
-    def apply(self, command: RosterCommand) -> None:
-        row = command.row
-        before = self._rows.get(row.id)
-        if command.op == "add":
-            self._rows[row.id] = row
-            self._changed = self._changed or row != before
-        elif before is not None:
-            del self._rows[row.id]
-            self._changed = True
-
-    def document(self) -> bytes:
-        return encode_document(self._rows.values())
-
-    def take_changed(self) -> bytes | None:
-        """Return the document if it has changed since the last call."""
-        if not self._changed:
-            return None
-        self._changed = False
-        return self.document()
 
 
 def _rules(document: bytes | None) -> dict[str, Rule] | None:
@@ -339,244 +251,41 @@ class StateMachine:
             ids.append((oldest, None))
 
 
-# Message ids are remembered for at least this time, in milliseconds of log time, and at least this many of them.
-MIN_REMEMBERED_MS: Final = 60_000
-MIN_REMEMBERED_IDS: Final = 65_536
-MAX_REMEMBERED_IDS: Final = 1 << 23  # publishes with an id are refused above this number of remembered ids, which take about 320 MB
-GENERATIONS_PER_WINDOW: Final = 4  # each generation spans at least a quarter of MIN_REMEMBERED_MS and of MIN_REMEMBERED_IDS
-CHUNKS: Final = 1 << 14  # buckets in the hash table of a generation
-
-_ROW = struct.Struct(">16sQQ")  # digest of topic and id, seq, Raft index
-ROW_BYTES: Final = _ROW.size
-_PLACE = struct.Struct(">QQ")
+Past = Callable[[int], Iterable[Entry]]
 
 
-def digest_of(key: bytes) -> bytes:
-    """Return the digest of a `dedupe_key`."""
-    return blake2b(key, digest_size=16).digest()
-
-
-class _Generation:
-    """A group of message ids that are forgotten together.
-
-    Attributes:
-        since, until: The log time of the first and the last id.
-    """
-
-    __slots__ = ("chunks", "count", "number", "since", "until")
-
-    def __init__(self, number: int, since: int) -> None:
-        self.number, self.since, self.until = number, since, since
-        self.count = 0
-        self.chunks = [b""] * CHUNKS
-
-    def add(self, rows: bytes, until: int) -> None:
-        chunks = self.chunks
-        for at in range(0, len(rows), ROW_BYTES):
-            chunks[(rows[at] << 8 | rows[at + 1]) % CHUNKS] += rows[at : at + ROW_BYTES]
-        self.count += len(rows) // ROW_BYTES
-        self.until = until
-
-
-class MessageIds:
-    """Remembers the message ids of format 2.
-
-    It keeps each id for at least `MIN_REMEMBERED_MS` of log time, and keeps at least the last `MIN_REMEMBERED_IDS`.
+def recovered(buffer: ReplicationBuffer, past: Past = lambda index: ()) -> tuple[StateMachine, BufferState]:
+    """Return the state machine as of the buffer's last entry, and the buffer's state.
 
     Args:
-        blocks: The blocks that `remember` and `take_over` have returned, in order, without the forgotten generations.
+        past: Takes an index, and returns the entries of the log up to it.
+
+    Raises:
+        StorageError: The state cannot be derived from the retained records.
     """
-
-    min_ms, min_ids, max_ids = MIN_REMEMBERED_MS, MIN_REMEMBERED_IDS, MAX_REMEMBERED_IDS
-
-    def __init__(self, blocks: Iterable[IdBlock] = ()) -> None:
-        self._generations: deque[_Generation] = deque()
-        self.count = 0
-        for block in blocks:
-            if not self._generations or self._generations[-1].number != block.generation:
-                self._generations.append(_Generation(block.generation, block.since))
-            self._generations[-1].add(block.rows, block.until)
-            self.count += len(block.rows) // ROW_BYTES
-
-    @property
-    def time(self) -> int:
-        """The log time of the latest ids, 0 if there are none."""
-        return self._generations[-1].until if self._generations else 0
-
-    @property
-    def first_generation(self) -> int:
-        """The number of the oldest remembered generation, 0 if there is none."""
-        return self._generations[0].number if self._generations else 0
-
-    def check_room(self, spare: int = 0) -> None:
-        """Raise Overloaded if the limit of remembered ids is reached.
-
-        Args:
-            spare: Ids allowed beyond the limit, for publishes that another node has already accepted.
-        """
-        if self.count >= self.max_ids + spare:
-            raise Overloaded(
-                f"the node remembers {self.count} message ids of the last {self.min_ms // 1000} s, which is the limit: publish more slowly, or without message_id",
-                reason="too_many_message_ids",
-            )
-
-    def find(self, digest: bytes) -> tuple[int, int] | None:
-        """Return the (seq, Raft index) of the record with this id, or None if unknown."""
-        at = (digest[0] << 8 | digest[1]) % CHUNKS
-        for generation in reversed(self._generations):
-            chunk = generation.chunks[at]
-            found = chunk.find(digest)
-            while found > 0 and found % ROW_BYTES:
-                found = chunk.find(digest, found + 1)  # this match spans two fields, so continue the search
-            if found >= 0:
-                seq, index = _PLACE.unpack_from(chunk, found + 16)
-                return seq, index
-        return None
-
-    def remember(self, time: int, index: int, fresh: Iterable[tuple[bytes, int]]) -> IdBlock:
-        """Remember new ids from the entry `index`, and return the block to store.
-
-        Args:
-            fresh: At least one (digest, seq).
-        """
-        return self._add(time, b"".join([_ROW.pack(digest, seq, index) for digest, seq in fresh]))
-
-    def take_over(self, time: int, window: Iterable[tuple[bytes, tuple[int, int]]]) -> IdBlock:
-        """Remember the ids of format 1, and return the block to store.
-
-        Args:
-            window: At least one (key, (seq, Raft index)).
-        """
-        return self._add(time, b"".join([_ROW.pack(digest_of(key), *place) for key, place in window]))
-
-    def _add(self, time: int, rows: bytes) -> IdBlock:
-        generations = self._generations
-        time = max(time, self.time)
-        last = generations[-1] if generations else None
-        if last is None or (
-            time - last.since >= self.min_ms // GENERATIONS_PER_WINDOW and last.count >= self.min_ids // GENERATIONS_PER_WINDOW
-        ):
-            last = _Generation(last.number + 1 if last is not None else 1, time)
-            generations.append(last)
-        last.add(rows, time)
-        self.count += len(rows) // ROW_BYTES
-        while time - generations[0].until > self.min_ms and self.count - generations[0].count >= self.min_ids:
-            self.count -= generations.popleft().count
-        return IdBlock(last.number, time, time, rows)
+    state = buffer.load()
+    index, next_seqs = state.applied[0], reached(buffer, state)
+    roster = _roster(state, past)
+    if state.roster is None and index > 0:
+        # Store it now, since the log entries that it was made from may be compacted later.
+        buffer.write(BufferWrite(roster=roster.document()))
+    machine = StateMachine(next_seqs, state.applied, state.dedupe, roster=roster, id_blocks=state.id_blocks, retention=state.retention)
+    return machine, attrs.evolve(state, id_blocks=())  # the blocks may be large, and the caller keeps the state
 
 
-class LogClock:
-    """Calculates the log time on a leader, in milliseconds.
-
-    The log time continues from the latest time in the log, at the speed of this node's monotonic clock. So it never runs faster than real
-    time, even if the leader changes or wall clocks jump.
-    """
-
-    def __init__(self) -> None:
-        self._term, self._offset = -1, 0
-
-    def read(self, now: float, term: int, reached: int) -> int:
-        """Return the log time.
-
-        Args:
-            now: The monotonic time in seconds.
-            term: The term of this leadership.
-            reached: The log time of the last applied ids.
-        """
-        milliseconds = int(now * 1000)
-        if term != self._term or milliseconds + self._offset < reached:
-            self._term, self._offset = term, reached - milliseconds
-        return milliseconds + self._offset
-
-
-class EntryContent(NamedTuple):
-    """A decoded log entry: batches, a roster command, a topic command, or nothing."""
-
-    batches: list[Batch]
-    command: RosterCommand | None = None
-    log_time: int | None = None
-    topics: TopicCommand | None = None
-
-
-NOTHING: Final = EntryContent([])
-
-
-class EntryReader:
-    """Decodes log entries that other nodes proposed, and batches from a stream.
-
-    Skips invalid entries, and counts them with `count(reason, n)`. All nodes skip the same entries, since only the bytes of the entry
-    decide.
-    """
-
-    def __init__(self, count: Callable[[str, int], None], log: Log) -> None:
-        self._count, self._log = count, log
-
-    def read(self, entry: Entry) -> EntryContent:
-        """Return the content of an entry.
-
-        Raises:
-            StorageError: The entry has a later format. Newer nodes give its records sequence numbers, so this node must not skip it.
-        """
-        if entry.kind != COMMAND or not entry.data:
-            return NOTHING
-        kind = kind_of(entry.data)
-        try:
-            if kind == "batch":
-                log_time, batches = decode_timed(entry.data)
-                return EntryContent(batches, None, log_time)
-            if kind == "roster":
-                return EntryContent([], decode_command(entry.data))
-            if kind == "topics":
-                return EntryContent([], topics=decode_topics(entry.data))
-            self._count("entries_unknown", 1)
-        except UnknownFormat as error:
-            raise StorageError(f"entry {entry.index} of the log was written by a later version ({error}): upgrade this node") from None
-        except UnknownOp:
-            self._count("entries_unknown", 1)
-        except WireError as error:
-            self._count("entries_malformed", 1)
-            self._log.error("skipped entry %d of the log, as every node does, because it is not valid: %s", entry.index, error)
-        return NOTHING
-
-    def streamed(self, batches: list[StoredBatch], known: dict[str, int]) -> tuple[list[StoredBatch], list[NewBatch]]:
-        """Return the batches that this node lacks. Delivery reports gaps between them.
-
-        Args:
-            known: The next sequence number of each topic. This method updates the dict.
-
-        Returns:
-            The batches encoded for the buffer, and decoded for delivery.
-        """
-        stored, fresh = [], []
-        for batch in batches:
-            next_seq = known.get(batch.topic, 1)
-            if batch.first_seq + batch.count <= next_seq:
-                continue
-            opened = self._streamed(batch, next_seq)
-            if opened is None:
-                self._count("stream_malformed", 1)
-                continue
-            known[batch.topic] = batch.first_seq + batch.count
-            stored.append(batch)
-            fresh.append(NewBatch(batch.topic, batch.first_seq, batch.index, opened.time / 1000, opened.records, len(batch.data)))
-        return stored, fresh
-
-    def _streamed(self, batch: StoredBatch, next_seq: int) -> Batch | None:
-        try:
-            opened = decode_batch(batch.data)
-        except WireError as error:
-            self._log.warning(
-                "dropped an invalid batch from the leader's stream (topic %r, seq %d): %s", batch.topic, batch.first_seq, error
-            )
-            return None
-        if opened.topic != batch.topic or len(opened.records) != batch.count or batch.first_seq < next_seq:
-            self._log.warning(
-                "dropped a batch from the leader's stream, because it contradicts its header (topic %r, seq %d)",
-                batch.topic,
-                batch.first_seq,
-            )
-            return None
-        return opened
+def _roster(state: BufferState, past: Past) -> Roster:
+    try:
+        roster = Roster(state.roster)
+    except WireError as error:
+        raise StorageError(
+            f"the roster in the replication buffer cannot be read ({error}); remove this node's data directory and let it join again"
+        ) from None
+    if state.roster is None and state.applied[0] > 0:
+        for entry in past(state.applied[0]):
+            if entry.kind == COMMAND and entry.data and kind_of(entry.data) == "roster":
+                with contextlib.suppress(WireError):  # every node skips it
+                    roster.apply(decode_command(entry.data))
+    return roster
 
 
 class Formats:
@@ -693,79 +402,3 @@ def too_old(nodes: Sequence[str]) -> InvalidRequest:
     return InvalidRequest(
         f"some nodes run a version of coterie without maps, locks and jobs ({', '.join(nodes)}); nothing was changed: upgrade all nodes first"
     )
-
-
-Past = Callable[[int], Iterable[Entry]]
-
-
-def recovered(buffer: ReplicationBuffer, past: Past = lambda index: ()) -> tuple[StateMachine, BufferState]:
-    """Return the state machine as of the buffer's last entry, and the buffer's state.
-
-    Args:
-        past: Takes an index, and returns the entries of the log up to it.
-
-    Raises:
-        StorageError: The state cannot be derived from the retained records.
-    """
-    state = buffer.load()
-    index, next_seqs = state.applied[0], reached(buffer, state)
-    roster = _roster(state, past)
-    if state.roster is None and index > 0:
-        # Store it now, since the log entries that it was made from may be compacted later.
-        buffer.write(BufferWrite(roster=roster.document()))
-    machine = StateMachine(next_seqs, state.applied, state.dedupe, roster=roster, id_blocks=state.id_blocks, retention=state.retention)
-    return machine, attrs.evolve(state, id_blocks=())  # the blocks may be large, and the caller keeps the state
-
-
-def _roster(state: BufferState, past: Past) -> Roster:
-    try:
-        roster = Roster(state.roster)
-    except WireError as error:
-        raise StorageError(
-            f"the roster in the replication buffer cannot be read ({error}); remove this node's data directory and let it join again"
-        ) from None
-    if state.roster is None and state.applied[0] > 0:
-        for entry in past(state.applied[0]):
-            if entry.kind == COMMAND and entry.data and kind_of(entry.data) == "roster":
-                with contextlib.suppress(WireError):  # every node skips it
-                    roster.apply(decode_command(entry.data))
-    return roster
-
-
-def reached(buffer: ReplicationBuffer, state: BufferState) -> dict[str, int]:
-    """Return the next seq of each topic after the applied entry.
-
-    Raises:
-        StorageError: The retained records no longer show it.
-    """
-    if state.reached is not None:
-        return dict(state.reached)
-    if not state.applied[0]:
-        return {}
-    topics = state.topics.items()
-    return {topic: next_seq_at(buffer, topic, stored, state.applied[0]) for topic, stored in topics if stored.next_seq > 1}
-
-
-def next_seq_at(buffer: ReplicationBuffer, topic: str, stored: TopicState, index: int) -> int:
-    """Return the next seq of a topic after the entry `index`.
-
-    Raises:
-        StorageError: The retained records do not show it.
-    """
-    if stored.batches == 0:
-        return stored.next_seq
-    last = buffer.read(topic, stored.next_seq - 1, 1, 1)[0]
-    if last.index <= index:
-        return stored.next_seq
-    seq, passed = stored.first_seq, stored.first_seq == 1
-    while seq < stored.next_seq:
-        for batch in buffer.read(topic, seq, 1 << 20, 256):
-            if batch.index > index:
-                if passed:
-                    return batch.first_seq
-                raise StorageError(
-                    f"the replication buffer contains {topic!r} only from seq {batch.first_seq} (Raft index {batch.index}) on, beyond its applied index {index}, "
-                    "so the next sequence number in the log is unknown; remove this node's data directory and let it join again"
-                )
-            passed, seq = True, batch.first_seq + batch.count
-    return stored.next_seq

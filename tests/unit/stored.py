@@ -16,7 +16,7 @@ from coterie.actors.disk.lmdb_env import open_engine
 from coterie.actors.raft import lmdb_log
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.raft.log import HardState
-from coterie.actors.replication.state_machine import dedupe_key
+from coterie.actors.replication.message_ids import dedupe_key
 from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.command_state import chunk_blocks, row_blocks
 from coterie.proto.packing import pack

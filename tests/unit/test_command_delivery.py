@@ -11,12 +11,13 @@ import pytest
 from coterie.actors.buffer.contract import StateHead
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.buffer.memory_buffer import MemoryBuffer
+from coterie.actors.buffer.messages import MakeSafe
 from coterie.actors.buffer.snapshots import check, dump, restore
 from coterie.actors.disk.data_dir import DataDir
 from coterie.actors.errors import AlreadyApplied, DiskFull, HandlerFailed, Indeterminate, InvalidRequest
 from coterie.actors.handler import AwaitCommands, HandlerActor, StateFile
 from coterie.actors.messages import Applied, Apply, ReplicationGap
-from coterie.actors.replication.messages import MakeSafe, Topology
+from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
 from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.command_state import chunk_blocks, row_blocks

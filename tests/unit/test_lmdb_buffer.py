@@ -13,11 +13,11 @@ import pytest
 
 from coterie.actors.buffer.contract import BufferWrite, IdBlock, KnownMessageId, NewState, StateHead, StoredBatch
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
+from coterie.actors.buffer.messages import KeepState
 from coterie.actors.buffer.writer import BufferWriter
 from coterie.actors.disk.lmdb_env import Identity
 from coterie.actors.errors import DiskFull, StorageError
 from coterie.actors.raft.lmdb_log import LmdbLog
-from coterie.actors.replication.messages import KeepState
 from tests.waiting import eventually
 
 ME = Identity("n1", "a" * 32)

@@ -10,10 +10,11 @@ import pytest
 
 from coterie.actors.buffer.contract import BufferWrite, StoredBatch
 from coterie.actors.buffer.memory_buffer import MemoryBuffer
+from coterie.actors.buffer.messages import Stored
 from coterie.actors.errors import AlreadyMember, InvalidRequest, NotLeader, Overloaded, Unreachable
 from coterie.actors.management.subscriptions import MAX_KNOWN, SHOWN, STALLED, Subscription, Subscriptions, Tail
 from coterie.actors.node.peers import Peers
-from coterie.actors.replication.messages import Stored, Topology
+from coterie.actors.replication.messages import Topology
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.proto.record_batch import encode_batch
 

@@ -11,12 +11,13 @@ from hypothesis import strategies as st
 
 from coterie.actors.buffer.contract import BufferWrite, Kept, RetentionPolicy, StoredBatch, Trim, level
 from coterie.actors.buffer.memory_buffer import MemoryBuffer
+from coterie.actors.buffer.messages import NewBatch
 from coterie.actors.delivery.topic_queue import TopicQueue
 from coterie.actors.errors import InvalidRequest, Overloaded, PayloadTooLarge
 from coterie.actors.messages import Publish, Retention
 from coterie.actors.replication import subscriber
 from coterie.actors.replication.ack_window import Window
-from coterie.actors.replication.messages import AcksArrived, NewBatch, TopicsMoved, Topology
+from coterie.actors.replication.messages import AcksArrived, TopicsMoved, Topology
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.replication.publish_queue import Limits, PublishQueue, Ticket
 from coterie.actors.replication.subscriber import MemberProgress, Subscribers

@@ -10,13 +10,14 @@ import pytest
 
 from coterie.actors.buffer.contract import BufferWrite, Gap, StoredBatch
 from coterie.actors.buffer.memory_buffer import MemoryBuffer
+from coterie.actors.buffer.messages import Stored
 from coterie.actors.delivery.actor import OldRecords
 from coterie.actors.errors import StorageError
 from coterie.actors.messages import Publish, RegisterHandler, ReplicationGap, Retention
 from coterie.actors.metrics.metrics import Metrics
 from coterie.actors.raft.messages import Committed
 from coterie.actors.replication.following import READ_BYTES, FollowHub
-from coterie.actors.replication.messages import Stored, StreamedBatches, Topology
+from coterie.actors.replication.messages import StreamedBatches, Topology
 from coterie.actors.runtime import Actor
 from coterie.proto.command import STATE_TOPIC
 from coterie.proto.raft_messages import COMMAND, Entry

@@ -15,19 +15,17 @@ from coterie.actors.buffer.memory_buffer import MemoryBuffer
 from coterie.actors.buffer.snapshots import check, dump, restore
 from coterie.actors.errors import Overloaded
 from coterie.actors.messages import Publish
-from coterie.actors.replication.messages import Topology
-from coterie.actors.replication.state_machine import (
+from coterie.actors.replication.message_ids import (
     DEDUPE_WINDOW,
     MIN_REMEMBERED_IDS,
     MIN_REMEMBERED_MS,
-    Formats,
     LogClock,
     MessageIds,
-    StateMachine,
     dedupe_key,
     digest_of,
-    recovered,
 )
+from coterie.actors.replication.messages import Topology
+from coterie.actors.replication.state_machine import Formats, StateMachine, recovered
 from coterie.proto.record_batch import decode_timed, encode_batch, encode_entry
 from tests.campaigns import share
 from tests.unit.replication_support import cluster

@@ -9,11 +9,12 @@ import pykka
 import pytest
 
 from coterie.actors.buffer.memory_buffer import MemoryBuffer
+from coterie.actors.buffer.messages import Stored
 from coterie.actors.errors import Indeterminate, InvalidRequest, NoQuorum, NotLeader, Overloaded, PayloadTooLarge, StorageError
 from coterie.actors.messages import Publish, Published
 from coterie.actors.raft.messages import Committed
 from coterie.actors.replication import publisher
-from coterie.actors.replication.messages import AcksArrived, CommandsUpTo, GetReplicationView, Stored, Topology
+from coterie.actors.replication.messages import AcksArrived, CommandsUpTo, GetReplicationView, Topology
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.replication.publish_queue import Limits
 from coterie.actors.replication.publisher import TELL_BYTES, TELL_ENTRIES

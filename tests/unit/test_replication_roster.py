@@ -15,7 +15,9 @@ from coterie.actors.disk.lmdb_env import Identity
 from coterie.actors.errors import StorageError
 from coterie.actors.messages import RosterMember
 from coterie.actors.raft.messages import Committed
-from coterie.actors.replication.state_machine import NOTHING, EntryReader, Roster, StateMachine, recovered
+from coterie.actors.replication.entries import NOTHING, EntryReader
+from coterie.actors.replication.roster import Roster
+from coterie.actors.replication.state_machine import StateMachine, recovered
 from coterie.proto.raft_messages import COMMAND, NOOP, Entry
 from coterie.proto.record_batch import encode_batch, encode_entry
 from coterie.proto.roster import RosterCommand, RosterRow, encode_command, removal

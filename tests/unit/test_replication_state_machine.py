@@ -7,7 +7,8 @@ from hypothesis import strategies as st
 
 from coterie.actors.buffer.contract import BufferWrite
 from coterie.actors.buffer.memory_buffer import MemoryBuffer
-from coterie.actors.replication.state_machine import StateMachine, dedupe_key, recovered
+from coterie.actors.replication.message_ids import dedupe_key
+from coterie.actors.replication.state_machine import StateMachine, recovered
 from coterie.proto.record_batch import decode_batch, decode_timed, encode_batch, encode_entry
 
 record = st.binary(max_size=3) | st.tuples(st.binary(max_size=3), st.none() | st.sampled_from("abcdefgh"), st.none()).map(list)

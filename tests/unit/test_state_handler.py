@@ -13,13 +13,14 @@ import pytest
 
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.buffer.memory_buffer import MemoryBuffer
+from coterie.actors.buffer.messages import MakeSafe
 from coterie.actors.buffer.snapshots import check, dump, restore, restore_arriving
 from coterie.actors.disk.data_dir import DataDir
 from coterie.actors.errors import HandlerFailed, NotLeader
 from coterie.actors.handler import ApplyCommands
 from coterie.actors.messages import Publish
 from coterie.actors.raft.messages import Leadership, ReadPoint
-from coterie.actors.replication.messages import MakeSafe, Topology
+from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import Actor, LightFuture
 from coterie.actors.state.commands import (
     Acquire,

@@ -1,0 +1,168 @@
+"""The messages to and from the buffer writer."""
+
+from __future__ import annotations
+
+from typing import IO, Any, NamedTuple
+
+from coterie.actors.buffer.contract import IdBlock, KnownMessageId, NewState, StoredBatch
+from coterie.proto.command import COMMANDS_TOPIC
+from coterie.proto.record_batch import Record
+
+
+class NewBatch(NamedTuple):
+    """A committed batch, whose records begin at `first_seq`.
+
+    Attributes:
+        time: When the leader created the batch, in seconds since the epoch.
+        size: The stored bytes.
+        trace: The context of its trace, None if it is not traced.
+    """
+
+    topic: str
+    first_seq: int
+    index: int  # type: ignore[assignment]  # the Raft index; tuple.index() is never wanted here
+    time: float
+    records: list[Record]
+    size: int
+    trace: Any = None
+
+    @property
+    def last_seq(self) -> int:
+        return self.first_seq + len(self.records) - 1
+
+
+class MakeSafe:
+    """Ask the buffer writer to write and sync its data.
+
+    Returns the last applied log entry that would survive a power failure.
+    """
+
+    __slots__ = ()
+
+
+class Restore:
+    """Ask the buffer writer to replace the buffer with the snapshot in `content`.
+
+    The snapshot must end with the entry `applied` (index, term).
+
+    Returns:
+        The `snapshots.Content`.
+
+    Raises:
+        InvalidRequest: The snapshot is invalid. The buffer is unchanged, unless `content` is not seekable (see `restore_arriving`).
+        StorageError: The disk failed, or the snapshot contradicts the records in the buffer.
+    """
+
+    __slots__ = ("applied", "content", "mark")
+
+    def __init__(self, content: IO[bytes], applied: tuple[int, int], mark: bytes) -> None:
+        self.content, self.applied, self.mark = content, applied, mark
+
+
+class RestoreRoster:
+    """Ask the buffer writer to replace only the roster with `document`.
+
+    `document` is the snapshot of a go-cluster node, and ends with the entry `applied` (index, term). Returns and raises the same as
+    `Restore`.
+    """
+
+    __slots__ = ("applied", "document", "mark")
+
+    def __init__(self, document: bytes, applied: tuple[int, int], mark: bytes) -> None:
+        self.document, self.applied, self.mark = document, applied, mark
+
+
+class KeepState:
+    """Ask the buffer writer to replace a channel's handler state. Returns True."""
+
+    __slots__ = ("channel", "new")
+
+    def __init__(self, new: NewState, channel: str = COMMANDS_TOPIC) -> None:
+        self.new, self.channel = new, channel
+
+
+class CommandsDone:
+    """From `Commands` to the buffer writer: the progress of the handler.
+
+    Attributes:
+        channel: The topic of the commands.
+        cursor: The next command for the handler.
+        hold: The first command that must be kept. None: only the retention limits apply.
+        rows: Changed rows of the sessions, by index. None means that the row is removed.
+        anew: Remove all earlier rows first.
+    """
+
+    __slots__ = ("anew", "channel", "cursor", "hold", "rows")
+
+    def __init__(self, channel: str, cursor: int, hold: int | None, rows: dict[int, bytes | None], anew: bool) -> None:
+        self.channel, self.cursor, self.hold, self.rows, self.anew = channel, cursor, hold, rows, anew
+
+
+class CursorsMoved:
+    """From delivery to the buffer writer: the next seq to deliver, by topic.
+
+    `handler` is the name of the handler, "" for the main one.
+    """
+
+    __slots__ = ("cursors", "handler")
+
+    def __init__(self, cursors: dict[str, int], handler: str = "") -> None:
+        self.cursors, self.handler = cursors, handler
+
+
+class HandlerPresent:
+    """From delivery to the buffer writer: whether a handler is registered.
+
+    If so, the buffer writer keeps the records that the handler has not handled.
+
+    Attributes:
+        handler: Name of the handler. "" for the main one.
+        topics: The pattern of its topics.
+    """
+
+    __slots__ = ("handler", "present", "topics")
+
+    def __init__(self, present: bool, handler: str = "", topics: str = "*") -> None:
+        self.present, self.handler, self.topics = present, handler, topics
+
+
+class Stored:
+    """From the buffer writer: a transaction is committed.
+
+    Attributes:
+        topics: {changed topic: (first retained seq, next seq)}.
+        size, batches: The number of bytes and batches written.
+    """
+
+    __slots__ = ("applied", "batches", "size", "topics")
+
+    def __init__(self, applied: int, topics: dict[str, tuple[int, int]], size: int, batches: int = 0) -> None:
+        self.applied, self.topics, self.size, self.batches = applied, topics, size, batches
+
+
+class Changes:
+    """What some log entries have changed, for the buffer writer and for delivery.
+
+    Attributes:
+        applied: The (index, term) of the last of these entries. None for batches from a leader's stream.
+        batches: Batches to store, in order.
+        fresh: The same batches, decoded for delivery.
+        next_seqs: The next sequence number of each changed topic.
+        ids: Message ids of format 1 in order: (key, KnownMessageId) if they are new, (key, None) if they are forgotten.
+        id_blocks, first_generation: Changed message ids of format 2. See `BufferWrite`.
+        roster, retention: The new document. None if it has not changed.
+        deleted: {topic: seq}: the records of the topic below this sequence number are deleted.
+    """
+
+    __slots__ = ("applied", "batches", "deleted", "first_generation", "fresh", "id_blocks", "ids", "next_seqs", "retention", "roster")
+
+    def __init__(self, batches: list[StoredBatch] | None = None, fresh: list[NewBatch] | None = None) -> None:
+        self.applied: tuple[int, int] | None = None
+        self.batches, self.fresh = batches or [], fresh or []
+        self.next_seqs: dict[str, int] = {}
+        self.ids: list[tuple[bytes, KnownMessageId | None]] = []
+        self.id_blocks: list[IdBlock] = []
+        self.first_generation = 0
+        self.roster: bytes | None = None
+        self.retention: bytes | None = None
+        self.deleted: dict[str, int] = {}
