@@ -11,7 +11,6 @@ import math
 import shutil
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from fnmatch import fnmatchcase
 from typing import Any, ClassVar, Final
 
 import attrs
@@ -43,6 +42,7 @@ from coterie.actors.buffer.messages import (
     Stored,
 )
 from coterie.actors.buffer.metrics import BufferMetrics
+from coterie.actors.buffer.patterns import PatternIndex
 from coterie.actors.buffer.recovery import reached
 from coterie.actors.buffer.snapshots import Content, check, restore, restore_arriving, restore_roster
 from coterie.actors.disk.data_dir import least_free
@@ -77,7 +77,6 @@ class _Other:
     It needs them until the monotonic time `until`.
     """
 
-    topics: str = "*"  # a pattern
     until: float = 0.0
     cursors: dict[str, int] = attrs.field(factory=dict)
 
@@ -132,6 +131,7 @@ class BufferWriter(Actor[BufferWriterMessage]):
         # Monotonic time until which unhandled records are kept. math.inf while a handler is registered.
         self._handler_until = time.monotonic() + HANDLER_PATIENCE if had_handler else 0.0
         self._others: dict[str, _Other] = {}  # additional handlers, by name
+        self._others_by_topic: PatternIndex[_Other] = PatternIndex()
         self._lacks_room, self._short = lacks_room, False
         self._look_at_room: float | None = None  # when to check the disk again. None: nothing is kept beyond the limits
         self._dropped = Repeats(FAILURES_EVERY)
@@ -198,7 +198,8 @@ class BufferWriter(Actor[BufferWriterMessage]):
             until = math.inf if message.present else time.monotonic() + HANDLER_PATIENCE
             if message.handler:
                 other = self._others.setdefault(message.handler, _Other())
-                other.until, other.topics = until, message.topics
+                other.until = until
+                self._others_by_topic.set(other, message.topics)
             else:
                 self._handler_until = until
             if message.present:
@@ -427,7 +428,7 @@ class BufferWriter(Actor[BufferWriterMessage]):
         """Return the first record that a handler still needs, or else the next one."""
         now = time.monotonic()
         needed = [self._cursor(name, topic)] if now < self._handler_until else []
-        needed += [other.cursors.get(name, 1) for other in self._others.values() if now < other.until and fnmatchcase(name, other.topics)]
+        needed += [other.cursors.get(name, 1) for other in self._others_by_topic.matching(name) if now < other.until]
         return min(needed, default=topic.next_seq)
 
     def _cursor(self, name: str, topic: TopicState) -> int:

@@ -17,7 +17,8 @@ import attrs
 
 from coterie.actors.buffer.contract import Gap, ReplicationBuffer
 from coterie.actors.buffer.messages import NewBatch
-from coterie.actors.delivery.topic_queue import TopicQueue, decode_stored
+from coterie.actors.buffer.reader import Reader, refuse_gap
+from coterie.actors.delivery.topic_queue import TopicQueue
 from coterie.actors.errors import InvalidRequest, NoQuorum, describe
 from coterie.actors.handler import FOR_HANDLER, REQUEUED
 from coterie.actors.messages import DeadLetter, DeadLettered, DeadLetters, Failing, LetterPage, Publish, Requeue
@@ -356,15 +357,15 @@ class DeadLetterService(Actor[DeadLetters | Requeue]):
         """
         while end > first:
             try:
-                found = self._buffer.read(self._topic, end - 1, 1, 1)
+                found = Reader(self._buffer, self._topic, end - 1, refuse_gap).batches(1)
             except Gap:
                 return
             if not found:
                 return
-            batch, begin = decode_stored(found[0]), found[0].first_seq
+            batch, begin = found[0], found[0].first_seq
             for seq in range(end - 1, max(first, begin) - 1, -1):
                 record = batch.records[seq - begin]
-                yield seq, read_letter(seq, batch.time / 1000, record), len(content_of(record)[0])
+                yield seq, read_letter(seq, batch.time, record), len(content_of(record)[0])
             end = begin
 
 

@@ -12,20 +12,16 @@ from __future__ import annotations
 
 import math
 from collections import deque
+from collections.abc import Callable
 from itertools import pairwise
-from typing import Final
 
 import attrs
 
-from coterie.actors.buffer.contract import ReplicationBuffer, StoredBatch
+from coterie.actors.buffer.contract import Gap, ReplicationBuffer
 from coterie.actors.buffer.messages import NewBatch
-from coterie.actors.errors import StorageError
+from coterie.actors.buffer.reader import READ_BYTES, Reader, refuse_gap
 from coterie.actors.runtime import LightFuture
-from coterie.proto.errors import WireError
-from coterie.proto.record_batch import Batch, Record, decode_batch
-
-READ_BYTES: Final = 1 << 20  # bytes of batches that one read from the buffer returns
-READ_BATCHES: Final = 256
+from coterie.proto.record_batch import Record
 
 
 @attrs.define(eq=False)
@@ -79,11 +75,14 @@ class TopicQueue:
         self.last = last_seq
         return True
 
-    def refill(self, buffer: ReplicationBuffer) -> None:
-        """Read the next batches that the buffer has stored. Raises Gap, StorageError."""
-        for stored in buffer.read(self.topic, self.cursor, READ_BYTES, READ_BATCHES):
-            batch = decode_stored(stored)
-            self.refilled(NewBatch(stored.topic, stored.first_seq, stored.index, batch.time / 1000, batch.records, len(stored.data)))
+    def refill(self, buffer: ReplicationBuffer, on_gap: Callable[[Gap], object] = refuse_gap) -> None:
+        """Read the next batches that the buffer has stored. Raises StorageError.
+
+        Args:
+            on_gap: See `Reader`. The default raises Gap.
+        """
+        for batch in Reader(buffer, self.topic, self.cursor, on_gap).batches():
+            self.refilled(batch)
 
     def refilled(self, batch: NewBatch) -> None:
         """Add a batch that was read from the buffer."""
@@ -141,13 +140,3 @@ class TopicQueue:
             self.batches = deque()
         self.batches.append(batch)
         self.held += batch.size
-
-
-def decode_stored(stored: StoredBatch) -> Batch:
-    """Decode a batch from the buffer. Raises StorageError."""
-    try:
-        return decode_batch(stored.data)
-    except WireError as error:  # the batch was valid when it was stored
-        raise StorageError(
-            f"the buffer's batch {stored.topic!r} seq {stored.first_seq} is damaged: {error}; remove the buffer's directory"
-        ) from None

@@ -14,25 +14,24 @@ from typing import Final, NamedTuple
 
 import attrs
 
-from coterie.actors.buffer.contract import BufferState, Gap, ReplicationBuffer, StoredBatch
+from coterie.actors.buffer.contract import BufferState, Gap, ReplicationBuffer
 from coterie.actors.buffer.messages import Stored
-from coterie.actors.errors import AlreadyMember, CoterieError, InvalidRequest, NotLeader, Overloaded, StorageError, Unreachable
+from coterie.actors.buffer.reader import READ_BYTES, Reader
+from coterie.actors.buffer.reader import StoredRecord as StoredRecord
+from coterie.actors.errors import AlreadyMember, CoterieError, InvalidRequest, NotLeader, Overloaded, Unreachable
 from coterie.actors.management.grpc_api import RequestCodec, is_forwarded, refuse_errors
 from coterie.actors.management.node_api import Refusal, refuse
 from coterie.actors.management.requests import check_id, check_topic
 from coterie.actors.replication.messages import Topology
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.proto.command import STATE_TOPIC
-from coterie.proto.errors import WireError
 from coterie.proto.generated import cluster_pb2 as cluster
-from coterie.proto.record_batch import Batch, content_of, decode_batch
 from coterie.transport.grpc_server import Call, Method, Refused
 from coterie.transport.tokens import Role
 
 REPLICATION: Final = "cluster.v1.Replication"
 PAUSE: Final = 1.0  # seconds between checks that the client of an idle stream is still connected
-READ_BYTES: Final = 1 << 20
-READ_BATCHES: Final = 64
+READ_BATCHES: Final = 64  # fewer than a reader's default, because a subscriber's window often ends earlier
 STALLED: Final = 30  # the stream ends after this many redeliveries without an acknowledgement
 SHOWN: Final = 60.0  # seconds that the metrics still show a subscriber after its stream has ended
 MAX_KNOWN: Final = 1024  # subscribers to remember; if there are more, forget the one that disconnected first
@@ -290,13 +289,6 @@ class Subscriptions:
         return NotLeader(leader, self._topology.mgmt_addr.get(leader, ""))
 
 
-def decode_stored(stored: StoredBatch) -> Batch:
-    try:
-        return decode_batch(stored.data)
-    except WireError as error:  # the batch was valid when it was stored, so the disk is damaged
-        raise StorageError(f"the stored batch of {stored.topic!r} at seq {stored.first_seq} cannot be read: {error}") from None
-
-
 class _Position:
     """The position of a stream in one topic.
 
@@ -449,50 +441,24 @@ class Subscription:
         for topic, first, last in wanted:
             if size >= READ_BYTES:
                 break
-            records, following = self._records(topic, first, last)
+            reader = Reader(self._subscriptions.buffer, topic, first, self._passed_by)
+            records = [SentRecord(topic, record.data, record.seq) for record in reader.records(last, READ_BATCHES)]
             size += sum(len(record.data) for record in records)
             found += records
             with self._changed:
-                self._positions[topic].next = following
+                self._positions[topic].next = reader.cursor
         return found
 
-    def _records(self, topic: str, first: int, last: int) -> tuple[list[SentRecord], int]:
-        """Return records of `topic` from `first` to `last`, and the next sequence number.
-
-        Returns at most about `READ_BYTES` of them.
-        """
-        try:
-            batches = self._subscriptions.buffer.read(topic, first, READ_BYTES, READ_BATCHES)
-        except Gap as gap:
-            self._passed_by(topic, first, gap.first_retained)
-            return [], gap.first_retained
-        records: list[SentRecord] = []
-        for stored in batches:
-            for seq, record in enumerate(decode_stored(stored).records, stored.first_seq):
-                if first <= seq <= last:
-                    records.append(SentRecord(topic, record if record.__class__ is bytes else record[0], seq))
-        return records, records[-1].seq + 1 if records else first
-
-    def _passed_by(self, topic: str, first: int, retained: int) -> None:
-        """Skip the records from `first` to `retained` - 1, which retention has removed.
+    def _passed_by(self, gap: Gap) -> None:
+        """Note that retention has removed records before the stream has sent them.
 
         They count as missed only if the subscriber has already received records of the topic.
         """
         with self._changed:
-            position = self._positions[topic]
-            if self._had(topic, position) or position.next > 1:
-                self._subscriptions.count("records passed by retention", retained - first)
-            position.floor = retained - 1
-
-
-class StoredRecord(NamedTuple):
-    """A record in the buffer. `time` is its publish time, in seconds since the epoch."""
-
-    topic: str
-    seq: int
-    time: float
-    headers: dict[str, str] | None
-    data: bytes
+            position = self._positions[gap.topic]
+            if self._had(gap.topic, position) or position.next > 1:
+                self._subscriptions.count("records passed by retention", gap.first_retained - gap.seq)
+            position.floor = gap.first_retained - 1
 
 
 class Tail:
@@ -564,21 +530,9 @@ class Tail:
         return topic == self._pattern or fnmatchcase(topic, self._pattern)
 
     def _read(self, topic: str) -> list[StoredRecord]:
-        first = self._next.setdefault(topic, self._first)
-        try:
-            batches = self._subscriptions.buffer.read(topic, first, READ_BYTES, READ_BATCHES)
-        except Gap as gap:
-            self._next[topic] = gap.first_retained
-            return self._read(topic)
-        records = []
-        for stored in batches:
-            batch = decode_stored(stored)
-            for seq, record in enumerate(batch.records, stored.first_seq):
-                if seq >= first:
-                    data, headers = content_of(record)
-                    records.append(StoredRecord(topic, seq, batch.time / 1000, headers, data))
-        if records:
-            self._next[topic] = records[-1].seq + 1
+        reader = Reader(self._subscriptions.buffer, topic, self._next.get(topic, self._first))
+        records = reader.records(most=READ_BATCHES)
+        self._next[topic] = reader.cursor
         return records
 
 

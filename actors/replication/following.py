@@ -11,16 +11,14 @@ import threading
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar
 
-from coterie.actors.buffer.contract import BufferState, Gap, ReplicationBuffer, StoredBatch
+from coterie.actors.buffer.contract import BufferState, ReplicationBuffer, StoredBatch
 from coterie.actors.buffer.messages import Stored
+from coterie.actors.buffer.reader import READ_BYTES, Reader
 from coterie.actors.replication.messages import LinkClosed, StreamedBatches, Topology
 from coterie.actors.runtime import Actor, Crash
 from coterie.proto.command import STATE_TOPIC
-
-READ_BYTES: Final = 1 << 20  # for one read of a topic, and roughly for one message, whose size gRPC limits
-READ_BATCHES: Final = 256
 
 # open(leader_id, {topic: next seq}, on_batches, on_closed) returns the stream, or None if the leader can't be reached now.
 # It must not block. Any thread may call the callbacks.
@@ -107,7 +105,7 @@ class FollowStream:
             self._changed.wait_for(lambda: self._behind or self._closed, timeout)
         found: list[StoredBatch] = []
         size = 0
-        while size < READ_BYTES:
+        while size < READ_BYTES:  # gRPC limits the size of a message
             with self._changed:
                 if self._closed:
                     return None
@@ -134,14 +132,9 @@ class FollowStream:
         Args:
             end: The end of the topic before the read, so that no later record is skipped.
         """
-        seq = self._cursors.get(topic, 1)
-        while True:
-            try:
-                found = self._buffer.read(topic, seq, READ_BYTES, READ_BATCHES)
-                break
-            except Gap as gap:  # retention has removed records; the member sees the gap in the seq of the next batch
-                seq = gap.first_retained
-        self._cursors[topic] = found[-1].first_seq + found[-1].count if found else max(seq, end)
+        reader = Reader(self._buffer, topic, self._cursors.get(topic, 1))  # the member sees a gap in the seq of the next batch
+        found = reader.stored()
+        self._cursors[topic] = reader.cursor if found else max(reader.cursor, end)
         return found
 
 
