@@ -32,6 +32,7 @@ from coterie.actors.messages import (
     Subscribe,
 )
 from coterie.actors.runtime import Actor, Crash
+from coterie.actors.runtime.databases import FreshConnections
 
 MISSED: Final = "missed by slow listeners"  # the name of this counter in the status and the metrics
 MOST_PAST: Final = 100  # events to remember
@@ -372,6 +373,7 @@ class Callbacks(Actor[Event]):
         if callback is None:
             return
         try:
-            callback(*arguments)
+            with FreshConnections():
+                callback(*arguments)
         except BaseException:
             self.log.exception("the callback %s raised an error; the node continues", getattr(callback, "__name__", callback))

@@ -24,6 +24,7 @@ from opentelemetry.trace import Span, SpanContext, SpanKind
 from coterie.actors.errors import MAX_ERROR_TEXT, HandlerFailed, InvalidRequest, describe
 from coterie.actors.messages import DeadLetter, Each, RegisterHandler, StartAt
 from coterie.actors.runtime import Actor, LightFuture, Ref
+from coterie.actors.runtime.databases import FreshConnections
 from coterie.actors.tracing import TRACING, attributes_of, context_of
 from coterie.proto import record_batch
 from coterie.proto.command_state import chunk_blocks
@@ -206,7 +207,8 @@ class HandlerActor(Actor[Any]):
 
     def on_receive(self, message: Any) -> Any:
         try:
-            return self.__methods.get(message.__class__, self.on_message)(message)
+            with FreshConnections():  # once for a batch of records, which ends at the first error
+                return self.__methods.get(message.__class__, self.on_message)(message)
         except Exception:
             raise
         except BaseException as error:

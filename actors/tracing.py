@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final
@@ -24,6 +23,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 from coterie.actors.errors import loggable
 from coterie.actors.messages import Apply, Here, Join, Leave, Publish, Published, PublishMany, Read, TransferLeadership, Write
 from coterie.actors.runtime import LightFuture, Ref
+from coterie.actors.runtime.forks import reset_after_fork
 from coterie.transport.background import Background
 from coterie.transport.logs import Log
 
@@ -169,7 +169,7 @@ def _after_fork() -> None:
     TRACING.finished = _FinishedSpans()  # the thread does not survive a fork
 
 
-os.register_at_fork(after_in_child=_after_fork)
+reset_after_fork(_after_fork)
 
 
 def attributes_of(node: str, operation: str, topic: str = "", kind: str = "", more: Mapping[str, Any] | None = None) -> dict[str, Any]:

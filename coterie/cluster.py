@@ -6,11 +6,8 @@ Each method sends one message to the node.
 from __future__ import annotations
 
 import functools
-import os
-import threading
-import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
+from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from coterie.actors.config import Config
 from coterie.actors.errors import InvalidRequest
@@ -43,6 +40,7 @@ from coterie.actors.messages import (
     TransferLeadership,
     Write,
 )
+from coterie.actors.runtime.forks import ProcessLock
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.functions import Decorators, Functions, configured
 from coterie.actors.service.isolation import ClusterSupervisor
@@ -80,8 +78,7 @@ class Cluster(Decorators):
         self._ref: Any = None
         self._maps: Maps[Map[Any]] | None = None  # created at the first use, because the import takes long
         self._locks: Locks | None = None
-        self._starting = threading.Lock()
-        _clusters.add(self)
+        self._starting = ProcessLock()
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Let `multiprocessing` pass this object to a process that shares the node."""
@@ -108,7 +105,7 @@ class Cluster(Decorators):
             StorageError: The data directory cannot be used.
             BindFailed: The node cannot bind an address.
         """
-        with self._starting:
+        with self._starting():
             if self._ref is None or not self._ref.is_alive():
                 stopped, self._ref = self._ref, None  # so that requests wait: the node calls handlers during its start
                 try:
@@ -423,17 +420,6 @@ class Cluster(Decorators):
 
     def __exit__(self, *_: object) -> None:
         self.stop()
-
-
-_clusters: Final[weakref.WeakSet[Cluster]] = weakref.WeakSet()
-
-
-def _after_fork() -> None:
-    for cluster in _clusters:
-        cluster._starting = threading.Lock()  # another thread of the parent may have held it
-
-
-os.register_at_fork(after_in_child=_after_fork)
 
 
 def to_bytes(value: Any) -> bytes:

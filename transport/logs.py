@@ -143,10 +143,11 @@ def _exception(given: Any) -> Any:
 backlog = Backlog()
 
 
-def _after_fork() -> None:
+def forget_parent() -> None:
+    """Give a forked child its own queue."""
     global backlog  # noqa: PLW0603 - the thread exists only in the parent process, which writes the queued records
     backlog = Backlog()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+os.register_at_fork(after_in_child=forget_parent)
 atexit.register(lambda: backlog.drain(EXIT_TIMEOUT))

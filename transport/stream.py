@@ -1,6 +1,6 @@
 """Connects TCP sockets, and sends data without blocking.
 
-Sockets stay in blocking mode, because readers block in `recv`. Senders use MSG_DONTWAIT instead.
+Sockets stay in blocking mode, because readers block in `recv`. Senders use MSG_DONTWAIT instead, and `limit_sends`.
 We don't use an event loop, because it would add another thread between each actor and its peers.
 """
 
@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import select
 import socket
+import struct
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -20,7 +21,7 @@ from coterie.transport.errors import DialError
 
 BACKLOG_BYTES: Final = 64 << 20
 _GATHER: Final = 64
-_KEEPALIVE: Final = (("TCP_KEEPIDLE", 30), ("TCP_KEEPINTVL", 10), ("TCP_KEEPCNT", 3))
+_KEEPALIVE: Final = (("TCP_KEEPIDLE", 30), ("TCP_KEEPALIVE", 30), ("TCP_KEEPINTVL", 10), ("TCP_KEEPCNT", 3))  # the second is macOS's first
 
 
 def tune(sock: socket.socket) -> None:
@@ -33,6 +34,27 @@ def tune(sock: socket.socket) -> None:
     for option, value in _KEEPALIVE:
         if hasattr(socket, option):
             sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
+
+
+def limit_sends(sock: socket.socket) -> None:
+    """Let each send on a blocking socket give up at once if the buffer is full.
+
+    macOS ignores MSG_DONTWAIT in sends, so a peer that doesn't read would block the sender. `sendall` is of no use afterwards.
+    """
+    with contextlib.suppress(OSError):  # macOS refuses options after the peer has closed the connection
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("ll", 0, 1))  # a microsecond, since 0 means forever
+
+
+def send_all(sock: socket.socket, data: bytes, flags: int = 0) -> None:
+    """Like `sendall`, for a socket after `limit_sends`."""
+    rest = memoryview(data)
+    while rest:
+        try:
+            rest = rest[sock.send(rest, flags) :]
+        except BlockingIOError:
+            writable = select.poll()
+            writable.register(sock, select.POLLOUT)
+            writable.poll()
 
 
 def hang_up(sock: socket.socket) -> None:
@@ -84,6 +106,7 @@ class OutStream:
     """
 
     def __init__(self, sock: socket.socket, name: str, bound: int = BACKLOG_BYTES) -> None:
+        limit_sends(sock)
         self._sock = sock
         self._seal: Callable[[bytes], bytes] | None = None
         self._name = name

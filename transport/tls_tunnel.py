@@ -19,6 +19,7 @@ from coterie.transport.addresses import parse_address
 from coterie.transport.errors import DialError, TlsError
 from coterie.transport.limits import LOG, Complaints, Counters
 from coterie.transport.listener import Listener
+from coterie.transport.socket_paths import short_temporary_directory
 from coterie.transport.stream import OutStream, dial, hang_up
 from coterie.transport.tls import Tls
 from coterie.transport.tls_stream import TlsReader, dial_node
@@ -39,7 +40,7 @@ class TlsTunnel:
         self._lock = threading.Lock()
         self._open: set[socket.socket] = set()
         self._closed = False
-        self._directory = tempfile.mkdtemp(prefix="coterie-")
+        self._directory = tempfile.mkdtemp(prefix="coterie-", dir=short_temporary_directory())
         path = str(Path(self._directory) / "grpc")
         self.target = f"unix:{path}"
         sock = socket.socket(socket.AF_UNIX)

@@ -26,6 +26,7 @@ from typing import Final
 
 from coterie.actors.disk.lmdb_env import Identity, sync_directory
 from coterie.actors.errors import StorageError
+from coterie.actors.runtime.forks import reset_after_fork
 from coterie.transport.logs import Log
 
 LOG: Final = Log("coterie.disk")
@@ -107,7 +108,7 @@ def _close_locks_in_child() -> None:
         directory._close_lock()
 
 
-os.register_at_fork(after_in_child=_close_locks_in_child)
+reset_after_fork(_close_locks_in_child)
 
 
 # -- owner and identity ------------------------------------------------------------------------------------------------------------

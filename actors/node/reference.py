@@ -17,7 +17,7 @@ from coterie.actors.errors import CoterieError, DeadlineExceeded
 from coterie.actors.messages import Apply, GetAddresses, GetFailure, Publish, PublishMany, Read
 from coterie.actors.node.messages import SupervisorMessage
 from coterie.actors.replication.publisher import PublisherMessage
-from coterie.actors.runtime import LightFuture, Ref
+from coterie.actors.runtime import LightFuture, Ref, forks
 from coterie.actors.runtime.durations import LONGEST
 from coterie.actors.state.messages import StateBatch, StateCommand, StateRead
 from coterie.actors.tracing import TRACING, Traced, TracedPublisher, ask_traced, tell_traced
@@ -49,6 +49,7 @@ class ClusterRef(Ref[SupervisorMessage]):
         return f"the node {self.node}"
 
     def tell(self, message: Any) -> None:
+        forks.notice()
         actor = self._actor_for(message)
         if actor is None:
             super().tell(message)
@@ -67,6 +68,7 @@ class ClusterRef(Ref[SupervisorMessage]):
         Raises:
             DeadlineExceeded: No reply arrived in time. The error is both an Indeterminate and a `pykka.Timeout`.
         """
+        forks.notice()
         publisher = self.publisher
         if message.__class__ is Publish and publisher is not None and not publisher.actor_stopped.happened:
             future = LightFuture()

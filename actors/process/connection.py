@@ -25,8 +25,9 @@ from coterie.actors.messages import Publish, Published
 from coterie.actors.process.codec import MAX_BYTES, Unreadable, decoder, encode, encoder
 from coterie.actors.process.messages import CallHandler
 from coterie.actors.replication.publish_run import PublishRun, RunReply
-from coterie.actors.runtime import LATER, LightFuture
+from coterie.actors.runtime import LATER, LightFuture, forks, green
 from coterie.transport.logs import Log
+from coterie.transport.stream import limit_sends, send_all
 
 HEAD: Final = struct.Struct(">I")
 READ_BYTES: Final = 1 << 18
@@ -76,6 +77,8 @@ class Connection:
     ) -> None:
         self._sock, self._respond, self._on_closed, self._on_garbage = sock, respond, closed, on_garbage
         _connections.add(self)
+        _prepare(sock)
+        self._green = bool(green.library())  # a green socket waits for room in spite of MSG_DONTWAIT, so only the writer sends
         self._numbers = itertools.count(1)
         self._asked: dict[int, tuple[Any, LightFuture]] = {}
         self.alone = False  # whether nothing else came with the message that `respond` gets
@@ -87,9 +90,9 @@ class Connection:
         self._rest = b""  # the remainder of a partly sent frame
         self._idle, self._closed = True, False  # idle: no thread sends
         self._reported = False  # whether the reader has passed its last requests to `closed`
-        self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()
-        self._writer = threading.Thread(target=self._write, name=f"{name}-writer", daemon=True)
-        self._reader = threading.Thread(target=self._read, name=name, daemon=True)
+        self._wake: queue.SimpleQueue[None] = green.new_queue()
+        self._writer = forks.own_thread(f"{name}-writer", self._write)
+        self._reader = forks.own_thread(name, self._read)
 
     def start(self) -> None:
         """Start the threads. Raises RuntimeError if the system refuses to create one."""
@@ -203,7 +206,7 @@ class Connection:
                 if self._closed:
                     return False
                 self._run = None
-                if not (self._idle and at_once):
+                if not (self._idle and at_once) or self._green:
                     self.unsent += _memory(item)
                     self._waiting.append(item)
                     if self._idle:
@@ -244,7 +247,7 @@ class Connection:
                         break
                 try:
                     # If there are no parts, an empty frame follows the rest.
-                    self._sock.sendall(b"".join((rest, HEAD.pack(size), *parts)), NO_SIGNAL)
+                    send_all(self._sock, b"".join((rest, HEAD.pack(size), *parts)), NO_SIGNAL)
                 except OSError:
                     self.close()
                     return
@@ -359,6 +362,13 @@ class Connection:
                 reply.set(answer)
 
 
+def _prepare(sock: socket.socket) -> None:
+    limit_sends(sock)
+    with contextlib.suppress(OSError):
+        if sock.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF) < 2 * DIRECT_BYTES:  # macOS gives 8 KiB
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * DIRECT_BYTES)
+
+
 def _memory(item: Item) -> int:
     if isinstance(item, bytes):
         return len(item) + MESSAGE_BYTES
@@ -441,6 +451,7 @@ class DirectConnection:
     def __init__(self, sock: socket.socket, closed: Callable[[DirectConnection, Unanswered], object]) -> None:
         self._sock, self._on_closed = sock, closed
         _connections.add(self)
+        _prepare(sock)
         self._stream = sock.makefile("rb", DIRECT_BYTES)
         self._unpacker = decoder()
         self._lock = threading.Lock()  # held during a request, and forever after the end
@@ -550,10 +561,11 @@ def drain(timeout: float) -> None:
 
 
 def _after_fork() -> None:
-    for connection in _connections:
+    for connection in tuple(_connections):
+        _connections.discard(connection)
         number = connection._sock.detach()  # `close` would wait for the reader's file, which no thread closes here
         if number >= 0:
             os.close(number)  # otherwise the child's copy would hide the parent's exit from the node
 
 
-os.register_at_fork(after_in_child=_after_fork)
+forks.reset_after_fork(_after_fork)

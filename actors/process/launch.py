@@ -14,7 +14,7 @@ import struct
 import subprocess
 import sys
 import tempfile
-import threading
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, Any, Final
@@ -24,8 +24,11 @@ import attrs
 from coterie.actors.config import Config
 from coterie.actors.errors import ConfigError, StorageError, Unreachable
 from coterie.actors.process.codec import decode, encode
+from coterie.actors.runtime import forks, green
+from coterie.transport.socket_paths import MAX_SOCKET_PATH, short_temporary_directory
 
 SOCKET: Final = "node.sock"
+LOCK_POLL: Final = 0.02  # seconds between attempts of a greenlet to lock the directory
 OUTPUT: Final = "node.log"  # the output of the node's process, once it has started
 # Settings that concern only the service's process, not the node.
 LOCAL: Final = frozenset({"app_handlers", "on_leader_change", "on_election_start", "on_election_end", "isolation", "switch_interval"})
@@ -57,7 +60,7 @@ def connect(directory: Path) -> socket.socket | None:
 
     Raises StorageError if another user runs it, since it would get this node's secrets.
     """
-    sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    sock = green.unix_socket()
     try:
         with _short_path(directory) as short:
             sock.connect(f"{short}/{SOCKET}")
@@ -120,6 +123,9 @@ def _start(config: Config, lock: int) -> None:
     if getattr(sys, "frozen", False):  # `sys.executable` is the application, which would start itself again and again
         remedy = "a frozen application can't start another process for the node; use 'thread', or run the node with `clusterctl run`"
         raise ConfigError("isolation", config.isolation, remedy)
+    if green.only_in_main_thread("subprocess"):
+        remedy = "gevent has patched subprocess but not threads, so no thread can start the node; patch both, or run the node with `clusterctl run`"
+        raise ConfigError("isolation", config.isolation, remedy)
     answer, interpreter = b"", _interpreter()
     with _memory_file() as output:
         reading, writing = os.pipe()
@@ -139,11 +145,12 @@ def _start(config: Config, lock: int) -> None:
             raise StorageError(f"{text}; set sys.executable to the Python interpreter, or run the node with `clusterctl run`") from None
         finally:
             os.close(writing)
-        threading.Thread(target=process.wait, name="coterie/node-process", daemon=True).start()  # otherwise it stays a zombie
+        forks.own_thread("coterie/node-process", process.wait).start()  # otherwise it stays a zombie
         assert process.stdin is not None
         with os.fdopen(reading, "rb") as answers, contextlib.suppress(BrokenPipeError):
             with process.stdin:
                 process.stdin.write(with_length(encode(node_settings(config))))
+            green.wait_readable(reading)
             answer = read_with_length(answers)
         output.seek(0)
         text = output.read()[-1000:].decode(errors="replace").strip() or "it wrote no message"
@@ -190,11 +197,15 @@ def lock_directory(directory: Path) -> int:
     """
     lock = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+        while True:
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX | (fcntl.LOCK_NB if green.library() else 0))  # waiting there would stop all greenlets
+                return lock
+            except BlockingIOError:
+                time.sleep(LOCK_POLL)
     except BaseException:
         os.close(lock)
         raise
-    return lock
 
 
 def unlock(lock: int) -> None:
@@ -219,15 +230,17 @@ def _memory_file() -> IO[bytes]:
 
 @contextlib.contextmanager
 def _short_path(directory: Path) -> Iterator[Path]:
-    """Return a short path of `directory`.
-
-    The path of a socket may have only 107 bytes.
-    """
-    if len(os.fsencode(directory)) < 90 or not Path("/proc/self/fd").is_dir():
+    """Return a path of `directory` that is short enough for the address of its socket."""
+    if len(os.fsencode(directory / SOCKET)) <= MAX_SOCKET_PATH:
         yield directory
-        return
-    opened = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        yield Path(f"/proc/self/fd/{opened}")
-    finally:
-        os.close(opened)
+    elif Path("/proc/self/fd").is_dir():
+        opened = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            yield Path(f"/proc/self/fd/{opened}")
+        finally:
+            os.close(opened)
+    else:
+        with tempfile.TemporaryDirectory(prefix="coterie-", dir=short_temporary_directory()) as private:
+            link = Path(private, "data")
+            link.symlink_to(directory.absolute())
+            yield link

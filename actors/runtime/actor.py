@@ -6,7 +6,6 @@ don't use `pykka.ActorRegistry` to find or stop actors, because the application 
 
 from __future__ import annotations
 
-import os
 import queue
 import threading
 import time
@@ -18,6 +17,7 @@ import pykka
 from pykka import messages as pykka_messages
 
 from coterie.actors.errors import CoterieError, StorageError
+from coterie.actors.runtime import forks, green
 from coterie.actors.runtime.futures import LightFuture
 from coterie.transport.logs import Log
 
@@ -31,18 +31,11 @@ _STOP: Final = pykka_messages._ActorStop
 _WAKE: Final = (None, None)  # an item for the inbox that only makes the actor check its timer
 
 
-class _Process:
-    """Counts the forks since this module was imported."""
-
-    forks = 0
-
-
-def _count_fork() -> None:
-    _Process.forks += 1
+def _after_fork() -> None:
     pykka.ActorRegistry._actor_refs_lock = threading.RLock()  # another thread of the parent may have held it to start an actor
 
 
-os.register_at_fork(after_in_child=_count_fork)
+forks.reset_after_fork(_after_fork)
 
 
 class StopEvent(threading.Event):
@@ -66,7 +59,8 @@ class Ref(pykka.ActorRef[Any], Generic[Message]):
     def __init__(self, actor: Actor[Any]) -> None:
         super().__init__(actor)
         self._message_numbers = actor.message_numbers
-        self._forks = _Process.forks  # threads do not survive a fork, so the reference is valid only in this process
+        forks.notice()
+        self._forks = forks.count  # threads do not survive a fork, so the reference is valid only in this process
 
     @property
     def actor(self) -> Any:
@@ -79,7 +73,8 @@ class Ref(pykka.ActorRef[Any], Generic[Message]):
     @property
     def started_before_fork(self) -> bool:
         """Whether this process is a child of the one in which the actor runs."""
-        return self._forks != _Process.forks
+        forks.notice()
+        return self._forks != forks.count
 
     def tell(self, message: Message) -> None:
         """Send a message. Raises `pykka.ActorDeadError` if the actor has stopped."""
@@ -88,7 +83,7 @@ class Ref(pykka.ActorRef[Any], Generic[Message]):
 
     def send(self, message: Message) -> bool:
         """Send a message. Returns False if the actor has stopped."""
-        if self._forks != _Process.forks:
+        if self._forks != forks.count:
             raise self._fork_error()
         if self.actor_stopped.happened:
             return False
@@ -120,13 +115,14 @@ class Ref(pykka.ActorRef[Any], Generic[Message]):
 
         Raises the error of the actor, or `pykka.Timeout`.
         """
+        forks.notice()
         future = LightFuture()
         self.ask_for(message, future)
         return future.get(timeout=timeout) if block else future
 
     def ask_for(self, message: Message, reply: LightFuture) -> None:
         """Send a message, and resolve `reply` with the actor's reply."""
-        if self._forks != _Process.forks:
+        if self._forks != forks.count:
             raise self._fork_error()
         if self.actor_stopped.happened:
             reply.fail(pykka.ActorDeadError(f"{self} is stopped"))
@@ -238,7 +234,7 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
 
     @staticmethod
     def _create_actor_inbox() -> Any:
-        return queue.SimpleQueue()
+        return green.new_queue()
 
     @staticmethod
     def _create_future() -> LightFuture:
@@ -246,16 +242,17 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
 
     def _start_actor_loop(self) -> None:
         name = f"{self.node}/{self.concern}" if self.node else self.concern
-        self._thread = threading.Thread(target=self._actor_loop, name=name, daemon=self.use_daemon_thread)
+        self._thread = forks.own_thread(name, self._actor_loop, self.use_daemon_thread)
         self._thread.start()
 
     def _actor_loop(self) -> None:
         inbox: queue.SimpleQueue[tuple[Any, LightFuture | None]] = self.actor_inbox  # type: ignore[assignment]
+        ref = self.ref
         try:
             with self._turn:
                 self._started = self._guarded(self.on_start, fatal=True)
                 when = self._asleep_until = self._wake_time
-            while not self.actor_stopped.happened:
+            while not self.actor_stopped.happened and ref._forks == forks.count:  # a green thread survives a fork
                 item = None
                 try:
                     if when is None:
@@ -275,8 +272,9 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
                         self._guarded(self._burst, item, inbox.qsize())
                     when = self._asleep_until = self._wake_time
         finally:  # even if reporting a crash has failed, so that an actor without a thread never seems to be running
-            self.actor_stopped.set()
-            _drain(self.actor_inbox, str(self))
+            if ref._forks == forks.count:
+                self.actor_stopped.set()
+                _drain(self.actor_inbox, str(self))
 
     def _burst(self, item: tuple[Any, LightFuture | None] | None, waiting: int) -> None:
         """Handle `item` and `waiting` more messages, then a due timer, then flush."""
@@ -365,6 +363,8 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
         return True
 
     def _crashed(self, error: BaseException, fatal: bool) -> None:
+        if self.ref.started_before_fork:  # the actor continues in the parent, and only its green thread ends here
+            raise error
         now = time.monotonic()
         self._restarts = [t for t in self._restarts if now - t < RESTART_WINDOW] + [now]
         fatal = fatal or len(self._restarts) > MAX_RESTARTS

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import _thread
-import os
 import queue
 import sys
 import threading
@@ -12,6 +11,7 @@ from typing import Any
 
 import pykka
 
+from coterie.actors.runtime import forks
 from coterie.transport.logs import Log
 
 LOG = Log("coterie.future")
@@ -26,7 +26,7 @@ def _after_fork() -> None:
     _waiting = threading.Lock()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+forks.reset_after_fork(_after_fork)
 
 
 class LightFuture(pykka.Future[Any]):
@@ -165,5 +165,5 @@ def run_in_thread(name: str, work: Callable[[], Any]) -> LightFuture:
         except BaseException as error:  # noqa: BLE001 - raised where the future is read
             future.fail(error)
 
-    threading.Thread(target=run, name=name, daemon=True).start()
+    forks.own_thread(name, run).start()
     return future

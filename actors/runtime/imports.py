@@ -9,26 +9,20 @@ from __future__ import annotations
 import logging  # noqa: F401 - its hook must run after ours, because it takes a lock that imports need
 import os
 import threading
-from collections.abc import Callable
 from typing import Final
+
+from coterie.actors.runtime.forks import reset_after_fork as reset_after_fork
 
 IMPORTING: Final = threading.RLock()
 
-_resets: Final[list[Callable[[], None]]] = []
+
+def _unlock_in_child() -> None:
+    try:
+        IMPORTING.release()
+    except RuntimeError:  # a fork from C has not waited for the lock, so another thread of the parent may have held it
+        IMPORTING._at_fork_reinit()  # type: ignore[attr-defined]
 
 
-def reset_after_fork(reset: Callable[[], None]) -> None:
-    """Call `reset` in each forked child, before the child starts its handlers.
-
-    A module that is imported late can't use `os.register_at_fork`, whose hooks run in the order of their registration.
-    """
-    _resets.append(reset)
-
-
-def _after_fork() -> None:
-    IMPORTING.release()
-    for reset in _resets:
-        reset()
-
-
-os.register_at_fork(before=IMPORTING.acquire, after_in_parent=IMPORTING.release, after_in_child=_after_fork)
+# Not bound methods, because eventlet replaces the lock when it patches.
+os.register_at_fork(before=lambda: IMPORTING.acquire(), after_in_parent=lambda: IMPORTING.release())  # noqa: PLW0108
+reset_after_fork(_unlock_in_child)

@@ -69,7 +69,7 @@ from coterie.actors.process.messages import (
     StartTracing,
     Welcome,
 )
-from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, gather, run_in_thread
+from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, gather, green, run_in_thread
 from coterie.actors.runtime.durations import LONGEST
 from coterie.actors.service.receivers import HandlerEnded, Handlers, Positions, Watches
 from coterie.actors.state.messages import StateCommand, StopWatch, WatchMap, WatchOwned
@@ -433,6 +433,8 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
 
         Returns None if that fails, because the connection is optional.
         """
+        if green.library():  # greenlets don't compete for the GIL, and their sockets ignore the kernel's timeouts
+            return None
         try:
             sock = connect(Path(self.config.data_dir))
         except (OSError, StorageError):

@@ -16,7 +16,7 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, Final
 
-from coterie.actors.runtime.imports import reset_after_fork
+from coterie.actors.runtime import forks
 
 LOOP_CHECK: Final = 1.0  # seconds between checks that a call's event loop still runs; a loop that is stopped this long has ended
 LOOP_POLL: Final = 0.02  # seconds between checks of a stopped event loop
@@ -63,7 +63,7 @@ class CoroutineRunner:
         return ended.result()
 
     def _current(self) -> asyncio.AbstractEventLoop:
-        with _starting:
+        with _starting():
             if self._process != os.getpid():  # the threads of the event loops don't survive a fork
                 self._given, self._own, self._process = None, None, os.getpid()
             if self._given is not None and (self._given.is_running() or (self._own is None and not _has_ended(self._given))):
@@ -71,7 +71,7 @@ class CoroutineRunner:
             if self._own is None or self._own.is_closed():
                 self._own, running = asyncio.new_event_loop(), threading.Event()
                 self._own.call_soon(running.set)
-                threading.Thread(target=_run, args=(self._own,), name="coterie/async-functions", daemon=True).start()
+                forks.own_thread("coterie/async-functions", partial(_run, self._own)).start()
                 weakref.finalize(self, _end, self._own).atexit = False
                 running.wait()
             return self._own
@@ -109,12 +109,4 @@ def _pass_on(ended: Future[Any], task: asyncio.Future[Any]) -> None:
         ended.set_result(task.result())
 
 
-_starting = threading.Lock()
-
-
-def _after_fork() -> None:
-    global _starting  # noqa: PLW0603 - another thread of the parent may have held it
-    _starting = threading.Lock()
-
-
-reset_after_fork(_after_fork)
+_starting: Final = forks.ProcessLock()

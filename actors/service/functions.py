@@ -11,7 +11,6 @@ import contextlib
 import difflib
 import functools
 import inspect
-import os
 import sys
 import threading
 import weakref
@@ -26,7 +25,8 @@ import pykka
 from coterie.actors.config import Config
 from coterie.actors.errors import InvalidRequest, describe
 from coterie.actors.messages import Each, RegisterHandler, StartAt
-from coterie.actors.runtime import LightFuture, Ref, gather
+from coterie.actors.runtime import LightFuture, Ref, forks, gather
+from coterie.actors.runtime.databases import close_old_async_connections
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.transport.logs import Log
 
@@ -76,7 +76,11 @@ class EventLoop:
         result = function(*args)
         if not inspect.isawaitable(result):
             return result
-        return self._coroutines().run(result, began)
+        close_old_async_connections()
+        try:
+            return self._coroutines().run(result, began)
+        finally:
+            close_old_async_connections()
 
     def _coroutines(self) -> CoroutineRunner:
         if self._runner is None:
@@ -95,7 +99,7 @@ def _after_fork() -> None:
         functions.forget()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+forks.reset_after_fork(_after_fork)
 
 
 @functools.cache
@@ -108,6 +112,7 @@ def _stop_at_exit() -> None:
 
 
 def _stop_nodes() -> None:
+    forks.notice()
     for functions in tuple(_begun):
         functions.stop_node()
 
@@ -158,6 +163,7 @@ class Functions:
         self._handlers: list[Any] = []  # actors of functions that were registered after the start
 
     def add_topic(self, function: TopicFunction) -> None:
+        forks.notice()
         _check_name(self.topics.get(function.handler_name), function)
         if self._ref is not None:
             function.prepare()
@@ -185,6 +191,7 @@ class Functions:
             LOG.error("%s gets no records: %s", function, describe(registered.error))
 
     def add_job(self, job: Any) -> None:
+        forks.notice()
         _check_name(self.jobs.get(job.name), job)
         self.jobs[job.name] = job
         if self._runner is not None:
@@ -257,6 +264,7 @@ class Functions:
 
         Unfinished runs go to other processes. Call this before the node stops.
         """
+        forks.notice()
         runner, ref, self._runner, self._ref = self._runner, self._ref, None, None
         if runner is not None and gracefully:
             from coterie.jobs import leave

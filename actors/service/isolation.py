@@ -8,6 +8,8 @@ from typing import Any
 import pykka
 
 from coterie.actors.config import Config
+from coterie.actors.errors import ConfigError
+from coterie.actors.runtime import forks, green
 from coterie.actors.runtime.imports import IMPORTING
 
 
@@ -26,6 +28,14 @@ class ClusterSupervisor(pykka.ThreadingActor):
         if len(args) != 1 or not isinstance(args[0], Config) or kwargs:
             raise TypeError("ClusterSupervisor.start takes one argument, a Config")
         config = args[0]
+        if config.runs_in_thread and (library := green.library()):
+            raise ConfigError(
+                "isolation",
+                config.isolation,
+                f"a node can't run in a thread of this process, because {library} has replaced threads with greenlets, and gRPC and the disk "
+                "would block them all; set a data_dir and leave isolation at 'auto', so that the node gets its own process",
+            )
+        forks.prepare_uwsgi()
         if config.switch_interval:
             sys.setswitchinterval(config.switch_interval)
         if config.runs_in_thread:

@@ -6,8 +6,6 @@ A `SharedNode` does the work. After a fork, the child gets its own.
 
 from __future__ import annotations
 
-import os
-import threading
 import weakref
 from typing import Any, Final
 
@@ -26,7 +24,7 @@ from coterie.actors.messages import (
     Subscribe,
 )
 from coterie.actors.process.launch import with_absolute_paths
-from coterie.actors.runtime import LightFuture, Ref
+from coterie.actors.runtime import LightFuture, Ref, forks
 from coterie.actors.service.client import GRACE, SharedNode, no_answer, timeout_of
 from coterie.actors.state.messages import StopWatch, WatchMap, WatchOwned
 
@@ -41,7 +39,8 @@ class SharedRef(pykka.ActorRef[Any]):
 
     def __init__(self, config: Config, guest: bool = False) -> None:
         self._config = with_absolute_paths(config)
-        self._lock = threading.Lock()
+        self._lock = forks.ProcessLock()
+        self._parent: Any = None  # in a child, the parent's actor, until the child has its own
         self._open(SharedNode.start(self._config, guest=guest))
         try:
             self._node.actor.started.get()
@@ -55,14 +54,15 @@ class SharedRef(pykka.ActorRef[Any]):
         super().__init__(node.actor)
 
     def _open_in_child(self) -> None:
-        parent = self._node.actor
+        parent, self._parent = self._parent, None
         may_start, inherited = (parent.may_start, parent.handlers.positions()) if parent is not None else (True, None)
         self._open(SharedNode.start(self._config, forked=True, may_start=may_start, inherited=inherited))
 
     def _current(self) -> Any:
         """Return the actor of this process."""
+        forks.notice()
         if self._forked:
-            with self._lock:
+            with self._lock():
                 if self._forked:
                     self._open_in_child()
         actor = self._node.actor
@@ -111,6 +111,7 @@ class SharedRef(pykka.ActorRef[Any]):
 
     def stop(self, *, block: bool = True, timeout: float | None = None) -> Any:
         """Stop using the node. If no other process uses it, it stops gracefully first."""
+        forks.notice()
         if not self._forked:
             return self._node.stop(block=block, timeout=timeout)
         future = LightFuture()
@@ -118,6 +119,7 @@ class SharedRef(pykka.ActorRef[Any]):
         return False if block else future
 
     def is_alive(self) -> bool:
+        forks.notice()
         return self._forked or self._node.is_alive()
 
     def addresses(self) -> dict[str, str]:
@@ -129,6 +131,7 @@ class SharedRef(pykka.ActorRef[Any]):
 
     def handlers(self) -> list[Ref[Any]]:
         """Return the handlers that were started with this reference."""
+        forks.notice()
         actor = None if self._forked else self._node.actor
         return list(actor.own_actors) if actor is not None else []
 
@@ -152,17 +155,20 @@ _refs: Final[weakref.WeakSet[SharedRef]] = weakref.WeakSet()
 
 
 def _after_fork() -> None:
-    """Give each reference its own actor in the child.
+    for ref in tuple(_refs):
+        if not ref._node.actor_stopped.happened:
+            ref._forked, ref._parent = True, ref._parent or ref._node.actor
 
-    The actor starts now if it has a handler or callbacks to serve, and otherwise at the first request.
+
+def _start_in_child() -> None:
+    """Give each reference its own actor, if it has a handler or callbacks to serve.
+
+    The others get one at their first request.
     """
     for ref in tuple(_refs):
-        if ref._node.actor_stopped.happened:
-            continue
-        ref._lock = threading.Lock()
-        ref._forked = True
-        if ref._config.app_handlers is not None or Callbacks.wanted(ref._config):
-            ref._open_in_child()
+        if ref._forked and (ref._config.app_handlers is not None or Callbacks.wanted(ref._config)):
+            ref._current()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+forks.reset_after_fork(_after_fork)
+forks.start_after_fork(_start_in_child)

@@ -1,0 +1,144 @@
+"""Notices forks, and drops what a child has inherited from its parent.
+
+Python reports most forks. uWSGI forks from C, so call `notice` before you use a connection, an actor or a copy of shared state.
+Register the work for a child with `reset_after_fork` and `start_after_fork`, and never with `os.register_at_fork`.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from collections.abc import Callable
+from os import getpid
+from typing import Any, Final
+
+from coterie.actors.runtime import green
+from coterie.transport import logs
+
+LOG: Final = logs.Log("coterie.process")
+
+count = 0  # forks since this module was imported. An actor belongs to the process that had the same count at its start
+pid = getpid()  # differs from `getpid()` in a child, until its resets have run
+
+_resets: Final[list[Callable[[], object]]] = [logs.forget_parent]
+_starts: Final[list[Callable[[], object]]] = []
+_noticing: Final[dict[int, threading.RLock]] = {}  # by process id, because a child may inherit a lock that is held
+_resetting = 0  # the id of the process that has begun its resets
+_greenlets: Final[set[Any]] = set()  # our threads, if they are green
+
+
+def reset_after_fork(reset: Callable[[], object]) -> None:
+    """Call `reset` in each forked child, before the child uses the cluster. It must not block."""
+    _resets.append(reset)
+
+
+def start_after_fork(start: Callable[[], object]) -> None:
+    """Call `start` in each forked child, after the resets, as soon as it may start threads."""
+    _starts.append(start)
+
+
+def notice() -> None:
+    """Run the resets if this process is a new child. Other threads wait for them."""
+    global count, pid, _resetting  # noqa: PLW0603 - modules are the fastest to read
+    if pid == (now := getpid()):
+        return
+    with _noticing.setdefault(now, threading.RLock()):
+        if _resetting == now:  # another thread was first, or a reset has called this function
+            return
+        _resetting, count = now, count + 1
+        try:
+            for reset in _resets:
+                reset()
+        finally:
+            pid = now
+    _noticing.clear()
+    if green.library():
+        _end_greenlets()
+        green.soon(_start)  # not now, because `subprocess` forks too, and its child must not switch to other greenlets
+    elif green.expected():
+        green.after_patching(lambda: green.soon(_start))
+    else:
+        _start()
+
+
+def _start() -> None:
+    for start in _starts:
+        start()
+
+
+class ProcessLock:
+    """A lock that may be held for long, and that is created before forks or monkey-patching.
+
+    Use it as `with lock():`. A child gets a new lock, since a thread of its parent may have held the old one.
+    So does a process that gevent or eventlet has patched, where a greenlet that waits for the old one would stop its holder.
+    """
+
+    def __init__(self) -> None:
+        self._locks: dict[tuple[int, object], threading.Lock] = {}
+
+    def __call__(self) -> threading.Lock:
+        notice()
+        return self._locks.setdefault((count, threading.Lock), threading.Lock())
+
+
+def own_thread(name: str, work: Callable[[], object], daemon: bool = True) -> threading.Thread:
+    """Return a thread that runs only in this process. The caller starts it.
+
+    Green threads survive a fork, so a child would repeat its parent's work. There, `work` gets a GreenletExit.
+    """
+    forks = count
+
+    def run() -> None:
+        _greenlets.add(me := green.current())
+        thread = threading.current_thread()
+        try:
+            if forks == count:
+                work()
+        except BaseException:
+            if forks == count:
+                raise
+        finally:
+            _greenlets.discard(me)
+            # A fork empties this table, and the end of a thread that is missing there prints a KeyError.
+            threading._active.setdefault(threading.get_ident(), thread)  # type: ignore[attr-defined]
+
+    return threading.Thread(target=run if green.library() else work, name=name, daemon=daemon)
+
+
+def _end_greenlets() -> None:
+    for greenlet in _greenlets - {green.current()}:
+        green.kill(greenlet)
+    _greenlets.clear()
+
+
+# -- uWSGI ------------------------------------------------------------------------------------------------------------------------
+
+
+def prepare_uwsgi() -> None:
+    """Let the workers of uWSGI start their handlers at once, and warn about unsafe options.
+
+    Call this when a cluster starts. Does nothing under other servers.
+    """
+    uwsgi: Any = sys.modules.get("uwsgi")
+    if not hasattr(uwsgi, "worker_id"):
+        return
+    if not getattr(uwsgi, "has_threads", True):
+        LOG.warning("uWSGI runs without threads, so handlers, jobs and locks stop between requests; set enable-threads")
+    if uwsgi.worker_id() != 0:
+        return
+    if "py-call-uwsgi-fork-hooks" not in uwsgi.opt:
+        LOG.warning(
+            "the cluster starts before uWSGI forks, and a worker hangs if a thread runs at the moment of its fork; "
+            "set lazy-apps or py-call-uwsgi-fork-hooks"
+        )
+    earlier = getattr(uwsgi, "post_fork_hook", lambda: None)
+
+    def after_fork() -> None:
+        notice()
+        earlier()
+
+    uwsgi.post_fork_hook = after_fork  # if the application replaces it, the first use of the cluster notices the fork
+
+
+os.register_at_fork(after_in_child=notice)

@@ -1,0 +1,87 @@
+"""Adapts to gevent and eventlet, which replace threads with greenlets.
+
+Greenlets share one thread, so a call that blocks without their library stops all of them. Neither library is imported here.
+"""
+
+from __future__ import annotations
+
+import _queue
+import queue
+import select
+import socket
+import sys
+from collections.abc import Callable
+from typing import Any
+
+
+def library() -> str:
+    """Return "gevent" or "eventlet" if it has patched threads, and otherwise ""."""
+    if _asks("gevent.monkey", "is_module_patched", "threading"):
+        return "gevent"
+    return "eventlet" if _asks("eventlet.patcher", "is_monkey_patched", "thread") else ""
+
+
+def _asks(module: str, function: str, argument: str) -> bool:
+    ask = getattr(sys.modules.get(module), function, None)  # another thread may be importing the module
+    return ask is not None and bool(ask(argument))
+
+
+def expected() -> bool:
+    """Return whether the server patches its workers only after it has forked them."""
+    options = getattr(sys.modules.get("uwsgi"), "opt", {})
+    workers = {"gunicorn.workers.ggevent", "gunicorn.workers.geventlet"}
+    return not library() and ("gevent-monkey-patch" in options or any(name in sys.modules for name in workers))
+
+
+def soon(work: Callable[[], object]) -> None:
+    """Run `work` in a new greenlet, when the current one waits for the next time."""
+    sys.modules[library()].spawn(work)
+
+
+def after_patching(work: Callable[[], object]) -> None:
+    """Call `work` when gevent has patched this process. eventlet doesn't report that."""
+    events = sys.modules.get("gevent.events")
+    if events is None and "gevent" in sys.modules:
+        events = __import__("gevent.events").events
+    if events is not None:
+        patched = events.GeventDidPatchAllEvent
+        events.subscribers.append(lambda event: work() if isinstance(event, patched) and library() else None)
+
+
+def current() -> Any:
+    """Return the greenlet that runs."""
+    return sys.modules["greenlet"].getcurrent()
+
+
+def kill(greenlet: Any) -> None:
+    """Raise GreenletExit in a greenlet, when the current one waits for the next time."""
+    if library() == "gevent":
+        sys.modules["gevent"].get_hub().loop.run_callback(greenlet.throw)
+    else:
+        sys.modules["eventlet.hubs"].get_hub().schedule_call_global(0, greenlet.throw)
+
+
+def new_queue() -> queue.SimpleQueue[Any]:
+    """Return a queue for this process's threads, whether they are real or green."""
+    if library() == "eventlet":  # it leaves the queue of C alone, but patches the locks of the one in Python
+        return queue._PySimpleQueue()  # type: ignore[attr-defined, no-any-return]
+    return queue.SimpleQueue() if library() else _queue.SimpleQueue()
+
+
+def only_in_main_thread(module: str) -> bool:
+    """Return whether a module is green while threads are real, after `patch_all(thread=False)`."""
+    return not library() and _asks("gevent.monkey", "is_module_patched", module)
+
+
+def unix_socket() -> socket.socket:
+    """Return a socket that all threads of this process can use, whether they are real or green."""
+    create = sys.modules["gevent.monkey"].get_original("socket", "socket") if only_in_main_thread("socket") else socket.socket
+    sock: socket.socket = create(socket.AF_UNIX, socket.SOCK_STREAM)
+    sock.settimeout(None)  # the application may have called `socket.setdefaulttimeout`
+    return sock
+
+
+def wait_readable(descriptor: int) -> None:
+    """Let other greenlets run until a pipe has data. Returns at once with real threads."""
+    if library():
+        select.select([descriptor], [], [])
