@@ -14,6 +14,7 @@ import queue
 import secrets
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, Final
 
 import attrs
@@ -21,8 +22,10 @@ import pykka
 
 import coterie.actors.gocluster  # noqa: F401 - plugs in support for nodes of go-cluster
 from coterie.actors.config import Config
+from coterie.actors.disk.data_dir import storage_errors
 from coterie.actors.disk.disk_watch import DiskWatch
-from coterie.actors.disk.lmdb_env import Damaged
+from coterie.actors.disk.lmdb_env import DATA_FILE, Damaged
+from coterie.actors.disk.presence import OpenFiles, RunningFile
 from coterie.actors.errors import BindFailed, CoterieError, InvalidRequest, StorageError, describe
 from coterie.actors.event_bus import Emit
 from coterie.actors.management.messages import TakeBackup
@@ -63,6 +66,7 @@ from coterie.actors.node.messages import (
     MembershipChanged,
     QuorumFileFailed,
     RaftChanged,
+    SetProblem,
     Started,
     SupervisorMessage,
 )
@@ -70,7 +74,8 @@ from coterie.actors.node.metrics import MetricsUpdater
 from coterie.actors.node.reference import ClusterRef
 from coterie.actors.node.requests import Requests, Router
 from coterie.actors.node.start import Components
-from coterie.actors.node.status import RecentWarnings, StatusReporter
+from coterie.actors.node.status import StatusReporter
+from coterie.actors.node.warnings import RECENT, RecentWarnings
 from coterie.actors.quorum.manager import QuorumManager
 from coterie.actors.quorum.topology import Observed, own_meta
 from coterie.actors.raft.doubt import Outgrown
@@ -119,7 +124,10 @@ class Supervisor(Actor[SupervisorMessage]):
         self.failed = LightFuture()
         self.takes_leave = True  # False: stop without notifying the other nodes, as if the process had been killed
         self.returns = False  # True: the node starts again at once, so `leave_on_stop` doesn't apply
+        self.data_lost = False  # True: the node has failed because its files were deleted or replaced
         self._components = Components(config, self._ref, self._crashed_elsewhere)
+        self._files = OpenFiles(())
+        self._running: RunningFile | None = None
         self._observed = Observed(config.node_id)
         self._elections = Elections()
         self._journal = Journal(config.node_id, self.log)
@@ -214,6 +222,23 @@ class Supervisor(Actor[SupervisorMessage]):
             self._requests.register(RegisterHandler(handler))
         if config.runs_in_thread:
             self._interpreter = InterpreterWatch(config.node_id, components.metrics.interpreter_wait.observe)
+        if components.data_path is not None:
+            self._watch_directory(components.data_path)
+
+    def _watch_directory(self, directory: Path) -> None:
+        """Remember the node's files, and report if its last run was killed.
+
+        This is the last step of the start, so that a start that fails leaves the report to the next one.
+        """
+        with storage_errors(directory):
+            self._files = OpenFiles(store.path / DATA_FILE for store in self._components.stores.values())
+        self._running = RunningFile(directory)
+        if ending := self._running.create():
+            text = (
+                f"the node {self.config.node_id} has restarted because its {ending}; "
+                "look for a lack of memory in the kernel's log, and for a traceback in the node's output"
+            )
+            self._status.problems.set("killed", text, time.monotonic() + RECENT)
 
     def _cause_of(self, error: BaseException) -> BaseException:
         """Return why the start failed: for an ActorDeadError, that actor's error."""
@@ -236,6 +261,8 @@ class Supervisor(Actor[SupervisorMessage]):
         self._stopping = True
         self.refuse_waiting()  # a peer that stops too may wait for its answer, while this node waits for that peer
         self._router.close()
+        if self._running is not None and not self._files.loss():  # otherwise the file is not this node's
+            self._running.remove()  # first, because the next node may start as soon as the directory is unlocked
         if self._interpreter is not None:
             self._interpreter.stop()
         if self.started.error is None and self._fatal is None and self.takes_leave:
@@ -332,7 +359,7 @@ class Supervisor(Actor[SupervisorMessage]):
     def on_wake(self, now: float) -> None:
         self._router.expire(now)
         self._catch_up.on_wake(now)
-        self._status.expire(now)
+        self._status.on_wake(now)
         if now >= self._disks.next_time:
             self._check_disks(now)
         if self._fatal is None:
@@ -348,11 +375,12 @@ class Supervisor(Actor[SupervisorMessage]):
                 if (held := self._interpreter_logs.held_back("interpreter")) is not None:
                     self.log.warning("%s%s", text, not_logged(held))
             self._components.tidy()
-            self._status.recent_warnings(now)
 
     def _check_disks(self, now: float) -> None:
         """Check the disks. While a Raft log write hangs, don't act as the leader."""
         disks, components, observed = self._disks, self._components, self._observed
+        if self._fatal is None and (loss := self._files.loss()):
+            self._lose_data(loss)
         disks.look(now)
         before, self._stalled = self._stalled, disks.stalled if self._fatal is None else ""
         if bool(before) is bool(self._stalled):
@@ -366,6 +394,20 @@ class Supervisor(Actor[SupervisorMessage]):
             asked = components.raft.ask(GetRaftView(), block=False)  # ask, because Raft sends no new view if it still leads
             self.when_done(asked, lambda asked: None if asked.error is not None else self._raft_changed(RaftChanged(asked.get(), [])))
         self._refresh_topology()
+
+    def _lose_data(self, loss: str) -> None:
+        """Stop serving, because the next start would not find what this node stores."""
+        self.data_lost = True
+        self._components.metrics.problem("data_lost", True)
+        error = StorageError(
+            f"data_dir={self.config.data_dir!r}: {loss} while the node {self.config.node_id} was running, so it can't keep any write. "
+            f"Put the directory back if you can, and restart the node (process {os.getpid()})"
+        )
+        self._fail_closed(Crash("storage", error, fatal=True))
+
+    def _set_problem(self, message: SetProblem) -> None:
+        self._status.problems.set(message.kind, message.text)
+        self._status.report_soon()
 
     def _check_tracer(self) -> None:
         """Send publishes through `TracedPublisher` if there is a tracer provider.
@@ -428,6 +470,8 @@ class Supervisor(Actor[SupervisorMessage]):
         self._update_health()
         if now != before:
             components.set_topology(now)
+            if (now.leader_id, now.grpc_addr.get(now.leader_id)) != (before.leader_id, before.grpc_addr.get(before.leader_id)):
+                self._status.report_soon()
         leader_addr = observed.mgmt_of(now.leader_id)
         events = self._elections.update(time.time(), now.leader_id, leader_addr, now.term)
         for event in events:
@@ -537,6 +581,7 @@ class Supervisor(Actor[SupervisorMessage]):
         components.metrics.failed.set(1)
         self._metrics.raft_changed(observed.raft)
         self._refresh_topology()  # the components and gossip must learn that this node does not lead
+        self._status.report_failure()
         self.failed.set(self._fatal)
 
 
@@ -552,6 +597,7 @@ _INTERNAL: Final[dict[type, Callable[[Supervisor, Any], Any]]] = {
     LeaderReported: Supervisor._leader_reported,
     Started: Supervisor._begin,
     QuorumFileFailed: lambda self, message: self._quorum.file_failed(message.error),
+    SetProblem: Supervisor._set_problem,
     Crash: Supervisor._crash,
     GetAddresses: lambda self, message: dict(self._components.addresses),
     GetFailure: lambda self, message: self._fatal or self._ended,
@@ -580,5 +626,5 @@ _REQUESTS: Final[dict[type, Callable[[Supervisor, Any, LightFuture], object]]] =
     SetRetention: lambda self, message, reply: self._requests.change_topics(message, reply),
     GetRaftReport: lambda self, message, reply: self._requests.report(reply),
     TakeBackup: lambda self, message, reply: self._requests.back_up(reply, self._catch_up.lacks_entries()),
-    Status: lambda self, message, reply: self._status.answer(message, reply, self._fatal is not None),
+    Status: lambda self, message, reply: self._status.answer(message, reply),
 }

@@ -91,6 +91,8 @@ OURS: dict[str, Shape] = {
     "coterie_gossip_refutations_total": ("counter", ()),
     "coterie_gossip_packets_total": ("counter", ("direction",)),
     "coterie_gossip_packets_dropped_total": ("counter", ("reason",)),
+    "coterie_problem": ("gauge", ("kind",)),
+    "coterie_incomplete_statuses_total": ("counter", ()),
     "coterie_inbox_depth": ("gauge", ("concern",)),
     "coterie_inbox_age_seconds": ("gauge", ("concern",)),
     "coterie_actor_restarts_total": ("counter", ("concern",)),

@@ -216,6 +216,11 @@ class NodeClient:
 
         return self._call(address, _NODE + "Positions", request, timeout, node.HandlerPositions, result, repeatable=True)
 
+    def report_warnings(self, address: str, warnings: Sequence[str], failed: bool, timeout: float) -> LightFuture:
+        """Replace this node's warnings in the status of another node. Returns True."""
+        request = node.WarningReport(node_id=self._node_id, warnings=warnings, failed=failed)
+        return self._call(address, _NODE + "ReportWarnings", request, timeout, node.WarningsTaken, lambda _: True, repeatable=True)
+
     def _call(
         self,
         address: str,

@@ -103,6 +103,7 @@ class NodePorts:
         whole(): Returns a future of WholeState.
         keep_positions(node_id, {topic: next record}): Stores the position of that member's handler. Returns whether none was stored before.
         positions(node_id, ends): Returns the stored position as `Kept`. If there is none and `ends` is set, returns the ends of the topics.
+        warnings(node_id, texts, failed): Replaces that member's warnings.
     """
 
     forwarded: Callable[[ForwardSession, int, bytes, Reply, str], object] = lambda _, forward_id, batch, reply, trace: reply(
@@ -118,6 +119,7 @@ class NodePorts:
     whole: Callable[[], LightFuture] = lambda: refused(NotLeader())
     keep_positions: Callable[[str, dict[str, int]], bool] = lambda node_id, cursors: False
     positions: Callable[[str, bool], Kept] = lambda node_id, ends: Kept({}, known=False)
+    warnings: Callable[[str, Sequence[str], bool], object] = lambda node_id, texts, failed: None
 
 
 class ForwardSession:
@@ -161,6 +163,7 @@ def node_service(service: ClusterService, ports: NodePorts, refusal: Refusal | N
         "ChangeTopics": Method("work", _unary(node.ChangeTopicsRequest, node.ChangeTopicsReply, api.change_topics), role=Role.ADMIN),
         "KeepPositions": Method("work", api.keep_positions, role=Role.NODE),
         "Positions": Method("work", api.positions, role=Role.NODE),
+        "ReportWarnings": Method("control", api.report_warnings, role=Role.NODE),
         "Forward": Method("bidi", api.forward, between_nodes=True, role=Role.NODE),
         "Acks": Method("client_stream", api.acks, between_nodes=True, role=Role.NODE),
         "Follow": Method("server_stream", api.follow, between_nodes=True, role=Role.NODE),
@@ -245,6 +248,13 @@ class _Node:
             self._check_caller(call, request.node_id)
             kept = self._ports.positions(check_id(request.node_id), request.ends)
         return node.HandlerPositions(node_id=request.node_id, cursors=encode_cursors(kept.cursors), known=kept.known).SerializeToString()
+
+    def report_warnings(self, body: bytes, call: Call) -> bytes:
+        with refuse_errors():
+            request = decode(node.WarningReport, body)
+            self._check_caller(call, request.node_id)
+            self._ports.warnings(check_id(request.node_id), list(request.warnings), request.failed)
+        return node.WarningsTaken().SerializeToString()
 
     def forward(self, requests: Iterator[bytes], call: Call) -> Iterator[bytes]:
         session = ForwardSession(call.peer)

@@ -25,6 +25,7 @@ from coterie.actors.raft.messages import DiskTimes, RaftView
 from coterie.actors.replication.messages import ReplicationView
 
 SAMPLE_EVERY: Final = 1.0  # seconds between samples of the inboxes
+PROBLEMS: Final = ("killed", "data_lost", "handler_ended", "settings_refused")  # the kinds of `coterie_problem`
 
 
 class Metrics(ReplicationSeries):
@@ -74,6 +75,12 @@ class Metrics(ReplicationSeries):
         build = gauge("build_info", "Always 1; the labels name the versions", "version", "commit", "python")
         build.labels(version, commit, platform.python_version()).set(1)
         self.failed = gauge("failed", "1 if this node has failed and no longer serves requests")
+        self._problems = gauge("problem", "1 while the status of this node warns of this kind of problem", "kind")
+        for kind in PROBLEMS:
+            self._problems.labels(kind)
+        self.incomplete_statuses = Counter(
+            "coterie_incomplete_statuses_total", "Statuses that lack a part because the node was slow", registry=self.registry
+        )
         self._leader_known = gauge("leader_known", "1 if this node knows the leader")
         self._in_quorum = gauge("in_quorum", "1 if this node is a Raft server of the cluster")
         self._voters = gauge("voters", "Voters in the latest configuration that this node knows; 0 outside the quorum")
@@ -130,6 +137,10 @@ class Metrics(ReplicationSeries):
         self._in_quorum.set(1 if member else 0)
         self._voters.set(voters)
         self._voters_live.set(live)
+
+    def problem(self, kind: str, present: bool) -> None:
+        """Set whether this node has one of the `PROBLEMS`."""
+        self._problems.labels(kind).set(present)
 
     def backup(self, complete: bool) -> None:
         """Record that a backup of this running node has ended."""

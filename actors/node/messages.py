@@ -66,6 +66,13 @@ class QuorumFileFailed(NamedTuple):
     error: CoterieError
 
 
+class SetProblem(NamedTuple):
+    """A component outside the supervisor has found a problem. See `Problems.set`."""
+
+    kind: str
+    text: str
+
+
 SupervisorMessage = (
     Request
     | StateRequest
@@ -80,5 +87,6 @@ SupervisorMessage = (
     | LeaderReported
     | Started
     | QuorumFileFailed
+    | SetProblem
     | Crash
 )

@@ -22,6 +22,7 @@ from coterie.actors.management.service import refused, then
 from coterie.actors.management.subscriptions import ReplicationPorts, Subscription, Tail
 from coterie.actors.node.positions import KeptPositions, RemotePositions
 from coterie.actors.node.replication import PeerLinks, Replication
+from coterie.actors.node.warnings import MemberWarnings
 from coterie.actors.raft.log import RaftLog
 from coterie.actors.raft.messages import MakeDurable, TakeSnapshot
 from coterie.actors.replication.following import FollowStream
@@ -50,11 +51,13 @@ class Peers:
     Attributes:
         topology: The latest topology.
         replication: None until publishing has started. Until then, other nodes get NotLeader.
+        warnings: The warnings of other members.
     """
 
     def __init__(self, node_id: str, client: NodeClient, directory: Path | None) -> None:
         self.topology = Topology()
         self.replication: Replication | None = None
+        self.warnings = MemberWarnings()
         self._node_id, self._client, self._directory = node_id, client, directory
         self._kept = KeptPositions(directory / POSITIONS_FILE if directory is not None else None)
         self._lock = threading.Lock()
@@ -190,6 +193,7 @@ class Peers:
             whole=state.whole,
             keep_positions=self._kept.keep,
             positions=self._positions,
+            warnings=lambda member, texts, failed: self.warnings.take(member, texts, failed, time.monotonic()),
         )
 
     def _running(self) -> Replication:

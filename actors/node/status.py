@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
 from typing import Any, Final
 
 import attrs
@@ -17,6 +18,7 @@ from coterie.actors.event_bus import MISSED, GetMissed
 from coterie.actors.membership.messages import GetMembership, Member, MembershipView
 from coterie.actors.messages import ClusterStatus, JobStatus, MemberStatus, Status
 from coterie.actors.node.start import Components
+from coterie.actors.node.warnings import REPEAT, Problems, RecentWarnings, WarningSender, prefix_of
 from coterie.actors.quorum.manager import TWO_CLUSTERS, wanted_voters
 from coterie.actors.quorum.topology import LIVE, META_RAFT, META_WANTS, Observed
 from coterie.actors.raft.messages import GetRaftView, RaftView, ServerView
@@ -26,6 +28,7 @@ from coterie.actors.runtime import LightFuture, WhenDone, gather
 from coterie.actors.state.messages import GetJobs
 from coterie.actors.tracing import TRACING
 from coterie.transport import logs
+from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 
 # Counters of normal operation. The metrics contain them, but the status only shows what was refused, lost or not understood.
 ORDINARY: Final = {
@@ -67,7 +70,11 @@ ORDINARY: Final = {
 LEADER_PATIENCE: Final = 2.0  # seconds that a follower waits for the leader's view
 LOCAL_PATIENCE: Final = 1.0  # seconds that this node waits for its own components
 MOST_TOPICS: Final = 10_000  # topics in a status; more would block the publisher for too long
-RECENT: Final = 900.0  # seconds; the alerts in deploy/prometheus cover the same period
+RECHECK: Final = 1.0  # seconds between checks of this node's warnings while it has any, so that the leader drops them soon
+REPORT_TIMEOUT: Final = 2.0  # seconds for sending them
+
+# The parts of a status, as the warning about an incomplete one names them.
+_RAFT, _MEMBERS, _TOPICS, _HANDLERS, _EVENTS, _JOBS = "Raft state", "members", "topics", "handlers", "missed events", "jobs"
 
 
 def combine(
@@ -227,7 +234,9 @@ def _dropped(**components: Mapping[str, int]) -> dict[str, int]:
 
 
 class StatusReporter:
-    """Answers `Status` requests. Runs in the supervisor's thread.
+    """Answers `Status` requests, and sends this node's warnings to the leader.
+
+    Runs in the supervisor's thread.
 
     Args:
         notes: {subject: warning of the supervisor}.
@@ -246,21 +255,36 @@ class StatusReporter:
     ) -> None:
         self._components, self._observed, self._notes, self._disks, self._when_done = components, observed, notes, disks, when_done
         self._recent = recent
+        self._log = logs.Log(f"coterie.{observed.me}.supervisor", observed.me, "supervisor")
+        self.problems = Problems(self._log, components.metrics.problem)
+        self._sender = WarningSender(partial(components.client.report_warnings, timeout=REPORT_TIMEOUT))
+        self._repeats = Repeats(FAILURES_EVERY)
+        self._replication = ReplicationView()  # from the latest check, without topics
+        self._failed = False
+        self._check_at = 0.0  # when to check this node's warnings
         self._waiting: deque[tuple[float, Callable[[], None]]] = deque()  # (deadline, function that answers without the missing views)
 
-    def next_time(self) -> float | None:
-        """Return when to call `expire`."""
-        return self._waiting[0][0] if self._waiting else None
+    def next_time(self) -> float:
+        """Return when to call `on_wake`."""
+        return min(self._waiting[0][0], self._check_at) if self._waiting else self._check_at
 
-    def expire(self, now: float) -> None:
+    def on_wake(self, now: float) -> None:
         while self._waiting and self._waiting[0][0] <= now:
             self._waiting.popleft()[1]()
+        if now >= self._check_at:
+            self._check_at = now + REPEAT
+            self._collect({_HANDLERS: self._ask_publisher(0)}, self._report)
 
-    def recent_warnings(self, now: float) -> list[str]:
-        """Return warnings about recent events.
+    def report_soon(self) -> None:
+        """Check this node's warnings now, because they or the leader have changed."""
+        self._check_at = 0.0
 
-        Call this regularly, so that it notices when a counter has grown.
-        """
+    def report_failure(self) -> None:
+        """Send the warnings of a node that has failed, before its process ends."""
+        self._failed, self._replication = True, ReplicationView()
+        self._report({}, [])
+
+    def _recent_warnings(self, now: float) -> list[str]:
         recent, me = self._recent, self._observed.me
         recent.counted(
             "log records",
@@ -276,18 +300,17 @@ class StatusReporter:
         )
         return recent.warnings(now)
 
-    def answer(self, message: Status, reply: LightFuture, failed: bool) -> None:
+    def answer(self, message: Status, reply: LightFuture) -> None:
         """Resolve `reply` with the leader's ClusterStatus, or else this node's own.
 
-        Args:
-            failed: Whether this node has failed. If so, it doesn't ask the leader.
+        A node that has failed doesn't ask the leader.
 
         Raises:
             InvalidRequest: The timeout is not valid.
         """
         topology = self._observed.topology
         leader, address = topology.leader_id, topology.grpc_addr.get(topology.leader_id, "")
-        if message.local or leader in ("", self._observed.me) or not address or failed:
+        if message.local or leader in ("", self._observed.me) or not address or self._failed:
             self._local(reply)
             return
         patience = min(LEADER_PATIENCE, check_timeout(message.timeout, self._components.config.request_timeout))
@@ -302,84 +325,112 @@ class StatusReporter:
 
     def _with_own(self, status: ClusterStatus, reply: LightFuture) -> None:
         """Add this node's seeds, warnings, jobs and failing records to `status`."""
-        asks = [
-            self._components.publisher.ask(GetReplicationView(most=0), block=False),
-            self._components.replication.state.ask(GetJobs(), block=False),
-        ]
 
-        def complete(_: Any) -> None:
-            own, jobs = (ask.get(timeout=0) if ask.error is None else None for ask in asks)
-            own, jobs, membership = own or ReplicationView(), jobs or (), self._observed.membership
-            warnings = (*status.warnings, *self._own_warnings(), *membership.discovery, *own.warnings, *_job_warnings(jobs))
-            reply.set(
-                attrs.evolve(
-                    status, seeds=membership.seeds, failing=status.failing + own.failing, warnings=tuple(dict.fromkeys(warnings)), jobs=jobs
-                )
-            )
+        def answer(views: Mapping[str, Any], late: list[str]) -> None:
+            own, jobs = views.get(_HANDLERS, ReplicationView()), views.get(_JOBS, ())
+            # The leader's copy of this node's warnings is older.
+            others = (text for text in status.warnings if not text.startswith(prefix_of(self._observed.me)))
+            warnings = tuple(dict.fromkeys((*others, *self._incomplete(late), *self._for_leader(own), *_job_warnings(jobs))))
+            seeds = self._observed.membership.seeds
+            reply.set(attrs.evolve(status, seeds=seeds, failing=status.failing + own.failing, warnings=warnings, jobs=jobs))
 
-        self._when_done(gather(asks), complete)
+        self._collect({_HANDLERS: self._ask_publisher(0), _JOBS: self._components.replication.state.ask(GetJobs(), block=False)}, answer)
+
+    def _ask_publisher(self, topics: int) -> LightFuture:
+        asked: LightFuture = self._components.publisher.ask(GetReplicationView(topics), block=False)
+        return asked
+
+    def _collect(self, asks: Mapping[str, LightFuture], then: Callable[[Mapping[str, Any], list[str]], None]) -> None:
+        """Call `then({name: view}, names without an answer)` within `LOCAL_PATIENCE`."""
+        pending = dict(asks)  # emptied afterwards, because `_waiting` would keep large views in memory
+
+        def finish(_: Any = None) -> None:
+            if not pending:
+                return
+            late = [name for name, ask in pending.items() if not ask.done]
+            views = {name: ask.get(timeout=0) for name, ask in pending.items() if name not in late and ask.error is None}
+            pending.clear()
+            then(views, late)
+
+        self._when_done(gather(list(asks.values())), finish)
+        self._waiting.append((time.monotonic() + LOCAL_PATIENCE, finish))
+
+    def _incomplete(self, late: list[str]) -> list[str]:
+        """Count and log a status that lacks the parts `late`. Returns its warning."""
+        if not late:
+            return []
+        text = (
+            f"this status is incomplete: {self._observed.me} needed more than {LOCAL_PATIENCE:g} s for its {', '.join(late)}; "
+            "ask again, and check the load and the disk of that node if it happens often"
+        )
+        self._components.metrics.incomplete_statuses.inc()
+        if (held := self._repeats.held_back("incomplete")) is not None:
+            self._log.warning("%s%s", text, not_logged(held))
+        return [text]
 
     def _own_warnings(self) -> tuple[str, ...]:
-        return (*self._disks.values(), *self.recent_warnings(time.monotonic()), *self._components.own_warnings())
+        now = time.monotonic()
+        return (
+            *self._notes.values(),
+            *self.problems.warnings(now),
+            *self._disks.values(),
+            *self._recent_warnings(now),
+            *self._components.own_warnings(),
+        )
+
+    def _for_leader(self, replication: ReplicationView) -> list[str]:
+        """Return the warnings of this node that the leader can't find out by itself."""
+        observed = self._observed
+        return [*self._own_warnings(), *filter(None, [observed.raft.waits_for]), *observed.membership.discovery, *replication.warnings]
+
+    def _report(self, views: Mapping[str, Any], late: list[str]) -> None:
+        """Send this node's warnings to the leader."""
+        if _HANDLERS in views:
+            self._replication = views[_HANDLERS]
+        topology, me, now = self._observed.topology, self._observed.me, time.monotonic()
+        warnings = self._for_leader(self._replication)
+        # A failed node takes no part in Raft, so it doesn't learn who leads. go-cluster nodes have no entry in `grpc_addr`.
+        receivers = [address for name, address in topology.grpc_addr.items() if name != me and (self._failed or name == topology.leader_id)]
+        self._sender.update(receivers, topology.term, warnings, self._failed, now)
+        if warnings:
+            self._check_at = min(self._check_at, now + RECHECK)
 
     def _local(self, reply: LightFuture, note: str = "") -> None:
         """Resolve `reply` with this node's own view.
 
-        If a component does not answer in time, use its last known view.
+        If a component does not answer in time, use its last known view, and warn.
         """
         components, observed = self._components, self._observed
-        asks = [
-            components.raft.ask(GetRaftView(), block=False),
-            components.membership.ask(GetMembership(), block=False),
-            components.publisher.ask(GetReplicationView(MOST_TOPICS), block=False),
-            components.events.ask(GetMissed(), block=False),
-            components.replication.state.ask(GetJobs(), block=False),
-        ]
+        asks = {
+            _RAFT: components.raft.ask(GetRaftView(), block=False),
+            _MEMBERS: components.membership.ask(GetMembership(), block=False),
+            _TOPICS: self._ask_publisher(MOST_TOPICS),
+            _EVENTS: components.events.ask(GetMissed(), block=False),
+            _JOBS: components.replication.state.ask(GetJobs(), block=False),
+        }
 
-        def answer(_: Any = None) -> None:
-            if reply.done:
-                return
-            raft, membership, replication, missed, jobs = (ask.get(timeout=0) if ask.done and ask.error is None else None for ask in asks)
+        def answer(views: Mapping[str, Any], late: list[str]) -> None:
+            raft = views.get(_RAFT)
             if raft is None:
-                raft = observed.raft if not asks[0].done else RaftView(term=observed.raft.term, servers=observed.raft.servers)
+                raft = observed.raft if _RAFT in late else RaftView(term=observed.raft.term, servers=observed.raft.servers)
             if observed.stalled or not observed.topology.in_quorum:  # this node learns the leader from gossip
                 raft = attrs.evolve(raft, term=observed.topology.term, leader_id=observed.topology.leader_id)
             status = combine(
                 observed.me,
                 raft,
-                membership or observed.membership,
-                replication or ReplicationView(),
+                views.get(_MEMBERS, observed.membership),
+                views.get(_TOPICS, self._replication),  # the latter has all its topics in `left_out`
                 observed.topology.mgmt_addr,
-                (*self._notes.values(), *([note] if note else []), *self._own_warnings()),
+                (*([note] if note else []), *self._own_warnings(), *self._incomplete(late)),
                 components.management_counters(),
-                {MISSED: missed or 0},
+                {MISSED: views.get(_EVENTS, 0)},
                 TWO_CLUSTERS in self._notes,
-                jobs or (),
+                views.get(_JOBS, ()),
                 components.config.max_voters if components.config.auto_join else 0,
             )
-            reply.set(attrs.evolve(status, commits=components.metrics.commits(), syncs=components.metrics.syncs()))
+            members = {member.id for member in status.members}
+            reported = components.peers.warnings.warnings(members, status.warnings, time.monotonic()) if raft.role == "leader" else []
+            commits, syncs = components.metrics.commits(), components.metrics.syncs()
+            reply.set(attrs.evolve(status, warnings=(*status.warnings, *reported), commits=commits, syncs=syncs))
 
-        self._when_done(gather(asks), answer)
-        self._waiting.append((time.monotonic() + LOCAL_PATIENCE, answer))
-
-
-class RecentWarnings:
-    """Stores warnings about past events for `RECENT` seconds. Not thread-safe."""
-
-    def __init__(self) -> None:
-        self._warnings: dict[str, tuple[float, str]] = {}  # {subject: (time, text)}
-        self._counts: dict[str, int] = {}
-
-    def happened(self, subject: str, text: str, now: float) -> None:
-        """Warn about an event. Replaces the last warning about the same `subject`."""
-        self._warnings[subject] = (now, text)
-
-    def counted(self, subject: str, count: int, text: str, now: float) -> None:
-        """Warn if `count` has grown since the last call."""
-        if count > self._counts.get(subject, 0):
-            self._counts[subject] = count
-            self.happened(subject, f"{count} {text}", now)
-
-    def warnings(self, now: float) -> list[str]:
-        self._warnings = {subject: warning for subject, warning in self._warnings.items() if now - warning[0] < RECENT}
-        return [text for _, text in self._warnings.values()]
+        self._collect(asks, answer)

@@ -21,6 +21,8 @@ class Hello:
         settings: The fields of its `Config` that concern the node.
         log_level: The lowest level of the log records that it wants.
         process: Its name as an owner of locks and runs. "": an earlier version, which owns none.
+        falls_back: Whether it starts a node with `Welcome.settings` if none starts with its own.
+        failure: Why it had to do so for this node, or "".
     """
 
     version: str
@@ -28,6 +30,8 @@ class Hello:
     settings: dict[str, Any]
     log_level: int
     process: str = ""
+    falls_back: bool = False
+    failure: str = ""
 
 
 @attrs.define(eq=False)
@@ -38,12 +42,16 @@ class Welcome:
         addresses: The addresses that other nodes dial, by purpose.
         persistent: The node runs without processes too, and something else starts it.
         differing: Names of settings that differ from those of the node.
+        settings: The settings of the node, if some differ.
+        problem: Why no node can start with the settings of the process, or "".
     """
 
     version: str
     addresses: dict[str, str]
     persistent: bool
     differing: tuple[str, ...] = ()
+    settings: dict[str, Any] | None = None
+    problem: str = ""
 
 
 @attrs.define(eq=False)

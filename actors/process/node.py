@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import contextlib
+import faulthandler
 import logging
 import os
 import queue
@@ -56,10 +57,14 @@ def main() -> None:
         _report(error)
         return
     _keep_output(Path(config.data_dir, OUTPUT))
+    faulthandler.enable()  # a crash in C code leaves its signal and the tracebacks in that file
     _report(None)
     unlock(lock)
-    node.actor.failed.on_done(end)  # the processes that use the node start the next one
-    while _signalled(over):
+    supervisor = node.actor
+    # After a failure, the processes that use the node start the next one. Without its data, that node could silently begin an empty
+    # cluster. So this one stays, and answers every request with the reason.
+    supervisor.failed.on_done(lambda: supervisor.data_lost or end())
+    while _signalled(over) and not supervisor.data_lost:
         server.send(Retire())
     with contextlib.suppress(Exception):
         stop_node(node, server)

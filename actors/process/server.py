@@ -13,7 +13,7 @@ import os
 import socket
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -41,6 +41,7 @@ from coterie.actors.handler import (
     StateFile,
 )
 from coterie.actors.messages import Event, Publish, Subscribe
+from coterie.actors.node.messages import SetProblem
 from coterie.actors.node.reference import ClusterRef
 from coterie.actors.process.connection import Connection, Unanswered
 from coterie.actors.process.launch import SOCKET, listen, node_settings, same_user, with_absolute_paths
@@ -58,6 +59,7 @@ from coterie.actors.process.messages import (
     StartTracing,
     Welcome,
 )
+from coterie.actors.process.settings import start_problem
 from coterie.actors.process.telemetry import Losses, forward_spans
 from coterie.actors.replication.publish_run import PublishRun
 from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, gather, run_in_thread
@@ -243,6 +245,7 @@ class ServiceServer(Actor[_Received | _Closed | Retire | Leaving | Event]):
         self._directory = Path(self._config.data_dir)
         self._state = CurrentState()
         self._processes: dict[ServiceProcess, Hello] = {}
+        self._refused: dict[ServiceProcess, str] = {}  # why no node can start with the settings of a process
         self._informed: ServiceProcess | None = None  # gets the log records and spans
         self._leaving = False
         self._served = False  # whether a process has used the node
@@ -351,7 +354,8 @@ class ServiceServer(Actor[_Received | _Closed | Retire | Leaving | Event]):
             )
         if hello.pid == self._parent:
             self._parent_version = hello.version
-        if self._served and not self._processes and self._outdated(hello):
+        problem = self._check_settings({process: hello})
+        if self._served and not self._processes and self._outdated({process: hello}):
             self._restart("with the settings of the service, which has restarted")
             return LATER  # the connection closes when the node has ended
         self._served = True
@@ -361,7 +365,9 @@ class ServiceServer(Actor[_Received | _Closed | Retire | Leaving | Event]):
         self.log.info("process %d uses this node", hello.pid)
         for event in self._state.events():
             process.connection.tell(event)
-        welcome, reply = Welcome(__version__, self._addresses, self._linger is None, self._differing(hello)), self.reply_to
+        differing, reply = self._differing(hello), self.reply_to
+        settings = node_settings(self._config) if differing else None
+        welcome = Welcome(__version__, self._addresses, self._linger is None, differing, settings, problem)
         if not hello.process or reply is None:
             return welcome
         # The node must know the process before its first request. Otherwise it would release what the process acquires.
@@ -375,9 +381,36 @@ class ServiceServer(Actor[_Received | _Closed | Retire | Leaving | Event]):
         del settings["data_dir"]  # the process may have found this directory by another path
         return tuple(name for name, value in settings.items() if hello.settings.get(name, value) != value)
 
-    def _outdated(self, *hellos: Hello) -> bool:
-        """Whether none of these processes would start the node as it is."""
-        return self._linger is not None and all(self._starts_other_version(hello) or self._differing(hello) for hello in hellos)
+    def _check_settings(self, processes: Mapping[ServiceProcess, Hello]) -> str:
+        """Check whether these processes could start a node. Returns a problem, or ""."""
+        problem, checked = "", None
+        for process, hello in processes.items():
+            if self._linger is None or not self._differing(hello):
+                continue
+            if checked != (hello.settings, hello.failure):  # the workers of one version have the same
+                checked = hello.settings, hello.failure
+                problem = hello.failure or start_problem(self._config, self._addresses, hello.settings)
+            self._refuse(process, problem)
+        return problem
+
+    def _refuse(self, process: ServiceProcess, problem: str) -> None:
+        """Set why no node can start with the settings of a process. "": one can."""
+        if not problem and process not in self._refused:
+            return
+        self._refused = {other: text for other, text in (self._refused | {process: problem}).items() if text}
+        latest = next(reversed(self._refused.values()), "")
+        text = f"{self.node} keeps its old settings, because no node can start with those of a new process: {latest}; correct them, and deploy again"
+        self._node.send(SetProblem("settings_refused", text if latest else ""))
+
+    def _outdated(self, processes: Mapping[ServiceProcess, Hello]) -> bool:
+        """Whether each of these processes would start a different node, which works."""
+
+        def replaces(process: ServiceProcess, hello: Hello) -> bool:
+            if process in self._refused:  # another version may accept the settings
+                return hello.falls_back and self._starts_other_version(hello)
+            return self._starts_other_version(hello) or bool(self._differing(hello))
+
+        return self._linger is not None and all(replaces(process, hello) for process, hello in processes.items())
 
     def _starts_other_version(self, hello: Hello) -> bool:
         """Whether a process would start a node of another version.
@@ -405,6 +438,7 @@ class ServiceServer(Actor[_Received | _Closed | Retire | Leaving | Event]):
     def _closed(self, process: ServiceProcess, unanswered: Unanswered) -> None:
         hello = self._processes.pop(process, None)
         self._detaching.pop(process, None)
+        self._refuse(process, "")
         # Register the next handler before failing the requests. Otherwise the node would briefly have no handler,
         # and would acknowledge records that nobody has handled.
         gather(self._withdraw(process)).on_done(partial(_fail, unanswered))
@@ -416,7 +450,10 @@ class ServiceServer(Actor[_Received | _Closed | Retire | Leaving | Event]):
         self._inform()
         if not self._processes:
             self._wait_for_processes()
-        elif self._outdated(*self._processes.values()):
+            return
+        if all(self._differing(other) for other in self._processes.values()):
+            self._check_settings(self._processes)  # again, since files and ports may have changed
+        if self._outdated(self._processes):
             self._restart("with the settings of the processes that use it now")
 
     def _restart(self, why: str) -> bool:

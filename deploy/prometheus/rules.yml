@@ -339,6 +339,34 @@ groups:
           description: "An actor of the node hangs. For raft and buffer, suspect the disk. For all actors, suspect the processor."
           runbook: docs/monitoring.md#coterieactorstalled
 
+      - alert: CoterieDataLost
+        expr: coterie_problem{kind="data_lost"} == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: "The files of {{ $labels.instance }} were deleted or replaced"
+          description: "The node refuses all requests, because its next start would not find what it stores."
+          runbook: docs/monitoring.md#coteriedatalost
+
+      - alert: CoterieNodeKilled
+        expr: coterie_problem{kind="killed"} == 1
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} has restarted after its process was killed"
+          description: "The node runs again. Its status names the signal, if that is known. A lack of memory is the usual cause."
+          runbook: docs/monitoring.md#coterienodekilled
+
+      - alert: CoterieSettingsRefused
+        expr: coterie_problem{kind="settings_refused"} == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} can't start with the settings of its new workers"
+          description: "The node keeps its old settings. After the next restart of the whole service, it would stay down."
+          runbook: docs/monitoring.md#coteriesettingsrefused
+
       - alert: CoterieActorCrashed
         expr: >-
           sum by (job, instance, concern) (increase(coterie_actor_restarts_total[15m])) > 0

@@ -963,6 +963,29 @@ tests:
           - labels: '{alertname="CoterieCertificateExpiresSoon", instance="n3:17946"}'
             value: 1
 
+  - name: a node is killed, one loses its files, and a deployment has wrong settings
+    interval: 15s
+    input_series:
+      - series: 'coterie_problem{job="orders", instance="n1:17946", kind="killed"}'
+        values: "0x4 1x20 0x20"
+      - series: 'coterie_problem{job="orders", instance="n2:17946", kind="data_lost"}'
+        values: "0x4 1x20 0x20"
+      - series: 'coterie_problem{job="orders", instance="n3:17946", kind="settings_refused"}'
+        values: "0x4 1x20 0x20"
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing", alertname!="CoterieNoTargets"})
+        eval_time: 3m
+        exp_samples:
+          - labels: '{alertname="CoterieNodeKilled", instance="n1:17946"}'
+            value: 1
+          - labels: '{alertname="CoterieDataLost", instance="n2:17946"}'
+            value: 1
+          - labels: '{alertname="CoterieSettingsRefused", instance="n3:17946"}'
+            value: 1
+      - expr: count by (alertname, instance) (ALERTS{alertname!="CoterieNoTargets"})
+        eval_time: 8m
+        exp_samples: []
+
   - name: the texts that an operator reads
     interval: 15s
     input_series:

@@ -226,6 +226,20 @@ class PositionsRequest(_message.Message):
     ends: bool
     def __init__(self, node_id: _Optional[str] = ..., ends: bool = ...) -> None: ...
 
+class WarningReport(_message.Message):
+    __slots__ = ("node_id", "warnings", "failed")
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    WARNINGS_FIELD_NUMBER: _ClassVar[int]
+    FAILED_FIELD_NUMBER: _ClassVar[int]
+    node_id: str
+    warnings: _containers.RepeatedScalarFieldContainer[str]
+    failed: bool
+    def __init__(self, node_id: _Optional[str] = ..., warnings: _Optional[_Iterable[str]] = ..., failed: bool = ...) -> None: ...
+
+class WarningsTaken(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
 class HandlerStateRequest(_message.Message):
     __slots__ = ("at_least", "topic")
     AT_LEAST_FIELD_NUMBER: _ClassVar[int]

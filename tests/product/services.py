@@ -18,6 +18,7 @@ from tests.product.scripts import start_script
 from tests.waiting import eventually
 
 ANY = "127.0.0.1:0"
+ALONE = {"node_id": "n1", "bootstrap": True, "raft_addr": ANY, "mem_bind": ANY, "mgmt_addr": ANY, "grpc_addr": ANY}
 
 
 SERVICE = '''

@@ -22,9 +22,11 @@ from typing import Any
 
 import pytest
 
+from coterie import Cluster
 from tests.authority import HOUR, Authority
 from tests.http import fetch
 from tests.metrics_contract import CONTRACT, OURS, PROCESS, RARE, full
+from tests.ports import free_address
 from tests.product.commands import CLUSTERCTL
 from tests.product.disks import Ext4, Mounts, Tmpfs, missing_requirement
 from tests.product.nodes import CommandFailed, Node, ProcessCluster, process_cluster
@@ -41,6 +43,7 @@ from tests.product.prometheus import (
     metrics_in,
     scaled_rules,
 )
+from tests.product.services import ALONE, kill_node
 from tests.waiting import eventually
 
 REASON = missing_requirement()
@@ -127,6 +130,7 @@ class Watched:
     rare: a node that exports every rare metric.
     mixed: two clusters under one job.
     moved: targets from a file.
+    service: one node that this process has started as a worker.
     """
 
     def __init__(self, directory: Path, mounts: Mounts) -> None:
@@ -152,6 +156,8 @@ class Watched:
         keys = {"tls_ca": certs / "ca.pem", "tls_cert": certs / "n1.pem", "tls_key": certs / "n1-key.pem"}
         self.secured = ProcessCluster(directory / "tls", 1, tls_enable=True, **{name: str(path) for name, path in keys.items()}).nodes[0]
         self.targets = directory / "targets.json"
+        self.settings = ALONE | {"data_dir": directory / "service", "mgmt_addr": free_address()}
+        self.worker = Cluster(**self.settings)
         self.prometheus: Prometheus
 
     @property
@@ -175,6 +181,7 @@ class Watched:
             "small": small,
             "tls": {"scheme": "https", "tls_config": tls, "static_configs": [{"targets": [self.secured.mgmt_addr]}]},
             "rare": [rare],
+            "service": [self.settings["mgmt_addr"]],
             "mixed": orders + small,
             "moved": {"file_sd_configs": [{"files": [str(self.targets)], "refresh_interval": "1s"}]},
         }
@@ -198,6 +205,7 @@ def watched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Watched]:
         for node in watched.nodes:
             stack.callback(node.kill)
         watched.start()
+        stack.enter_context(watched.worker)
         rare = stack.enter_context(exposing(growing))
         jobs = watched.jobs(rare)
         watched.prometheus = stack.enter_context(Prometheus(directory, jobs, scaled_rules()).running())
@@ -329,6 +337,25 @@ def test_alert_for_two_clusters_under_one_job(watched: Watched) -> Iterator[None
 @fires("moved", "CoterieNoTargets")
 def test_alert_for_missing_targets(watched: Watched) -> Iterator[None]:
     watched.targets.write_text("[]")
+    yield
+
+
+@fires("service", "CoterieSettingsRefused")
+def test_alert_for_a_worker_with_wrong_settings(watched: Watched) -> Iterator[None]:
+    with Cluster(**watched.settings, tls_enable=True, tls_cert="missing.pem", tls_key="missing.pem"):
+        yield
+    watched.prometheus.wait_quiet("service", "CoterieSettingsRefused")
+
+
+@fires("service", "CoterieNodeKilled")
+def test_alert_for_a_killed_node(watched: Watched) -> Iterator[None]:
+    kill_node(watched.settings["data_dir"])
+    yield
+
+
+@fires("service", "CoterieDataLost")
+def test_alert_for_a_deleted_data_directory(watched: Watched) -> Iterator[None]:
+    shutil.rmtree(watched.settings["data_dir"])
     yield
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coterie.actors.node.status import RECENT, RecentWarnings
+from coterie.actors.node.warnings import RECENT, RecentWarnings
 
 
 def test_warning_ends_some_time_after_the_latest_event() -> None:

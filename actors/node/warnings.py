@@ -1,0 +1,157 @@
+"""Keeps the warnings of a node, and carries them to the leader's status.
+
+A member sends all its warnings to the leader in one call, when they change and every `REPEAT` seconds while it has any.
+So a healthy member sends one empty report to each new leader and nothing else, and a status never waits for a member.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import Final, NamedTuple
+
+from coterie.actors.runtime import LightFuture
+from coterie.transport.logs import Log
+
+RECENT: Final = 900.0  # seconds; the alerts in deploy/prometheus cover the same period
+REPEAT: Final = 5.0  # seconds between two reports with the same warnings
+VALID: Final = 3 * REPEAT  # seconds for which the leader shows a report
+MOST_WARNINGS: Final = 10  # of one member in the leader's status
+MOST_CHARACTERS: Final = 1000  # of one such warning
+MOST_REPORTS: Final = 1000  # members whose reports a node keeps
+
+
+class Problems:
+    """The problems that need an operator. Each is logged, shown and measured.
+
+    Not thread-safe.
+
+    Args:
+        measure(kind, present): Sets the metric.
+    """
+
+    def __init__(self, log: Log, measure: Callable[[str, bool], object]) -> None:
+        self._log, self._measure = log, measure
+        self._present: dict[str, tuple[str, float]] = {}  # {kind: (text, when it ends by itself)}
+
+    def set(self, kind: str, text: str, until: float = math.inf) -> None:
+        """Begin or update a problem. An empty `text` ends it."""
+        if not text:
+            self._present.pop(kind, None)
+        else:
+            if kind not in self._present:  # the text may contain a number that changes all the time
+                self._log.warning("%s", text)
+            self._present[kind] = text, until
+        self._measure(kind, bool(text))
+
+    def warnings(self, now: float) -> list[str]:
+        """Return the texts. Call this regularly, so that problems end in time."""
+        for kind in [kind for kind, (_, until) in self._present.items() if until <= now]:
+            self.set(kind, "")
+        return [text for text, _ in self._present.values()]
+
+
+class RecentWarnings:
+    """Stores warnings about past events for `RECENT` seconds. Not thread-safe."""
+
+    def __init__(self) -> None:
+        self._warnings: dict[str, tuple[float, str]] = {}  # {subject: (time, text)}
+        self._counts: dict[str, int] = {}
+
+    def happened(self, subject: str, text: str, now: float) -> None:
+        """Warn about an event. Replaces the last warning about the same `subject`."""
+        self._warnings[subject] = (now, text)
+
+    def counted(self, subject: str, count: int, text: str, now: float) -> None:
+        """Warn if `count` has grown since the last call."""
+        if count > self._counts.get(subject, 0):
+            self._counts[subject] = count
+            self.happened(subject, f"{count} {text}", now)
+
+    def warnings(self, now: float) -> list[str]:
+        self._warnings = {subject: warning for subject, warning in self._warnings.items() if now - warning[0] < RECENT}
+        return [text for _, text in self._warnings.values()]
+
+
+def prefix_of(member: str) -> str:
+    """Return how the warnings of a member begin in the leader's status."""
+    return f"{member} reports: "
+
+
+def shortened(warnings: Sequence[str]) -> tuple[str, ...]:
+    """Limit the number and the length of a member's warnings."""
+    if len(warnings) > MOST_WARNINGS:
+        more = len(warnings) - MOST_WARNINGS + 1
+        warnings = [*warnings[: MOST_WARNINGS - 1], f"{more:,} more warnings, which the status at its own address shows"]
+    # A path or an exception may contain surrogates, which protobuf refuses.
+    texts = (text.encode(errors="backslashreplace").decode() for text in warnings)
+    return tuple(text if len(text) <= MOST_CHARACTERS else text[: MOST_CHARACTERS - 1] + "…" for text in texts)
+
+
+class MemberWarnings:
+    """The warnings that other members have sent to this node. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._reports: dict[str, tuple[tuple[str, ...], float]] = {}  # {member: (warnings, when they expire)}
+
+    def take(self, member: str, warnings: Sequence[str], failed: bool, now: float) -> None:
+        """Replace the warnings of a member.
+
+        Args:
+            failed: Whether the member has failed. Its process may end now, so its report stays longer: it says why the member is gone.
+        """
+        with self._lock:
+            self._reports = {name: report for name, report in self._reports.items() if name != member and now < report[1]}
+            if warnings and len(self._reports) < MOST_REPORTS:
+                self._reports[member] = shortened(warnings), now + (RECENT if failed else VALID)
+
+    def warnings(self, members: Collection[str], known: Collection[str], now: float) -> list[str]:
+        """Return the warnings of `members`, without the texts that are `known` already."""
+        with self._lock:
+            reports = sorted(self._reports.items())
+        return [
+            prefix_of(member) + text
+            for member, (texts, until) in reports
+            if member in members and now < until
+            for text in texts
+            if text not in known
+        ]
+
+
+class _Sent(NamedTuple):
+    term: int
+    warnings: tuple[str, ...]
+    time: float
+    call: LightFuture
+
+
+class WarningSender:
+    """Decides when this node sends its warnings to other nodes. Not thread-safe.
+
+    Args:
+        send(address, warnings, failed): Makes the call, and returns its future.
+    """
+
+    def __init__(self, send: Callable[[str, Sequence[str], bool], LightFuture]) -> None:
+        self._send = send
+        self._sent: dict[str, _Sent] = {}  # the latest report to each address
+
+    def update(self, addresses: Iterable[str], term: int, warnings: Sequence[str], failed: bool, now: float) -> None:
+        """Send the warnings to those of `addresses` that need them."""
+        texts, before, self._sent = shortened(warnings), self._sent, {}
+        for address in addresses:
+            last = before.get(address)
+            if last is None or _is_due(last, term, texts, now):
+                last = _Sent(term, texts, now, self._send(address, texts, failed))
+            self._sent[address] = last
+
+
+def _is_due(last: _Sent, term: int, warnings: tuple[str, ...], now: float) -> bool:
+    if not last.call.done:  # a second call could overtake it
+        return False
+    if (term, warnings) != (last.term, last.warnings):
+        return True
+    # An empty report that failed is not repeated, since the warnings before it expire. So an older leader gets only one call.
+    return bool(warnings) and now >= last.time + REPEAT

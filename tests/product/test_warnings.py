@@ -1,0 +1,155 @@
+"""Trouble on any node reaches the log, the metrics and the leader's status."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import socket
+import threading
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from coterie import Cluster, StorageError
+from coterie.actors.node import status as status_module
+from coterie.testing import LocalCluster
+from tests.http import fetch
+from tests.product.nodes import node_of
+from tests.product.services import ALONE, Service, running_node
+from tests.waiting import eventually
+
+
+def metric(address: str, series: str) -> float:
+    text = fetch(f"http://{address}/metrics")[1]
+    return next(float(line.split()[-1]) for line in text.splitlines() if line.startswith(f"{series} "))
+
+
+def problem(cluster: Cluster, kind: str) -> float:
+    return metric(cluster.ref.addresses()["http"], f'coterie_problem{{kind="{kind}"}}')
+
+
+def warned(cluster: Cluster, words: str) -> list[str]:
+    return [text for text in cluster.status().warnings if words in text]
+
+
+def logged(caplog: pytest.LogCaptureFixture, words: str) -> bool:
+    return any(words in record.getMessage() and record.levelname != "INFO" for record in caplog.records)
+
+
+# -- a killed node -----------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.usefixtures("forked_nodes")
+def test_a_crash_is_reported_although_the_whole_service_ended_and_a_stop_is_not(directory: Path, services: Callable[..., Service]) -> None:
+    worker = services(linger=600.0)
+    worker("cluster.start() and 0")
+    pid = running_node(directory)
+    worker.kill()
+    os.kill(pid, signal.SIGABRT)
+    eventually(lambda: not node_of(directory))
+    assert "Fatal Python error: Aborted" in (directory / "node.log").read_text()
+    worker = services()
+    assert any(f"process {pid} ended without stopping" in text for text in worker("cluster.status().warnings"))
+    worker("cluster.stop()")
+    assert worker("cluster.start().publish('t', b'1') and cluster.status().warnings") == ()
+
+
+# -- a lost data directory ---------------------------------------------------------------------------------------------------------
+
+
+def replace_with_copy(directory: Path) -> None:
+    shutil.copytree(directory, f"{directory}.copy", ignore=shutil.ignore_patterns("node.sock"))
+    directory.rename(f"{directory}.old")
+    Path(f"{directory}.copy").rename(directory)
+
+
+@pytest.mark.usefixtures("forked_nodes")
+@pytest.mark.parametrize("lose", [shutil.rmtree, replace_with_copy, lambda directory: shutil.rmtree(directory / "buffer")])
+def test_a_node_that_lost_its_files_refuses_writes_and_does_not_begin_again_empty(
+    directory: Path, lose: Callable[[Path], object], caplog: pytest.LogCaptureFixture
+) -> None:
+    with Cluster(data_dir=directory, **ALONE) as cluster:
+        cluster.map("flags").put("before", 1)
+        lose(directory)
+        eventually(lambda: warned(cluster, "while the node n1 was running, so it can't keep any write"))
+        assert not cluster.status().healthy and problem(cluster, "data_lost") == 1
+        with pytest.raises(StorageError, match="Put the directory back"):
+            cluster.map("flags").put("after", 1)
+        with pytest.raises(StorageError, match="Put the directory back"):
+            cluster.publish("t", b"after")
+        eventually(lambda: logged(caplog, "can't keep any write"))
+
+
+@pytest.mark.usefixtures("forked_nodes")
+def test_a_directory_that_is_put_back_serves_again_after_a_signal(directory: Path) -> None:
+    with Cluster(data_dir=directory, **ALONE) as cluster:
+        cluster.map("flags").put("before", 1)
+        pid, moved = running_node(directory), directory.rename(f"{directory}.moved")
+        eventually(lambda: warned(cluster, f"restart the node (process {pid})"))
+        moved.rename(directory)
+        os.kill(pid, signal.SIGTERM)
+        eventually(lambda: node_of(directory) not in (0, pid))
+        assert cluster.map("flags").get("before") == 1
+
+
+@pytest.mark.parametrize("victim", ["follower", "leader"])
+def test_the_leader_says_why_a_member_has_failed(tmp_path: Path, victim: str) -> None:
+    with LocalCluster(3, directory=tmp_path) as cluster:
+        lost = cluster.leader if victim == "leader" else cluster.followers[0]
+        others = [node for node in cluster.nodes.values() if node is not lost]
+        shutil.rmtree(lost.config.data_dir)
+        for node in others:
+            (text,) = eventually(lambda node=node: warned(node, f"{lost.name} reports: this node has failed"))
+            assert "was deleted or moved" in text
+        assert others[0].publish("t", b"1").seq == 1
+
+
+# -- a slow node -------------------------------------------------------------------------------------------------------------------
+
+
+def test_a_status_without_its_topics_says_so(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+    with Cluster(**ALONE) as cluster:
+        cluster.publish("t", b"1")
+        buffer, go_on = cluster.ref.actor._components.replication._buffer, threading.Event()
+        state = buffer.state
+        with monkeypatch.context() as slow:
+            slow.setattr(status_module, "LOCAL_PATIENCE", 0.2)
+            slow.setattr(buffer, "state", lambda topic: go_on.wait(30) and state(topic))
+            status = cluster.status()
+            go_on.set()
+        assert status.topics == ()
+        assert [text for text in status.warnings if text.startswith("this status is incomplete: n1") and "topics" in text]
+        assert metric(cluster.ref.addresses()["http"], "coterie_incomplete_statuses_total") == 1
+        eventually(lambda: logged(caplog, "this status is incomplete"))
+        eventually(lambda: "t" in [topic.topic for topic in cluster.status().topics] and not warned(cluster, "incomplete"))
+
+
+# -- settings that can't start a node ----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.usefixtures("forked_nodes")
+@pytest.mark.parametrize("mistake", ["a missing file", "a port in use"])
+def test_the_node_keeps_its_settings_if_the_new_ones_cannot_work(directory: Path, services: Callable[..., Service], mistake: str) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        files = {"tls_enable": True, "tls_cert": f"{directory}.missing", "tls_key": f"{directory}.missing"}
+        bad, cause = (
+            (files, "tls_cert") if mistake == "a missing file" else ({"raft_addr": f"127.0.0.1:{taken.getsockname()[1]}"}, "raft_addr")
+        )
+        old = services()
+        assert old("cluster.publish('t', b'1').seq") == 1
+        node, address = running_node(directory), old("cluster.ref.addresses()['http']")
+        new = services(**bad)
+        new("cluster.start() and 0")
+        assert [text for text in new("cluster.status().warnings") if "n1 keeps its old settings" in text and cause in text]
+        assert metric(address, 'coterie_problem{kind="settings_refused"}') == 1
+        old("cluster.stop()")
+        assert new("cluster.publish('t', b'2').seq") == 2
+
+        corrected = services()
+        corrected("cluster.start() and 0")
+        new("cluster.stop()")
+        eventually(lambda: corrected("cluster.status().warnings") == ())
+        assert metric(address, 'coterie_problem{kind="settings_refused"}') == 0
+        assert node_of(directory) == node
