@@ -244,7 +244,7 @@ class Functions:
             self._run_jobs()
 
     def _run_jobs(self) -> None:
-        from coterie.jobs import JobRunner, running
+        from coterie.actors.service.job_runner import JobRunner, running
 
         self._runner = JobRunner.start(self._node, self._ref, self.loop, list(self.jobs.values()))
         running.add(self)
@@ -267,7 +267,7 @@ class Functions:
         forks.notice()
         runner, ref, self._runner, self._ref = self._runner, self._ref, None, None
         if runner is not None and gracefully:
-            from coterie.jobs import leave
+            from coterie.actors.service.job_runner import leave
 
             leave(runner)
         elif runner is not None:
@@ -403,7 +403,7 @@ class Decorators:
         if function is not None:
             raise TypeError('use @cluster.job(every="1h"), or @cluster.job() for a function that always runs')
         with IMPORTING:
-            from coterie.jobs import Job
+            from coterie.actors.service.job import Job
 
         def register(function: F) -> F:
             _refuse_generator(function)

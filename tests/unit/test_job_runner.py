@@ -14,12 +14,13 @@ from typing import Any
 import msgpack
 import pytest
 
-from coterie import jobs
 from coterie.actors.errors import Indeterminate, NoQuorum
 from coterie.actors.handler import ApplyCommands, HandleReads, RestoreCommands
 from coterie.actors.messages import Applied
 from coterie.actors.runtime import LightFuture, run_in_thread
+from coterie.actors.service import job_runner as jobs
 from coterie.actors.service.functions import EventLoop
+from coterie.actors.service.job_runner import JobRunner
 from coterie.actors.state.commands import (
     Claim,
     Command,
@@ -34,7 +35,7 @@ from coterie.actors.state.commands import (
 from coterie.actors.state.handler import StateHandler
 from coterie.actors.state.messages import ProcessStarted, StateCommand, StateRead
 from coterie.actors.state.state import SharedState
-from coterie.jobs import Job, JobRunner, Run
+from coterie.jobs import Job, Run
 from tests.waiting import eventually
 
 

@@ -35,7 +35,7 @@ class Clock:
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
-    monkeypatch.setattr("coterie.locks.time", clock)
+    monkeypatch.setattr("coterie.actors.service.keeper.time", clock)
     return clock
 
 

@@ -1,0 +1,532 @@
+"""Runs jobs, each due time in one process of the whole cluster.
+
+`JobRunner` registers the jobs of this process in the shared state, claims runs when they are due, and reports their end.
+The shared state (`actors.state`) decides which process gets a run, so processes never talk to each other.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import itertools
+import math
+import random
+import threading
+import time
+import weakref
+from collections.abc import Callable, Sequence
+from datetime import UTC, datetime
+from functools import partial
+from typing import Any, Final
+
+import attrs
+import msgpack
+import pykka
+
+from coterie.actors.errors import CoterieError, DiskFull, NoQuorum, Overloaded, RunLost, describe
+from coterie.actors.runtime import LATER, Actor, LightFuture
+from coterie.actors.service.job import Job
+from coterie.actors.state import commands, schedules
+from coterie.actors.state.commands import (
+    FAILED,
+    STOPPED,
+    SUCCEEDED,
+    Claim,
+    Finish,
+    Granted,
+    Refused,
+    Registered,
+    RegisterJob,
+    UnregisterJob,
+)
+from coterie.actors.state.leases import ASK, LOST, HolderLease
+from coterie.actors.state.messages import OwnedChanges, StateRead, WatchOwned, request
+from coterie.actors.state.state import RUNNING
+from coterie.actors.state.state import Run as RunRow
+
+SPREAD: Final = 0.05  # seconds over which the processes spread their claims, so that most of them see that another one was faster
+CLOCK_CHECK: Final = 10.0  # seconds between checks of the wall clock, which may jump
+CLOCK_ERROR: Final = 0.5  # seconds by which the clock may jump between two checks without an effect on due times
+RETRY: Final = 1.0  # seconds before an unanswered request is retried
+NOT_CARRIED_OUT: Final = (NoQuorum, Overloaded, DiskFull)
+LEASE_TIMEOUT: Final = 1.0  # seconds to wait for the node's answer about the lease
+LEAVE_TIMEOUT: Final = 3.0  # seconds to report the end of runs when the process stops, in addition to their grace period
+FIRST_PAUSE: Final = 1000  # milliseconds before a job that always runs starts again; doubles with each run that was short
+LAST_PAUSE: Final = 60_000
+SHORT_RUN: Final = 60_000
+
+
+class Flag(threading.Event):
+    """An event that is true once it is set: `while not run.stopping: …`."""
+
+    def __bool__(self) -> bool:
+        return self.is_set()
+
+
+class Run:
+    """One run of a job, which its function gets as its argument.
+
+    Attributes:
+        id: The name of the run, such as `report@2026-05-04T01:00:00Z`.
+            It stays the same when the run is repeated, so use it to make effects idempotent.
+        due: When the run was due, in the time zone of the job.
+        attempt: 1, or more if an earlier process died or stopped during the run.
+        token: A fencing token, which rises with each run and attempt. A resource that refuses lower tokens is safe from a paused process
+            that doesn't know that another process repeats its run.
+        lost: True once another process may repeat the run, because this host has lost contact with the cluster.
+            An `async` function is then cancelled.
+        stopping: True once the run should end soon, because the process is stopping or the run is lost.
+            `run.stopping.wait(10)` sleeps until then, for at most ten seconds.
+    """
+
+    def __init__(self, job: Job, claim: Claim, granted: Granted, asked: float, renew: Callable[[Run], None]) -> None:
+        moment = datetime.fromtimestamp(claim.due // 1000, UTC).replace(microsecond=claim.due % 1000 * 1000)
+        text = moment.isoformat(timespec="milliseconds" if moment.microsecond else "seconds")
+        self.id = f"{job.name}@{text.removesuffix('+00:00')}Z"
+        self.due = moment.astimezone(job.tz)
+        self.attempt, self.token = granted.attempt, granted.token
+        self.lost, self.stopping = Flag(), Flag()
+        self._job, self._claim, self._renew = job, claim, renew
+        self._lease = HolderLease(job.ttl, asked)
+        self._checking: LightFuture | None = None  # the answer to the latest question about the lease, until it arrives
+        self._began = False
+        self._end: Finish | None = None  # reported, and maybe not answered
+        self._retry_at = math.inf
+        self._grace_until = math.inf  # set when the process stops
+        self._cancelled = False
+        self._cancel_function: Callable[[], object] | None = None  # of an `async` function
+
+    def __repr__(self) -> str:
+        return f"<run {self.id}, attempt {self.attempt}>"
+
+    def check(self) -> None:
+        """Raise RunLost if another process may repeat this run.
+
+        Call this before each step that must not happen twice.
+        """
+        if time.monotonic() >= self._lease.until and not self.lost:
+            self._renew(self)
+        if self.lost:
+            raise RunLost(
+                f"{self.id}: this host has lost contact with the cluster, so another process may repeat the run; return from the job's function now"
+            )
+
+    @property
+    def _check_at(self) -> float:
+        """When to check the lease. A run that has not begun can wait for the answer."""
+        return math.inf if self.lost or (self._checking is not None and not self._began) else self._lease.wake_at
+
+    def _began_async(self, cancel: Callable[[], object]) -> None:
+        self._cancel_function = cancel
+        if self._cancelled:
+            cancel()
+
+    def _cancel(self) -> None:
+        self._cancelled = True
+        if self._cancel_function is not None:
+            with contextlib.suppress(RuntimeError):  # the application has closed its event loop
+                self._cancel_function()
+
+    def _lose(self) -> None:
+        self.lost.set()
+        self.stopping.set()
+        self._cancel()
+
+
+@attrs.define(eq=False)
+class _Entry:
+    """A job of this process. All times except `next` and `due` are monotonic."""
+
+    job: Job
+    revision: int = 0  # of its registration; 0: it is not registered
+    registering: bool = False
+    register_at: float = 0.0
+    warned: bool = False
+    next: float = math.inf  # the next due time, in seconds since the epoch
+    due: int | None = None  # a due time to claim, in milliseconds since the epoch
+    claim_at: float = math.inf
+    claim: Claim | None = None  # without a final answer yet
+    claimed_at: float = 0.0  # when it was first sent
+    doubtful: bool = False  # whether the cluster may have granted it
+
+
+@attrs.define(eq=False)
+class _Ended:
+    """A function has returned, or has raised `error`."""
+
+    run: Run
+    error: BaseException | None
+
+
+class _Leave:
+    """The process is stopping. Returns True when all its runs have ended."""
+
+
+class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
+    """Runs the jobs of this process.
+
+    Args:
+        ref: The reference of the node.
+        loop: Calls the functions. See `functions.EventLoop`.
+    """
+
+    concern = "jobs"
+
+    def __init__(self, node: str, ref: Any, loop: Any, jobs: Sequence[Job]) -> None:
+        super().__init__(node)
+        self.node_ref, self.loop = ref, loop
+        self._process = ref.process
+        self._entries = {job.name: _Entry(job) for job in jobs}
+        self._runs: list[Run] = []
+        self._numbers = itertools.count(1)
+        self._changed: set[str] = set()  # jobs whose state must be read again
+        self._reading = False
+        self._skipped = 0  # see `OwnedChanges`
+        self._clock = math.inf  # the wall clock minus the monotonic one
+        self._left: LightFuture | None = None  # the answer to `_Leave`
+
+    @property
+    def jobs(self) -> list[Job]:
+        return [entry.job for entry in self._entries.values()]
+
+    def on_start(self) -> None:
+        self.node_ref.ask(WatchOwned(self._process, self.ref), block=False)
+        self.flush()
+
+    def on_restart(self) -> None:
+        """Continue with the same jobs and runs."""
+
+    def on_stop(self) -> None:
+        for run in self._runs:
+            run._lose()
+
+    def on_receive(self, message: Any) -> Any:
+        if isinstance(message, OwnedChanges):
+            if message.snapshot:
+                self._skipped = message.skipped
+            self._changed |= self._entries.keys() & (self._entries.keys() if message.snapshot else set(message.jobs))
+        elif isinstance(message, _Ended):
+            self._ended(message.run, message.error)
+        elif isinstance(message, Job):
+            self._entries[message.name] = _Entry(message)
+        elif isinstance(message, _Leave):
+            return self._leave()
+        return None
+
+    # -- time -----------------------------------------------------------------------------------------------------------------
+
+    def flush(self) -> None:
+        now = time.monotonic()
+        if self._left is None:
+            for entry in self._entries.values():
+                if not entry.revision and not entry.registering and entry.register_at <= now:
+                    self._register(entry)
+        elif not self._left.done and not self._runs and all(entry.claim is None for entry in self._entries.values()):
+            self._left.set(True)
+        if self._changed and not self._reading:
+            self._read_jobs()
+        wall = time.time()
+        times = [now + CLOCK_CHECK, math.inf if self._left is None else self._end_grace(now)]
+        for entry in self._entries.values():
+            if self._left is None and not entry.revision and not entry.registering:
+                times.append(entry.register_at)
+            times += (entry.claim_at, now + entry.next - wall)
+        for run in self._runs:
+            times.append(run._retry_at if run._end is not None else run._check_at)
+        self.wake_at(min(times))
+
+    def on_wake(self, now: float) -> None:
+        wall = time.time()
+        if wall - now < self._clock - CLOCK_ERROR:  # it was set back, so the next due times are earlier
+            self._changed.update(self._entries)
+        self._clock = wall - now
+        for name, entry in self._entries.items():
+            if entry.next <= wall:
+                entry.next = math.inf
+                self._changed.add(name)
+            if entry.claim_at <= now:
+                entry.claim_at = math.inf
+                self._claim(entry)
+        for run in tuple(self._runs):
+            if run._end is not None:
+                if run._retry_at <= now:
+                    self._report(run)
+            elif run._check_at <= now:
+                self._check_lease(run, now)
+
+    # -- requests to the node -------------------------------------------------------------------------------------------------
+
+    def _ask(self, command: commands.Command, then: Callable[[Any], None]) -> None:
+        """Send a command, and pass its result or its error to `then`."""
+        answer = self.node_ref.ask(request(command), block=False)
+        self.when_done(answer, lambda answer: then(answer.error or commands.decode_result(answer.get().result)))
+
+    def _register(self, entry: _Entry) -> None:
+        job, entry.registering = entry.job, True
+        command = RegisterJob(job.name, self.node, self._process, job.schedule, job.ttl, job.repeat, _milliseconds())
+        self._ask(command, partial(self._registered, entry))
+
+    def _registered(self, entry: _Entry, result: Any) -> None:
+        job, entry.registering = entry.job, False
+        if not isinstance(result, Registered):
+            entry.register_at = time.monotonic() + RETRY
+            if not entry.warned:
+                entry.warned = True
+                reason = result.text if isinstance(result, Refused) else describe(result)
+                self.log.warning("the job %r can't be registered yet: %s; trying again", job.name, reason)
+            return
+        entry.revision, entry.warned = result.revision, False
+        self._changed.add(job.name)
+        for schedule, node in result.others.items():
+            self.log.warning(
+                "the job %r has the schedule %r here, but %r on node %s. The cluster uses %r, which was registered last. Set the same schedule everywhere",
+                job.name,
+                job.schedule,
+                schedule,
+                node,
+                job.schedule,
+            )
+
+    def _read_jobs(self) -> None:
+        names, self._changed, self._reading = list(self._changed), set(), True
+        answer = self.node_ref.ask(StateRead("jobs", msgpack.packb([_milliseconds(), names]), consistency="local"), block=False)
+        self.when_done(answer, partial(self._jobs_read, names))
+
+    def _jobs_read(self, names: list[str], answer: LightFuture) -> None:
+        self._reading = False
+        if answer.error is not None:
+            for name in names:  # look again soon
+                self._entries[name].next = time.time() + RETRY
+            return
+        rows = msgpack.unpackb(answer.get())
+        for name in names:
+            if name in rows:
+                self._look_at(self._entries[name], rows[name])
+            else:  # the cluster was restored from an older backup
+                self._entries[name].revision = 0
+
+    def _look_at(self, entry: _Entry, row: dict[str, Any]) -> None:
+        """Update a job from the shared state: detect lost runs, and schedule a claim."""
+        known = max(row["revision"], self._skipped)  # after a restore, the cluster will never know more from the time before
+        if entry.revision and known >= entry.revision and [self.node, self._process] not in [each[:2] for each in row["registrations"]]:
+            entry.revision = 0
+        running = {run.token for run in map(_run_row, row["runs"]) if run.outcome == RUNNING}
+        for run in self._runs:
+            if run._job is entry.job and run._end is None and not run.lost and known >= run.token and run.token not in running:
+                self._lost(run)
+        entry.next = row["next"] / 1000 if row["next"] is not None else math.inf
+        due, now = row["due"], time.monotonic()
+        if due is None:
+            entry.due = None
+            if entry.claim is None:
+                entry.claim_at = math.inf
+        elif entry.claim is None and (due != entry.due or entry.claim_at == math.inf):
+            pause = pause_before([_run_row(run) for run in row["recent"]], _milliseconds()) if row["schedule"] == schedules.ALWAYS else 0
+            entry.due = due + pause  # so that the cluster refuses the claim if another process has run the job meanwhile
+            entry.claim_at = now + pause / 1000 + random.random() * SPREAD
+
+    # -- runs -----------------------------------------------------------------------------------------------------------------
+
+    def _claim(self, entry: _Entry) -> None:
+        if entry.claim is None:
+            if self._left is not None or entry.due is None or not entry.revision:
+                return
+            job, now = entry.job, _milliseconds()
+            entry.claim = Claim(job.name, entry.due, self.node, self._process, next(self._numbers), job.ttl, now)
+            entry.claimed_at, entry.doubtful = time.monotonic(), False
+        # The time becomes the start of the run. With that of the first attempt, runs that were missed since would count as overlapping.
+        self._ask(entry.claim._replace(time=_milliseconds()), partial(self._claimed, entry))
+
+    def _claimed(self, entry: _Entry, result: Any) -> None:
+        claim = entry.claim
+        assert claim is not None
+        if isinstance(result, Exception) and self._left is None:
+            entry.doubtful = entry.doubtful or not isinstance(result, NOT_CARRIED_OUT)
+            if entry.doubtful:
+                entry.claim_at = time.monotonic() + RETRY  # the run may belong to this process, so ask again
+            else:  # look again soon, since a later run may be due by then
+                entry.claim, entry.due, entry.next = None, None, min(entry.next, time.time() + RETRY)
+            return
+        entry.claim, entry.due = None, None
+        self._changed.add(claim.job)
+        if isinstance(result, Refused):
+            entry.revision = 0
+        elif isinstance(result, Granted):
+            run = Run(entry.job, claim, result, entry.claimed_at, self._renew_now)
+            self._runs.append(run)
+            if self._left is not None:
+                if entry.job.repeat or entry.job.schedule == schedules.ALWAYS:
+                    self._finish(run, STOPPED, "the process has stopped")
+                    return
+                run.stopping.set()  # no other process may get this run, so it begins here and has its grace period
+                run._grace_until = time.monotonic() + entry.job.grace
+            if time.monotonic() < run._lease.until:
+                self._begin(run)
+            else:  # the answer came late, so first make sure that the lease is still valid
+                self._check_lease(run, time.monotonic())
+
+    def _begin(self, run: Run) -> None:
+        run._began = True
+        threading.Thread(target=self._run, args=(run,), name=f"{self.node}/job-{run._job.name}", daemon=True).start()
+
+    def _run(self, run: Run) -> None:
+        """Call the function, in a thread of its own."""
+        job, error = run._job, None
+        try:
+            self.loop.call(job.function, *([run] if job.wants_run else []), began=run._began_async)
+        except BaseException as raised:  # noqa: BLE001 - this is application code; the run counts as failed
+            error = raised
+        with contextlib.suppress(pykka.ActorDeadError):
+            self.ref.send(_Ended(run, error))
+
+    def _ended(self, run: Run, error: BaseException | None) -> None:
+        if run._end is not None:  # the process stops, and another one gets the run
+            return
+        always = run._job.schedule == schedules.ALWAYS
+        if run.stopping and (error is not None or always):
+            self._finish(run, STOPPED, "the process has stopped")
+        elif error is not None:
+            self.log.error("%s failed: %s", run.id, describe(error), exc_info=error)
+            self._finish(run, FAILED, describe(error))
+        else:
+            self._finish(run, SUCCEEDED, "")
+
+    def _finish(self, run: Run, outcome: str, text: str) -> None:
+        run._end = Finish(run._job.name, run._claim.due, run.token, outcome, text, _milliseconds())
+        self._report(run)
+
+    def _report(self, run: Run) -> None:
+        assert run._end is not None
+        run._retry_at = math.inf
+        self._ask(run._end, partial(self._reported, run))
+
+    def _reported(self, run: Run, result: Any) -> None:
+        if isinstance(result, Exception):
+            run._retry_at = time.monotonic() + RETRY
+        else:
+            self._runs.remove(run)
+            self._changed.add(run._job.name)
+
+    # -- leases ---------------------------------------------------------------------------------------------------------------
+
+    def _lease(self, run: Run) -> LightFuture:
+        future: LightFuture = self.node_ref.ask(
+            StateRead("lease", msgpack.packb([run._job.ttl]), timeout=LEASE_TIMEOUT, consistency="local"), block=False
+        )
+        return future
+
+    def _check_lease(self, run: Run, now: float) -> None:
+        step = run._lease.step(now)
+        if step == ASK:
+            run._checking = self._lease(run)
+            self.when_done(run._checking, partial(self._lease_checked, run))
+        elif step == LOST:  # the node does not answer
+            self._lost(run)
+
+    def _lease_checked(self, run: Run, answer: LightFuture) -> None:
+        if run.lost or answer is not run._checking:  # an answer from before a pause of this process is stale
+            return
+        run._checking = None
+        if run._lease.answered(_seconds_left(answer), time.monotonic()):
+            if not run._began:
+                self._begin(run)
+        elif run._began:
+            self._lost(run)
+
+    def _renew_now(self, run: Run) -> None:
+        """Ask the node for the lease, or lose the run. Runs in the function's thread."""
+        asked, answer = time.monotonic(), self._lease(run)
+        with contextlib.suppress(CoterieError, pykka.Timeout, pykka.ActorDeadError):
+            answer.get(timeout=LEASE_TIMEOUT)
+        if answer.done and (left := _seconds_left(answer)) is not None:
+            run._lease.until = max(run._lease.until, asked + left)
+        if time.monotonic() >= run._lease.until and not run.lost:
+            self._lost(run)  # before the function ends with RunLost, which would otherwise count as its own failure
+
+    def _lost(self, run: Run) -> None:
+        self.log.warning("%s is lost: this host had no contact with the cluster, so another process may repeat the run", run.id)
+        run._lose()
+        if not run._began:
+            self._runs.remove(run)
+
+    # -- the end of the process -----------------------------------------------------------------------------------------------
+
+    def _leave(self) -> Any:
+        self._left = self.reply_to or LightFuture()
+        for run in self._runs:
+            job = run._job
+            run.stopping.set()
+            self._ask(UnregisterJob(job.name, self.node, self._process, _milliseconds()), lambda result: None)
+            if job.schedule == schedules.ALWAYS:
+                run._cancel()  # it would never end
+            run._grace_until = time.monotonic() + job.grace
+        return LATER
+
+    def _end_grace(self, now: float) -> float:
+        """End the runs whose grace period is over. Returns when the next one is over."""
+        unfinished = [run for run in self._runs if run._end is None]
+        later = [run._grace_until for run in unfinished if run._grace_until > now]
+        for run in unfinished:
+            if not later:
+                run._lose()
+                self._finish(run, STOPPED, "the process has stopped")
+            elif run._grace_until <= now and not run.lost:
+                run._lose()  # don't hand it over yet: a thread can't be ended, and would overlap with the repeat while this process waits
+        return min(later, default=math.inf)
+
+
+def leave(runner: Any) -> None:
+    """Let this process's runs finish, hand over the rest, and stop the runner."""
+    actor = runner.actor
+    if actor is None or not runner.is_alive():
+        return
+    grace = max((job.grace for job in actor.jobs), default=0.0)
+    with contextlib.suppress(pykka.Timeout, pykka.ActorDeadError):  # without a quorum, the cluster repeats the runs after their `ttl`
+        runner.ask(_Leave(), timeout=grace + LEAVE_TIMEOUT)
+    runner.stop(block=False)
+
+
+def pause_before(runs: Sequence[RunRow], now: int) -> int:
+    """Return the milliseconds to wait before a job that always runs starts again.
+
+    Args:
+        runs: The most recent runs, oldest first.
+        now: Milliseconds since the epoch.
+    """
+    if not runs or runs[-1].outcome == STOPPED:
+        return 0
+    short = 0
+    for run in reversed(runs):
+        if run.outcome == STOPPED or run.ended - run.started >= SHORT_RUN:
+            break
+        short += 1
+    pause: int = min(LAST_PAUSE, FIRST_PAUSE << max(0, short - 1))
+    return min(pause, max(0, runs[-1].ended + pause - now))  # the clock of another host may be ahead
+
+
+def _seconds_left(answer: LightFuture) -> float | None:
+    left: float | None = msgpack.unpackb(answer.get()) if answer.error is None else None
+    return left
+
+
+def _run_row(values: list[Any]) -> RunRow:
+    return RunRow(*values[: len(RunRow._fields)])
+
+
+def _milliseconds() -> int:
+    return int(time.time() * 1000)
+
+
+running: Final[weakref.WeakSet[Any]] = weakref.WeakSet()  # the `functions.Functions` whose jobs run in this process
+
+
+def _at_exit() -> None:
+    """Hand over runs when a process exits without stopping its cluster.
+
+    A gunicorn worker does that, for example.
+    """
+    for functions in tuple(running):
+        functions.end()
+
+
+atexit.register(_at_exit)

@@ -1,0 +1,321 @@
+"""The values, changes, views and watches of a map, as the application sees them."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
+from typing import Any, Final, Generic, Self, TypeVar
+
+import attrs
+
+from coterie.actors.errors import UndecodablePayload
+from coterie.actors.runtime import LightFuture, Ref
+
+T = TypeVar("T")
+
+ASK_INTERVAL: Final = 1.0  # minimum seconds between the probes that `View.age` sends to the node
+SILENCE: Final = 0.5  # seconds without an answer to a probe after which the view counts as stale
+MAX_WAITING: Final = 10_000  # changes that may wait for the reader of a watch, before it gets a Snapshot instead
+
+
+class Values(Mapping[str, T]):
+    """The keys and values of a map, read-only.
+
+    A value that doesn't fit the map's type, for example from `clusterctl map put`, doesn't affect the other keys.
+    `get` returns the default for it, and `items` and `values` leave it out. Only `values[key]` raises UndecodablePayload.
+    A view also logs a warning that says how to correct the value.
+    """
+
+    __slots__ = ("__weakref__", "_values")
+
+    def __init__(self, values: dict[str, Any]) -> None:
+        self._values = values
+
+    def __getitem__(self, key: str) -> T:
+        value: T = _checked(self._values[key])
+        return value
+
+    def get(self, key: str, default: Any = None) -> T | Any:
+        """Return the value of a key, or `default` if it is absent or has the wrong type."""
+        try:
+            return self[key]
+        except (KeyError, UndecodablePayload):
+            return default
+
+    def items(self) -> ItemsView[str, T]:
+        return self._fitting().items()
+
+    def values(self) -> ValuesView[T]:
+        return self._fitting().values()
+
+    def _fitting(self) -> dict[str, T]:
+        return {key: value for key, value in self._values.items() if value.__class__ is not UndecodablePayload}
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(tuple(self._values))
+
+    def __len__(self) -> int:
+        return len(self._values)
+
+    def __contains__(self, key: object) -> bool:
+        return key in self._values
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self._values!r})"
+
+
+def _checked(value: Any) -> Any:
+    if value.__class__ is UndecodablePayload:
+        raise value.with_traceback(None)
+    return value
+
+
+@attrs.frozen
+class Snapshot(Generic[T]):
+    """The whole map.
+
+    A watch begins with a snapshot, and yields another one if it has missed changes.
+    """
+
+    values: Values[T]
+    revision: int
+
+
+@attrs.frozen(match_args=False, repr=False)
+class Put(Generic[T]):
+    """A key was set.
+
+    Reading `value` raises UndecodablePayload if it doesn't fit the map's type.
+    """
+
+    __match_args__ = ("key", "value", "revision")
+
+    key: str
+    _value: T
+    revision: int
+
+    @property
+    def value(self) -> T:
+        value: T = _checked(self._value)
+        return value
+
+    def __repr__(self) -> str:
+        return f"Put(key={self.key!r}, value={self._value!r}, revision={self.revision})"
+
+
+@attrs.frozen
+class Deleted:
+    """A key was deleted."""
+
+    key: str
+    revision: int
+
+
+@attrs.frozen
+class Expired:
+    """The time to live of a key has ended."""
+
+    key: str
+    revision: int
+
+
+Change = Snapshot[T] | Put[T] | Deleted | Expired
+
+
+@attrs.frozen
+class Entry(Generic[T]):
+    """A value with its revision, for `put(..., if_revision=...)`.
+
+    Attributes:
+        ttl: Seconds that the key lives after a `put`, or None.
+    """
+
+    value: T
+    revision: int
+    ttl: float | None = None
+
+
+class View(Values[T]):
+    """This process's copy of a map. Reading it needs no I/O, except the first time.
+
+    Treat the values as read-only, because all readers in this process get the same objects. If a stored value doesn't fit the map's type,
+    `get` returns the default, `items` and `values` leave it out, and `view[key]` raises UndecodablePayload.
+    """
+
+    __slots__ = ("_ask", "_ask_at", "_asked", "_load", "_loaded", "_revision", "_stale_since")
+
+    def __init__(self, load: Callable[[], object], ask: Callable[[], LightFuture]) -> None:
+        """Create an empty view.
+
+        Args:
+            load: Blocks until the copy is loaded.
+            ask: Sends a probe to the node, and returns the future of its answer.
+        """
+        super().__init__({})
+        self._load, self._ask = load, ask
+        self._ask_at = 0.0  # when to probe the node again
+        self._asked: float | None = None  # when the first unanswered probe was sent
+        self._loaded = False
+        self._stale_since: float | None = None
+        self._revision = 0
+
+    @property
+    def revision(self) -> int:
+        """The copy has all changes up to this revision."""
+        self._current()
+        return self._revision
+
+    @property
+    def age(self) -> float:
+        """Seconds for which this process has had no contact with a quorum.
+
+        The copy may be stale by that long. 0.0 means that it is up to date.
+
+        The node needs about `heartbeat_timeout` to notice that it has lost contact.
+        If the node itself hangs, the first read of `age` only probes it, and later reads show the delay.
+        """
+        self._current()
+        since, now = self._stale_since, time.monotonic()
+        if since is None:
+            if now >= self._ask_at:
+                self._ask_at, self._asked = now + ASK_INTERVAL, self._asked or now
+                answer = self._ask()
+                answer.on_done(lambda: self._answered(answer))
+            if self._asked is not None and now - self._asked > SILENCE:
+                since = self._asked
+        return 0.0 if since is None else now - since
+
+    def _answered(self, answer: LightFuture) -> None:
+        if answer.error is None:
+            self._asked = None
+
+    def __getitem__(self, key: str) -> T:
+        try:
+            value: T = self._values[key]
+        except KeyError:
+            if self._loaded:
+                raise
+            value = self._current()[key]
+        if value.__class__ is UndecodablePayload:
+            _checked(value)
+        return value
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(tuple(self._current()))
+
+    def __len__(self) -> int:
+        return len(self._current())
+
+    def __contains__(self, key: object) -> bool:
+        return key in self._current()
+
+    def copy(self) -> Values[T]:
+        """Return a copy of the current values, which later changes don't affect."""
+        return Values(dict(self._current()))
+
+    def items(self) -> ItemsView[str, T]:
+        return self.copy().items()
+
+    def values(self) -> ValuesView[T]:
+        return self.copy().values()
+
+    def _current(self) -> dict[str, Any]:
+        if not self._loaded:
+            self._load()
+        return self._values
+
+    def _forget(self) -> None:
+        """Discard the copy after a fork or a stop, so that the next use loads it again."""
+        self._loaded, self._values, self._stale_since, self._revision, self._asked = False, {}, None, 0, None
+
+
+class Watch(Iterator[Change[T]], Generic[T]):
+    """The changes of a map, as an iterator that blocks until the next one.
+
+    It yields a Snapshot, and then every Put, Deleted and Expired, once and in order. If the reader is too slow or the node is unavailable
+    for a long time, another Snapshot replaces the missed changes.
+
+    The iterator ends when it is closed or the cluster stops. Close it at the end, or use `with`.
+    """
+
+    def __init__(self, copy: Ref[Any]) -> None:
+        self._copy = copy
+        self._changed = threading.Condition()
+        self._waiting: deque[Change[T]] = deque()
+        self._behind = self._closed = False
+        self._wake: Callable[[], object] = lambda: None
+        self._follow()
+
+    def _follow(self) -> None:
+        """Subscribe to the copy. Ends the watch if the copy stops before it answers."""
+        asked = self._copy.ask(Follow(self), block=False)
+        asked.on_done(lambda: None if asked.error is None else self.close())
+
+    @property
+    def closed(self) -> bool:
+        """Whether the watch has ended. Waiting changes can still be read."""
+        return self._closed
+
+    def on_change(self, wake: Callable[[], object]) -> None:
+        """Call `wake()` for each change, and at the end.
+
+        Another thread calls it, so it must not block.
+        """
+        self._wake = wake
+        wake()
+
+    def __next__(self) -> Change[T]:
+        change = self.get()
+        if change is None:
+            raise StopIteration
+        return change
+
+    def get(self, timeout: float | None = None) -> Change[T] | None:
+        """Return the next change.
+
+        Returns None if no change arrives within `timeout` seconds, or if the watch is closed and has no changes left.
+        """
+        if self._copy.started_before_fork:
+            raise RuntimeError("this watch belongs to the parent process; open another one after the fork")
+        with self._changed:
+            if not self._waiting and self._behind:
+                self._behind = False
+                self._follow()
+            self._changed.wait_for(lambda: self._waiting or self._closed, timeout)
+            return self._waiting.popleft() if self._waiting else None
+
+    def offer(self, change: Change[T]) -> bool:
+        """Add a change. Returns False if the watch is full or closed.
+
+        The copy calls this, so it must not block.
+        """
+        with self._changed:
+            self._behind = len(self._waiting) >= MAX_WAITING
+            if self._behind or self._closed:
+                return False
+            self._waiting.append(change)
+            self._changed.notify()
+        self._wake()
+        return True
+
+    def close(self) -> None:
+        """End the watch, and any loop over it."""
+        with self._changed:
+            self._closed = True
+            self._changed.notify_all()
+        self._wake()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+@attrs.frozen(eq=False)
+class Follow:
+    """Send the map and its changes to a watch."""
+
+    watch: Watch[Any]
