@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator, Sequence
+from itertools import chain
 from typing import Any, Final, Literal, NamedTuple
 
 import msgpack
@@ -198,6 +199,26 @@ def decode_batch(data: bytes, most_headers: int = MAX_RECORDS) -> Batch:
     except _BROKEN as error:
         raise WireError(f"record batch: {error or type(error).__name__}") from None
     return _checked(value, data)
+
+
+def have_records(batches: Sequence[bytes], topic: str, counts: Sequence[int]) -> bool:
+    """Return whether these are small, valid batches with this topic and counts.
+
+    For many batches, this is several times as fast as `decode_batch`. Use that for a batch that may be large, or to learn what is wrong.
+    """
+    if max(map(len, batches)) > _SLICE or not is_name(topic):  # a small batch is also within the limits of `_whole`
+        return False
+    try:
+        values = list(map(msgpack.unpackb, batches))
+        topics, times, lists = zip(*values, strict=True)
+        if set(map(type, values)) | set(map(type, lists)) != {list} or set(topics) != {topic} or set(map(type, times)) != {int}:
+            return False
+        for record in chain.from_iterable(lists):
+            if record.__class__ is not bytes:
+                _check_record(topic, record)
+    except (*_BROKEN, WireError):
+        return False
+    return min(times) >= 0 and max(times) <= MAX_TIME and min(counts) >= 1 and list(map(len, lists)) == list(counts)
 
 
 def time_of(data: bytes) -> int:

@@ -19,9 +19,13 @@ Read all frames before you use any of them, because only the last frame proves t
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Iterator
+from typing import Any, Final
 
-from coterie.proto.frames import FileFormat
+import msgpack
+
+from coterie.proto.frames import FileFormat, Frame, ReadAhead, Source
+from coterie.proto.packing import pack
 
 MAGIC: Final = b"coterie snapshot\x01\n"
 HEAD, TOPIC, BATCH, IDS, ROSTER, END, STATE, BLOCK, ID_BLOCK, RETENTION, SHARED_STATE, SHARED_BLOCK = range(1, 13)
@@ -48,3 +52,42 @@ _FORMAT: Final = FileFormat(
     },
 )
 read = _FORMAT.read
+
+
+def read_runs(stream: Source, batches: bool = True) -> Iterator[Frame]:
+    """Like `read`, but join consecutive batches of a topic, which is faster.
+
+    The values of a `BATCH` are (topic, first seqs, counts, Raft indexes, data), where all but the topic are tuples of the same length.
+
+    Args:
+        batches: False leaves the batches out, and does not decode most of them.
+    """
+    ahead = ReadAhead(stream)
+    for frame in _FORMAT.read(ahead, lambda: ahead.skipped):
+        if frame.kind != BATCH:
+            yield frame
+            continue
+        topic, *values = frame.values
+        if batches:
+            yield Frame(BATCH, (topic, *zip(values, strict=True)))
+        prefix = pack([BATCH, topic, 0, 0, 0, 0])[:-4]
+        while bodies := ahead.peek(prefix):
+            if batches:
+                columns = _columns(bodies)
+                if not columns:
+                    break
+                yield Frame(BATCH, (topic, *columns))
+            ahead.skip(bodies)
+
+
+def _columns(bodies: list[bytes]) -> list[tuple[Any, ...]]:
+    """Decode the batches of one topic.
+
+    Returns nothing if one is malformed, so that `read` reaches it and names the fault.
+    """
+    try:
+        _, _, *numbers, data = zip(*map(msgpack.unpackb, bodies), strict=True)
+    except (ValueError, TypeError, OverflowError, msgpack.UnpackException):
+        return []
+    valid = all(set(map(type, column)) == {int} and min(column) >= 0 and max(column) < 1 << 63 for column in numbers)
+    return [*numbers, data] if valid and set(map(type, data)) == {bytes} else []

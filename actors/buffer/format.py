@@ -6,7 +6,8 @@ The writer adds a checksum to each record (`lmdb_env.seal`). Numbers are big-end
 from __future__ import annotations
 
 import struct
-from collections.abc import Mapping
+import zlib
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 import msgpack
@@ -19,6 +20,8 @@ ID_VERSION: Final = 2  # the version of a block of message ids. In version 1, a 
 _TOPIC = struct.Struct(">BIQQQQQ")  # version, topic id, next_seq, first_seq, cursor, batches, size
 _BATCH_KEY = struct.Struct(">IQ")  # topic id, first_seq
 _BATCH = struct.Struct(">BIQ")  # version, count, Raft index; then the data
+_SEALED_BATCH = struct.Struct(">IBIQ")  # the checksum, then as `_BATCH`
+_CRC = struct.Struct(">I")
 _ORDER = struct.Struct(">Q")  # position of a message id, in the order in which the ids were added
 _REMEMBERED = struct.Struct(">BIQQ")  # version, topic id, seq, Raft index; then the message id
 _ID_BLOCK = struct.Struct(">BQQQ")  # version, generation, since, until; then the rows
@@ -73,6 +76,32 @@ def unpack_batch(topic: str, first_seq: int, body: bytes) -> StoredBatch:
     version, count, index = _BATCH.unpack_from(body)
     _check(version)
     return StoredBatch(topic, first_seq, count, index, body[_BATCH.size :])
+
+
+# A snapshot reads and writes millions of batches. So the next two functions do the work of the three above, and of `seal`, without calls.
+
+
+def sealed_batches(topic_id: int, batches: Iterable[StoredBatch]) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the key and the sealed value of each batch of a topic."""
+    head, checksum, crc32 = _BATCH.pack, _CRC.pack, zlib.crc32
+    for _, first_seq, count, index, data in batches:
+        key, body = batch_key(topic_id, first_seq), head(_VERSION, count, index) + data
+        yield key, checksum(crc32(body, crc32(key))) + body
+
+
+def unsealed_batches(topic: str, topic_id: int, rows: Iterable[tuple[bytes, bytes]]) -> Iterator[StoredBatch]:
+    """Yield the batches in these rows, until one is damaged or has another topic."""
+    place, head, crc32, new = _BATCH_KEY.unpack, _SEALED_BATCH.unpack_from, zlib.crc32, tuple.__new__
+    start = _SEALED_BATCH.size
+    for key, value in rows:
+        try:
+            found_id, first_seq = place(key)
+            crc, version, count, index = head(value)
+        except struct.error:
+            return
+        if found_id != topic_id or version != _VERSION or crc != crc32(value[4:], crc32(key)):
+            return
+        yield new(StoredBatch, (topic, first_seq, count, index, value[start:]))
 
 
 def order_of(key: bytes) -> int:

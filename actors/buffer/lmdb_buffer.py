@@ -11,7 +11,8 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from itertools import takewhile
+from itertools import groupby, takewhile
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import attrs
@@ -55,7 +56,6 @@ from coterie.actors.buffer.format import (
     order_key,
     order_of,
     pack_applied,
-    pack_batch,
     pack_deleting,
     pack_document,
     pack_id_block,
@@ -64,6 +64,7 @@ from coterie.actors.buffer.format import (
     pack_state,
     pack_topic,
     result_key,
+    sealed_batches,
     unpack_applied,
     unpack_batch,
     unpack_batch_key,
@@ -74,6 +75,7 @@ from coterie.actors.buffer.format import (
     unpack_remembered,
     unpack_state,
     unpack_topic,
+    unsealed_batches,
 )
 from coterie.actors.disk.lmdb_env import META, Layout, LmdbEnvironment, LmdbStore, seal
 from coterie.proto.command import COMMANDS_TOPIC, STATE_TOPIC
@@ -223,8 +225,9 @@ class LmdbBuffer(LmdbStore):
             yield Frozen(state, Anew(lambda: self._unhurried(batches())), states_blocks)
 
     def _unhurried(self, items: Iterator[T]) -> Iterator[T]:
+        give_way = self._environment.give_way
         for item in items:
-            self._environment.give_way()
+            give_way()
             yield item
 
     def state_head(self, channel: str = COMMANDS_TOPIC) -> StateHead | None:
@@ -289,12 +292,14 @@ class LmdbBuffer(LmdbStore):
             cursor.last()
         elif cursor.key() != wanted:
             cursor.prev()
-        for key, value in cursor:
+        yield from unsealed_batches(topic, topic_id, cursor)
+        key, value = cursor.item()  # empty after the last row
+        if key:
             found_id, first_seq = unpack_batch_key(key)
-            if found_id != topic_id:
-                return
-            what = f"topic {topic!r}: the batch at seq {first_seq}"
-            yield self._environment.unpack(what, key, value, partial(unpack_batch, topic, first_seq))
+            if found_id == topic_id:  # the row is damaged, and this raises the reason
+                self._environment.unpack(
+                    f"topic {topic!r}: the batch at seq {first_seq}", key, value, partial(unpack_batch, topic, first_seq)
+                )
 
     def _deleting(self, transaction: Transaction) -> dict[str, int]:
         value = transaction.get(KEY_DELETING, db=self._meta)
@@ -376,11 +381,10 @@ class _Writer:
             self.states[topic] = restarted(topic, before, seq)
             self._drop_below(topic, before, seq)
         appended = set()
-        for batch in change.batches:
-            appended.add(batch.topic)
-            self.states[batch.topic] = extended(self._state(batch.topic), batch)
-            key = batch_key(self._id(batch.topic), batch.first_seq)
-            put(key, seal(key, pack_batch(batch)), db=self._buffer._batches)
+        rows = self._transaction.cursor(db=self._buffer._batches)  # it stays on its page, which saves a search for each batch
+        for topic, batches in groupby(change.batches, itemgetter(0)):
+            appended.add(topic)
+            rows.putmulti(sealed_batches(self._id(topic), self._extending(topic, batches)))
         for topic, next_seq in change.topics.items():
             before = self._state(topic)
             self.states[topic] = after = declared(topic, before, next_seq, topic in appended)
@@ -408,6 +412,21 @@ class _Writer:
             self._keep(channel, new)
         self._put_results()
         return self
+
+    def _extending(self, topic: str, batches: Iterator[StoredBatch]) -> Iterator[StoredBatch]:
+        """Yield one or more batches of a topic, and move its position behind them."""
+        first = next(batches)
+        next_seq, first_seq, cursor, number, size = extended(self._state(topic), first)
+        yield first
+        for batch in batches:
+            _, seq, count, _, data = batch
+            if seq != next_seq or count < 1:
+                extended(TopicState(next_seq), batch)  # raises the reason
+            next_seq += count
+            number += 1
+            size += len(data)
+            yield batch
+        self.states[topic] = TopicState(next_seq, first_seq, cursor, number, size)
 
     def _put_documents(self) -> None:
         change, put = self._change, self._transaction.put

@@ -13,11 +13,13 @@ import tempfile
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
+from functools import partial
+from itertools import chain, repeat
 from pathlib import Path
-from types import MappingProxyType
 from typing import IO, Any, Final, NamedTuple, cast
 
 from coterie.actors.buffer.contract import (
+    Anew,
     BufferState,
     BufferWrite,
     Frozen,
@@ -25,28 +27,25 @@ from coterie.actors.buffer.contract import (
     KnownMessageId,
     NewState,
     ReplicationBuffer,
-    StateHead,
     StoredBatch,
     TopicState,
 )
-from coterie.actors.buffer.format import ID_BYTES
 from coterie.actors.buffer.messages import MakeSafe, Restore, RestoreRoster
 from coterie.actors.buffer.recovery import next_seq_at, reached
+from coterie.actors.buffer.snapshot_check import CHANNEL_OF, STATE_FRAMES, BatchRun, SnapshotCheck
+from coterie.actors.buffer.snapshot_check import Content as Content
 from coterie.actors.disk.data_dir import room_in
 from coterie.actors.disk.lmdb_env import Damaged
 from coterie.actors.errors import CoterieError, InvalidRequest, Overloaded, StorageError
 from coterie.actors.raft.messages import Committed, InstallRoster, InstallSnapshot, Snapshot
 from coterie.actors.runtime import LightFuture, Ref
 from coterie.proto import snapshot
-from coterie.proto.command import CHANNELS, COMMANDS_TOPIC, STATE_TOPIC
-from coterie.proto.command_state import decode_block
+from coterie.proto.command import CHANNELS
 from coterie.proto.errors import WireError
-from coterie.proto.frames import encode_frame
-from coterie.proto.record_batch import decode_batch
+from coterie.proto.frames import encode_frame, encode_frames
 from coterie.proto.roster import decode_document, encode_document
 from coterie.proto.snapshot import (
     BATCH,
-    BLOCK,
     END,
     HEAD,
     ID_BLOCK,
@@ -54,42 +53,15 @@ from coterie.proto.snapshot import (
     MAX_IDS,
     RETENTION,
     ROSTER,
-    SHARED_BLOCK,
     SHARED_STATE,
     STATE,
     TOPIC,
 )
-from coterie.proto.topic_command import decode_rules
-
-_DOCUMENTS: Final[dict[int, Callable[[bytes], object]]] = {ROSTER: decode_document, RETENTION: decode_rules}
-_STATES: Final = {COMMANDS_TOPIC: (STATE, BLOCK), STATE_TOPIC: (SHARED_STATE, SHARED_BLOCK)}  # {command channel: kinds of its frames}
-_CHANNEL_OF: Final = {kind: channel for channel, kinds in _STATES.items() for kind in kinds}
 
 LOOK_BYTES: Final = 8 << 20  # the free disk space is checked after so many bytes of a streamed snapshot
 # `restore_arriving` leaves out a larger handler state, since it would have to keep the state in memory.
 STATE_BYTES: Final = 64 << 20
 STEP_BYTES: Final = 4 << 20  # bytes of batches in one transaction while a snapshot arrives
-
-
-class Content(NamedTuple):
-    """The content of a snapshot without its batches.
-
-    Attributes:
-        topics: {topic: (next seq, first retained seq)}.
-    """
-
-    applied: tuple[int, int]
-    topics: dict[str, tuple[int, int]]
-    ids: list[KnownMessageId]
-    roster: bytes | None
-    states: Mapping[str, StateHead] = MappingProxyType({})  # by command channel
-    id_blocks: Sequence[IdBlock] = ()
-    retention: bytes | None = None
-
-    @property
-    def message_ids(self) -> int:
-        """The number of remembered message ids."""
-        return len(self.ids) + sum(len(block.rows) // ID_BYTES for block in self.id_blocks)
 
 
 def dump(buffer: ReplicationBuffer, out: IO[bytes], room: int | None = None) -> tuple[int, int]:
@@ -209,15 +181,17 @@ def document(buffer: ReplicationBuffer, out: IO[bytes]) -> tuple[int, int]:
 def _pieces(frozen: Frozen) -> Iterator[bytes]:
     """Yield the whole snapshot in pieces."""
     yield snapshot.MAGIC
-    count = 0
-    for frame in _frames(frozen):
-        yield frame
-        count += 1
+    state, count = frozen.state, 0
+    batches = frozen.batches
+    if state.deleting:
+        batches = (batch for batch in batches if batch.first_seq >= state.deleting.get(batch.topic, 0))
+    for piece, frames in chain(zip(_first_frames(state), repeat(1)), encode_frames(BATCH, batches), zip(_last_frames(frozen), repeat(1))):
+        yield piece
+        count += frames
     yield encode_frame(END, count)
 
 
-def _frames(frozen: Frozen) -> Iterator[bytes]:
-    state = frozen.state
+def _first_frames(state: BufferState) -> Iterator[bytes]:
     if state.reached is not None:
         raise Overloaded(
             "this node can't create a snapshot yet, because it has newer records than its log; ask another server, or try again later"
@@ -226,9 +200,10 @@ def _frames(frozen: Frozen) -> Iterator[bytes]:
     for topic, stored in state.topics.items():
         if stored.next_seq:
             yield encode_frame(TOPIC, topic, stored.next_seq, max(stored.first_seq, state.deleting.get(topic, 0)))
-    for batch in frozen.batches:
-        if batch.first_seq >= state.deleting.get(batch.topic, 0):
-            yield encode_frame(BATCH, *batch)
+
+
+def _last_frames(frozen: Frozen) -> Iterator[bytes]:
+    state = frozen.state
     for at in range(0, len(state.dedupe), MAX_IDS):
         yield encode_frame(IDS, [list(remembered) for remembered in state.dedupe[at : at + MAX_IDS]])
     for block_of_ids in state.id_blocks:
@@ -238,7 +213,7 @@ def _frames(frozen: Frozen) -> Iterator[bytes]:
     if state.retention is not None:
         yield encode_frame(RETENTION, state.retention)
     for channel, head in state.states.items():
-        kind_of_head, kind_of_block = _STATES[channel]
+        kind_of_head, kind_of_block = STATE_FRAMES[channel]
         yield encode_frame(kind_of_head, *head)
         for block in frozen.blocks[channel]:
             yield encode_frame(kind_of_block, block)
@@ -254,203 +229,28 @@ def check(stream: IO[bytes], buffer: ReplicationBuffer | None = None) -> Content
         WireError: The snapshot is not valid.
         StorageError: The snapshot contradicts the records in `buffer`.
     """
-    checked = _Check(buffer)
-    for kind, values in snapshot.read(stream):
+    checked = SnapshotCheck(buffer)
+    for kind, values in snapshot.read_runs(stream):
         checked.take(kind, values)
     return checked.end()
 
 
-class _Check:
-    """Checks a snapshot frame by frame. See `check` for `buffer` and the errors."""
+class _Frames:
+    """Reads a checked snapshot, again each time that a transaction is repeated."""
 
-    def __init__(self, buffer: ReplicationBuffer | None) -> None:
-        self._overlap = _Overlap(buffer) if buffer is not None else None
-        self.applied = (0, 0)
-        self.topics: dict[str, tuple[int, int]] = {}
-        self._reached: dict[str, int] = {}
-        self._ids: list[KnownMessageId] = []
-        self._id_blocks: list[IdBlock] = []
-        self._documents: dict[int, bytes] = {}
-        self._states = {channel: _StateCheck() for channel in CHANNELS}
+    def __init__(self, stream: IO[bytes]) -> None:
+        self._stream = stream
 
-    def take(self, kind: int, values: tuple[Any, ...]) -> None:
-        if kind == HEAD:
-            self.applied = (values[0], values[1])
-        elif kind == TOPIC:
-            topic, next_seq, first_seq = values
-            if topic in self.topics or not 1 <= first_seq <= next_seq:
-                raise WireError(f"snapshot: topic {topic!r} appears twice, or has invalid positions: {first_seq}..{next_seq}")
-            self.topics[topic], self._reached[topic] = (next_seq, first_seq), first_seq
-            if self._overlap is not None:
-                self._overlap.topic(topic, next_seq, self.applied[0])
-        elif kind == BATCH:
-            batch = StoredBatch(*values)
-            _check_batch(batch, self._reached, self.applied[0])
-            if self._overlap is not None:
-                self._overlap.batch(batch)
-        elif kind == IDS:
-            self._ids += [_remembered(values_of_one) for values_of_one in values[0]]
-        elif kind == ID_BLOCK:
-            self._id_blocks.append(_checked_ids(IdBlock(*values), self._id_blocks))
-        elif kind in _DOCUMENTS:
-            self._documents[kind] = values[0]
-            _DOCUMENTS[kind](values[0])
-        elif kind in _CHANNEL_OF:
-            self._states[_CHANNEL_OF[kind]].take(kind in (STATE, SHARED_STATE), values)
-
-    def end(self) -> Content:
-        for channel, state in self._states.items():
-            state.end(self.applied[0], self.topics.get(channel, (1, 1))[0])
-        for topic, (next_seq, _) in self.topics.items():
-            if self._reached[topic] != next_seq:
-                raise WireError(f"snapshot: the batches of {topic!r} end before seq {self._reached[topic]}, but its next seq is {next_seq}")
-        if len({remembered.message_id for remembered in self._ids}) < len(self._ids):
-            raise WireError("snapshot: a message id appears twice")
-        if self._ids and self._id_blocks:
-            raise WireError("snapshot: it contains message ids of two formats")
-        if self._overlap is not None:
-            self._overlap.end(self.applied[0])
-        return Content(
-            self.applied,
-            self.topics,
-            self._ids,
-            self._documents.get(ROSTER),
-            {channel: state.head for channel, state in self._states.items() if state.head is not None},
-            self._id_blocks,
-            self._documents.get(RETENTION),
-        )
-
-
-class _Overlap:
-    """Compares a snapshot with the records that this node already has.
-
-    They differ only if the cluster has lost committed entries. All later batches then differ too, so we compare one batch of each topic:
-    the last that both have.
-
-    Raises:
-        StorageError: They differ. This stops the node.
-    """
-
-    def __init__(self, buffer: ReplicationBuffer) -> None:
-        self._buffer = buffer
-        self._unlisted = {topic: stored for topic, stored in buffer.load().topics.items() if stored.batches}
-        self._expected: dict[str, tuple[int, int]] = {}  # {topic: (seq, hash of our batch with that record)}
-
-    def topic(self, topic: str, next_seq: int, applied: int) -> None:
-        """Check the end of a topic in a snapshot that ends with the entry `applied`."""
-        stored = self._unlisted.pop(topic, None)
-        if stored is None:
-            return
-        # Later records are no contradiction if they come from later entries, for example from a leader's stream.
-        if stored.next_seq > next_seq and self._ours(topic, max(next_seq, stored.first_seq)).index <= applied:
-            raise _contradiction(topic, next_seq)
-        seq = min(stored.next_seq, next_seq) - 1
-        if seq >= stored.first_seq:
-            self._expected[topic] = (seq, hash(self._ours(topic, seq)))
-
-    def batch(self, batch: StoredBatch) -> None:
-        seq, ours = self._expected.get(batch.topic, (0, 0))
-        if batch.first_seq <= seq < batch.first_seq + batch.count and hash(batch) != ours:
-            raise _contradiction(batch.topic, seq)
-
-    def end(self, applied: int) -> None:
-        """Check the topics that the snapshot does not list."""
-        for topic in list(self._unlisted):
-            self.topic(topic, 1, applied)
-
-    def _ours(self, topic: str, seq: int) -> StoredBatch:
-        return self._buffer.read(topic, seq, 1, 1)[0]
-
-
-def _contradiction(topic: str, seq: int) -> StorageError:
-    return StorageError(
-        f"the leader's snapshot contradicts this node's records of {topic!r} at seq {seq}: a quorum lost its disks, or clusterctl recover has left entries out. "
-        "Compare the records of both nodes. To follow the leader, move the data directory of this node away and start this node again"
-    )
-
-
-def _checked_ids(block: IdBlock, before: list[IdBlock]) -> IdBlock:
-    last = before[-1] if before else IdBlock(0, 0, 0, b"")
-    if not block.rows or len(block.rows) % ID_BYTES or not last.until <= block.since <= block.until or block.generation < last.generation:
-        raise WireError(
-            f"snapshot: invalid block of message ids: {len(block.rows)} bytes, generation {block.generation}, times {block.since} to {block.until}"
-        )
-    return block
-
-
-def _check_batch(batch: StoredBatch, reached: dict[str, int], applied: int) -> None:
-    if batch.count < 1 or batch.first_seq != reached.get(batch.topic) or batch.index > applied:
-        raise WireError(
-            f"snapshot: unexpected batch of {batch.count} records of {batch.topic!r} at seq {batch.first_seq}, entry {batch.index}"
-        )
-    opened = decode_batch(batch.data)
-    if opened.topic != batch.topic or len(opened.records) != batch.count:
-        raise WireError(f"snapshot: the batch of {batch.topic!r} at seq {batch.first_seq} contradicts its header")
-    reached[batch.topic] += batch.count
-
-
-class _StateCheck:
-    """Checks a handler's state in a snapshot: a header, then the announced blocks."""
-
-    def __init__(self) -> None:
-        self.head: StateHead | None = None
-        self._blocks = self._size = 0
-
-    def take(self, is_head: bool, values: tuple[Any, ...]) -> None:
-        if is_head != (self.head is None):
-            raise WireError("snapshot: the handler's state has a block before its header, or two headers")
-        if is_head:
-            self.head = StateHead(*values)
-            return
-        decode_block(values[0])
-        self._blocks += 1
-        self._size += len(values[0])
-
-    def end(self, applied: int, next_command: int) -> None:
-        head = self.head
-        if head is None:
-            return
-        if (head.blocks, head.size) != (self._blocks, self._size) or head.blocks < 1:
-            raise WireError(
-                f"snapshot: the handler's state is incomplete: {self._blocks} of {head.blocks} blocks, {self._size} of {head.size} bytes"
-            )
-        if not 1 <= head.index < next_command or head.log_index > applied:
-            raise WireError(f"snapshot: the handler's state goes up to command {head.index}, which is not in the snapshot")
-
-
-def _remembered(values: object) -> KnownMessageId:
-    if isinstance(values, list) and [value.__class__ for value in values] == [bytes, str, int, int]:
-        return KnownMessageId(*values)
-    raise WireError("snapshot: a message id is malformed")
-
-
-class _Batches:
-    """The batches of a snapshot that the buffer does not have.
-
-    Can be iterated several times, since a transaction may be repeated.
-    """
-
-    def __init__(self, stream: IO[bytes], known: dict[str, int]) -> None:
-        self._stream, self._known = stream, known
-
-    def __iter__(self) -> Iterator[StoredBatch]:
+    def batches(self, known: Mapping[str, int]) -> Iterator[StoredBatch]:
+        """Return the batches of each topic from its seq in `known` on."""
         self._stream.seek(0)
-        for kind, values in snapshot.read(self._stream):
-            if kind == BATCH:
-                batch = StoredBatch(*values)
-                if batch.first_seq >= self._known.get(batch.topic, 0):
-                    yield batch
+        runs = (BatchRun(*values) for kind, values in snapshot.read_runs(self._stream) if kind == BATCH)
+        return chain.from_iterable(run.batches(known.get(run.topic, 0)) for run in runs)
 
-
-class _Blocks:
-    """The blocks in a snapshot's frames of one `kind`. Can be iterated several times."""
-
-    def __init__(self, stream: IO[bytes], kind: int) -> None:
-        self._stream, self._kind = stream, kind
-
-    def __iter__(self) -> Iterator[bytes]:
+    def blocks(self, kind: int) -> Iterator[bytes]:
+        """Return the blocks in the frames of this kind."""
         self._stream.seek(0)
-        return (values[0] for kind, values in snapshot.read(self._stream) if kind == self._kind)
+        return (values[0] for found, values in snapshot.read_runs(self._stream, batches=False) if found == kind)
 
 
 def restore(buffer: ReplicationBuffer, stream: IO[bytes], content: Content, mark: bytes) -> None:
@@ -475,8 +275,9 @@ def restore(buffer: ReplicationBuffer, stream: IO[bytes], content: Content, mark
     ]
     while buffer.write(BufferWrite(trim=trims)):
         pass
-    blocks = {channel: _Blocks(stream, kind) for channel, (_, kind) in _STATES.items()}
-    buffer.write(_last_write(state, content, mark, blocks, _Batches(stream, known), restart))
+    frames = _Frames(stream)
+    blocks = {channel: Anew(partial(frames.blocks, kind)) for channel, (_, kind) in STATE_FRAMES.items()}
+    buffer.write(_last_write(state, content, mark, blocks, Anew(partial(frames.batches, known)), restart))
 
 
 def restore_arriving(
@@ -498,13 +299,13 @@ def restore_arriving(
         OSError: The snapshot ended early, or the disk is full.
         StorageError: The disk failed, or the snapshot contradicts the records in `buffer`.
     """
-    state, checked = buffer.load(), _Check(buffer)
+    state, checked = buffer.load(), SnapshotCheck(buffer)
     new_topics: dict[str, tuple[int, int]] = {}
     known: dict[str, int] = {}
     batches: list[StoredBatch] = []
     blocks: dict[str, list[bytes]] = {}  # of the states that are kept, by command channel
     size = 0
-    for kind, values in snapshot.read(stream):
+    for kind, values in snapshot.read_runs(stream):
         checked.take(kind, values)
         if kind == HEAD:
             if checked.applied != applied:
@@ -515,15 +316,16 @@ def restore_arriving(
             continue
         elif kind in (STATE, SHARED_STATE):
             if values[3] <= STATE_BYTES:
-                blocks[_CHANNEL_OF[kind]] = []
-        elif kind in _CHANNEL_OF and _CHANNEL_OF[kind] in blocks:
-            blocks[_CHANNEL_OF[kind]].append(values[0])
+                blocks[CHANNEL_OF[kind]] = []
+        elif kind in CHANNEL_OF and CHANNEL_OF[kind] in blocks:
+            blocks[CHANNEL_OF[kind]].append(values[0])
         if new_topics:
             known |= _make_way(buffer, state, new_topics)
             new_topics = {}
-        if kind == BATCH and values[1] >= known[values[0]]:
-            batches.append(StoredBatch(*values))
-            size += len(batches[-1].data)
+        if kind == BATCH:
+            lacking = list(BatchRun(*values).batches(known[values[0]]))
+            batches += lacking
+            size += sum(len(batch.data) for batch in lacking)
         if batches and (size >= STEP_BYTES or kind != BATCH):
             _find_room(buffer, checked.topics, has_room)
             buffer.write(BufferWrite(batches=batches))
