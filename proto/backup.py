@@ -2,7 +2,7 @@
 
 A backup contains a snapshot, and the later entries of the Raft log.
 
-    1 header    [1, {…}]                    first, once: the attributes of `Header`
+    1 header    [1, {…}]                    first, once: the attributes of `BackupHeader`
     2 snapshot  [2, bytes]                  a piece of the snapshot (`snapshot.py`), in order
     3 entries   [3, [entry, …]]             consecutive log entries, beginning after the snapshot
     9 end       [9, frames before it]       last, once; a file without this frame is incomplete
@@ -35,7 +35,7 @@ _NEXT: Final = {HEADER: (SNAPSHOT,), SNAPSHOT: (SNAPSHOT, ENTRIES, END), ENTRIES
 
 
 @attrs.define(frozen=True)
-class Header:
+class BackupHeader:
     """The origin and extent of a backup.
 
     Attributes:
@@ -68,7 +68,7 @@ class Header:
 # -- writing ----------------------------------------------------------------------------------------------------------------------
 
 
-def frames(header: Header, snapshot: IO[bytes], entries: Iterable[Entry] = ()) -> Iterator[bytes]:
+def frames(header: BackupHeader, snapshot: IO[bytes], entries: Iterable[Entry] = ()) -> Iterator[bytes]:
     """Yield the bytes of the backup file in pieces.
 
     Reads `snapshot` from its current position.
@@ -85,7 +85,7 @@ def frames(header: Header, snapshot: IO[bytes], entries: Iterable[Entry] = ()) -
     yield encode_frame(END, count)
 
 
-def _document(header: Header) -> dict[str, Any]:
+def _document(header: BackupHeader) -> dict[str, Any]:
     document = attrs.asdict(header, recurse=False)
     document["configuration"] = [list(server) for server in header.configuration.servers]
     return document
@@ -113,7 +113,7 @@ class Backup:
     The caller must keep the file `stream` open.
     """
 
-    def __init__(self, stream: IO[bytes], header: Header, snapshot: list[int], entries: list[int]) -> None:
+    def __init__(self, stream: IO[bytes], header: BackupHeader, snapshot: list[int], entries: list[int]) -> None:
         """`snapshot` and `entries` are the file positions of the frames of each kind."""
         self.header = header
         self._stream, self._snapshot, self._entries = stream, snapshot, entries
@@ -152,8 +152,8 @@ def _value(stream: IO[bytes], position: int) -> Any:
     return _FORMAT.read_frame(stream, -1).values[0]
 
 
-def _header(document: dict[str, Any]) -> Header:
-    fields = {field.name: document.get(field.name) for field in attrs.fields(Header)}
+def _header(document: dict[str, Any]) -> BackupHeader:
+    fields = {field.name: document.get(field.name) for field in attrs.fields(BackupHeader)}
     plain = {"node_id": str, "created": str, "version": str, "online": bool, "term": int, "configuration_index": int, "cursors": dict}
     for name, kind in plain.items():
         if fields[name].__class__ is not kind:
@@ -169,7 +169,7 @@ def _header(document: dict[str, Any]) -> Header:
     if any(topic.__class__ is not str or seq.__class__ is not int for topic, seq in document["cursors"].items()):
         raise WireError("backup: the cursors in the header are malformed")
     fields["handlers"] = document.get("handlers", {})
-    return Header(**fields)  # type: ignore[arg-type]
+    return BackupHeader(**fields)  # type: ignore[arg-type]
 
 
 def _entry(values: Any) -> Entry:

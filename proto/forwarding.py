@@ -10,7 +10,7 @@ A forward is a header of 10 bytes (big-endian), followed by a record batch (`rec
         keeps records in order.
     wait: How long the leader may hold the batch if too many records of the topic are unacknowledged.
 
-`Answer` describes the leader's reply, and `Question` the extra request for a publish with acks="all".
+`ForwardAnswer` describes the leader's reply, and `Question` the extra request for a publish with acks="all".
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Forward(NamedTuple):
     wait: float  # seconds
 
 
-class Answer(NamedTuple):
+class ForwardAnswer(NamedTuple):
     """The leader's answer to a forward.
 
     It is msgpack `[index, first seq, [[position, seq, index]...]]`.
@@ -96,7 +96,7 @@ def encode_answer(index: int, first_seq: int, duplicates: Duplicates | None) -> 
     return pack([index, first_seq, rows])
 
 
-def decode_answer(data: bytes) -> Answer:
+def decode_answer(data: bytes) -> ForwardAnswer:
     """Decode the answer to a forward. Raises WireError."""
     value = unpack(data, "answer to a forward", min(len(data), MAX_RECORDS))
     try:
@@ -107,7 +107,7 @@ def decode_answer(data: bytes) -> Answer:
         raise WireError(f"answer to a forward: {error}") from None
     if not all(_is_number(number) for number in numbers):
         raise WireError("answer to a forward: must be an index, a seq and rows of three numbers")
-    return Answer(index, first_seq, duplicates)
+    return ForwardAnswer(index, first_seq, duplicates)
 
 
 def is_question(data: bytes) -> bool:

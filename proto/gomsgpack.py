@@ -1,7 +1,7 @@
 """Reads and writes msgpack like go-msgpack, for the Raft and gossip protocols.
 
 A struct is a map with the field names as keys, sorted by their bytes. Strings and byte slices have the old raw format, never bin or str8.
-`Reader` accepts the same data as Go's decoder. `Reader` and `Frames` create no objects for unknown data. Unpacking everything first would
+`StructReader` accepts the same data as Go's decoder. `StructReader` and `Frames` create no objects for unknown data. Unpacking everything first would
 let a peer use 60 times as much memory as it sends.
 """
 
@@ -130,7 +130,7 @@ def feed(unpacker: Any, data: Data) -> None:
         unpacker.feed(view[start : start + COPIED_AT_ONCE])
 
 
-class Reader:
+class StructReader:
     """Reads a struct from `data`, which must contain all of it. Ignores later bytes.
 
     A schema maps each known key to the method that reads its value. All methods raise WireError, with `where` and the name of the field in
@@ -328,7 +328,7 @@ class Reader:
         raise WireError(f"{self._where}{'.' if field else ''}{field}: {what}")
 
 
-Schema = Mapping[bytes, Callable[[Reader, bytes], Any]]
+Schema = Mapping[bytes, Callable[[StructReader, bytes], Any]]
 
 
 class Frames:

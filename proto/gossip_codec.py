@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from coterie.proto import lzw
 from coterie.proto.errors import Stranger, WireError
-from coterie.proto.gomsgpack import Reader, Schema, pack
+from coterie.proto.gomsgpack import Schema, StructReader, pack
 from coterie.proto.gossip_messages import Ack, Alive, Dead, IndirectPing, Message, Nack, NodeState, Ping, Suspect, User
 from coterie.proto.gossip_security import OVERHEAD, PLAIN, Security, check_label, split_label
 
@@ -47,7 +47,7 @@ PACKET_COMPRESSED: Final = 64 << 10
 PACKET_MESSAGES: Final = 512
 PACKET_DEPTH: Final = 8
 
-_COMPRESS: Final[Schema] = {b"Algo": Reader.uint8, b"Buf": Reader.blob}
+_COMPRESS: Final[Schema] = {b"Algo": StructReader.uint8, b"Buf": StructReader.blob}
 
 
 class Packet(NamedTuple):
@@ -190,7 +190,7 @@ def decode_compressed(body: bytes) -> bytes:
 
     Raises WireError for an algorithm other than LZW.
     """
-    fields = Reader(body, "compress").struct(_COMPRESS)
+    fields = StructReader(body, "compress").struct(_COMPRESS)
     if fields.get(b"Algo", 0) != 0:
         raise WireError(f"compress: algorithm {fields[b'Algo']} is unknown; only 0 (LZW) is supported")
     return fields.get(b"Buf") or b""
@@ -241,7 +241,7 @@ def decode_node_state(data: bytes) -> NodeState:
 
 def _decode(kind: type[Any], data: bytes) -> Any:
     name, schema = _SCHEMAS[kind]
-    found = Reader(data, name).struct(schema)
+    found = StructReader(data, name).struct(schema)
     values = {field.attribute: found.get(key.encode(), field.zero) for key, field in _FIELDS[kind].items()}
     # A Go node accepts a shorter `Vsn`, but then refuses every push/pull while that member exists. So we refuse such a message.
     if len(values.get("vsn", bytes(VSN_SIZE))) != VSN_SIZE:
@@ -273,7 +273,7 @@ def _unpack_ip(raw: bytes) -> str:
     return str((address.ipv4_mapped if isinstance(address, ipaddress.IPv6Address) else None) or address)
 
 
-def _ip(reader: Reader, name: bytes) -> str | None:
+def _ip(reader: StructReader, name: bytes) -> str | None:
     """Read an IP address. Returns None if it is empty."""
     raw = reader.blob(name)
     if not raw:
@@ -283,7 +283,7 @@ def _ip(reader: Reader, name: bytes) -> str | None:
     return _unpack_ip(raw)
 
 
-def _bytes(reader: Reader, name: bytes) -> bytes:
+def _bytes(reader: StructReader, name: bytes) -> bytes:
     return reader.blob(name) or b""
 
 
@@ -305,28 +305,28 @@ class _Field(NamedTuple):
     """
 
     attribute: str
-    read: Callable[[Reader, bytes], Any]
+    read: Callable[[StructReader, bytes], Any]
     zero: Any = 0
     write: Callable[[Any], Any] = lambda value: value
 
 
 def _text(attribute: str) -> _Field:
-    return _Field(attribute, Reader.text, "")
+    return _Field(attribute, StructReader.text, "")
 
 
 def _blob(attribute: str) -> _Field:
     return _Field(attribute, _bytes, b"", lambda value: value or None)
 
 
-_SEQ_NO: Final = _Field("seq_no", Reader.uint32)
-_INCARNATION: Final = _Field("incarnation", Reader.uint32)
-_PORT: Final = _Field("port", Reader.uint16)
+_SEQ_NO: Final = _Field("seq_no", StructReader.uint32)
+_INCARNATION: Final = _Field("incarnation", StructReader.uint32)
+_PORT: Final = _Field("port", StructReader.uint16)
 _ADDRESS: Final = _Field("ip", _ip, None, _pack_ip)
 _VSN: Final = _Field("vsn", _bytes, b"", _check_vsn)
 _SOURCE: Final = {
     "SourceAddr": _Field("source_ip", lambda reader, name: _ip(reader, name) or "", "", _pack_ip),
     "SourceNode": _text("source_node"),
-    "SourcePort": _Field("source_port", Reader.uint16),
+    "SourcePort": _Field("source_port", StructReader.uint16),
 }
 _ACCUSATION: Final = {"From": _text("accuser"), "Incarnation": _INCARNATION, "Node": _text("node")}
 _ALIVE: Final = {"Addr": _ADDRESS, "Incarnation": _INCARNATION, "Meta": _blob("meta"), "Node": _text("node"), "Port": _PORT, "Vsn": _VSN}
@@ -335,7 +335,7 @@ _ALIVE: Final = {"Addr": _ADDRESS, "Incarnation": _INCARNATION, "Meta": _blob("m
 _FIELDS: Final[dict[type[Any], dict[str, _Field]]] = {
     Ping: {"Node": _text("node"), "SeqNo": _SEQ_NO, **_SOURCE},
     IndirectPing: {
-        "Nack": _Field("nack", Reader.boolean, False),
+        "Nack": _Field("nack", StructReader.boolean, False),
         "Node": _text("node"),
         "Port": _PORT,
         "SeqNo": _SEQ_NO,
@@ -353,7 +353,7 @@ _FIELDS: Final[dict[type[Any], dict[str, _Field]]] = {
         "Meta": _blob("meta"),
         "Name": _text("name"),
         "Port": _PORT,
-        "State": _Field("state", Reader.signed),
+        "State": _Field("state", StructReader.signed),
         "Vsn": _VSN,
     },
 }

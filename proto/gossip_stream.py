@@ -13,7 +13,7 @@ from typing import Final
 
 from coterie.proto import lzw
 from coterie.proto.errors import Stranger, WireError, error_text
-from coterie.proto.gomsgpack import Frames, Reader, Schema, pack, pack_map, pack_signed
+from coterie.proto.gomsgpack import Frames, Schema, StructReader, pack, pack_map, pack_signed
 from coterie.proto.gossip_codec import (
     ACK,
     COMPRESS,
@@ -41,9 +41,9 @@ MAX_MEMBERS_BYTES: Final = 40 << 20
 _MAX_COMPRESSED: Final = MAX_SEALED
 _MAX_VALUE: Final = 1 << 20
 
-_PUSH_PULL: Final[Schema] = {b"Join": Reader.boolean, b"Nodes": Reader.signed, b"UserStateLen": Reader.signed}
-_USER: Final[Schema] = {b"UserMsgLen": Reader.signed}
-_ERROR: Final[Schema] = {b"Error": Reader.blob}
+_PUSH_PULL: Final[Schema] = {b"Join": StructReader.boolean, b"Nodes": StructReader.signed, b"UserStateLen": StructReader.signed}
+_USER: Final[Schema] = {b"UserMsgLen": StructReader.signed}
+_ERROR: Final[Schema] = {b"Error": StructReader.blob}
 
 _Reading = Generator[None, None, StreamMessage]
 
@@ -201,20 +201,20 @@ def _read_message(frames: Frames, kind: int) -> _Reading:
     if kind == PUSH_PULL:
         return (yield from _read_push_pull(frames))
     if kind == USER:
-        size = Reader((yield from _value(frames)), "user").struct(_USER).get(b"UserMsgLen", 0)
+        size = StructReader((yield from _value(frames)), "user").struct(_USER).get(b"UserMsgLen", 0)
         data = yield from _exactly(frames, _bounded(size, MAX_USER_MESSAGE, "user.UserMsgLen"))
         return User(data)
     if kind == COMPRESS:
         body = yield from _value(frames, _MAX_COMPRESSED)
         return _decode_whole(_opened(lambda: lzw.decompress(decode_compressed(body), MAX_EXPANDED)), compressed=True)
     if kind == ERR:
-        text = Reader((yield from _value(frames)), "err").struct(_ERROR).get(b"Error") or b""
+        text = StructReader((yield from _value(frames)), "err").struct(_ERROR).get(b"Error") or b""
         return Err(error_text(text))
     raise WireError(f"message type {kind} is not valid on a stream")
 
 
 def _read_push_pull(frames: Frames) -> _Reading:
-    header = Reader((yield from _value(frames)), "pushPull").struct(_PUSH_PULL)
+    header = StructReader((yield from _value(frames)), "pushPull").struct(_PUSH_PULL)
     count = _bounded(header.get(b"Nodes", 0), MAX_NODES, "pushPull.Nodes")
     state_size = _bounded(header.get(b"UserStateLen", 0), MAX_USER_STATE, "pushPull.UserStateLen")
     nodes: list[NodeState] = []

@@ -20,8 +20,8 @@ from coterie.proto.gomsgpack import (
     MAX_STRING,
     MAX_UINT8,
     Data,
-    Reader,
     Schema,
+    StructReader,
     pack,
     pack_array_header,
     pack_fields,
@@ -136,7 +136,7 @@ def decode_request(rpc: int, body: bytes | bytearray) -> Request:
             return usual
     if rpc not in _REQUESTS:
         raise WireError(f"RPC byte {rpc} is unknown; valid bytes are 0 to {max(_REQUESTS)}")
-    request: Request = _decode(_REQUESTS[rpc], Reader(body, _REQUESTS[rpc].__name__))
+    request: Request = _decode(_REQUESTS[rpc], StructReader(body, _REQUESTS[rpc].__name__))
     return request
 
 
@@ -149,14 +149,14 @@ def decode_response(request: type[Request], body: bytes | bytearray) -> Response
         usual = usual_append_response(body)
         if usual is not None:
             return usual
-    reader = Reader(body, f"answer to {request.__name__}")
+    reader = StructReader(body, f"answer to {request.__name__}")
     if reader.is_nil(b""):
         return None
     response: Response = _decode(_RESPONSES[request], reader)
     return response
 
 
-def _decode(kind: type[Any], reader: Reader) -> Any:
+def _decode(kind: type[Any], reader: StructReader) -> Any:
     return _build(kind, reader.struct(_SCHEMAS[kind]))
 
 
@@ -173,9 +173,9 @@ def _build(kind: type[Any], found: Mapping[bytes, Any]) -> Any:
 def usual_append_request(body: bytes | bytearray) -> AppendRequest | None:
     """Decode a small request in one call.
 
-    Returns None if the request does not have the usual form, so that `Reader` must decode or refuse it.
+    Returns None if the request does not have the usual form, so that `StructReader` must decode or refuse it.
 
-    This fast path exists because a single publish waits for it twice. `Reader` takes 20 µs, or 80 µs if its code is not in the processor's
+    This fast path exists because a single publish waits for it twice. `StructReader` takes 20 µs, or 80 µs if its code is not in the processor's
     cache.
     """
     try:
@@ -271,13 +271,13 @@ def decode_error(data: bytes | bytearray) -> str:
     """
     if data == NO_ERROR:
         return ""
-    return error_text(Reader(data, "error of an answer").blob(b"") or b"")
+    return error_text(StructReader(data, "error of an answer").blob(b"") or b"")
 
 
 # -- entries ------------------------------------------------------------------------------------------------------------------------
 #
 # This code runs for every log entry, so it must be fast. msgpack's C code decodes all entries in one call if they have the usual form.
-# `Reader` decodes or refuses entries in any other form, and is about four times slower. Go accepts only a short raw string as AppendedAt.
+# `StructReader` decodes or refuses entries in any other form, and is about four times slower. Go accepts only a short raw string as AppendedAt.
 # msgpack does not report the type of a string, so the fast path checks the encoded bytes.
 
 # Limits the memory that a request with tiny entries can use. Our leaders send at most 4096 entries per request, Go leaders at most 1024.
@@ -312,7 +312,7 @@ def decode_entries(segment: Data) -> tuple[Entry, ...] | None:
         WireError: Go's decoder would refuse the data, an entry is nil (which would crash a Go node), or there are more than MAX_ENTRIES
             entries.
     """
-    reader = Reader(segment, _ENTRIES_OF)
+    reader = StructReader(segment, _ENTRIES_OF)
     if reader.is_nil(b""):
         return None
     count = reader.array(b"")
@@ -325,7 +325,7 @@ def decode_entries(segment: Data) -> tuple[Entry, ...] | None:
 
 
 class _Unusual(Exception):
-    """The entries don't have the usual form, so `Reader` must decode them."""
+    """The entries don't have the usual form, so `StructReader` must decode them."""
 
 
 def _decode_usual(segment: Data, count: int) -> tuple[Entry, ...] | None:
@@ -418,7 +418,7 @@ def _usual_entry(entry: Entry) -> bool:
     )
 
 
-def _decode_entry(reader: Reader) -> Entry:
+def _decode_entry(reader: StructReader) -> Entry:
     if reader.is_nil(b""):
         raise WireError(f"{_ENTRIES_OF}: an entry is nil")
     fields = reader.struct(_ENTRY)
@@ -432,7 +432,7 @@ def _decode_entry(reader: Reader) -> Entry:
     )
 
 
-def _appended_at(reader: Reader, name: bytes) -> bytes:
+def _appended_at(reader: StructReader, name: bytes) -> bytes:
     if reader.is_nil(name):
         return b""
     form = reader.time_form(name)
@@ -448,29 +448,29 @@ def _appended_at(reader: Reader, name: bytes) -> bytes:
 
 _ENTRY: Final = {
     b"AppendedAt": _appended_at,
-    b"Data": Reader.blob,
-    b"Extensions": Reader.blob,
-    b"Index": Reader.uint,
-    b"Term": Reader.uint,
-    b"Type": Reader.uint8,
+    b"Data": StructReader.blob,
+    b"Extensions": StructReader.blob,
+    b"Index": StructReader.uint,
+    b"Term": StructReader.uint,
+    b"Type": StructReader.uint8,
 }
 
 
 # -- fields -------------------------------------------------------------------------------------------------------------------------
 
 
-def _size(reader: Reader, name: bytes) -> int:
+def _size(reader: StructReader, name: bytes) -> int:
     size = reader.signed(name)
     if size < 0:
         raise WireError(f"SnapshotRequest.Size: {size} is negative")
     return size
 
 
-def _bytes(reader: Reader, name: bytes) -> bytes:
+def _bytes(reader: StructReader, name: bytes) -> bytes:
     return reader.blob(name) or b""
 
 
-def _peers(reader: Reader, name: bytes) -> tuple[bytes, ...] | None:
+def _peers(reader: StructReader, name: bytes) -> tuple[bytes, ...] | None:
     """Decode the deprecated list of voters.
 
     Returns None if the list is invalid, because protocol version 3 does not use it.
@@ -479,36 +479,36 @@ def _peers(reader: Reader, name: bytes) -> tuple[bytes, ...] | None:
     if packed is None:
         return None
     try:
-        peers = Reader(packed, "SnapshotRequest.Peers")
+        peers = StructReader(packed, "SnapshotRequest.Peers")
         return tuple(peers.blob(b"") or b"" for _ in range(peers.array(b"")))
     except WireError:
         return None
 
 
-def _entries(reader: Reader, name: bytes) -> tuple[Entry, ...] | None:
+def _entries(reader: StructReader, name: bytes) -> tuple[Entry, ...] | None:
     return decode_entries(reader.segment(name))
 
 
-def _conflict(reader: Reader, name: bytes) -> tuple[int, int] | None:
+def _conflict(reader: StructReader, name: bytes) -> tuple[int, int] | None:
     """Decode the conflict in an answer.
 
     Returns None if the conflict is invalid, because it is only a hint.
     """
-    hint = Reader(reader.segment(name), "CoterieConflict")
+    hint = StructReader(reader.segment(name), "CoterieConflict")
     try:
         return _pair(hint, name)
     except WireError:
         return None
 
 
-def _pair(reader: Reader, name: bytes) -> tuple[int, int]:
+def _pair(reader: StructReader, name: bytes) -> tuple[int, int]:
     """Decode an array of two unsigned integers."""
     if reader.array(name) != 2:
         raise WireError(f"{name.decode()}: must be an array of two numbers")
     return reader.uint(name), reader.uint(name)
 
 
-def _seen(reader: Reader, name: bytes) -> tuple[Seen, ...]:
+def _seen(reader: StructReader, name: bytes) -> tuple[Seen, ...]:
     """Decode an array of [id, term, index]."""
     found = []
     for _ in range(reader.array(name)):
@@ -526,7 +526,7 @@ class _Field(NamedTuple):
     """
 
     attribute: str
-    read: Callable[[Reader, bytes], Any] = Reader.uint
+    read: Callable[[StructReader, bytes], Any] = StructReader.uint
     zero: Any = 0
 
 
@@ -534,8 +534,8 @@ _TERM: Final = {"Term": _Field("term")}
 _LAST_LOG: Final = {"LastLogIndex": _Field("last_index"), "LastLogTerm": _Field("last_term"), **_TERM}
 _SEEN: Final = {"CoterieSeen": _Field("seen", _pair, None)}
 _DOUBT: Final = {"CoterieDoubt": _Field("doubt")}
-_GRANTED: Final = {"Granted": _Field("granted", Reader.boolean, False), **_DOUBT, **_TERM}
-_SUCCESS: Final = {"Success": _Field("success", Reader.boolean, False), **_TERM}
+_GRANTED: Final = {"Granted": _Field("granted", StructReader.boolean, False), **_DOUBT, **_TERM}
+_SUCCESS: Final = {"Success": _Field("success", StructReader.boolean, False), **_TERM}
 
 # The fields of each message, except the fields of its header.
 _FIELDS: Final[dict[type[Any], dict[str, _Field]]] = {
@@ -547,7 +547,7 @@ _FIELDS: Final[dict[type[Any], dict[str, _Field]]] = {
         "PrevLogTerm": _Field("prev_term"),
         **_TERM,
     },
-    VoteRequest: {"LeadershipTransfer": _Field("leadership_transfer", Reader.boolean, False), **_LAST_LOG, **_SEEN},
+    VoteRequest: {"LeadershipTransfer": _Field("leadership_transfer", StructReader.boolean, False), **_LAST_LOG, **_SEEN},
     PreVoteRequest: {**_LAST_LOG, **_SEEN},
     TimeoutNowRequest: {"CoterieTerm": _Field("term")},
     SnapshotRequest: {
@@ -555,14 +555,14 @@ _FIELDS: Final[dict[type[Any], dict[str, _Field]]] = {
         "ConfigurationIndex": _Field("configuration_index"),
         "Peers": _Field("peers", _peers, None),
         "Size": _Field("size", _size),
-        "SnapshotVersion": _Field("snapshot_version", Reader.signed),
+        "SnapshotVersion": _Field("snapshot_version", StructReader.signed),
         **_LAST_LOG,
     },
     AppendResponse: {
         "CoterieConflict": _Field("conflict", _conflict, None),
         "CoterieRoom": _Field("room"),
         "LastLog": _Field("last_index"),
-        "NoRetryBackoff": _Field("no_retry_backoff", Reader.boolean, False),
+        "NoRetryBackoff": _Field("no_retry_backoff", StructReader.boolean, False),
         **_DOUBT,
         **_SUCCESS,
     },
@@ -587,12 +587,12 @@ _RESPONSES: Final[dict[type[Request], type[Response]]] = {
     PreVoteRequest: PreVoteResponse,
 }
 
-_HEADER: Final[Schema] = {b"Addr": Reader.name, b"ID": Reader.name, b"ProtocolVersion": Reader.signed}
+_HEADER: Final[Schema] = {b"Addr": StructReader.name, b"ID": StructReader.name, b"ProtocolVersion": StructReader.signed}
 # Additional fields that the decoder reads. `Leader` and `Candidate` repeat the sender's address.
 _MORE: Final[dict[type[Any], Schema]] = {
-    AppendRequest: {b"Leader": Reader.name, b"CoterieSeen": _seen},
-    SnapshotRequest: {b"Leader": Reader.name},
-    VoteRequest: {b"Candidate": Reader.name},
+    AppendRequest: {b"Leader": StructReader.name, b"CoterieSeen": _seen},
+    SnapshotRequest: {b"Leader": StructReader.name},
+    VoteRequest: {b"Candidate": StructReader.name},
 }
 _SCHEMAS: Final[dict[type[Any], Schema]] = {
     kind: {**_HEADER, **{key.encode(): field.read for key, field in fields.items()}, **_MORE.get(kind, {})}
@@ -646,11 +646,11 @@ def decode_configuration(data: bytes) -> Configuration:
     Raises WireError for data that would crash a Go follower. To protect Go followers, decode each configuration entry before you append it
     to the log.
     """
-    fields = Reader(data, "configuration").struct(_CONFIGURATION)
+    fields = StructReader(data, "configuration").struct(_CONFIGURATION)
     return Configuration(fields.get(b"Servers", ()))
 
 
-def _servers(reader: Reader, name: bytes) -> tuple[Server, ...]:
+def _servers(reader: StructReader, name: bytes) -> tuple[Server, ...]:
     if reader.is_nil(name):
         return ()
     count = reader.array(name)
@@ -660,5 +660,5 @@ def _servers(reader: Reader, name: bytes) -> tuple[Server, ...]:
     return tuple(Server(fields.get(b"ID", ""), fields.get(b"Address", ""), fields.get(b"Suffrage", VOTER)) for fields in found)
 
 
-_SERVER: Final = {b"Address": Reader.text, b"ID": Reader.text, b"Suffrage": Reader.signed}
+_SERVER: Final = {b"Address": StructReader.text, b"ID": StructReader.text, b"Suffrage": StructReader.signed}
 _CONFIGURATION: Final = {b"Servers": _servers}

@@ -20,7 +20,7 @@ LEAST: Final = 64  # a port may always have this many connections
 ENOUGH: Final = 1 << 16  # open files that a node needs at most
 
 
-class Connection(Protocol):
+class Evictable(Protocol):
     def evict(self) -> None:
         """Close the connection.
 
@@ -38,13 +38,13 @@ class ConnectionLimit:
         self.most = most
         self._grace, self._clock = grace, clock
         self._lock = threading.Lock()
-        self._unproven: dict[Connection, float] = {}  # {connection: when it was added}, oldest first
-        self._proven: set[Connection] = set()
+        self._unproven: dict[Evictable, float] = {}  # {connection: when it was added}, oldest first
+        self._proven: set[Evictable] = set()
 
     def __len__(self) -> int:
         return len(self._unproven) + len(self._proven)
 
-    def add(self, connection: Connection) -> tuple[bool, Connection | None]:
+    def add(self, connection: Evictable) -> tuple[bool, Evictable | None]:
         """Add a connection.
 
         Returns whether the connection was accepted, and which other connection was evicted for it, if any.
@@ -62,7 +62,7 @@ class ConnectionLimit:
             evicted.evict()
         return True, evicted
 
-    def prove(self, connection: Connection) -> None:
+    def prove(self, connection: Evictable) -> None:
         """Record that the connection has sent a valid request.
 
         It can no longer be evicted.
@@ -71,7 +71,7 @@ class ConnectionLimit:
             if self._unproven.pop(connection, None) is not None:
                 self._proven.add(connection)
 
-    def remove(self, connection: Connection) -> None:
+    def remove(self, connection: Evictable) -> None:
         with self._lock:
             self._unproven.pop(connection, None)
             self._proven.discard(connection)

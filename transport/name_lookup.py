@@ -47,7 +47,7 @@ class NameUnanswered(Lookup):
     """No DNS server gave a valid answer, or no server is configured."""
 
 
-class Target(NamedTuple):
+class SrvTarget(NamedTuple):
     """An SRV record (RFC 2782). Lower priorities come first, then higher weights."""
 
     priority: int
@@ -92,7 +92,7 @@ class Resolver:
 
     def services(self, name: str) -> Records:
         """Return the SRV records of a name, as Targets."""
-        return self._ask(name, "SRV", lambda record: Target(record.priority, record.weight, record.target.to_text(), record.port))
+        return self._ask(name, "SRV", lambda record: SrvTarget(record.priority, record.weight, record.target.to_text(), record.port))
 
     def _asks_system(self, name: str) -> bool:
         """Return whether to use the system's resolver.

@@ -37,7 +37,7 @@ LeaderReported = Callable[[int, str], object]  # (term, leader id); the id is ""
 _NOBODY: Final = ("", 0)
 
 
-class Taken:
+class ReceivedSeqs:
     """Remembers the received sequence numbers of one topic.
 
     Numbers far below the highest one count as received, because they arrive roughly in order.
@@ -73,7 +73,7 @@ class _Record:
     topic: str
     data: bytes
     seq: int
-    taken: Taken | None = None
+    taken: ReceivedSeqs | None = None
 
     def forget(self) -> None:
         if self.taken is not None:
@@ -111,7 +111,7 @@ class ForeignFollower(Actor[Topology | SetHandler | LinkClosed | _Record]):
         self._following = _NOBODY
         self._complained = _NOBODY  # the leader whose lost stream was last logged
         self._leadership = _NOBODY  # the (leader, term) that `_taken` belongs to
-        self._taken: dict[str, Taken] = {}  # {topic: received sequence numbers}
+        self._taken: dict[str, ReceivedSeqs] = {}  # {topic: received sequence numbers}
         self._stream: Any = None
         self._stream_id = 0
         self._open_at: float | None = None
@@ -275,7 +275,7 @@ class ForeignFollower(Actor[Topology | SetHandler | LinkClosed | _Record]):
         if not record.topic or not record.seq:
             self.counters["foreign records not understood"] += 1
             return
-        taken = record.taken = self._taken.setdefault(record.topic, Taken())
+        taken = record.taken = self._taken.setdefault(record.topic, ReceivedSeqs())
         if not taken.add(record.seq):
             self.counters["foreign records again"] += 1
             if taken.handled and not self._waiting and self._outstanding is None:

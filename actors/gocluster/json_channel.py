@@ -16,14 +16,14 @@ from coterie.transport.addresses import Address
 from coterie.transport.grpc_server import MAX_MESSAGE
 from coterie.transport.tls import Tls
 
-__all__ = ["Bodies", "GRPCError", "StreamTerminatedError", "TooLarge", "UnaryStreamMethod", "UnaryUnaryMethod", "dial", "limit"]
+__all__ = ["BytesCodec", "GRPCError", "StreamTerminatedError", "TooLarge", "UnaryStreamMethod", "UnaryUnaryMethod", "dial", "limit"]
 
 
 class TooLarge(Exception):
     """The peer announced a message above the size limit, which we don't read."""
 
 
-class Bodies(CodecBase):
+class BytesCodec(CodecBase):
     """A codec that leaves bytes unchanged."""
 
     __content_subtype__ = "json"
@@ -42,9 +42,9 @@ def dial(where: Address, tls: Tls | None, node_id: str = "") -> Channel:
         node_id: The id that the server's certificate must name, if certificates name ids.
     """
     if tls is None:
-        return Channel(where.host, where.port, codec=Bodies())
+        return Channel(where.host, where.port, codec=BytesCodec())
     name = Configuration(ssl_target_name_override=(node_id if tls.verifies_ids else tls.settings.server_name) or None)
-    return Channel(where.host, where.port, codec=Bodies(), ssl=tls.client_of_grpc(), config=name)
+    return Channel(where.host, where.port, codec=BytesCodec(), ssl=tls.client_of_grpc(), config=name)
 
 
 def limit(stream: Any) -> None:

@@ -42,7 +42,7 @@ from coterie.proto.record_batch import is_shared
 APPEND: Final = 4096  # entries per transaction
 
 
-def take(directory: Path, buffer_path: Path | None, out: IO[bytes], tell: Tell) -> backup.Header:
+def take(directory: Path, buffer_path: Path | None, out: IO[bytes], tell: Tell) -> backup.BackupHeader:
     """Write a backup of a stopped node to `out`.
 
     Args:
@@ -56,7 +56,7 @@ def take(directory: Path, buffer_path: Path | None, out: IO[bytes], tell: Tell) 
         _refuse_unproven(node)
         content = stack.enter_context(snapshots.Streamed(node.buffer))
         cursors = {topic: state.cursor for topic, state in node.buffer.load().topics.items() if state.cursor}
-        header = backup.Header(
+        header = backup.BackupHeader(
             node.identity.node_id,
             datetime.now(UTC).isoformat(timespec="seconds"),
             __version__,
@@ -108,7 +108,7 @@ class Verified:
     handlers: Handlers
 
     @property
-    def header(self) -> backup.Header:
+    def header(self) -> backup.BackupHeader:
         return self.source.header
 
     @property
@@ -142,7 +142,7 @@ def verify(stream: IO[bytes]) -> Verified:
 
 
 @attrs.define(frozen=True)
-class Restored:
+class RestoredLog:
     """The log of the new data directory."""
 
     first_index: int
@@ -157,7 +157,7 @@ def restore(
     node_id: str,
     configuration: Configuration,
     keep_cursors: bool = True,
-) -> Restored:
+) -> RestoredLog:
     """Create the data directory of `node_id`, which must be in `configuration`.
 
     Args:
@@ -198,7 +198,7 @@ def restore(
         kept.cut(verified.ends)
         keep_owner(where)
         undo.pop_all()
-        return Restored(header.applied[0] + 1, new[-1].index, new[-1].term)
+        return RestoredLog(header.applied[0] + 1, new[-1].index, new[-1].term)
 
 
 def _positions(verified: Verified, keep_cursors: bool) -> BufferWrite:

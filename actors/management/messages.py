@@ -10,7 +10,7 @@ from typing import IO, NamedTuple
 import attrs
 
 from coterie.actors.raft.messages import Snapshot
-from coterie.proto.backup import Header
+from coterie.proto.backup import BackupHeader
 
 
 @attrs.define(frozen=True)
@@ -72,5 +72,5 @@ class TakenBackup:
     `proto.backup.frames(header, content)` encodes it. The receiver reads `content` from the start, and must close it.
     """
 
-    header: Header
+    header: BackupHeader
     content: IO[bytes]

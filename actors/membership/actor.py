@@ -31,7 +31,7 @@ from coterie.actors.membership.messages import (
     encode_meta,
 )
 from coterie.actors.membership.seeds import SeedSearch
-from coterie.actors.membership.settings import Settings
+from coterie.actors.membership.settings import GossipSettings
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture
 from coterie.proto.gossip_messages import LEFT, Ack, Message, NodeState, Ping, PushPull, StreamMessage
 from coterie.proto.gossip_security import Security
@@ -81,7 +81,7 @@ class MembershipActor(Actor[MembershipMessage]):
         *,
         members_path: Path | None = None,
         security: Security | None = None,
-        settings: Settings | None = None,
+        settings: GossipSettings | None = None,
         rng: random.Random | None = None,
         on_crash: Callable[[Crash], None] | None = None,
     ) -> None:
@@ -90,7 +90,7 @@ class MembershipActor(Actor[MembershipMessage]):
         self._meta = encode_meta(meta)
         self._discovery = discovery
         self._on_change = on_change
-        settings = settings or Settings()
+        settings = settings or GossipSettings()
         self._settings = attrs.evolve(settings, packet_bytes=settings.packet_bytes - (security.overhead if security else 0))
         self._rng = rng or random.Random()
         self._store = MemberStore(members_path, node) if members_path else None
@@ -277,7 +277,7 @@ class MembershipActor(Actor[MembershipMessage]):
                     changes.append(MembershipEvent("update", Member.of(member)))
                 case effects.MemberLeft(member):
                     changes.append(MembershipEvent("leave", Member.of(member)))
-                case effects.MemberFailed(member):
+                case effects.PeerFailed(member):
                     changes.append(MembershipEvent("failed", Member.of(member)))
                 case effects.MemberSuspected(member):
                     self._search.schedule.suspected((member.ip, member.port))

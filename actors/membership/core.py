@@ -15,7 +15,7 @@ from coterie.actors.membership.effects import Effects, MetaTooLarge, PeerView
 from coterie.actors.membership.members import Awareness, Members, Peer
 from coterie.actors.membership.outbox import Outbox
 from coterie.actors.membership.probe import Prober
-from coterie.actors.membership.settings import Settings
+from coterie.actors.membership.settings import GossipSettings
 from coterie.actors.membership.updates import Updates
 from coterie.proto.gossip_codec import encode_message
 from coterie.proto.gossip_messages import (
@@ -55,7 +55,7 @@ class MembershipCore:
         port: int,
         meta: bytes,
         incarnation: int,
-        settings: Settings,
+        settings: GossipSettings,
         now: float,
         rng: random.Random,
         encode: Callable[[Message], bytes] = encode_message,

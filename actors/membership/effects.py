@@ -28,7 +28,7 @@ class PeerView(NamedTuple):
     vsn: bytes
 
 
-class Packet(NamedTuple):
+class SendPacket(NamedTuple):
     """One datagram.
 
     Attributes:
@@ -83,7 +83,7 @@ class MemberRefuted:
 
 
 @attrs.define(frozen=True)
-class MemberFailed:
+class PeerFailed:
     member: PeerView
     accuser: str
 
@@ -120,7 +120,7 @@ class AddressConflict:
     claimed: tuple[str, int]
 
 
-Event = MemberJoined | MemberUpdated | MemberSuspected | MemberRefuted | MemberFailed | MemberLeft | SelfRefuted | AddressConflict
+Event = MemberJoined | MemberUpdated | MemberSuspected | MemberRefuted | PeerFailed | MemberLeft | SelfRefuted | AddressConflict
 
 
 @attrs.define(frozen=True)
@@ -132,7 +132,7 @@ class Effects:
             as `partner`.
     """
 
-    packets: tuple[Packet, ...] = ()
+    packets: tuple[SendPacket, ...] = ()
     stream_pings: tuple[StreamPing, ...] = ()
     push_pulls: tuple[tuple[str, int], ...] = ()
     events: tuple[Event, ...] = ()

@@ -11,9 +11,9 @@ from typing import Final
 
 import attrs
 
-from coterie.actors.membership.effects import Effects, Event, Packet, StreamPing
+from coterie.actors.membership.effects import Effects, Event, SendPacket, StreamPing
 from coterie.actors.membership.members import Members
-from coterie.actors.membership.settings import Settings
+from coterie.actors.membership.settings import GossipSettings
 from coterie.proto.gossip_messages import Message
 
 COMPOUND_BYTES: Final = 2  # type and number of parts
@@ -87,11 +87,11 @@ class Outbox:
         counters: Ignored messages by reason, and other events by name.
     """
 
-    def __init__(self, settings: Settings, members: Members, encode: Callable[[Message], bytes]) -> None:
+    def __init__(self, settings: GossipSettings, members: Members, encode: Callable[[Message], bytes]) -> None:
         self.counters: Counter[str] = Counter()
         self.updates = Broadcasts(encode)
         self._settings, self._members, self._encode = settings, members, encode
-        self._packets: list[Packet] = []
+        self._packets: list[SendPacket] = []
         self._stream_pings: list[StreamPing] = []
         self._push_pulls: list[tuple[str, int]] = []
         self._events: list[Event] = []
@@ -106,11 +106,11 @@ class Outbox:
             limit = self._settings.retransmit_limit(self._members.present())
             updates = self.updates.take(room, limit, MAX_PARTS - len(messages))
         if messages or updates:
-            self._packets.append(Packet(*address, node, (*messages, *updates), crc))
+            self._packets.append(SendPacket(*address, node, (*messages, *updates), crc))
 
     def send_alone(self, address: tuple[str, int], node: str, *messages: Message) -> None:
         """Send a packet without updates, because the member will probably not receive it."""
-        self._packets.append(Packet(*address, node, messages, self._understands_crc(node)))
+        self._packets.append(SendPacket(*address, node, messages, self._understands_crc(node)))
 
     def stream_ping(self, ping: StreamPing) -> None:
         self._stream_pings.append(ping)

@@ -14,7 +14,7 @@ import attrs
 from coterie.actors.membership.effects import StreamPing
 from coterie.actors.membership.members import Awareness, Members, Peer
 from coterie.actors.membership.outbox import Outbox
-from coterie.actors.membership.settings import Settings
+from coterie.actors.membership.settings import GossipSettings
 from coterie.actors.membership.updates import Updates
 from coterie.proto.gossip_messages import ALIVE, DEAD, SUSPECT, Ack, IndirectPing, Nack, Ping, Suspect
 
@@ -58,7 +58,9 @@ class _Relay:
 
 
 class Prober:
-    def __init__(self, settings: Settings, members: Members, outbox: Outbox, awareness: Awareness, updates: Updates, now: float) -> None:
+    def __init__(
+        self, settings: GossipSettings, members: Members, outbox: Outbox, awareness: Awareness, updates: Updates, now: float
+    ) -> None:
         self._settings, self._members, self._out, self._awareness, self._updates = settings, members, outbox, awareness, updates
         self._counters = outbox.counters
         self._seq_no = self._rounds = 0

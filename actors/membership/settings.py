@@ -11,7 +11,7 @@ import attrs
 
 
 @attrs.define(frozen=True)
-class Settings:
+class GossipSettings:
     probe_interval: float = 1.0
     probe_timeout: float = 0.5
     indirect_checks: int = 3

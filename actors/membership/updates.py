@@ -13,18 +13,18 @@ from typing import Final
 
 from coterie.actors.membership.effects import (
     AddressConflict,
-    MemberFailed,
     MemberJoined,
     MemberLeft,
     MemberRefuted,
     MemberSuspected,
     MemberUpdated,
     MergeRefused,
+    PeerFailed,
     SelfRefuted,
 )
 from coterie.actors.membership.members import Awareness, Members, Peer, Suspicion
 from coterie.actors.membership.outbox import Outbox
-from coterie.actors.membership.settings import Settings
+from coterie.actors.membership.settings import GossipSettings
 from coterie.proto.gossip_messages import ALIVE, DEAD, LEFT, SUSPECT, VSN, Alive, Dead, NodeState, Suspect
 
 HIGHEST: Final = 0xFFFFFFFF  # an incarnation has 32 bits
@@ -48,7 +48,7 @@ class Updates:
       that a member can refute every credible accusation. After a larger jump, this node asks the member itself and accepts its answer.
     """
 
-    def __init__(self, settings: Settings, members: Members, outbox: Outbox, awareness: Awareness) -> None:
+    def __init__(self, settings: GossipSettings, members: Members, outbox: Outbox, awareness: Awareness) -> None:
         self._settings, self._members, self._out, self._awareness = settings, members, outbox, awareness
         self._counters = outbox.counters
         self._suspects: dict[str, Peer] = {}
@@ -195,7 +195,7 @@ class Updates:
         peer.incarnation = message.incarnation
         peer.move(LEFT if left else DEAD, now)
         self._out.updates.add(message.node, message)
-        self._out.event(MemberLeft(peer.view()) if left else MemberFailed(peer.view(), message.accuser))
+        self._out.event(MemberLeft(peer.view()) if left else PeerFailed(peer.view(), message.accuser))
         claim, peer.claim = peer.claim, None
         if claim is not None:
             self.alive(claim, now)

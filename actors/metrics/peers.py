@@ -64,7 +64,7 @@ class _Member:
         self.slow: dict[str, set[str]] = {}  # {label: topics on which the leader no longer waits for the member}
 
 
-class MemberProgress:
+class ProgressMetrics:
     """The metrics that only a leader has. Any thread may call any method.
 
     The series end when this node steps down or the member leaves. Otherwise they would trigger alerts forever. Reports that arrive after

@@ -14,7 +14,7 @@ from typing import Final
 from prometheus_client import CollectorRegistry, Histogram
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 
-from coterie.actors.metrics.peers import MOST_TOPICS, OTHERS, MemberProgress, TopicLabels
+from coterie.actors.metrics.peers import MOST_TOPICS, OTHERS, ProgressMetrics, TopicLabels
 from coterie.actors.metrics.views import counter_family, gauge_family
 from coterie.actors.replication.metrics import ReplicationMetrics
 
@@ -58,7 +58,7 @@ class ReplicationSeries(ReplicationMetrics):
         self._leads = False
         self._subscribers = self._foreign = 0
         self._labels = TopicLabels(topics)
-        self._members = MemberProgress(self._labels)
+        self._members = ProgressMetrics(self._labels)
         self._counts: dict[str, dict[str, int]] = {name: {} for name in COUNTERS}
         self._seqs: dict[str, int] = {}  # {topic: last sequence number}
         self._positions: dict[str, int] = {}  # {topic: sequence number of the last record that the main handler has handled}

@@ -42,7 +42,7 @@ class Handlers:
         return cls(positions.everything(), next_command if rows else 0, blocks)
 
     @classmethod
-    def read(cls, header: backup.Header) -> Handlers:
+    def read(cls, header: backup.BackupHeader) -> Handlers:
         """Read the handlers from a backup's header. Raises WireError."""
         try:
             handlers = cls(**header.handlers)

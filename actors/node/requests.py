@@ -50,7 +50,7 @@ from coterie.actors.replication.messages import GetReplicationView, ReplicationV
 from coterie.actors.replication.publish_queue import check_timeout
 from coterie.actors.runtime import LightFuture, Ref, WhenDone, gather, run_in_thread
 from coterie.actors.tracing import current_context
-from coterie.proto.backup import Header
+from coterie.proto.backup import BackupHeader
 from coterie.proto.raft_messages import NONVOTER, STAGING, VOTER, Configuration, Server
 from coterie.transport.addresses import parse_address
 from coterie.transport.errors import AddressError
@@ -389,7 +389,7 @@ def _backup(me: str, replication: ReplicationView, raft: RaftReport, snapshot: S
     cursors = {topic.topic: max(1, topic.delivered + 1) for topic in replication.topics}
     created = datetime.now(UTC).isoformat(timespec="seconds")
     configuration, more = Configuration(servers), attrs.asdict(handlers)
-    header = Header(me, created, __version__, True, raft.term, end, end, raft.configuration_index, configuration, cursors, more)
+    header = BackupHeader(me, created, __version__, True, raft.term, end, end, raft.configuration_index, configuration, cursors, more)
     return TakenBackup(header, snapshot.content)
 
 

@@ -61,7 +61,7 @@ TWO_CLUSTERS: Final = "two clusters"  # the subject of the warning about a secon
 
 
 @attrs.define(frozen=True)
-class Step:
+class QuorumStep:
     """A change of the quorum that concerns the server `id`.
 
     Attributes:
@@ -102,20 +102,22 @@ class QuorumPolicy:
     def begin(self) -> None:
         self._steady: dict[str, float] = {}  # {learner: when it caught up}
         self._absent: dict[str, float] = {}  # {server: when gossip lost it}
-        self._refused: dict[Step, tuple[float, float]] = {}  # {refused change: (time of the next attempt, pause before it)}
+        self._refused: dict[QuorumStep, tuple[float, float]] = {}  # {refused change: (time of the next attempt, pause before it)}
         self.conflicts: dict[str, str] = {}
 
     def removed_by_operator(self, server: str, members: Iterable[Member]) -> None:
         self._removed[server] = next((_token(member) for member in members if member.id == server), "")
 
-    def done(self, step: Step, refused: bool, now: float) -> None:
+    def done(self, step: QuorumStep, refused: bool, now: float) -> None:
         """Record that a change was made or refused."""
         _, pause = self._refused.pop(step, (0.0, 0.0))
         if refused:
             pause = min(max(2 * pause, RETRY[0]), RETRY[1])
             self._refused[step] = (now + pause, pause)
 
-    def next_step(self, raft: RaftView, members: Iterable[Member], addresses: Mapping[str, str], cluster: str, now: float) -> Step | None:
+    def next_step(
+        self, raft: RaftView, members: Iterable[Member], addresses: Mapping[str, str], cluster: str, now: float
+    ) -> QuorumStep | None:
         """Return the change to make now, or None.
 
         Args:
@@ -146,18 +148,18 @@ class QuorumPolicy:
 
     def _steps(
         self, raft: RaftView, known: Mapping[str, Member], addresses: Mapping[str, str], joining: Mapping[str, str], now: float
-    ) -> Iterator[Step]:
+    ) -> Iterator[QuorumStep]:
         dead = [server for server in raft.servers if self._is_dead(server, now)]
         for server in raft.servers:
             address = addresses.get(server.id, server.address)
             if address != server.address and (server.id == self._me or (server.reached_at == address and _answers(server))):
-                yield Step("move", server.id, address, f"it answers at {address} and not at {server.address}")
+                yield QuorumStep("move", server.id, address, f"it answers at {address} and not at {server.address}")
         if self._config.auto_join:
             yield from self._promotions(raft, known, dead, now)
         yield from self._removals(raft, dead)
         for name, address in joining.items():
             if name not in self.conflicts:
-                yield Step("learn", name, address, "it asks for a place in the quorum")
+                yield QuorumStep("learn", name, address, "it asks for a place in the quorum")
 
     def _is_dead(self, server: ServerView, now: float) -> bool:
         limit = self._config.remove_dead_after
@@ -165,14 +167,14 @@ class QuorumPolicy:
             return False
         return server.id in self._absent and now - self._absent[server.id] >= limit
 
-    def _promotions(self, raft: RaftView, known: Mapping[str, Member], dead: list[ServerView], now: float) -> Iterator[Step]:
+    def _promotions(self, raft: RaftView, known: Mapping[str, Member], dead: list[ServerView], now: float) -> Iterator[QuorumStep]:
         ready = [server for server, since in self._steady.items() if now - since >= STEADY and server in known and _token(known[server])]
         living = sum(server.suffrage == "voter" for server in raft.servers if server not in dead)
         if living < wanted_voters(living + len(ready), self._config.max_voters):
             for server in sorted(ready, key=lambda server: (self._steady[server], server)):
-                yield Step("promote", server, "", f"{living} voters are alive, and it has caught up")
+                yield QuorumStep("promote", server, "", f"{living} voters are alive, and it has caught up")
 
-    def _removals(self, raft: RaftView, dead: list[ServerView]) -> Iterator[Step]:
+    def _removals(self, raft: RaftView, dead: list[ServerView]) -> Iterator[QuorumStep]:
         voters = [server for server in raft.servers if server.suffrage == "voter"]
         answering = sum(server.id == self._me or _answers(server) for server in voters)
         left = len(voters) - 1
@@ -180,7 +182,9 @@ class QuorumPolicy:
             # A node that has replaced the server on its machine can join only after the removal.
             enough = left >= self._config.min_voters or server.id in self.conflicts.values()
             if server.suffrage != "voter" or (enough and answering > left // 2):
-                yield Step("leave", server.id, "", f"neither Raft nor gossip has heard from it for {self._config.remove_dead_after:g} s")
+                yield QuorumStep(
+                    "leave", server.id, "", f"neither Raft nor gossip has heard from it for {self._config.remove_dead_after:g} s"
+                )
 
     def _joining(self, raft: RaftView, known: Mapping[str, Member], cluster: str) -> dict[str, str]:
         """Return {name: Raft address} of eligible members that ask to join the quorum."""
@@ -414,7 +418,7 @@ class QuorumManager:
             self._ask_leader_at = now + LEADERLESS
             self._ask_leader(self._unheard_leader())
 
-    def _take(self, step: Step, now: float) -> None:
+    def _take(self, step: QuorumStep, now: float) -> None:
         def done(asked: LightFuture) -> None:
             if asked.error is not None and not isinstance(asked.error, AlreadyMember):
                 self._log.warning("could not change the quorum (%s %s): %s", step.kind, step.id, asked.error)

@@ -54,7 +54,7 @@ from coterie.actors.raft.messages import (
     StateMachineMessage,
     TakeOver,
 )
-from coterie.actors.raft.node import Role
+from coterie.actors.raft.node import RaftRole
 from coterie.actors.raft.ready import Ready
 from coterie.actors.raft.settings import Settings
 from coterie.actors.raft.snapshot_manager import ForeignSnapshots, SnapshotManager
@@ -333,7 +333,7 @@ class RaftActor(Actor[RaftMessage]):
                 self.finish_later()  # this thread has just answered callers, which wait for the interpreter
             else:
                 self._upkeep()
-        elif urgent and self.core.role is Role.FOLLOWER:
+        elif urgent and self.core.role is RaftRole.FOLLOWER:
             self.wake_at(self.core.deadline())  # its upkeep waits for the leader's next request, or for the next election
         elif urgent:
             # The next entries tell the followers what is committed. If no entries follow, a heartbeat does so after a pause.
@@ -381,7 +381,7 @@ class RaftActor(Actor[RaftMessage]):
         If this server leads, they were meant for an earlier leadership, so the error names no leader.
         """
         self._counts["proposals refused"] += len(contexts)
-        self._sink.fail(contexts, not_leader(self.core.leader if self.core.role is not Role.LEADER else None))
+        self._sink.fail(contexts, not_leader(self.core.leader if self.core.role is not RaftRole.LEADER else None))
 
     def _upkeep(self) -> None:
         """Do the work for which no caller waits, and set the next wake-up time.
@@ -480,7 +480,7 @@ class RaftActor(Actor[RaftMessage]):
     def _fail_reads(self, contexts: Sequence[object]) -> None:
         for context in contexts:
             if isinstance(context, LightFuture):
-                context.fail(not_leader(self.core.leader if self.core.role is not Role.LEADER else None))
+                context.fail(not_leader(self.core.leader if self.core.role is not RaftRole.LEADER else None))
 
     def _store(self, ready: Ready) -> float:
         """Write the log. Returns how many seconds this took."""

@@ -14,7 +14,7 @@ from coterie.actors.raft import refusals
 from coterie.actors.raft.configurations import AddNonvoter, AddVoter, Change, RemoveServer
 from coterie.actors.raft.core import RaftCore
 from coterie.actors.raft.messages import ChangeQuorum
-from coterie.actors.raft.node import Role
+from coterie.actors.raft.node import RaftRole
 from coterie.actors.raft.ready import TransferFailed
 from coterie.actors.runtime import LightFuture
 from coterie.proto.raft_messages import Configuration, Header, Server
@@ -198,7 +198,7 @@ class PendingChanges:
             Indeterminate: Another change of the same member is not finished.
         """
         core = self._core
-        if core.role is not Role.LEADER:
+        if core.role is not RaftRole.LEADER:
             raise not_leader(core.leader)
         change = QuorumChange(request.kind, request.id, request.address, request.deadline, reply, core.me.id)
         outcome = change.check(core.configuration)
@@ -229,7 +229,7 @@ class PendingChanges:
         """Advance each change as far as possible, and answer the changes that have ended."""
         core = self._core
         for change in list(self.changes):
-            if core.role is Role.LEADER:
+            if core.role is RaftRole.LEADER:
                 self._settle(change, change.advance(core, now))
             elif change.is_done(core):  # a leader that leaves the quorum steps down when its own removal is committed
                 self._settle(change, True)
@@ -260,7 +260,7 @@ class PendingChanges:
             NotLeader, UnknownMember, Unreachable: The transfer is not possible.
         """
         core = self._core
-        if request.id == core.me.id and core.role is Role.LEADER:
+        if request.id == core.me.id and core.role is RaftRole.LEADER:
             reply.set(True)
             return
         try:

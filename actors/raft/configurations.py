@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import attrs
 
-from coterie.actors.raft.refusals import AddressInUse, AlreadyMember, LastVoter, UnknownServer
+from coterie.actors.raft.refusals import AddressInUse, AlreadyConfigured, LastVoter, UnknownServer
 from coterie.proto.raft_messages import NONVOTER, VOTER, Configuration, Server
 
 
@@ -57,5 +57,5 @@ def changed(configuration: Configuration, change: Change) -> Configuration:
     if present is None:
         return Configuration((*configuration.servers, wanted))
     if present == wanted or (present.suffrage == VOTER and wanted.suffrage != VOTER):
-        raise AlreadyMember(present)
+        raise AlreadyConfigured(present)
     return Configuration(tuple(wanted if server.id == wanted.id else server for server in configuration.servers))

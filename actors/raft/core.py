@@ -19,7 +19,7 @@ from coterie.actors.raft import doubt as doubts
 from coterie.actors.raft import election, follower, leader
 from coterie.actors.raft.configurations import AddVoter, Change, RemoveServer, changed
 from coterie.actors.raft.log import Doubt, HardState, RaftLog, SnapshotMark, quorum
-from coterie.actors.raft.node import Node, ProgressState, Role, Storing
+from coterie.actors.raft.node import Node, ProgressState, RaftRole, Storing
 from coterie.actors.raft.ready import AppendToken, Ready, SnapshotToken, Token, VoteToken
 from coterie.actors.raft.refusals import (
     ChangeInProgress,
@@ -192,7 +192,7 @@ class RaftCore(Node):
             progress.begin(self.next_number(), True, self.log.last_index + 1, now)
             self.pump_wanted = True
         voter = self.configuration.get(peer)
-        if voter is not None and self.configuration.is_voter(peer) and self.role in (Role.PRE_CANDIDATE, Role.CANDIDATE):
+        if voter is not None and self.configuration.is_voter(peer) and self.role in (RaftRole.PRE_CANDIDATE, RaftRole.CANDIDATE):
             election.ask(self, voter)
 
     def disconnected(self, peer: str, now: float) -> None:
@@ -206,7 +206,7 @@ class RaftCore(Node):
         progress = self.followers.get(peer)
         if progress is not None:
             progress.connected = False
-        if self.role is Role.FOLLOWER and self.leader is not None and self.leader.id == peer and self.leader_disconnected_at is None:
+        if self.role is RaftRole.FOLLOWER and self.leader is not None and self.leader.id == peer and self.leader_disconnected_at is None:
             self.leader_disconnected_at = now
             self.election_deadline = min(self.election_deadline, now + self.spread(self.settings.disconnect_grace))
 
@@ -276,7 +276,7 @@ class RaftCore(Node):
             raise NotCaughtUp(missing[0])
 
     def _must_lead(self) -> None:
-        if self.role is not Role.LEADER:
+        if self.role is not RaftRole.LEADER:
             raise NotLeading(self.leader)
         if self.transferring is not None:
             raise TransferInProgress(self.transferring.target)
@@ -347,7 +347,7 @@ class RaftCore(Node):
             NotLeading: This server does not lead.
         """
         self.now = max(self.now, now)
-        if self.role is not Role.LEADER:
+        if self.role is not RaftRole.LEADER:
             raise NotLeading(self.leader)
         leader.ask_read(self, context, lease)
 
@@ -359,7 +359,7 @@ class RaftCore(Node):
             spare: How many more bytes of entries this server can store as a follower.
         """
         self.room, self.now, self.full_at = room, now, self.log.total_bytes + spare
-        if room and self.role is Role.LEADER and self.transferring is None and now >= self.hand_over_at:
+        if room and self.role is RaftRole.LEADER and self.transferring is None and now >= self.hand_over_at:
             leader.hand_over_for_room(self)
 
     # -- time --------------------------------------------------------------------------------------------------------------------
@@ -367,7 +367,7 @@ class RaftCore(Node):
     def tick(self, now: float) -> None:
         """Handle timeouts. Call this at `deadline()`. Calls at other times do no harm."""
         self.now = now
-        if self.role is Role.LEADER:
+        if self.role is RaftRole.LEADER:
             leader.tick(self)
         elif now >= self.election_deadline:
             election.election_timeout(self)
@@ -382,7 +382,7 @@ class RaftCore(Node):
 
     def deadline(self) -> float:
         """Return when `tick` must be called next."""
-        return leader.deadline(self) if self.role is Role.LEADER else self.election_deadline
+        return leader.deadline(self) if self.role is RaftRole.LEADER else self.election_deadline
 
     def stood_still(self, since: float, now: float) -> None:
         """Report that the caller read no messages during a disk wait from `since` on."""
@@ -395,7 +395,7 @@ class RaftCore(Node):
 
         Call this until it returns None, since committed entries come in chunks.
         """
-        if self.role is Role.LEADER:
+        if self.role is RaftRole.LEADER:
             if self.reads.asked or self.reads.waiting:
                 leader.advance_reads(self)
             if self.pump_wanted:
@@ -458,11 +458,11 @@ class RaftCore(Node):
             )
         self.storing.popleft()
         self.log.stored(expected.last_index, expected.generation)
-        if self.role is Role.LEADER:
+        if self.role is RaftRole.LEADER:
             leader.advance_commit(self)
             if self.transferring is not None:
                 leader.try_transfer(self, self.transferring)
-        elif self.role is Role.CANDIDATE and expected.hard_state == HardState(self.term, self.me.id):
+        elif self.role is RaftRole.CANDIDATE and expected.hard_state == HardState(self.term, self.me.id):
             election.own_vote_stored(self)
 
     def applied_to(self, index: int) -> None:
@@ -517,7 +517,7 @@ class RaftCore(Node):
 
         The index covers all entries that were acknowledged before this server first heard the current leader.
         """
-        if self.role is Role.LEADER:
+        if self.role is RaftRole.LEADER:
             return self.first_of_leadership if self.serving else 0
         return self.leader_end_when_heard
 
@@ -532,7 +532,7 @@ class RaftCore(Node):
     @property
     def may_be_succeeded(self) -> bool:
         """Whether another server could be elected at any moment, so no lease is valid."""
-        return self.role is not Role.LEADER or self.reads.lease_void
+        return self.role is not RaftRole.LEADER or self.reads.lease_void
 
     def pending(self) -> list[object]:
         """Return the contexts of the proposals that the state machine has not received.
@@ -550,7 +550,7 @@ class RaftCore(Node):
 
         A leader learns this from the answers of its followers, and a candidate from refused votes.
         """
-        if self.role is Role.LEADER:
+        if self.role is RaftRole.LEADER:
             known = {peer for peer, progress in self.followers.items() if progress.in_doubt}
         else:
             known = set() if self.leader is not None else set(self.refused_in_doubt)
@@ -618,7 +618,7 @@ class RaftCore(Node):
 
         A leader connects to all other servers, and a voter connects to the other voters.
         """
-        if self.role is Role.LEADER:
+        if self.role is RaftRole.LEADER:
             return tuple(server for server in self.servers() if server.id != self.me.id)
         return tuple(self.other_voters()) if self.may_campaign else ()
 

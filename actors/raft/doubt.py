@@ -13,7 +13,7 @@ import attrs
 
 from coterie.actors.errors import StorageError
 from coterie.actors.raft.log import Doubt, HardState
-from coterie.actors.raft.node import Node, Progress, Role
+from coterie.actors.raft.node import Node, Progress, RaftRole
 from coterie.actors.raft.ready import DoubtSettled, Outdated
 from coterie.proto.raft_messages import AppendRequest, AppendResponse, Notes, PreVoteRequest, RpcError, Seen, VoteRequest
 
@@ -45,7 +45,7 @@ def begin(node: Node, lost: Doubt) -> None:
     node.events = [event for event in node.events if not isinstance(event, DoubtSettled)]  # such an event would delete the stored doubt
     node.hard_state_changed = True
     node.counters["rollbacks_found"] += 1
-    if node.role is not Role.FOLLOWER:
+    if node.role is not RaftRole.FOLLOWER:
         node.become_follower(node.term, None, "the data directory is older than what a peer has seen of it")
 
 

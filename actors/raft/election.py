@@ -12,7 +12,7 @@ from typing import Final
 
 from coterie.actors.raft import doubt
 from coterie.actors.raft.leader import become_leader
-from coterie.actors.raft.node import Node, Role
+from coterie.actors.raft.node import Node, RaftRole
 from coterie.actors.raft.ready import ElectionEnded, ElectionStarted, Send, VoteToken
 from coterie.actors.raft.settings import CLOCK_MARGIN
 from coterie.proto.raft_messages import (
@@ -53,7 +53,7 @@ def election_timeout(node: Node) -> None:
     node.lost_leader(f"was not heard for {node.now - node.leader_seen:.1f} s")
     node.set_leader(None)
     if not node.may_campaign or node.disk_is_stuck() or node.doubt is not None:
-        if node.role is not Role.FOLLOWER:
+        if node.role is not RaftRole.FOLLOWER:
             node.become_follower(node.term, None, "may not campaign")
         node.reset_election_timer()
     elif node.quorum > 1 or not node.is_voter:
@@ -67,7 +67,7 @@ def election_timeout(node: Node) -> None:
 def _pre_campaign(node: Node) -> None:
     """Ask the other voters for a pre-vote for the next term (Raft thesis, 9.6)."""
     _end_round(node)
-    node.role = Role.PRE_CANDIDATE
+    node.role = RaftRole.PRE_CANDIDATE
     node.votes = {node.me.id: True}
     _ask_all(node, node.term + 1)
 
@@ -77,11 +77,11 @@ def campaign(node: Node, transfer: bool = False) -> None:
 
     This server's own vote counts only when it is on disk, like every other vote.
     """
-    if node.role is Role.LEADER:
+    if node.role is RaftRole.LEADER:
         node.become_follower(node.term, None, "asked to campaign")
     _end_round(node)
     node.set_leader(None)
-    node.role = Role.CANDIDATE
+    node.role = RaftRole.CANDIDATE
     node.set_term(node.term + 1)
     node.vote_for(node.me.id)
     node.votes = {}
@@ -91,13 +91,13 @@ def campaign(node: Node, transfer: bool = False) -> None:
 
 def _end_round(node: Node) -> None:
     """End a round that elected nobody, so each ElectionStarted has an ElectionEnded."""
-    if node.role in (Role.PRE_CANDIDATE, Role.CANDIDATE):
+    if node.role in (RaftRole.PRE_CANDIDATE, RaftRole.CANDIDATE):
         node.events.append(ElectionEnded(node.term, None))
 
 
 def _ask_all(node: Node, term: int) -> None:
     node.election_deadline = node.now + node.spread(node.settings.election_timeout)
-    node.events.append(ElectionStarted(term, pre_vote=node.role is Role.PRE_CANDIDATE))
+    node.events.append(ElectionStarted(term, pre_vote=node.role is RaftRole.PRE_CANDIDATE))
     for peer in node.other_voters():
         ask(node, peer)
 
@@ -111,9 +111,9 @@ def ask(node: Node, peer: Server) -> None:
     if link is None or peer.id in node.votes:
         return
     log, seen = node.log, node.seen.get(peer.id, (0, 0))
-    if node.role is Role.PRE_CANDIDATE and node.pre_vote_hang_ups[peer.id] >= HANG_UPS and node.proven.get(peer.id) != link:
+    if node.role is RaftRole.PRE_CANDIDATE and node.pre_vote_hang_ups[peer.id] >= HANG_UPS and node.proven.get(peer.id) != link:
         node.before.append(Send(peer.id, peer.address, VoteRequest(node.header, NO_TERM, 0, 0), VoteToken(link, NO_TERM, pre_vote=False)))
-    elif node.role is Role.PRE_CANDIDATE:
+    elif node.role is RaftRole.PRE_CANDIDATE:
         term = node.term + 1
         node.pre_vote_asked[peer.id] = node.now
         pre_vote = PreVoteRequest(node.header, term, log.last_index, log.last_term, seen)
@@ -131,7 +131,7 @@ def take_over(node: Node, leader_id: str) -> bool:
     rules for votes still apply (Raft paper, 5.4.1). But each election interrupts the cluster. So a server campaigns only if it is a voter,
     is in contact with the leader, and has stored all entries that it knows of.
     """
-    if node.role is not Role.FOLLOWER or node.leader is None or node.leader.id != leader_id or not node.leader_is_alive():
+    if node.role is not RaftRole.FOLLOWER or node.leader is None or node.leader.id != leader_id or not node.leader_is_alive():
         return False
     behind = node.log.last_index < node.leader_end or node.log.has_unsaved or bool(node.storing)
     if behind or not node.is_voter or node.quorum == 1 or node.disk_is_stuck() or node.doubt is not None:
@@ -150,7 +150,7 @@ def on_timeout_now(node: Node, request: TimeoutNowRequest) -> TimeoutNowResponse
     """
     hands_over = _leads(node, node.server_of(request.header)) and request.term in (0, node.term)
     able = node.is_voter and node.doubt is None and not node.disk_is_stuck()
-    if hands_over and able and node.role is not Role.LEADER:
+    if hands_over and able and node.role is not RaftRole.LEADER:
         node.lost_leader(f"handed leadership over to {node.me.id}")
         campaign(node, transfer=True)
     else:
@@ -186,7 +186,7 @@ def on_vote_response(node: Node, peer: str, token: VoteToken, message: Response 
             return
     elif isinstance(message, RpcError):
         granted = token.pre_vote and WITHOUT_PRE_VOTE in message.error
-    asking, term = (Role.PRE_CANDIDATE, node.term + 1) if token.pre_vote else (Role.CANDIDATE, node.term)
+    asking, term = (RaftRole.PRE_CANDIDATE, node.term + 1) if token.pre_vote else (RaftRole.CANDIDATE, node.term)
     if node.role is not asking or token.term != term:
         return
     node.votes[peer] = granted
@@ -223,7 +223,7 @@ def _on_proof(node: Node, peer: str, token: VoteToken, message: Response | RpcEr
     voter = node.configuration.get(peer)
     if isinstance(message, VoteResponse):
         node.proven[peer] = token.link
-        if node.role is Role.PRE_CANDIDATE and voter is not None:
+        if node.role is RaftRole.PRE_CANDIDATE and voter is not None:
             ask(node, voter)
 
 
@@ -237,9 +237,9 @@ def count_votes(node: Node) -> None:
     granted = sum(node.votes.get(voter.id, False) for voter in node.configuration.voters())
     if granted < node.quorum:
         return
-    if node.role is Role.PRE_CANDIDATE:
+    if node.role is RaftRole.PRE_CANDIDATE:
         campaign(node)
-    elif node.role is Role.CANDIDATE and node.votes.get(node.me.id, False):
+    elif node.role is RaftRole.CANDIDATE and node.votes.get(node.me.id, False):
         node.events.append(ElectionEnded(node.term, node.me))
         become_leader(node)
 
@@ -255,11 +255,11 @@ def on_vote_request(node: Node, request: VoteRequest) -> VoteResponse:
     loyal = not request.leadership_transfer and _has_leader(node) and not _leads(node, candidate)
     if loyal or request.term < node.term or request.term == NO_TERM:
         return VoteResponse(node.header, node.term, granted=False)
-    deadline = node.election_deadline if node.role is not Role.LEADER else math.inf
+    deadline = node.election_deadline if node.role is not RaftRole.LEADER else math.inf
     if request.term > node.term:
         if request.leadership_transfer:
             node.lost_leader(f"handed leadership over to {candidate.id}")
-        elif node.role is Role.LEADER:
+        elif node.role is RaftRole.LEADER:
             node.lost_leader(f"was deposed by {candidate.id}")
         else:
             node.lost_leader(f"was not heard for {node.now - node.leader_seen:.1f} s")
@@ -272,7 +272,7 @@ def on_vote_request(node: Node, request: VoteRequest) -> VoteResponse:
         return VoteResponse(node.header, node.term, granted=False)
     if node.voted_for not in ("", candidate.id):
         return VoteResponse(node.header, node.term, granted=False)
-    if node.role is not Role.FOLLOWER:
+    if node.role is not RaftRole.FOLLOWER:
         node.become_follower(node.term, None, f"{candidate.id} campaigns in the same term")
     if node.voted_for != candidate.id:
         node.vote_for(candidate.id)
@@ -306,7 +306,7 @@ def _goes_first(node: Node, candidate: Server, request: PreVoteRequest) -> bool:
 
     It is a tie if the candidate has the same log and we asked for its pre-vote a moment ago. The higher id wins.
     """
-    asked = node.role is Role.PRE_CANDIDATE and node.now - node.pre_vote_asked.get(candidate.id, -math.inf) < SOON
+    asked = node.role is RaftRole.PRE_CANDIDATE and node.now - node.pre_vote_asked.get(candidate.id, -math.inf) < SOON
     same_log = (request.last_term, request.last_index) == (node.log.last_term, node.log.last_index)
     return asked and same_log and node.me.id > candidate.id
 

@@ -14,7 +14,7 @@ import attrs
 
 from coterie.actors.raft.doubt import heed, judge_alone, matched
 from coterie.actors.raft.log import SnapshotMark
-from coterie.actors.raft.node import Node, Role
+from coterie.actors.raft.node import Node, RaftRole
 from coterie.actors.raft.ready import Contradicted
 from coterie.proto.errors import WireError
 from coterie.proto.raft_codec import decode_configuration
@@ -59,7 +59,7 @@ def on_append_request(node: Node, request: AppendRequest) -> AppendResponse | Rp
         return _refuse_stranger(node, request.header)
     if request.term < node.term:
         return AppendResponse(node.header, node.term, node.log.last_index, success=False)
-    if request.term == node.term and node.role is Role.LEADER:
+    if request.term == node.term and node.role is RaftRole.LEADER:
         return _refuse_second_leader(node)
     if request.notes is not None:
         heed(node, request, request.notes)
@@ -140,7 +140,7 @@ def _follow(node: Node, header: Header, term: int) -> None:
     leader = node.leader
     node.leader_seen = node.now
     node.bound_until = node.now + node.settings.voters_hold
-    if term > node.term or node.role is not Role.FOLLOWER:
+    if term > node.term or node.role is not RaftRole.FOLLOWER:
         node.become_follower(term, node.server_of(header), "another server leads")
     else:
         if leader is None or leader.id != header.id or leader.address != header.address:
@@ -272,7 +272,7 @@ def on_snapshot_request(node: Node, request: SnapshotRequest) -> SnapshotRespons
         return _refuse_stranger(node, request.header)
     if request.term < node.term:
         return SnapshotResponse(node.header, node.term, success=False)
-    if request.term == node.term and node.role is Role.LEADER:
+    if request.term == node.term and node.role is RaftRole.LEADER:
         return _refuse_second_leader(node)
     refusal = _unusable(request)
     if refusal is not None:
@@ -318,7 +318,7 @@ def install(node: Node, mark: SnapshotMark) -> bool:
     Returns:
         True if the snapshot replaces the log and the applied state.
     """
-    if mark.index <= node.commit or node.role is Role.LEADER:  # a leader already has every committed entry
+    if mark.index <= node.commit or node.role is RaftRole.LEADER:  # a leader already has every committed entry
         return False
     if node.log.matches(mark.index, mark.term):
         node.set_commit(mark.index)

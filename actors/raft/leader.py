@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Final, TypeVar
 
 from coterie.actors.raft import doubt
-from coterie.actors.raft.node import Node, Progress, ProgressState, Role, Transfer
+from coterie.actors.raft.node import Node, Progress, ProgressState, RaftRole, Transfer
 from coterie.actors.raft.ready import (
     AppendToken,
     BecameLeader,
@@ -51,7 +51,7 @@ def become_leader(node: Node) -> None:
 
     Appends a no-op, which commits the entries of earlier terms (5.4.2).
     """
-    node.role = Role.LEADER
+    node.role = RaftRole.LEADER
     node.votes.clear()
     node.transferring_to_me = False
     node.set_leader(node.me)
@@ -533,7 +533,7 @@ def lease_holds(node: Node) -> bool:
 
 def lease_until(node: Node) -> float:
     """Return the time before which no other server can be elected, or `NEVER`."""
-    if node.role is not Role.LEADER or node.reads.lease_void:
+    if node.role is not RaftRole.LEADER or node.reads.lease_void:
         return NEVER
     return of_quorum(node, node.now, lambda progress: progress.answered, NEVER) + node.settings.read_lease
 
@@ -543,7 +543,7 @@ def serves(node: Node) -> bool:
 
     It then knows all entries that earlier leaders acknowledged.
     """
-    return node.role is Role.LEADER and node.commit >= node.first_of_leadership
+    return node.role is RaftRole.LEADER and node.commit >= node.first_of_leadership
 
 
 # -- leadership transfer -----------------------------------------------------------------------------------------------------------------

@@ -20,7 +20,7 @@ from coterie.actors.raft.log_format import (
     KEY_SEEN,
     KEY_SNAPSHOT,
     KEY_START,
-    Damaged,
+    DamagedEntry,
     index_key,
     key_index,
     pack_doubt,
@@ -112,7 +112,7 @@ class LmdbLog(LmdbStore):
             cursor.set_range(index_key(first))
             try:
                 found = unpack_records(cursor, first, last, max_bytes)
-            except Damaged as damaged:
+            except DamagedEntry as damaged:
                 raise self._environment.damaged(f"entry {damaged.index}") from damaged
             end = first + len(found)
             if end <= last and sum(len(entry.data or b"") for entry in found) < max_bytes:

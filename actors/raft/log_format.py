@@ -38,7 +38,7 @@ KEY_SEEN: Final = b"seen"
 index_key = _INDEX.pack
 
 
-class Damaged(ValueError):
+class DamagedEntry(ValueError):
     """The record of entry `index` has a wrong checksum or an unknown format."""
 
     def __init__(self, index: int) -> None:
@@ -108,7 +108,7 @@ def unpack_records(records: Iterable[tuple[bytes, bytes]], first: int, last: int
     The result ends with `last`, with the entry that reaches `max_bytes` of data, or before a missing record.
 
     Raises:
-        Damaged: A record has a wrong checksum or an unknown format.
+        DamagedEntry: A record has a wrong checksum or an unknown format.
     """
     crc32, pack_index, pack_crc, unpack_head, size_of_head = zlib.crc32, _INDEX.pack, _CRC.pack, _HEAD.unpack_from, _HEAD.size
     entries: list[Entry] = []
@@ -118,7 +118,7 @@ def unpack_records(records: Iterable[tuple[bytes, bytes]], first: int, last: int
             break
         body = value[4:]
         if value[:4] != pack_crc(crc32(body, crc32(key))):
-            raise Damaged(index)
+            raise DamagedEntry(index)
         try:
             flags, kind, appended_length, _, term = unpack_head(body)
             if flags == _VERSION:
@@ -127,7 +127,7 @@ def unpack_records(records: Iterable[tuple[bytes, bytes]], first: int, last: int
             else:
                 entry = unpack_entry(index, body)
         except (ValueError, struct.error) as error:
-            raise Damaged(index) from error
+            raise DamagedEntry(index) from error
         entries.append(entry)
         size += len(entry[3] or b"")
         if index == last or size >= max_bytes:

@@ -36,7 +36,7 @@ MAX_SNAPSHOT_BACKOFF: Final = 30.0
 SNAPSHOT_SHARE: Final = 10  # a follower with a full disk gets no new snapshot for this many times as long as the last one took
 
 
-class Role(enum.Enum):
+class RaftRole(enum.Enum):
     FOLLOWER = "follower"
     PRE_CANDIDATE = "pre-candidate"
     CANDIDATE = "candidate"
@@ -228,7 +228,7 @@ class Node:
         self.configurations = Configurations(log.configuration(), log.configuration_before)
         self.counters: Counter[str] = Counter()
 
-        self.role = Role.FOLLOWER
+        self.role = RaftRole.FOLLOWER
         self.term, self.voted_for = hard_state.term, hard_state.voted_for
         self.hard_state_changed = False
         self.commit = 0
@@ -381,7 +381,7 @@ class Node:
 
         If so, no other server gets our vote (Raft thesis, 4.2.3).
         """
-        if self.role is Role.LEADER:
+        if self.role is RaftRole.LEADER:
             return True
         if self.leader is None:
             return False
@@ -449,14 +449,14 @@ class Node:
         `term` must not be lower than the current term.
         """
         alone = self.decides_alone and leader is None
-        if self.role is Role.LEADER:
+        if self.role is RaftRole.LEADER:
             self._lose_leadership(reason)
-        elif self.role is not Role.FOLLOWER:
+        elif self.role is not RaftRole.FOLLOWER:
             self.events.append(ElectionEnded(term, leader))
         self.set_term(term)
         if alone and self.voted_for != self.me.id:
             self.vote_for(self.me.id)  # no other vote counts, and `decides_alone` stays true in the new term
-        self.role = Role.FOLLOWER
+        self.role = RaftRole.FOLLOWER
         self.votes.clear()
         self.transferring_to_me = False
         self.set_leader(leader)

@@ -63,7 +63,7 @@ class UnknownServer(Refusal):
         super().__init__(f"{server_id!r} is not a {wanted} in the configuration")
 
 
-class AlreadyMember(Refusal):
+class AlreadyConfigured(Refusal):
     """The server is already in the configuration with this role and address."""
 
     def __init__(self, server: Server) -> None:

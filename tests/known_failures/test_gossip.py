@@ -10,16 +10,16 @@ import pytest
 from coterie.actors.membership.core import MembershipCore
 from coterie.actors.membership.effects import (
     AddressConflict,
-    MemberFailed,
     MemberJoined,
     MemberLeft,
     MemberUpdated,
     MergeRefused,
     MetaTooLarge,
+    PeerFailed,
     SelfRefuted,
 )
 from coterie.actors.membership.messages import MembershipView
-from coterie.actors.membership.settings import Settings
+from coterie.actors.membership.settings import GossipSettings
 from coterie.actors.membership.updates import HIGHEST
 from coterie.actors.node.status import combine
 from coterie.actors.raft.messages import RaftView
@@ -31,7 +31,7 @@ from coterie.proto.gossip_stream import StreamDecoder
 from tests.unit.membership_helpers import ME, Bench, address, alive
 from tests.wire.go_gossip import encode_compressed
 
-JUMP = Settings().incarnation_jump
+JUMP = GossipSettings().incarnation_jump
 
 
 def state(name, incarnation, what, at=None, vsn=VSN):
@@ -84,7 +84,7 @@ def test_one_message_with_the_highest_incarnation_about_a_node_can_be_refuted_re
         bench.hear(Suspect(HIGHEST, "me", "m1"))
         assert bench.core.incarnation < HIGHEST // 100
         other.hear(alive("me", bench.core.incarnation, at=ME))
-    believer = MembershipCore("other", "10.0.3.3", 1, b"", 1, Settings(), 0.0, random.Random(1))
+    believer = MembershipCore("other", "10.0.3.3", 1, b"", 1, GossipSettings(), 0.0, random.Random(1))
     believer.packet((alive("me", 1, at=ME), Suspect(1 + JUMP, "me", "m2")), ("", 0), 0.0)
     answer = Bench(incarnation=1)
     answer.hear(Suspect(1 + JUMP, "me", "m2"))
@@ -229,7 +229,7 @@ def test_meta_of_600_bytes_is_accepted_from_others_but_never_sent():
     with pytest.raises(MetaTooLarge, match="600"):
         bench.core.update_meta(bytes(600))
     with pytest.raises(MetaTooLarge):
-        Bench().core.__class__("me", *ME, bytes(513), 1, Settings(), 0.0, random.Random(1))
+        Bench().core.__class__("me", *ME, bytes(513), 1, GossipSettings(), 0.0, random.Random(1))
 
 
 def test_messages_about_ourselves_always_have_six_version_bytes():
@@ -256,7 +256,7 @@ def test_a_leave_is_not_reported_as_a_failure_and_is_sent_with_the_current_incar
     other.hear(Dead(1, "m1", "m1"))
     assert other.member("m1").state == LEFT
     assert other.happened(MemberLeft)
-    assert not other.happened(MemberFailed)
+    assert not other.happened(PeerFailed)
 
 
 def test_a_failure_can_become_a_leave_but_never_the_reverse():
@@ -315,7 +315,7 @@ def test_dead_members_that_never_sent_a_message_free_their_slots():
     bench.hear(alive("m2"))
     assert bench.member("m2") is None
     bench.hear(*(Dead(1, f"x{n}", "m1") for n in range(5000)))
-    bench.run(Settings().reconnect_interval + 1)
+    bench.run(GossipSettings().reconnect_interval + 1)
     bench.hear(alive("m2"))
     assert bench.member("m2") is not None
 

@@ -7,7 +7,7 @@ import pytest
 
 from coterie.actors.raft.configurations import AddVoter, RemoveServer
 from coterie.actors.raft.log import MemoryLog
-from coterie.actors.raft.node import Role
+from coterie.actors.raft.node import RaftRole
 from coterie.actors.raft.ready import BecameLeader, LeaderKnown, LostLeadership, SnapshotToken
 from coterie.actors.raft.refusals import NotLeading
 from coterie.actors.raft.settings import Settings
@@ -32,9 +32,9 @@ def test_a_leader_with_a_frozen_disk_loses_its_leadership() -> None:
     cluster.propose(b"a")
     # Memory and network still work, and followers could commit without the leader's disk, so clients have no result yet.
     cluster.pass_time(2 * cluster.settings.election_timeout)
-    assert one.core.role is not Role.LEADER
+    assert one.core.role is not RaftRole.LEADER
     cluster.pass_time(6)
-    assert one.core.role is Role.FOLLOWER, "a server that cannot store does not campaign"
+    assert one.core.role is RaftRole.FOLLOWER, "a server that cannot store does not campaign"
     assert cluster.leaders() in (["n2"], ["n3"])
 
 

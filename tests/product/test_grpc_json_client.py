@@ -19,7 +19,7 @@ from grpclib.server import Server
 from prometheus_client import CollectorRegistry
 
 from coterie.actors.gocluster import json_channel as grpc_json_channel
-from coterie.actors.gocluster.json_channel import Bodies
+from coterie.actors.gocluster.json_channel import BytesCodec
 from coterie.actors.gocluster.json_client import JsonChannels
 from coterie.actors.metrics.metrics import ChannelMetrics
 from coterie.transport.grpc_client import Answer, ChannelPool
@@ -47,7 +47,7 @@ class Peer:
 
     async def serve(self) -> None:
         self.stopping = asyncio.Event()
-        server = Server([self], codec=Bodies())
+        server = Server([self], codec=BytesCodec())
         await server.start("127.0.0.1", 0)
         self.address = f"127.0.0.1:{server._server.sockets[0].getsockname()[1]}"  # type: ignore[union-attr, attr-defined]
         self.ready.set()

@@ -52,7 +52,7 @@ from typing import Any
 import attrs
 
 from coterie.actors.raft.configurations import AddNonvoter, AddVoter, RemoveServer
-from coterie.actors.raft.node import Role
+from coterie.actors.raft.node import RaftRole
 from coterie.actors.raft.ready import BecameLeader, ConfigurationChanged, DoubtSettled, LostLeadership, TransferFailed
 from coterie.actors.raft.refusals import Refusal
 from coterie.actors.raft.settings import Settings
@@ -123,7 +123,7 @@ class Scenario:
         return self._output
 
     def _leader(self) -> str:
-        leading = [member for member in self.cluster.alive() if member.core.role is Role.LEADER]
+        leading = [member for member in self.cluster.alive() if member.core.role is RaftRole.LEADER]
         return max(leading, key=lambda member: member.core.term).name
 
     def _report(self, member: Member) -> None:
@@ -330,7 +330,7 @@ class Scenario:
     def _offer(self, name: str, leader: str, term: str) -> None:
         member = self.cluster[name]
         member.answer(TimeoutNowRequest(header(leader), int(term)), self.cluster.now)
-        self._output.append("campaigns" if member.core.role is Role.CANDIDATE else "ignored")
+        self._output.append("campaigns" if member.core.role is RaftRole.CANDIDATE else "ignored")
         self.cluster.settle()
 
     # -- output ---------------------------------------------------------------------------------------------------------------
@@ -339,7 +339,7 @@ class Scenario:
         for member in self.cluster.members.values():
             core = member.core
             what = "stopped" if member.name in self.cluster.gone else core.role.value
-            follows = f" of {core.leader.id}" if core.role is Role.FOLLOWER and core.leader is not None and what != "stopped" else ""
+            follows = f" of {core.leader.id}" if core.role is RaftRole.FOLLOWER and core.leader is not None and what != "stopped" else ""
             self._output.append(f"{member.name} {what}{follows}, term {core.term}, commit {core.commit}, last {core.last_index}")
 
     def _snapshots(self, name: str) -> None:

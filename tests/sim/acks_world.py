@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any
 
 from coterie.actors.errors import NotDelivered, NotLeader
-from coterie.actors.raft.node import Role
+from coterie.actors.raft.node import RaftRole
 from coterie.actors.replication.ack_window import AckReports, AllAcks, Window
 from coterie.actors.replication.messages import ForwardedBatch
 from coterie.actors.replication.publish_queue import ManyChunk, Place
@@ -44,7 +44,7 @@ class Waits:
 
     @property
     def leads(self) -> bool:
-        return bool(self.node.core.role is Role.LEADER)
+        return bool(self.node.core.role is RaftRole.LEADER)
 
     def hold(self, place: Place) -> None:
         kernel = self.application.world.kernel

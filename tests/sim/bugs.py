@@ -16,7 +16,7 @@ from coterie.actors.delivery.sessions import Row, Sessions, Verdict
 from coterie.actors.raft import doubt, election, follower, leader
 from coterie.actors.raft.core import RaftCore
 from coterie.actors.raft.log import Configurations, HardState, LogCache
-from coterie.actors.raft.node import Node, Role
+from coterie.actors.raft.node import Node, RaftRole
 from coterie.actors.raft.ready import AppendToken, ReadConfirmed, Ready
 from coterie.actors.raft.settings import Settings
 from tests.sim.reads import ReadRequest, ReadRequests
@@ -214,7 +214,7 @@ def read_without_confirmation() -> Patch:
 
 def read_before_the_first_commit() -> Patch:
     """A new leader confirms reads before it knows what its predecessor had committed."""
-    return leader, "serves", lambda node: node.role is Role.LEADER
+    return leader, "serves", lambda node: node.role is RaftRole.LEADER
 
 
 def read_confirmed_by_earlier_answers() -> Patch:

@@ -21,8 +21,8 @@ from collections.abc import Callable
 from functools import partial
 
 from coterie.actors.membership.core import MembershipCore
-from coterie.actors.membership.effects import MemberFailed, MemberSuspected, Packet, StreamPing
-from coterie.actors.membership.settings import Settings
+from coterie.actors.membership.effects import MemberSuspected, PeerFailed, SendPacket, StreamPing
+from coterie.actors.membership.settings import GossipSettings
 from coterie.proto.gossip_codec import encode_message
 from coterie.proto.gossip_messages import ALIVE, DEAD, LEFT, SUSPECT, Ping, Suspect
 
@@ -51,10 +51,10 @@ class Node:
 
 
 class MembershipWorld:
-    def __init__(self, seed: int, nodes: int, settings: Settings | None = None) -> None:
+    def __init__(self, seed: int, nodes: int, settings: GossipSettings | None = None) -> None:
         self.rng = random.Random(seed)
         self.seed = seed
-        self.settings = settings or Settings()
+        self.settings = settings or GossipSettings()
         self.now = 0.0
         self.nodes = {f"n{i}": Node(f"n{i}", (f"10.0.{i // 250}.{i % 250 + 1}", 7946)) for i in range(nodes)}
         self.by_address = {node.address: node for node in self.nodes.values()}
@@ -162,7 +162,7 @@ class MembershipWorld:
             if isinstance(event, MemberSuspected):
                 # its own failed probe is a confirmation that no packet brings
                 node.accusers[event.member.name] = (self.now, (sizes, node.present), {event.accuser, node.name})
-            elif isinstance(event, MemberFailed):
+            elif isinstance(event, PeerFailed):
                 self.failures.append((self.now, node.name, event.member.name))
                 if event.accuser == node.name:
                     self._check_suspicion(node, event.member.name)
@@ -219,7 +219,7 @@ class MembershipWorld:
     def _passes(self, source: str, target: str) -> bool:
         return (source, target) not in self.blocked
 
-    def _packet(self, node: Node, packet: Packet) -> None:
+    def _packet(self, node: Node, packet: SendPacket) -> None:
         size = sum(len(encode_message(message)) + 2 for message in packet.messages) + 2 + 5 * packet.crc
         self.check(size <= self.settings.packet_bytes + 2 and 0 < len(packet.messages) <= 255, f"{node.name} sends {size} bytes")
         target = self.by_address.get((packet.ip, packet.port))
@@ -230,7 +230,7 @@ class MembershipWorld:
             if self.rng.random() >= self.loss:
                 self.at(self.now + self._delay(), partial(self._deliver, target, target.life, packet, node.address))
 
-    def _deliver(self, target: Node, life: int, packet: Packet, source: Address) -> None:
+    def _deliver(self, target: Node, life: int, packet: SendPacket, source: Address) -> None:
         if target.core is None or target.life != life:
             return
         for message in packet.messages:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from coterie.actors.raft.core import RaftCore
 from coterie.actors.raft.log import SnapshotMark
-from coterie.actors.raft.node import Role
+from coterie.actors.raft.node import RaftRole
 from coterie.actors.raft.ready import BecameLeader, ConfigurationChanged, Contradicted, DoubtSettled, Event, Ready
 from coterie.actors.raft.refusals import Refusal
 from coterie.proto.raft_messages import AppendResponse, Entry, PreVoteResponse, Server, TimeoutNowRequest, VoteResponse
@@ -348,7 +348,7 @@ class SimNode:
     def _dial(self) -> None:
         """Connect to the peers that the core needs, and close other connections."""
         node = self.core
-        state = (node.configuration, node.role is Role.LEADER, len(node.followers))
+        state = (node.configuration, node.role is RaftRole.LEADER, len(node.followers))
         if state == self._dialled_for:
             return
         self._dialled_for = state
@@ -387,7 +387,7 @@ class SimNode:
     def _check(self) -> None:
         node, oracle = self.core, self.world.oracle
         term, commit = node.term, node.commit
-        if self.shut_out_in is not None and term > self.shut_out_in and node.role is Role.CANDIDATE:
+        if self.shut_out_in is not None and term > self.shut_out_in and node.role is RaftRole.CANDIDATE:
             oracle.on_campaign_while_shut_out(self)
         if term < self._term or commit < self._commit:
             self.world.kernel.fail(f"{self.id}: term or commit index went back: {self._term}, {self._commit} to {term}, {commit}")
@@ -396,7 +396,7 @@ class SimNode:
         if node.log.generation != self._generation:
             self._generation = node.log.generation
             oracle.truncated(self)
-        if node.role is Role.LEADER:
+        if node.role is RaftRole.LEADER:
             if oracle.leaders.get(term) != self.id:
                 oracle.leads(self)
             oracle.matches(self, self._matched)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from coterie.actors.raft.node import Role
+from coterie.actors.raft.node import RaftRole
 from coterie.actors.raft.ready import AppendToken, Ready, Send
 from coterie.proto.raft_codec import encode_configuration
 from coterie.proto.raft_messages import CONFIGURATION, AppendResponse, Entry, VoteRequest, VoteResponse
@@ -75,7 +75,7 @@ class Oracle:
         for entry in ready.entries:
             written = (entry.kind, entry.data, before)
             known = self.entries.setdefault((entry.index, entry.term), written)
-            if entry.kind == CONFIGURATION and node.core.role is Role.LEADER and node.core.term == entry.term:
+            if entry.kind == CONFIGURATION and node.core.role is RaftRole.LEADER and node.core.term == entry.term:
                 self._one_change_at_a_time(node, entry)
             if known != written:
                 self.kernel.fail(f"log matching: {node.id} writes {written} at {entry.index}, term {entry.term}; elsewhere {known}")
@@ -136,7 +136,7 @@ class Oracle:
                 self.kernel.fail(f"state machine safety: {node.id} commits {index} of term {term}; chosen was {known}")
             self.terms.add(term)
         self.highest = max(self.highest, last)
-        if node.core.role is Role.LEADER:
+        if node.core.role is RaftRole.LEADER:
             term = log.term(last)
             if term != node.core.term:
                 self.kernel.fail(f"{node.id} leads term {node.core.term} and commits {last} of term {term} by counting")

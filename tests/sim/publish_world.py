@@ -21,7 +21,7 @@ from coterie.actors.buffer.contract import BufferWrite, KnownMessageId
 from coterie.actors.buffer.memory_buffer import MemoryBuffer
 from coterie.actors.buffer.snapshots import check, dump, restore
 from coterie.actors.raft.log import SnapshotMark
-from coterie.actors.raft.node import Role
+from coterie.actors.raft.node import RaftRole
 from coterie.actors.raft.refusals import Refusal
 from coterie.actors.replication.messages import Topology
 from coterie.actors.replication.state_machine import Formats, StateMachine, recovered
@@ -219,7 +219,7 @@ class Publishing(Application):
         up = [node for node in world.nodes.values() if node.reachable()]
         if not up:
             return
-        leaders = [node for node in up if node.core.role is Role.LEADER]
+        leaders = [node for node in up if node.core.role is RaftRole.LEADER]
         node = kernel.random.choice(leaders if leaders and kernel.chance(0.9) else up)
         if world.mood.leases and kernel.chance(0.2):
             HandlerWrite(node).ask()
@@ -254,7 +254,7 @@ class Publishing(Application):
         Announcements may be late or missing.
         """
         formats, servers = self.formats[node.id], frozenset(server.id for server in node.core.configuration.servers)
-        if node.core.role is not Role.LEADER:
+        if node.core.role is not RaftRole.LEADER:
             formats.new_leadership()
         up = frozenset(other.id for other in self.world.present() if other.up)
         formats.set_topology(Topology(node.core.term, node.id, True, True, live=up, servers=servers))

@@ -9,7 +9,7 @@ from __future__ import annotations
 import attrs
 
 from coterie.actors.raft.log import HardState
-from coterie.actors.raft.node import Role
+from coterie.actors.raft.node import RaftRole
 from coterie.actors.raft.settings import Settings
 from coterie.proto.raft_messages import Configuration, Server
 from tests.sim.application import Application
@@ -150,7 +150,7 @@ class RaftWorld:
         return [node for node in self.nodes.values() if not node.gone]
 
     def leader(self) -> SimNode | None:
-        leaders = [node for node in self.nodes.values() if node.reachable() and node.core.role is Role.LEADER]
+        leaders = [node for node in self.nodes.values() if node.reachable() and node.core.role is RaftRole.LEADER]
         return max(leaders, key=lambda node: node.core.term, default=None)
 
     def _client(self) -> None:
@@ -188,7 +188,7 @@ class RaftWorld:
         leader = self.leader()
         if leader is None:
             return "no leader"
-        others = [node.id for node in self.present() if node is not leader and node.core.role is Role.LEADER]
+        others = [node.id for node in self.present() if node is not leader and node.core.role is RaftRole.LEADER]
         if others:
             return f"{leader.id} and {others} lead"
         if self.chaos.changes.replacing is not None:

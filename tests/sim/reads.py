@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from coterie.actors.raft.node import Role
+from coterie.actors.raft.node import RaftRole
 from coterie.actors.raft.ready import Ready
 from coterie.actors.raft.refusals import NotLeading
 from tests.sim.handler_writes import HandlerWrite
@@ -40,7 +40,7 @@ class ReadRequests:
         """Handle a client's read on this node."""
         node = self._node
         core, committed = node.core, node.world.oracle.highest
-        if core.role is Role.LEADER:
+        if core.role is RaftRole.LEADER:
             self.index(ReadRequest(node, key, number, "leader", committed), lease)
             return
         leader = core.leader and node.world.nodes.get(core.leader.id)

@@ -15,7 +15,7 @@ from typing import Any
 
 from coterie.actors.delivery.sessions import Row, Sessions
 from coterie.actors.raft.log import SnapshotMark
-from coterie.actors.raft.node import Role
+from coterie.actors.raft.node import RaftRole
 from coterie.actors.raft.refusals import Refusal
 from coterie.proto.raft_messages import COMMAND, Entry
 from tests.histories.checker import check
@@ -164,7 +164,7 @@ class Registers(Application):
             node.reads.ask(key, self.history.call("reader", key, READ), lease=world.mood.leases and kernel.chance(0.5))
             node.step()
             return
-        leaders = [node for node in up if node.core.role is Role.LEADER]
+        leaders = [node for node in up if node.core.role is RaftRole.LEADER]
         node = kernel.random.choice(leaders if leaders and kernel.chance(0.9) else up)
         session = kernel.random.choice(list(self._sessions.values())) if kernel.chance(world.mood.sessions) else None
         contexts = [self._next_of(session)] if session else [self._command("-") for _ in range(kernel.random.randint(1, 4))]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 from coterie.actors.membership.core import MembershipCore
-from coterie.actors.membership.settings import Settings
+from coterie.actors.membership.settings import GossipSettings
 from coterie.proto.gossip_messages import Alive
 
 ME = ("10.0.0.1", 7946)
@@ -24,7 +24,7 @@ class Bench:
 
     def __init__(self, members=0, seed=1, incarnation=1, **settings):
         self.now = 100.0
-        self.core = MembershipCore("me", *ME, b"", incarnation, Settings(**settings), self.now, random.Random(seed))
+        self.core = MembershipCore("me", *ME, b"", incarnation, GossipSettings(**settings), self.now, random.Random(seed))
         self.packets, self.stream_pings, self.push_pulls, self.events = [], [], [], []
         for i in range(1, members + 1):
             self.hear(alive(f"m{i}"))

@@ -11,7 +11,7 @@ from typing import Any
 
 from coterie.actors.raft.core import RaftCore
 from coterie.actors.raft.log import SnapshotMark
-from coterie.actors.raft.node import Role
+from coterie.actors.raft.node import RaftRole
 from coterie.actors.raft.ready import DoubtSettled, ReadConfirmed, Ready, Send, SendSnapshot
 from coterie.actors.raft.settings import Settings
 from coterie.proto.raft_codec import encode_configuration
@@ -173,7 +173,7 @@ class RaftCluster:
         self[leader].core.bootstrap(self.configuration, self.now)
         self.settle()
         self.pass_time(0.01)
-        assert self[leader].core.role is Role.LEADER, self[leader].core.role
+        assert self[leader].core.role is RaftRole.LEADER, self[leader].core.role
         self.pass_time(0.3)
         return self[leader]
 
@@ -274,7 +274,7 @@ class RaftCluster:
             self.settle()
 
     def leaders(self) -> list[str]:
-        return [member.name for member in self.alive() if member.core.role is Role.LEADER]
+        return [member.name for member in self.alive() if member.core.role is RaftRole.LEADER]
 
     def leader(self) -> Member:
         (name,) = self.leaders()

@@ -250,7 +250,7 @@ def test_verify_refuses_parts_that_contradict_each_other(tmp_path: Path, content
     tail = list(whole.entries())
     header = whole.header
 
-    def made(header: backup.Header, tail: list[Entry]) -> io.BytesIO:
+    def made(header: backup.BackupHeader, tail: list[Entry]) -> io.BytesIO:
         return io.BytesIO(b"".join(backup.frames(header, io.BytesIO(snapshot), tail)))
 
     verify(made(header, tail))

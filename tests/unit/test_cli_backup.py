@@ -425,8 +425,8 @@ def servers() -> Iterator[Servers]:
     made.server.close()
 
 
-def header() -> backup.Header:
-    return backup.Header("n1", "2026-01-01T00:00:00+00:00", "1", True, 3, (5, 2), (5, 2), 1, Configuration((Server("n1", "n1:1"),)))
+def header() -> backup.BackupHeader:
+    return backup.BackupHeader("n1", "2026-01-01T00:00:00+00:00", "1", True, 3, (5, 2), (5, 2), 1, Configuration((Server("n1", "n1:1"),)))
 
 
 def wait_closed(content: Any) -> None:

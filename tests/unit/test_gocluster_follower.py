@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from coterie.actors.errors import Unreachable
 from coterie.actors.gocluster import follower as foreign
-from coterie.actors.gocluster.follower import FROM, REMEMBERED, ForeignFollower, Taken
+from coterie.actors.gocluster.follower import FROM, REMEMBERED, ForeignFollower, ReceivedSeqs
 from coterie.actors.handler import HandlerActor, Record, SetHandler
 from coterie.actors.messages import ClusterStatus
 from coterie.actors.replication.messages import Topology
@@ -309,12 +309,12 @@ def test_member_outside_the_quorum_asks_for_the_leader(setup: Setup) -> None:
 
 @given(st.lists(st.integers(1, 50), max_size=200))
 def test_each_number_is_accepted_once(seqs: list[int]) -> None:
-    taken = Taken()
+    taken = ReceivedSeqs()
     assert [seq for seq in seqs if taken.add(seq)] == list(dict.fromkeys(seqs))
 
 
 def test_number_of_remembered_sequence_numbers_is_limited() -> None:
-    taken = Taken()
+    taken = ReceivedSeqs()
     once: Callable[[int], bool] = taken.add
     assert all(once(seq) for seq in range(1, 4 * REMEMBERED))
     assert len(taken._seen) <= 2 * REMEMBERED

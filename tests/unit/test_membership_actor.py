@@ -14,12 +14,12 @@ from coterie.actors.errors import InvalidRequest
 from coterie.actors.membership.actor import MembershipActor
 from coterie.actors.membership.discovery import StaticSeeds
 from coterie.actors.membership.messages import GetMembership, LeaveGossip, SetMeta
-from coterie.actors.membership.settings import Settings
+from coterie.actors.membership.settings import GossipSettings
 from coterie.proto.gossip_security import Security
 from tests.ports import free_address
 from tests.waiting import eventually
 
-FAST = Settings(
+FAST = GossipSettings(
     probe_interval=0.1, probe_timeout=0.05, gossip_interval=0.02, push_pull_interval=0.5, reconnect_interval=0.3, stream_timeout=2.0
 )
 PATIENCE = 20.0

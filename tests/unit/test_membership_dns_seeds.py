@@ -15,7 +15,7 @@ from coterie.actors.membership.discovery import MAX_SEEDS, Found, configured_dis
 from coterie.actors.membership.dns_seeds import HOLD, LONGEST_ABSENCE, LONGEST_TTL, DnsSeeds
 from coterie.transport import name_lookup
 from coterie.transport.addresses import parse_address
-from coterie.transport.name_lookup import NameNotFound, NameUnanswered, Records, Resolver, Target
+from coterie.transport.name_lookup import NameNotFound, NameUnanswered, Records, Resolver, SrvTarget
 from tests.dns_server import dns_server
 from tests.ports import free_address
 
@@ -85,10 +85,10 @@ def test_srv_records_define_ports_and_order():
     bench.put(
         "services",
         SERVICE,
-        Target(20, 0, "c.test.", 3),
-        Target(10, 1, "b.test.", 2),
-        Target(10, 9, "a.test.", 1),
-        Target(9, 0, "10.0.0.4", 4),
+        SrvTarget(20, 0, "c.test.", 3),
+        SrvTarget(10, 1, "b.test.", 2),
+        SrvTarget(10, 9, "a.test.", 1),
+        SrvTarget(9, 0, "10.0.0.4", 4),
     )
     for number, name in enumerate("abc", 1):
         bench.put("ipv4", f"{name}.test.", f"10.0.0.{number}")
@@ -97,9 +97,9 @@ def test_srv_records_define_ports_and_order():
 
 def test_unavailable_service_and_missing_targets_are_reported():
     bench = Bench(SERVICE)
-    bench.put("services", SERVICE, Target(0, 0, ".", 0))
+    bench.put("services", SERVICE, SrvTarget(0, 0, ".", 0))
     assert "no such service" in bench.find().problems[0]
-    bench.put("services", SERVICE, Target(0, 0, "a.test.", 1), Target(0, 0, "b.test.", 2), Target(0, 0, "c.test.", 0))
+    bench.put("services", SERVICE, SrvTarget(0, 0, "a.test.", 1), SrvTarget(0, 0, "b.test.", 2), SrvTarget(0, 0, "c.test.", 0))
     bench.put("ipv4", "b.test.", "10.0.0.2")
     found = bench.find()
     assert found.seeds == ("10.0.0.2:2",)
@@ -176,7 +176,7 @@ def test_failure_of_one_address_family_is_reported_only_if_an_address_is_missing
 def test_names_that_srv_records_no_longer_contain_are_forgotten():
     bench = Bench(SERVICE)
     for number in range(50):
-        bench.put("services", SERVICE, Target(0, 0, f"n{number}.test.", 1))
+        bench.put("services", SERVICE, SrvTarget(0, 0, f"n{number}.test.", 1))
         bench.put("ipv4", f"n{number}.test.", "10.0.0.1")
         bench.find(5.0)
     assert len(bench.seeds._answers) == 3
@@ -201,7 +201,7 @@ def test_resolver_returns_records_with_the_shortest_ttl(server):
     assert (set(found.values), found.ttl) == ({"10.0.0.1", "10.0.0.2"}, 30.0)
     assert server.resolver.ipv6(NODES) == Records(("fd00::1",), 7.0)
     services = server.resolver.services(SERVICE)
-    assert set(services.values) == {Target(10, 5, "a.test.", 7946), Target(20, 0, "b.test.", 8946)}
+    assert set(services.values) == {SrvTarget(10, 5, "a.test.", 7946), SrvTarget(20, 0, "b.test.", 8946)}
 
 
 def test_missing_name_or_record_raises_with_its_ttl(server):

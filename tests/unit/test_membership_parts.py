@@ -10,11 +10,11 @@ from hypothesis import strategies as st
 
 from coterie.actors.membership.members import Awareness, Members, Peer, Suspicion
 from coterie.actors.membership.outbox import PART_BYTES, Broadcasts
-from coterie.actors.membership.settings import Settings
+from coterie.actors.membership.settings import GossipSettings
 from coterie.proto.gossip_codec import encode_message
 from coterie.proto.gossip_messages import DEAD, Alive, User
 
-LAN = Settings()
+LAN = GossipSettings()
 
 
 @pytest.mark.parametrize(("n", "least"), [(1, 4.0), (10, 4.0), (11, 4.164), (32, 6.02), (100, 8.0), (1000, 12.0)])

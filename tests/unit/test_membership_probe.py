@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import pytest
 
-from coterie.actors.membership.effects import MemberFailed, MemberRefuted, MemberSuspected
-from coterie.actors.membership.settings import Settings
+from coterie.actors.membership.effects import MemberRefuted, MemberSuspected, PeerFailed
+from coterie.actors.membership.settings import GossipSettings
 from coterie.proto.gossip_messages import ALIVE, DEAD, LEFT, SUSPECT, Ack, Alive, Dead, IndirectPing, Nack, Ping, Suspect
 from tests.unit.membership_helpers import ME, Bench, address, alive
 
@@ -60,7 +60,7 @@ def test_member_without_an_ack_is_suspected_after_the_interval_and_then_dead():
     assert bench.member(ping.node).state == SUSPECT
     bench.run(0.01)
     assert bench.member(ping.node).state == DEAD
-    assert bench.happened(MemberFailed)[0].accuser == "me"
+    assert bench.happened(PeerFailed)[0].accuser == "me"
     assert Dead(1, ping.node, "me") in bench.sent(Dead)
 
 
@@ -148,7 +148,7 @@ def test_suspect_that_refutes_is_alive_again():
     assert bench.member("m1").state == ALIVE
     assert bench.happened(MemberRefuted)
     bench.run(0.5)
-    assert not bench.happened(MemberFailed)
+    assert not bench.happened(PeerFailed)
 
 
 @pytest.mark.parametrize("name", ["", "me"])
@@ -223,7 +223,7 @@ def test_paused_process_does_not_suspect_the_others():
     bench.core.tick(bench.now)
     bench.collect()
     assert bench.core.counters["stalls"] == 1
-    assert not bench.happened(MemberFailed)
+    assert not bench.happened(PeerFailed)
     bench.hear(alive("m1", 2), Ack(ping.seq_no))
     bench.run(0.9)
     assert {member.state for member in bench.core.members()} == {ALIVE}
@@ -278,10 +278,10 @@ def test_returning_member_gets_the_state_with_members_that_left():
     bench.hear(Dead(1, "m1", "m3"), Dead(1, "m2", "m2"))
     bench.hear(alive("m1", 2))
     bench.forget()
-    bench.run(Settings().reconnect_interval)
+    bench.run(GossipSettings().reconnect_interval)
     assert bench.push_pulls == [address("m1")]
     assert {state.name: state.state for state in bench.core.push_pull_state()}["m2"] == LEFT
-    bench.run(5 * Settings().reconnect_interval)
+    bench.run(5 * GossipSettings().reconnect_interval)
     assert len(bench.push_pulls) == 1, "once per return"
 
 
@@ -290,5 +290,5 @@ def test_few_members_of_a_large_cluster_dial_a_returning_one():
     bench.hear(*(Dead(1, f"m{n}", "m0") for n in range(1, 200)))
     bench.hear(*(alive(f"m{n}", 2) for n in range(1, 200)))
     bench.forget()
-    bench.run(100 * Settings().reconnect_interval)
+    bench.run(100 * GossipSettings().reconnect_interval)
     assert 1 <= len(bench.push_pulls) <= 15, "about a twentieth of the members in each interval"

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from coterie.actors.config import Config
 from coterie.actors.membership.messages import Member
-from coterie.actors.quorum.manager import SMALL_LAG, STEADY, QuorumPolicy, Step
+from coterie.actors.quorum.manager import SMALL_LAG, STEADY, QuorumPolicy, QuorumStep
 from coterie.actors.quorum.topology import META_CLUSTER, META_RAFT, META_WANTS, NO_CLUSTER
 from coterie.actors.raft.messages import RaftView, ServerView
 from tests.campaigns import share
@@ -34,7 +34,7 @@ class Simulation:
         self.raft_heard: dict[str, float] = {}  # when Raft last heard a server; missing: it answers
         self.lag: dict[str, int] = {}
         self.refuse: set[str] = set()
-        self.done: list[Step] = []
+        self.done: list[QuorumStep] = []
         for name in self.servers:
             self.member(name)
 
@@ -59,7 +59,7 @@ class Simulation:
 
         return RaftView("leader", 3, "n1", last_index=1000, ready=True, servers=tuple(peer(*server) for server in self.servers.items()))
 
-    def look(self, elsewhere: dict[str, str] | None = None) -> Step | None:
+    def look(self, elsewhere: dict[str, str] | None = None) -> QuorumStep | None:
         step = self.policy.next_step(self.view(), self.members.values(), elsewhere or {}, CLUSTER, self.now)
         if step is not None:
             refused = step.id in self.refuse
@@ -68,7 +68,7 @@ class Simulation:
             self.policy.done(step, refused, self.now)
         return step
 
-    def make(self, step: Step) -> None:
+    def make(self, step: QuorumStep) -> None:
         self.done.append(step)
         if step.kind == "leave":
             del self.servers[step.id]
@@ -82,7 +82,7 @@ class Simulation:
         else:
             self.addresses[step.id] = step.address
 
-    def run(self, seconds: float) -> list[Step]:
+    def run(self, seconds: float) -> list[QuorumStep]:
         """Advance the clock, and return the steps made."""
         begun, end = len(self.done), self.now + seconds
         while self.now < end:
@@ -91,7 +91,7 @@ class Simulation:
         return self.done[begun:]
 
 
-def kinds(steps: list[Step]) -> list[tuple[str, str]]:
+def kinds(steps: list[QuorumStep]) -> list[tuple[str, str]]:
     return [(step.kind, step.id) for step in steps]
 
 
@@ -310,7 +310,7 @@ def snapshot(simulation: Simulation) -> dict[str, Any]:
     }
 
 
-def check(simulation: Simulation, step: Step, before: dict[str, str], state: dict[str, Any]) -> None:
+def check(simulation: Simulation, step: QuorumStep, before: dict[str, str], state: dict[str, Any]) -> None:
     voters = [name for name, suffrage in before.items() if suffrage == "voter"]
     after = simulation.voters()
     assert abs(len(after) - len(voters)) <= 1, "more than one change at a time"

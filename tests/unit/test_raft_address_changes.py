@@ -7,7 +7,7 @@ import pytest
 from coterie.actors.errors import AlreadyMember, UnknownMember, Unreachable
 from coterie.actors.raft import election
 from coterie.actors.raft.changes import QuorumChange
-from coterie.actors.raft.node import Role
+from coterie.actors.raft.node import RaftRole
 from coterie.actors.raft.ready import AppendToken, VoteToken
 from coterie.actors.runtime import LightFuture
 from coterie.proto.raft_messages import AppendResponse, Header, RpcError, VoteResponse
@@ -37,7 +37,7 @@ def test_server_at_several_addresses_has_one_vote() -> None:
     assert {send.peer for send in votes} == {"n2", "n3", "n4", "n5"}
     for send in votes:
         core.response(send.peer, send.token, VoteResponse(header("n3"), term, granted=True), cluster.now)
-    assert core.role is Role.CANDIDATE, "it has two votes of five: its own and that of n3"
+    assert core.role is RaftRole.CANDIDATE, "it has two votes of five: its own and that of n3"
     assert core.counters["answers_of_others"] == 3
 
 

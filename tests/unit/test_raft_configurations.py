@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from coterie.actors.raft import refusals
 from coterie.actors.raft.configurations import AddNonvoter, AddVoter, Change, RemoveServer, changed
 from coterie.actors.raft.log import Configurations, quorum
-from coterie.actors.raft.node import Role
+from coterie.actors.raft.node import RaftRole
 from coterie.actors.raft.ready import ConfigurationChanged, LostLeadership
 from coterie.proto.raft_codec import decode_configuration, encode_configuration
 from coterie.proto.raft_messages import CONFIGURATION, NONVOTER, VOTER, AppendRequest, Configuration, Entry, Server
@@ -59,7 +59,7 @@ def test_new_leader_refuses_changes_before_its_first_entry_is_committed() -> Non
     assert ready is not None
     one.disk.write(ready.entries, ready.hard_state, ready.truncate_from)
     one.core.stored(one.disk.last_index, one.disk.last_term)
-    assert one.core.role is Role.LEADER
+    assert one.core.role is RaftRole.LEADER
     with pytest.raises(refusals.NoEntryInTerm, match="term 2"):
         one.core.change(AddVoter("n2", "n2:9520"), None, cluster.now)
 
@@ -67,8 +67,8 @@ def test_new_leader_refuses_changes_before_its_first_entry_is_committed() -> Non
 @pytest.mark.parametrize(
     ("change", "refusal"),
     [
-        (AddVoter("n2", "n2:9520"), refusals.AlreadyMember),
-        (AddNonvoter("n2", "elsewhere:1"), refusals.AlreadyMember),
+        (AddVoter("n2", "n2:9520"), refusals.AlreadyConfigured),
+        (AddNonvoter("n2", "elsewhere:1"), refusals.AlreadyConfigured),
         (AddVoter("n3", "n2:9520"), refusals.AddressInUse),
         (RemoveServer("n3"), refusals.UnknownServer),
     ],
@@ -91,13 +91,13 @@ def test_removed_leader_leads_until_its_removal_is_committed() -> None:
     cluster = RaftCluster("n1", "n2", "n3")
     one = cluster.bootstrap("n1")
     one.core.change(RemoveServer("n1"), None, cluster.now)
-    assert one.core.role is Role.LEADER
+    assert one.core.role is RaftRole.LEADER
     cluster.settle()
     assert LostLeadership(2, "this server was removed from the voters") in one.events
     cluster.pass_time(4)
     assert cluster.leaders() in (["n2"], ["n3"])
     assert cluster.leader().core.configuration.get("n1") is None
-    assert one.core.role is Role.FOLLOWER
+    assert one.core.role is RaftRole.FOLLOWER
 
 
 def test_removed_server_learns_of_its_removal_and_is_then_dropped() -> None:
@@ -220,7 +220,7 @@ def test_leader_that_removed_itself_leads_again_until_that_is_committed() -> Non
     assert cluster.leaders() == ["n2"]
     assert [server.id for server in cluster["n2"].core.configuration.servers] == ["n2"]
     cluster.pass_time(8)
-    assert cluster["n1"].core.role is Role.FOLLOWER, "it must know of its removal"
+    assert cluster["n1"].core.role is RaftRole.FOLLOWER, "it must know of its removal"
 
 
 def test_voter_cannot_be_removed_when_the_others_would_lack_a_quorum() -> None:

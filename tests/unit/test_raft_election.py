@@ -3,7 +3,7 @@
 import pytest
 
 from coterie.actors.raft import refusals
-from coterie.actors.raft.node import Role
+from coterie.actors.raft.node import RaftRole
 from coterie.actors.raft.ready import BecameLeader, ElectionEnded, ElectionStarted, LeaderKnown, LostLeadership, Send, TransferFailed
 from coterie.proto.raft_messages import (
     COMMAND,
@@ -29,7 +29,7 @@ def test_single_server_elects_itself_and_commits_when_stored() -> None:
     one.core.bootstrap(cluster.configuration, cluster.now)
     one.core.tick(cluster.now)
     cluster.settle()
-    assert (one.core.role, one.core.term) == (Role.LEADER, 2)
+    assert (one.core.role, one.core.term) == (RaftRole.LEADER, 2)
     one.stuck = True
     cluster.propose(b"a")
     assert one.commands() == []
@@ -46,10 +46,10 @@ def test_own_vote_counts_only_after_it_is_on_disk() -> None:
     one.stuck = True
     one.core.tick(cluster.now)
     cluster.settle()
-    assert one.core.role is Role.CANDIDATE
+    assert one.core.role is RaftRole.CANDIDATE
     one.stuck = False
     cluster.settle()
-    assert one.core.role is Role.LEADER
+    assert one.core.role is RaftRole.LEADER
 
 
 def test_election_emits_its_events_in_order() -> None:
@@ -194,7 +194,7 @@ def test_peer_without_pre_vote_support_counts_as_willing(answer: RpcError | None
     one.drain()
     (send,) = one.outgoing
     one.core.response("n2", send.token, answer, cluster.now + 5)
-    assert (one.core.role is Role.CANDIDATE) == goes_on
+    assert (one.core.role is RaftRole.CANDIDATE) == goes_on
 
 
 def test_closed_connection_is_no_pre_vote_if_the_peer_has_answered_one() -> None:
@@ -219,7 +219,7 @@ def test_closed_connection_is_no_pre_vote_if_the_peer_has_answered_one() -> None
     now += 5
     one.core.tick(now)
     answer(None)
-    assert (one.core.role, one.core.term) == (Role.PRE_CANDIDATE, 1)
+    assert (one.core.role, one.core.term) == (RaftRole.PRE_CANDIDATE, 1)
 
 
 @pytest.mark.parametrize("configured", ["nobody", "as a nonvoter"])
@@ -231,10 +231,10 @@ def test_server_without_a_vote_never_campaigns(configured: str) -> None:
         assert not two.core.configuration.is_voter("n2")
         cluster.stop("n1")
     cluster.pass_time(10)
-    assert two.core.role is Role.FOLLOWER
+    assert two.core.role is RaftRole.FOLLOWER
     assert not any(isinstance(event, ElectionStarted) for event in two.events)
     assert two.answer(TimeoutNowRequest(header("n1")), cluster.now) == TimeoutNowResponse(header("n2"))
-    assert two.core.role is Role.FOLLOWER
+    assert two.core.role is RaftRole.FOLLOWER
 
 
 def test_partitioned_leader_steps_down_within_its_lease() -> None:
@@ -268,7 +268,7 @@ def test_leader_with_slow_but_steady_followers_stays() -> None:
         due, late = [send for at, send in late if at <= cluster.now], [(at, send) for at, send in late if at > cluster.now]
         for send in due:
             one.core.response(send.peer, send.token, cluster[send.peer].answer(send.request, cluster.now), cluster.now)
-    assert one.core.role is Role.LEADER
+    assert one.core.role is RaftRole.LEADER
     assert one.core.leads_alone_until < cluster.now, "the lease must have expired"
     assert len(one.commands()) > 30
 
@@ -362,7 +362,7 @@ def test_second_leader_of_a_term_is_refused_and_counted() -> None:
     one = cluster.bootstrap("n1")
     answer = one.answer(AppendRequest(header("n2"), one.core.term, 0, 0, 0, None), cluster.now)
     assert isinstance(answer, RpcError)
-    assert one.core.role is Role.LEADER
+    assert one.core.role is RaftRole.LEADER
     assert one.core.counters["second_leader_of_term"] == 1
 
 
@@ -373,7 +373,7 @@ def test_response_with_a_later_term_deposes_the_leader() -> None:
     one.drain()
     send = next(send for send in one.outgoing if send.peer == "n2")
     one.core.response("n2", send.token, AppendResponse(header("n2"), 7, 1, success=False), cluster.now)
-    assert (one.core.role, one.core.term) == (Role.FOLLOWER, 7)
+    assert (one.core.role, one.core.term) == (RaftRole.FOLLOWER, 7)
 
 
 def test_voter_is_asked_again_after_its_connection_broke() -> None:

@@ -11,7 +11,7 @@ import pytest
 
 from coterie.actors.raft.configurations import AddVoter, RemoveServer
 from coterie.actors.raft.log import Doubt
-from coterie.actors.raft.node import Role
+from coterie.actors.raft.node import RaftRole
 from coterie.actors.raft.ready import DoubtSettled, Outdated
 from coterie.actors.raft.refusals import NotCaughtUp
 from coterie.actors.raft.settings import Settings
@@ -108,7 +108,7 @@ def test_emptied_voter_gives_no_second_vote_in_a_term() -> None:
     cluster.restart("n3")
     cluster.restart("n1")
     cluster.pass_time(6)
-    assert not any(cluster[name].core.role is Role.LEADER for name in ("n1", "n3"))
+    assert not any(cluster[name].core.role is RaftRole.LEADER for name in ("n1", "n3"))
     request = VoteRequest(header("n3"), term + 1, 100, term, seen=(0, 0))
     assert not cluster["n1"].answer(request, cluster.now).granted
     cluster.cut_off = set()

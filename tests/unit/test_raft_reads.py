@@ -6,7 +6,7 @@ import pytest
 
 from coterie.actors.raft import refusals
 from coterie.actors.raft.core import RaftCore
-from coterie.actors.raft.node import Role
+from coterie.actors.raft.node import RaftRole
 from coterie.actors.raft.settings import CLOCK_MARGIN, Settings
 from coterie.proto.raft_messages import TimeoutNowRequest, VoteRequest
 from tests.unit.raft_cluster import Member, RaftCluster, header, server
@@ -143,7 +143,7 @@ def test_follower_that_never_answered_does_not_extend_the_lease():
     for progress in node.followers.values():
         progress.contact, progress.answered = cluster.now, float("-inf")
     leader.core.tick(cluster.now)
-    assert leader.core.role is Role.LEADER, "it must not step down yet"
+    assert leader.core.role is RaftRole.LEADER, "it must not step down yet"
     assert leader.read("r", cluster.now, lease=True) is None
 
 
@@ -159,7 +159,7 @@ def test_leader_does_not_use_its_lease_after_offering_a_transfer():
     cluster.allowed = {}
     cluster.reconnect(("n1", "n2"))
     cluster.pass_time(3)
-    assert leader.core.role is Role.LEADER and not leader.core.transferring
+    assert leader.core.role is RaftRole.LEADER and not leader.core.transferring
     assert leader.read("s", cluster.now, lease=True) is None, "the offer may still arrive"
 
 
@@ -204,7 +204,7 @@ def test_lease_reads_are_never_stale_after_a_voter_restarts():
     while cluster.now < answered + cluster.settings.read_lease:
         three.tick(three.deadline())  # it asks repeatedly
         cluster.settle()
-        assert three.role is not Role.LEADER, "another server leads during the lease of n1"
+        assert three.role is not RaftRole.LEADER, "another server leads during the lease of n1"
         cluster.now += 0.001
     assert old.read("late", cluster.now, lease=True) is None
 
@@ -233,7 +233,7 @@ def test_transfer_offer_of_an_earlier_term_is_ignored():
     cluster.cut_off = {"n1"}
     cluster["n2"].answer(offer, cluster.now + 0.02)
     cluster.settle()
-    assert cluster["n2"].core.role is Role.FOLLOWER
+    assert cluster["n2"].core.role is RaftRole.FOLLOWER
     assert cluster["n2"].core.counters["timeout_now_ignored"] == 1
     assert leader.read("by lease", cluster.now + 0.04, lease=True) == leader.core.commit
 
@@ -250,11 +250,11 @@ def test_transfer_offer_without_a_term_is_accepted_only_from_the_current_leader(
     cluster.pass_time(5)
     assert two.core.leader is None
     two.answer(TimeoutNowRequest(header("n3")), cluster.now)
-    assert two.core.role is not Role.CANDIDATE
+    assert two.core.role is not RaftRole.CANDIDATE
     cluster.cut_off = set()
     cluster.pass_time(1)
     two.answer(TimeoutNowRequest(header("n1")), cluster.now)
-    assert two.core.role is Role.CANDIDATE
+    assert two.core.role is RaftRole.CANDIDATE
 
 
 def test_peer_is_silent_after_a_disconnect_or_a_lease_without_responses():

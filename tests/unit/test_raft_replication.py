@@ -6,7 +6,7 @@ import attrs
 import pytest
 
 from coterie.actors.raft import refusals
-from coterie.actors.raft.node import Progress, ProgressState, Role
+from coterie.actors.raft.node import Progress, ProgressState, RaftRole
 from coterie.actors.raft.ready import AppendToken, Send
 from coterie.actors.raft.settings import Settings
 from coterie.proto.raft_codec import encode_configuration
@@ -67,7 +67,7 @@ class Leader(Member):
         self.drain()
         vote = self.outgoing[-1]
         self.core.response("n2", vote.token, VoteResponse(header("n2"), self.core.term, True), 103.0)
-        assert self.core.role is Role.LEADER
+        assert self.core.role is RaftRole.LEADER
         self.outgoing.clear()
 
     def sends(self) -> list[Send]:

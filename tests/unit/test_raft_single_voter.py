@@ -6,7 +6,7 @@ A server that has only the beginning of a log from that time does not.
 from __future__ import annotations
 
 from coterie.actors.raft.log import HardState
-from coterie.actors.raft.node import Role
+from coterie.actors.raft.node import RaftRole
 from coterie.actors.raft.settings import Settings
 from coterie.proto.raft_codec import encode_configuration
 from coterie.proto.raft_messages import COMMAND, CONFIGURATION, AppendRequest, AppendResponse, Configuration, Entry, RpcError, VoteRequest
@@ -36,7 +36,7 @@ def wait(member: Member, seconds: float) -> None:
 def test_server_that_catches_up_ignores_an_outdated_configuration() -> None:
     member = catching_up()
     wait(member, 60)
-    assert (member.core.role, member.core.term) == (Role.FOLLOWER, 7)
+    assert (member.core.role, member.core.term) == (RaftRole.FOLLOWER, 7)
     again = Member("n1", Settings(), 200.0, member.disk, applied=2)
     assert again.core.deadline() > 200.0
     assert isinstance(again.answer(AppendRequest(header("n3"), 7, 2, 2, 2, None), 200.0), AppendResponse), "it must still follow"
@@ -51,7 +51,7 @@ def test_vote_for_itself_is_withdrawn_when_another_server_leads_that_term() -> N
     late = member.answer(VoteRequest(header("n2"), 7, 9, 7), 100.0)
     assert not late.granted, "it must not vote twice in a term"
     wait(member, 60)
-    assert member.core.role is Role.FOLLOWER
+    assert member.core.role is RaftRole.FOLLOWER
 
 
 def test_single_voter_leads_after_each_restart_and_refuses_other_votes() -> None:
@@ -59,10 +59,10 @@ def test_single_voter_leads_after_each_restart_and_refuses_other_votes() -> None
     member.core.bootstrap(ALONE, 100.0)
     for life in range(3):
         wait(member, 5)
-        assert member.core.role is Role.LEADER
+        assert member.core.role is RaftRole.LEADER
         assert not member.answer(VoteRequest(header("n9"), 50 + life, 99, 49), 100.0).granted
         assert isinstance(member.answer(AppendRequest(header("n9"), 50 + life, 0, 0, 0, None), 100.0), RpcError)
-        assert member.core.role is Role.LEADER
+        assert member.core.role is RaftRole.LEADER
         member = Member("n1", Settings(), 100.0, member.disk)
         assert member.core.deadline() == 100.0, "it has nobody to wait for"
 
@@ -73,4 +73,4 @@ def test_last_voter_leads_after_the_leader_has_removed_itself() -> None:
     entries = (Entry(1, 1, CONFIGURATION, encode_configuration(both)), Entry(2, 5, CONFIGURATION, encode_configuration(ALONE)))
     member.answer(AppendRequest(header("n2"), 5, 0, 0, 2, entries), 100.0)
     wait(member, 10)
-    assert member.core.role is Role.LEADER
+    assert member.core.role is RaftRole.LEADER

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from coterie.actors.raft.node import Role
+from coterie.actors.raft.node import RaftRole
 from coterie.proto.raft_messages import AppendRequest, AppendResponse, Entry, RpcError, TimeoutNowRequest, TimeoutNowResponse
 from tests.unit.raft_cluster import Member, RaftCluster, header
 
@@ -22,7 +22,7 @@ def test_append_request_of_a_stranger_is_refused_while_the_leader_is_alive(asked
     answer = member.answer(appends("stranger", term + ahead, Entry(1, term + ahead, 0, b"x")), cluster.now)
     assert isinstance(answer, RpcError)
     assert (member.core.term, member.core.last_index, member.core.leader and member.core.leader.id) == (term, last, "n1")
-    assert leader.core.role is Role.LEADER
+    assert leader.core.role is RaftRole.LEADER
     assert sum(member.core.counters.get(name, 0) for name in ("append_requests_of_strangers", "second_leader_of_term")) == 1
 
 
@@ -51,10 +51,10 @@ def test_only_the_leader_can_transfer_leadership(sender: str) -> None:
     term = cluster.bootstrap("n1").core.term
     member = cluster["n2"]
     assert member.answer(TimeoutNowRequest(header(sender)), cluster.now) == TimeoutNowResponse(header("n2"))
-    assert (member.core.role, member.core.term) == (Role.FOLLOWER, term)
+    assert (member.core.role, member.core.term) == (RaftRole.FOLLOWER, term)
     assert member.core.counters["timeout_now_ignored"] == 1
     member.answer(TimeoutNowRequest(header("n1")), cluster.now)
-    assert (member.core.role, member.core.term) == (Role.CANDIDATE, term + 1)
+    assert (member.core.role, member.core.term) == (RaftRole.CANDIDATE, term + 1)
 
 
 @pytest.mark.parametrize("behind", [0, 1, 5])
@@ -83,7 +83,7 @@ def test_single_voter_of_another_cluster_follows_no_stranger_before_its_election
     foreign.bootstrap("n5")
     disk = foreign["n5"].disk
     just_started = Member("n5", foreign.settings, foreign.now, disk)
-    assert just_started.core.role is Role.FOLLOWER
+    assert just_started.core.role is RaftRole.FOLLOWER
     term, last = just_started.core.term, just_started.core.last_index
     answer = just_started.answer(AppendRequest(header("n1"), term + 1, last, term, last, None), foreign.now)
     assert isinstance(answer, RpcError)

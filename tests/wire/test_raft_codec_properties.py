@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from coterie.proto import raft_codec
 from coterie.proto.errors import WireError
-from coterie.proto.gomsgpack import Reader, pack, time_from_unix
+from coterie.proto.gomsgpack import StructReader, pack, time_from_unix
 from coterie.proto.raft_codec import (
     _decode_entry,
     _decode_usual,
@@ -160,7 +160,7 @@ def test_fast_decoder_of_entries_agrees_with_the_general_one(batch):
     fast = _decode_usual(segment, len(batch))
     assert fast is not None
     assert all(type(entry) is Entry for entry in fast)
-    reader = Reader(segment, "entries")
+    reader = StructReader(segment, "entries")
     assert fast == tuple(batch) == tuple(_decode_entry(reader) for _ in range(reader.array(b"")))
 
 
