@@ -74,13 +74,16 @@ class BatchRun(NamedTuple):
     data: tuple[bytes, ...]
 
     def batches(self, seq: int) -> Iterator[StoredBatch]:
-        """Return the batches that begin at `seq` or later. The run must have been checked."""
+        """Return the batches of a checked run that begin at `seq` or later."""
         at = bisect_left(self.first_seqs, seq)
         return map(partial(tuple.__new__, StoredBatch), zip(repeat(self.topic), *(column[at:] for column in self[1:]), strict=False))
 
 
 class SnapshotCheck:
-    """Checks a snapshot frame by frame. See `snapshots.check` for `buffer` and the errors."""
+    """Checks a snapshot frame by frame.
+
+    See `snapshots.check` for `buffer` and the errors.
+    """
 
     def __init__(self, buffer: ReplicationBuffer | None) -> None:
         self._overlap = _Overlap(buffer) if buffer is not None else None
