@@ -124,7 +124,6 @@ class Supervisor(Actor[SupervisorMessage]):
         self.failed = LightFuture()
         self.takes_leave = True  # False: stop without notifying the other nodes, as if the process had been killed
         self.returns = False  # True: the node starts again at once, so `leave_on_stop` doesn't apply
-        self.data_lost = False  # True: the node has failed because its files were deleted or replaced
         self._components = Components(config, self._ref, self._crashed_elsewhere)
         self._files = OpenFiles(())
         self._running: RunningFile | None = None
@@ -276,6 +275,11 @@ class Supervisor(Actor[SupervisorMessage]):
         """Return the handlers that this node has started. Any thread may call this."""
         return self._components.own_handlers
 
+    @property
+    def data_lost(self) -> bool:
+        """Whether the node has failed because its files were deleted or replaced."""
+        return self._components.directory is not None and self._components.directory.lost
+
     def condition(self) -> Condition:
         """Return the node's condition. Any thread may call this at any time."""
         if self._stopping:
@@ -397,7 +401,8 @@ class Supervisor(Actor[SupervisorMessage]):
 
     def _lose_data(self, loss: str) -> None:
         """Stop serving, because the next start would not find what this node stores."""
-        self.data_lost = True
+        assert self._components.directory is not None
+        self._components.directory.lost = True
         self._components.metrics.problem("data_lost", True)
         error = StorageError(
             f"data_dir={self.config.data_dir!r}: {loss} while the node {self.config.node_id} was running, so it can't keep any write. "

@@ -44,10 +44,15 @@ _open_directories: weakref.WeakSet[DataDir] = weakref.WeakSet()
 
 
 class DataDir:
-    """An open and locked data directory."""
+    """An open and locked data directory.
+
+    Attributes:
+        lost: Set when the node's files were deleted or replaced. See `refuse_lost`.
+    """
 
     def __init__(self, path: Path, identity: Identity, created: str, lock: int) -> None:
         self.path, self.identity, self.created = path, identity, created
+        self.lost = False
         self._lock: int | None = lock
         _open_directories.add(self)
 
@@ -100,6 +105,16 @@ class DataDir:
         if self._lock is not None:
             os.close(self._lock)
             self._lock = None
+
+
+def refuse_lost(directory: Path) -> None:
+    """Raise OSError if `directory` no longer belongs to the node that has opened it.
+
+    A file of that node would damage a restored directory, and keep a new node from starting in an empty one.
+    """
+    opened = [each for each in tuple(_open_directories) if each.path == directory and each._lock is not None]
+    if opened and all(each.lost for each in opened):
+        raise OSError(errno.ENOENT, "the data directory was deleted or replaced")
 
 
 def _close_locks_in_child() -> None:
@@ -325,6 +340,7 @@ def least_free(directory: Path) -> int:
 
 def write_durably(path: Path, content: bytes) -> None:
     """Replace a small file atomically, even across a crash. Raises OSError."""
+    refuse_lost(path.parent)
     temporary = path.with_name(path.name + ".tmp")
     temporary.unlink(missing_ok=True)  # may be left over from a crash, or be a link that an attacker placed
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)

@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from coterie.actors.disk.data_dir import write_durably
+from coterie.actors.disk.data_dir import refuse_lost, write_durably
 from coterie.actors.errors import StorageError, VersionMismatch
 from coterie.actors.management.client import NodeClient
 from coterie.actors.management.node_api import Kept
@@ -200,6 +200,7 @@ class KeptPositions:
         if self._path is None:
             _apply(self._memory, line)
             return
+        refuse_lost(self._path.parent)
         with self._path.open("ab") as file:
             file.write(b"\n" + line)  # the newline comes first, in case a crash has cut off the line before
             size = file.tell()

@@ -16,15 +16,18 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import IO, Any, Final
 
 import attrs
 
 from coterie.actors.config import Config
+from coterie.actors.disk.presence import RunningFile, describe_exit
 from coterie.actors.errors import ConfigError, StorageError, Unreachable
 from coterie.actors.process.codec import decode, encode
 from coterie.actors.runtime import forks, green
+from coterie.transport.logs import Log
 from coterie.transport.socket_paths import MAX_SOCKET_PATH, short_temporary_directory
 
 SOCKET: Final = "node.sock"
@@ -145,7 +148,7 @@ def _start(config: Config, lock: int) -> None:
             raise StorageError(f"{text}; set sys.executable to the Python interpreter, or run the node with `clusterctl run`") from None
         finally:
             os.close(writing)
-        forks.own_thread("coterie/node-process", process.wait).start()  # otherwise it stays a zombie
+        forks.own_thread("coterie/node-process", partial(_await_end, process, config)).start()
         assert process.stdin is not None
         with os.fdopen(reading, "rb") as answers, contextlib.suppress(BrokenPipeError):
             with process.stdin:
@@ -159,6 +162,17 @@ def _start(config: Config, lock: int) -> None:
     error = decode(answer)
     if error is not None:
         raise error
+
+
+def _await_end(process: subprocess.Popen[bytes], config: Config) -> None:
+    """Wait for a node's process, which would otherwise stay a zombie.
+
+    Only this process learns which signal has killed it, so it tells the next node.
+    """
+    if code := process.wait():
+        RunningFile(Path(config.data_dir)).note_exit(process.pid, code)
+        log = Log(f"coterie.{config.node_id}.shared-node", config.node_id, "shared-node")
+        log.error("the process %d of the node %s %s", process.pid, config.node_id, describe_exit(code))
 
 
 def listen(directory: Path) -> socket.socket:

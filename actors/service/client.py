@@ -12,6 +12,7 @@ import logging
 import math
 import os
 import secrets
+import socket
 import threading
 import time
 from collections.abc import Iterator
@@ -25,6 +26,8 @@ import pykka
 from coterie import __version__
 from coterie.actors.config import Config
 from coterie.actors.errors import (
+    BindFailed,
+    ConfigError,
     CoterieError,
     DeadlineExceeded,
     DiskFull,
@@ -164,6 +167,7 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
         self._connected_at = 0.0
         self._attempt: LightFuture | None = None  # to connect
         self._failure: BaseException | None = None  # of the last attempt to connect
+        self._working: dict[str, Any] | None = None  # the settings of the latest node, if they differ from those of this process
         self._last_command = 0  # index of the latest answered `StateCommand`
         self._check_at = self._age_at = 0.0  # when to check requests that wait here, and those that the node has
         self._ages: dict[int, float] = {}  # seconds since the node got a request, by its number
@@ -405,13 +409,13 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
         """
         problem: BaseException | None = None
         for _ in range(GREETINGS):
-            sock = connect_or_start(self.config, self.may_start)
+            sock, failure = self._find_node()
             connection = Connection(sock, f"{self.node}/node", self._respond, self._closed)
             connection.start()
             welcome = LightFuture()
             settings = {"node_id": self.node} if self._guest else node_settings(self.config)
             connection.ask(
-                Hello(__version__, os.getpid(), settings, logging.getLogger("coterie").getEffectiveLevel(), self.process),
+                Hello(__version__, os.getpid(), settings, logging.getLogger("coterie").getEffectiveLevel(), self.process, True, failure),
                 welcome,
             )
             try:
@@ -427,6 +431,21 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
                 connection.close()
                 raise
         raise Unreachable(f"cannot connect to the node {self.node}: {problem}; see {OUTPUT} in its data_dir")
+
+    def _find_node(self) -> tuple[socket.socket, str]:
+        """Connect to the node, or start it, if need be with the last node's settings.
+
+        Returns:
+            The socket, and why no node started with the settings of this process, or "".
+        """
+        try:
+            return connect_or_start(self.config, self.may_start), ""
+        except (ConfigError, BindFailed, StorageError) as error:
+            if self._working is not None:
+                known = {name: self._working.get(name, value) for name, value in node_settings(self.config).items() if name != "data_dir"}
+                with contextlib.suppress(CoterieError):  # then the settings are not the cause
+                    return connect_or_start(attrs.evolve(self.config, **known), self.may_start), str(error)
+            raise
 
     def _connect_directly(self) -> DirectConnection | None:
         """Open a second connection to the node.
@@ -470,7 +489,12 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
         )
         if welcome.version != __version__:
             self.log.warning("the node %s runs version %s, and this process %s; %s", self.node, welcome.version, __version__, remedy)
-        if welcome.differing:
+        self._working = welcome.settings
+        if welcome.problem:
+            self.log.error(
+                "the node %s keeps its settings, because it can't start with those of this process: %s", self.node, welcome.problem
+            )
+        elif welcome.differing:
             names = ", ".join(welcome.differing)
             self.log.warning("the node %s runs with another configuration than this process: %s; %s", self.node, names, remedy)
         if self._direct is not None:

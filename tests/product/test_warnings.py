@@ -17,7 +17,7 @@ from coterie.actors.node import status as status_module
 from coterie.testing import LocalCluster
 from tests.http import fetch
 from tests.product.nodes import node_of
-from tests.product.services import ALONE, Service, running_node
+from tests.product.services import ALONE, Service, kill_node, running_node
 from tests.waiting import eventually
 
 
@@ -39,6 +39,17 @@ def logged(caplog: pytest.LogCaptureFixture, words: str) -> bool:
 
 
 # -- a killed node -----------------------------------------------------------------------------------------------------------------
+
+
+def test_the_node_after_a_killed_one_names_the_signal(directory: Path, caplog: pytest.LogCaptureFixture) -> None:
+    with Cluster(data_dir=directory, **ALONE) as cluster:
+        assert cluster.publish("t", b"1").seq == 1
+        assert problem(cluster, "killed") == 0
+        pid = kill_node(directory)
+        assert cluster.publish("t", b"2", message_id="a", timeout=60).seq == 2
+        assert len(warned(cluster, f"n1 has restarted because its process {pid} was killed by SIGKILL")) == 1
+        assert problem(cluster, "killed") == 1
+        eventually(lambda: logged(caplog, f"{pid} was killed by SIGKILL"))
 
 
 @pytest.mark.usefixtures("forked_nodes")
@@ -106,6 +117,25 @@ def test_the_leader_says_why_a_member_has_failed(tmp_path: Path, victim: str) ->
         assert others[0].publish("t", b"1").seq == 1
 
 
+def test_a_member_whose_directory_was_emptied_leaves_it_empty_and_catches_up_after_a_restart(tmp_path: Path) -> None:
+    with LocalCluster(3, directory=tmp_path) as cluster:
+        cluster.map("flags").put("before", 1)
+        lost = cluster.followers[0]
+        directory = Path(lost.config.data_dir)
+        directory.rename(tmp_path / "gone")
+        eventually(lambda: warned(cluster.leader, f"{lost.name} reports: this node has failed"))
+        directory.mkdir()
+        cluster.publish("t", b"1")
+        other = next(node for node in cluster.followers if node is not lost)
+        eventually(lambda: other.delivered("t"))
+        cluster.stop(other)  # it sends its position to the other nodes
+        cluster.stop(lost)
+        assert list(directory.iterdir()) == []
+        cluster.restart(other.name)
+        assert cluster.restart(lost.name).map("flags").get("before") == 1
+        eventually(lambda: not warned(cluster.leader, "has failed"))
+
+
 # -- a slow node -------------------------------------------------------------------------------------------------------------------
 
 
@@ -153,3 +183,22 @@ def test_the_node_keeps_its_settings_if_the_new_ones_cannot_work(directory: Path
         eventually(lambda: corrected("cluster.status().warnings") == ())
         assert metric(address, 'coterie_problem{kind="settings_refused"}') == 0
         assert node_of(directory) == node
+
+
+@pytest.mark.usefixtures("forked_nodes")
+def test_a_worker_starts_the_node_with_the_old_settings_if_its_own_fail(directory: Path, services: Callable[..., Service]) -> None:
+    """Only a start shows that a directory can't be a buffer."""
+    occupied = directory.with_name("occupied")
+    occupied.mkdir(mode=0o700)
+    (occupied / "photo.jpg").touch()
+    old = services()
+    assert old("cluster.publish('t', b'1').seq") == 1
+    node = running_node(directory)
+    new = services(repl_buffer_dir=str(occupied))
+    new("cluster.start() and 0")
+    old("cluster.stop()")
+    eventually(lambda: node_of(directory) not in (0, node))
+    assert new("cluster.publish('t', b'2', timeout=60).seq") == 2
+    assert [text for text in new("cluster.status().warnings") if "n1 keeps its old settings" in text and "photo.jpg" in text]
+    kill_node(directory)
+    assert new("cluster.publish('t', b'3', message_id='a', timeout=60).seq") == 3
