@@ -37,7 +37,8 @@ class Config:
     `gossip_key`. You can turn this rule off with `insecure_network`.
 
     Addresses are `host:port`, or `:port` for all interfaces. If the port is 0, the system chooses a free one. Durations are seconds, a
-    `timedelta`, or text such as `1500ms`, `5s` or `1m30s`.
+    `timedelta`, or text such as `1500ms`, `1m30s` or `7d`. Sizes are bytes, or text such as `512MB` or `2GiB`. Paths may begin with `~`.
+    Each setting also takes the text of an environment variable, and a setting with several values takes a list.
 
     Raises:
         ConfigError: A value is not valid. The message names the field, the value, and what is valid.
@@ -120,8 +121,8 @@ class Config:
         retain_records: Number of records that the node keeps per topic, for handlers and members that were unavailable.
         retain_bytes: Bytes of records that the node keeps per topic. The node removes records when any of the limits is exceeded.
         retain_age: Age above which the node removes records. 0: no limit.
-        retain_topics: Other limits for some topics, such as `logs.*: records=1000 age=24h; audit: bytes=5000000000`. If several matching
-            patterns set the same limit, the longest pattern wins.
+        retain_topics: Other limits for some topics, such as `logs.*: records=1000 age=24h; audit: bytes=5GB`. A line break also ends a rule.
+            If several matching patterns set the same limit, the longest pattern wins.
         retain_total_bytes: Bytes of records that the node keeps of all topics together. Above this, it removes the oldest records of the
             largest topics. 0: no limit.
         repl_buffer_dir: Directory of the replication buffer. Empty: inside `data_dir`, or in memory if `data_dir` is empty.
@@ -147,74 +148,74 @@ class Config:
         on_election_end: Called with a `LeaderInfo` when an election ends.
     """
 
-    node_id: str = attrs.field(validator=[fields.text(128), fields.not_empty])
-    raft_addr: str = attrs.field(default="127.0.0.1:9520", validator=fields.address)
-    mem_bind: str = attrs.field(default="127.0.0.1:7946", validator=fields.address)
-    mem_adv: str = attrs.field(default="", validator=fields.optional_address)
-    mgmt_addr: str = attrs.field(default="127.0.0.1:17946", validator=fields.address)
-    mgmt_proto: str = attrs.field(default="http", validator=fields.one_of("http", "grpc"))
-    http_addr: str = attrs.field(default="", validator=fields.optional_address)
-    grpc_addr: str = attrs.field(default="", validator=fields.optional_address)
-    mgmt_hosts: str = attrs.field(default="", validator=fields.host_list)
+    node_id: str = attrs.field(validator=[fields.text(128), fields.not_empty], converter=fields.to_stored_name)
+    raft_addr: str = attrs.field(default="127.0.0.1:9520", validator=fields.address, converter=fields.to_address)
+    mem_bind: str = attrs.field(default="127.0.0.1:7946", validator=fields.address, converter=fields.to_address)
+    mem_adv: str = attrs.field(default="", validator=fields.optional_address, converter=fields.to_address)
+    mgmt_addr: str = attrs.field(default="127.0.0.1:17946", validator=fields.address, converter=fields.to_address)
+    mgmt_proto: str = attrs.field(default="http", validator=fields.one_of("http", "grpc"), converter=fields.to_choice)
+    http_addr: str = attrs.field(default="", validator=fields.optional_address, converter=fields.to_address)
+    grpc_addr: str = attrs.field(default="", validator=fields.optional_address, converter=fields.to_address)
+    mgmt_hosts: str = attrs.field(default="", validator=fields.host_list, converter=fields.to_csv)
 
-    discovery_kind: str = attrs.field(default="static", validator=fields.one_of("static", "dns", "file"))
-    seeds_csv: str = attrs.field(default="", validator=fields.seed_list)
-    dns_names_csv: str = attrs.field(default="", validator=fields.dns_name_list)
-    dns_port: int = attrs.field(default=7946, validator=fields.integer(1, 65535))
-    dns_servers_csv: str = attrs.field(default="", validator=fields.dns_server_list)
+    discovery_kind: str = attrs.field(default="static", validator=fields.one_of("static", "dns", "file"), converter=fields.to_choice)
+    seeds_csv: str = attrs.field(default="", validator=fields.seed_list, converter=fields.to_csv)
+    dns_names_csv: str = attrs.field(default="", validator=fields.dns_name_list, converter=fields.to_csv)
+    dns_port: int = attrs.field(default=7946, validator=fields.integer(1, 65535), converter=fields.to_integer)
+    dns_servers_csv: str = attrs.field(default="", validator=fields.dns_server_list, converter=fields.to_csv)
     disc_refresh: float = attrs.field(default=5.0, converter=fields.duration)
     file_path: str = attrs.field(default="", validator=fields.text(4096), converter=fields.path)
-    file_env: str = attrs.field(default="", validator=fields.environment_variable)
+    file_env: str = attrs.field(default="", validator=fields.environment_variable, converter=fields.to_text)
 
     data_dir: str = attrs.field(default="", validator=fields.text(4096), converter=fields.path)
-    isolation: str = attrs.field(default="auto", validator=fields.one_of("auto", "process", "thread"))
+    isolation: str = attrs.field(default="auto", validator=fields.one_of("auto", "process", "thread"), converter=fields.to_choice)
     switch_interval: float = attrs.field(default=0.0, converter=fields.duration)
     linger: float = attrs.field(default=5.0, converter=fields.duration)
-    bootstrap: bool = attrs.field(default=False, validator=fields.flag)
-    bootstrap_expect: int = attrs.field(default=0, validator=fields.integer(0, 99))
-    auto_join: bool = attrs.field(default=False, validator=fields.flag)
-    max_voters: int = attrs.field(default=5, validator=[fields.integer(1, 99), fields.odd])
-    min_voters: int = attrs.field(default=MIN_VOTERS, validator=fields.integer(1, 99))
+    bootstrap: bool = attrs.field(default=False, validator=fields.flag, converter=fields.to_flag)
+    bootstrap_expect: int = attrs.field(default=0, validator=fields.integer(0, 99), converter=fields.to_integer)
+    auto_join: bool = attrs.field(default=False, validator=fields.flag, converter=fields.to_flag)
+    max_voters: int = attrs.field(default=5, validator=[fields.integer(1, 99), fields.odd], converter=fields.to_integer)
+    min_voters: int = attrs.field(default=MIN_VOTERS, validator=fields.integer(1, 99), converter=fields.to_integer)
     remove_dead_after: float = attrs.field(default=0.0, converter=fields.duration)
-    leave_on_stop: bool = attrs.field(default=False, validator=fields.flag)
+    leave_on_stop: bool = attrs.field(default=False, validator=fields.flag, converter=fields.to_flag)
 
-    tls_enable: bool = attrs.field(default=False, validator=fields.flag)
+    tls_enable: bool = attrs.field(default=False, validator=fields.flag, converter=fields.to_flag)
     tls_ca: str = attrs.field(default="", validator=fields.text(4096), converter=fields.path)
     tls_cert: str = attrs.field(default="", validator=fields.text(4096), converter=fields.path)
     tls_key: str = attrs.field(default="", validator=fields.text(4096), converter=fields.path)
-    tls_server_name: str = attrs.field(default="", validator=fields.text(253))
-    tls_skip_verify: bool = attrs.field(default=False, validator=fields.flag)
+    tls_server_name: str = attrs.field(default="", validator=fields.text(253), converter=fields.to_text)
+    tls_skip_verify: bool = attrs.field(default=False, validator=fields.flag, converter=fields.to_flag)
     auth_file: str = attrs.field(default="", validator=fields.text(4096), converter=fields.path)
-    tls_verify_ids: bool = attrs.field(default=True, validator=fields.flag)
-    insecure_network: bool = attrs.field(default=False, validator=fields.flag)
-    gossip_key: str = attrs.field(default="", validator=fields.gossip_key, repr=False)
-    cluster_name: str = attrs.field(default="", validator=fields.text(LABEL_MAX))
+    tls_verify_ids: bool = attrs.field(default=True, validator=fields.flag, converter=fields.to_flag)
+    insecure_network: bool = attrs.field(default=False, validator=fields.flag, converter=fields.to_flag)
+    gossip_key: str = attrs.field(default="", validator=fields.gossip_key, repr=False, converter=fields.to_csv)
+    cluster_name: str = attrs.field(default="", validator=fields.text(LABEL_MAX), converter=fields.to_label)
 
     app_handlers: Any = attrs.field(default=None, validator=fields.application)
-    repl_window: int = attrs.field(default=1024, validator=fields.integer(1, 1 << 30))
+    repl_window: int = attrs.field(default=1024, validator=fields.integer(1, 1 << 30), converter=fields.to_integer)
     slow_member_timeout: float = attrs.field(default=10.0, converter=fields.duration)
     repl_retry: float = attrs.field(default=1.5, converter=fields.duration)
-    repl_attempts: int = attrs.field(default=10, validator=fields.integer(0, 1 << 30))
-    deliver_from: str = attrs.field(default="resume", validator=fields.one_of("resume", "start", "end"))
-    dead_letter_topic: str = attrs.field(default="dead-letters", validator=fields.topic_name)
-    command_snapshot_every: int = attrs.field(default=10_000, validator=fields.integer(1, 1 << 30))
-    command_snapshot_bytes: int = attrs.field(default=64 << 20, validator=fields.integer(1, 1 << 40))
-    retain_records: int = attrs.field(default=100_000, validator=fields.integer(1, 1 << 50))
-    retain_bytes: int = attrs.field(default=256 << 20, validator=fields.integer(1, 1 << 50))
+    repl_attempts: int = attrs.field(default=10, validator=fields.integer(0, 1 << 30), converter=fields.to_integer)
+    deliver_from: str = attrs.field(default="resume", validator=fields.one_of("resume", "start", "end"), converter=fields.to_choice)
+    dead_letter_topic: str = attrs.field(default="dead-letters", validator=fields.topic_name, converter=fields.to_stored_name)
+    command_snapshot_every: int = attrs.field(default=10_000, validator=fields.integer(1, 1 << 30), converter=fields.to_integer)
+    command_snapshot_bytes: int = attrs.field(default=64 << 20, validator=fields.size(1, 1 << 40), converter=fields.to_size)
+    retain_records: int = attrs.field(default=100_000, validator=fields.integer(1, 1 << 50), converter=fields.to_integer)
+    retain_bytes: int = attrs.field(default=256 << 20, validator=fields.size(1, 1 << 50), converter=fields.to_size)
     retain_age: float = attrs.field(default=0.0, converter=fields.duration)
-    retain_topics: str = attrs.field(default="", validator=fields.retention_list)
-    retain_total_bytes: int = attrs.field(default=0, validator=fields.integer(0, 1 << 50))
+    retain_topics: str = attrs.field(default="", validator=fields.retention_list, converter=fields.to_rules)
+    retain_total_bytes: int = attrs.field(default=0, validator=fields.size(0, 1 << 50), converter=fields.to_size)
     repl_buffer_dir: str = attrs.field(default="", validator=fields.text(4096), converter=fields.path)
     request_timeout: float = attrs.field(default=10.0, converter=fields.duration)
-    max_payload: int = attrs.field(default=1 << 20, validator=fields.integer(1, 16 << 20))
-    disk_reserve: int = attrs.field(default=256 << 20, validator=fields.integer(0, 1 << 50))
-    trailing_entries: int = attrs.field(default=10_240, validator=fields.integer(1, 1 << 30))
-    trailing_bytes: int = attrs.field(default=64 << 20, validator=fields.integer(1, 1 << 40))
+    max_payload: int = attrs.field(default=1 << 20, validator=fields.size(1, 16 << 20), converter=fields.to_size)
+    disk_reserve: int = attrs.field(default=256 << 20, validator=fields.size(0, 1 << 50), converter=fields.to_size)
+    trailing_entries: int = attrs.field(default=10_240, validator=fields.integer(1, 1 << 30), converter=fields.to_integer)
+    trailing_bytes: int = attrs.field(default=64 << 20, validator=fields.size(1, 1 << 40), converter=fields.to_size)
     trailing_age: float = attrs.field(default=0.0, converter=fields.duration)
 
-    metric_topics: int = attrs.field(default=256, validator=fields.integer(1, 1 << 20))
+    metric_topics: int = attrs.field(default=256, validator=fields.integer(1, 1 << 20), converter=fields.to_integer)
 
-    take_over_from_go: bool = attrs.field(default=True, validator=fields.flag)
+    take_over_from_go: bool = attrs.field(default=True, validator=fields.flag, converter=fields.to_flag)
     heartbeat_timeout: float = attrs.field(default=1.0, converter=fields.duration)
     election_timeout: float = attrs.field(default=1.0, converter=fields.duration)
     lease_timeout: float = attrs.field(default=0.5, converter=fields.duration)

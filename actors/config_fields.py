@@ -1,6 +1,7 @@
 """Validators and converters for the fields of `Config`.
 
-The checks raise ValueError with a message that says what is valid. The user gets a ConfigError that also names the field and its value.
+A converter returns the usual form of a value, or an invalid value unchanged. The checks raise ValueError with a message that says what is valid.
+The user gets a ConfigError that also names the field and its value.
 """
 
 from __future__ import annotations
@@ -9,19 +10,20 @@ import base64
 import binascii
 import os
 import re
-from collections.abc import Callable
-from datetime import timedelta
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 import attrs
 
 from coterie.actors.errors import ConfigError
 from coterie.actors.messages import Retention
-from coterie.actors.runtime.durations import LONGEST, seconds
+from coterie.actors.runtime import arguments
+from coterie.actors.runtime.arguments import if_valid, plain, trimmed, warn_once
+from coterie.actors.runtime.durations import LONGEST, Duration, seconds
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.proto.gossip_security import KEY_SIZES
 from coterie.proto.record_batch import MAX_NAME
-from coterie.transport.addresses import Address, is_ip, parse_address
+from coterie.transport.addresses import Address, format_address, is_ip, parse_address
 from coterie.transport.errors import AddressError
 
 Validator = Callable[[object, "attrs.Attribute[Any]", Any], None]
@@ -60,11 +62,45 @@ def _to_seconds(value: object, field: attrs.Attribute[Any]) -> float:
 
 if TYPE_CHECKING:  # type checkers know what a field accepts only if its converter is a function
 
-    def duration(value: float | str | timedelta) -> float:
+    def duration(value: Duration) -> float:
         """Convert a duration to seconds. Zero is valid only if it is the default."""
         ...
 else:
     duration = attrs.Converter(_to_seconds, takes_field=True)
+
+
+def to_text(value: str) -> str:
+    return trimmed(value) if isinstance(value, str) else value
+
+
+def to_choice(value: str) -> str:
+    return trimmed(value).lower() if isinstance(value, str) else value
+
+
+def to_flag(value: bool | int | str) -> bool:
+    return if_valid(arguments.switch, value)  # type: ignore[no-any-return]
+
+
+def to_integer(value: int | float | str) -> int:
+    return if_valid(arguments.whole, value)  # type: ignore[no-any-return]
+
+
+def to_size(value: int | float | str) -> int:
+    return if_valid(arguments.size, value)  # type: ignore[no-any-return]
+
+
+def to_stored_name(value: str) -> str:
+    """Remove a final line break, but no spaces or quotes: stored data has them."""
+    name = plain(value).rstrip("\r\n") if isinstance(value, str) else value
+    if name != to_text(name):
+        warn_once(f"the spaces or quotes around {name!r} are part of the name; remove them, unless a node has stored this name")
+    return name
+
+
+def to_label(value: str) -> str:
+    if isinstance(value, str) and value.rstrip("\r\n") != trimmed(value):
+        warn_once(f"cluster_name={plain(value)!r} means {trimmed(value)!r}; nodes of version 0.1.0 need it without spaces and quotes")
+    return to_text(value)
 
 
 def text(limit: int) -> Validator:
@@ -119,6 +155,14 @@ def integer(low: int, high: int) -> Validator:
     return _validator(check)
 
 
+def size(low: int, high: int) -> Validator:
+    def check(value: object) -> None:
+        if not low <= arguments.size(value) <= high:
+            raise ValueError(f"must be from {low} to {high} bytes")
+
+    return _validator(check)
+
+
 @_validator
 def odd(value: int) -> None:
     if value % 2 == 0:
@@ -126,21 +170,50 @@ def odd(value: int) -> None:
 
 
 def path(value: str | os.PathLike[str]) -> str:
-    return os.fspath(value) if isinstance(value, os.PathLike) else value
+    return arguments.path(value) if isinstance(value, (str, bytes, os.PathLike)) else value
 
 
 # -- addresses and names ----------------------------------------------------------------------------------------------------------
 
 
+def to_address(value: str | tuple[str, int]) -> str:
+    """Convert text, or a host and a port as for `socket.bind`, to `host:port`."""
+    given: Any = value
+    if _is_pair(given):
+        return format_address(str(plain(given[0])), int(given[1]))
+    return to_text(given)
+
+
+def _is_pair(value: Any) -> bool:
+    return isinstance(value, (tuple, list)) and len(value) == 2 and isinstance(value[1], int)
+
+
+def to_csv(value: str | Iterable[str | tuple[str, int]]) -> str:
+    """Convert a list, or text with any separators, to text with commas."""
+    given: Any = value
+    if isinstance(given, str):
+        parts = arguments.items(given)
+        return plain(given) if parts == split_csv(given) or not parts else ",".join(parts)
+    if not isinstance(value, Iterable) or isinstance(value, (bytes, Mapping)):
+        return given  # type: ignore[no-any-return]
+    return ",".join(str(to_address(part)) for part in ([given] if _is_pair(given) else given))
+
+
 @_validator
 def address(value: object) -> None:
-    parse_address(value if isinstance(value, str) else "")
+    _parse_address(value)
+
+
+def _parse_address(value: object) -> Address:
+    if not isinstance(value, str):
+        raise ValueError("must be text such as '127.0.0.1:9520', or a host and a port such as ('127.0.0.1', 9520)")
+    return parse_address(value)
 
 
 @_validator
 def optional_address(value: object) -> None:
     if value != "":
-        parse_address(value if isinstance(value, str) else "")
+        _parse_address(value)
 
 
 def split_csv(csv: str) -> list[str]:
@@ -202,33 +275,84 @@ def _with_port(text: str, default: int) -> Address:
 # -- retention --------------------------------------------------------------------------------------------------------------------
 
 
+_LIMITS: Final = "records|bytes|size|age"
+_RULE_COLON: Final = re.compile(rf":\s*(?=(?:{_LIMITS})\s*=)", re.IGNORECASE)  # a topic may contain colons too
+_LIMIT: Final = re.compile(rf"(?:^|[\s,]+)({_LIMITS})\s*=\s*", re.IGNORECASE)
+_COMMENT: Final = re.compile(r"(?:^|\s)#\s.*", re.MULTILINE)
+
+
+def to_rules(value: str | Collection[str | Retention] | Mapping[str, str | Mapping[str, Any]]) -> str:
+    """Convert a list of rules, or {pattern: limits}, to text."""
+    given: Any = value
+    if isinstance(given, Mapping):
+        return "; ".join(_rule_text(pattern, limits) for pattern, limits in given.items())
+    if isinstance(given, Retention):
+        limits = {"records": given.records, "bytes": given.size, "age": given.age}
+        return _rule_text(given.pattern, limits)
+    if isinstance(given, (list, tuple)):
+        return "; ".join(str(to_rules(rule)) for rule in given)
+    return plain(given)  # type: ignore[no-any-return]
+
+
+def _rule_text(pattern: str, limits: Any) -> str:
+    if isinstance(limits, Mapping):
+        given = {plain(name): limit for name, limit in limits.items() if limit is not None}
+        limits = " ".join(f"{name}={if_valid(seconds if name == 'age' else arguments.size, limit)}" for name, limit in given.items())
+    return f"{plain(pattern)}: {plain(limits)}"
+
+
 def retention_rules(text: str) -> tuple[Retention, ...]:
     """Parse retention rules. Raises ValueError.
 
-    The rules have the form `PATTERN: records=N bytes=N age=DURATION; PATTERN: …`.
+    Each rule has the form `PATTERN: records=N bytes=SIZE age=DURATION`. Semicolons, commas, spaces or line breaks separate them.
     """
     if not isinstance(text, str):
-        raise ValueError("must be text such as 'logs.*: records=1000 age=24h; audit: bytes=5000000'")
-    return tuple(_retention(part.strip()) for part in text.split(";") if part.strip())
+        raise ValueError("must be text such as 'logs.*: records=1000 age=24h; audit: bytes=5GB'")
+    return tuple(rule for part in _COMMENT.sub("", trimmed(text)).split(";") if part.strip() for rule in _rules(part.strip()))
 
 
 retention_list: Final = _validator(retention_rules)
 
 
-def _retention(rule: str) -> Retention:
-    pattern, _, limits = rule.rpartition(":")
-    if not pattern.strip() or not limits.strip():
-        raise ValueError(f"{rule!r} must have a pattern, a colon and limits, such as 'logs.*: records=1000 age=24h'")
+def _rules(text: str) -> list[Retention]:
+    """Parse rules that have no semicolons between them."""
+    pattern, *rest = _RULE_COLON.split(text)
+    rules = []
+    for number, part in enumerate(rest or [""], 1):
+        pattern = trimmed(pattern)
+        if not pattern or not part or re.search(r"[\r\n]|\w=\S*\s", pattern):
+            raise ValueError(f"{text!r} must have a pattern, a colon and limits, such as 'logs.*: records=1000 age=24h'")
+        if "," in pattern or ": " in pattern:
+            warn_once(f"retain_topics: {pattern!r} is read as one pattern; if you mean several, give each its own limits")
+        limits, following = (_limits(part), "") if number == len(rest) else _limits_and_pattern(part)
+        rules.append(Retention(pattern, **limits))
+        pattern = following
+    return rules
+
+
+def _limits_and_pattern(text: str) -> tuple[dict[str, Any], str]:
+    """Split a rule's limits from the next pattern. Both may contain spaces."""
+    for gap in reversed(list(re.finditer(r"[\s,]+", text.rstrip()))):
+        if isinstance(limits := if_valid(_limits, text[: gap.start()]), dict):
+            return limits, text[gap.end() :]
+    raise ValueError(f"{text!r} must be limits such as 'records=1000 age=24h', and then a semicolon before the next pattern")
+
+
+def _limits(text: str) -> dict[str, Any]:
+    _, *parts = _LIMIT.split(text.rstrip().removesuffix(","))
     found: dict[str, Any] = {}
-    for part in limits.split():
-        name, _, value = part.partition("=")
-        if name == "age":
-            found["age"] = seconds(value)
-        elif name in ("records", "bytes") and value.isascii() and value.isdigit() and 0 < int(value) <= 1 << 50:
-            found["records" if name == "records" else "size"] = int(value)
-        else:
-            raise ValueError(f"{part!r} must be records=N, bytes=N (whole numbers above zero) or age=DURATION")
-    return Retention(pattern.strip(), **found)
+    for name, value in zip(map(str.lower, parts[::2]), parts[1::2], strict=True):
+        try:
+            if name == "age":
+                found["age"] = seconds(value)
+                continue
+            number = arguments.whole(value) if name == "records" else arguments.size(value)
+            if not 0 < number <= 1 << 50:
+                raise ValueError("give a whole number above zero")
+        except ValueError as error:
+            raise ValueError(f"{f'{name}={value}'!r}: {error}; the limits are records=N, bytes=SIZE and age=DURATION") from None
+        found["records" if name == "records" else "size"] = number
+    return found
 
 
 # -- the application --------------------------------------------------------------------------------------------------------------

@@ -5,10 +5,17 @@ The messages contain only data. Messages between the actors of one package are i
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from typing import Any, Final, Literal, NamedTuple
+import sys
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 import attrs
+
+from coterie.actors.runtime.arguments import if_valid, plain, size, switch, whole
+from coterie.actors.runtime.durations import Duration, seconds
+
+if TYPE_CHECKING:
+    from uuid import UUID
 
 Acks = Literal["quorum", "leader", "all"]
 Consistency = Literal["linearizable", "lease", "local"]
@@ -24,10 +31,65 @@ def _listed(data: Any) -> Any:
     return list(data) if isinstance(data, Iterable) and not isinstance(data, (bytes, bytearray, memoryview, str)) else data
 
 
+# The converters below leave an invalid value as it is. The node refuses it, so that the error arrives like every other reply.
+
+
+if TYPE_CHECKING:  # type checkers don't follow a generic converter
+
+    def _text(value: str) -> str: ...
+
+    def _name(value: str | None) -> str | None: ...
+
+    def _acks(value: Acks) -> Acks: ...
+
+    def _consistency(value: Consistency | None) -> Consistency | None: ...
+
+    def _each(value: Each | None) -> Each | None: ...
+
+    def _start_at(value: StartAt | None) -> StartAt | None: ...
+else:
+    _text = _name = _acks = _consistency = _each = _start_at = plain
+
+
+def to_seconds(value: Duration | None) -> float | None:
+    """Convert a duration of a request to seconds."""
+    return None if value is None else if_valid(seconds, value)
+
+
+def _whole(value: int | None) -> int | None:
+    return None if value is None else if_valid(whole, value)
+
+
+def _count(value: int) -> int:
+    return if_valid(whole, value)  # type: ignore[no-any-return]
+
+
+def _size(value: int | str | None) -> int | None:
+    return None if value is None else if_valid(size, value)
+
+
+def _switch(value: bool) -> bool:
+    return if_valid(switch, value)  # type: ignore[no-any-return]
+
+
+def _id(value: Any) -> Any:
+    uuid = sys.modules.get("uuid")  # the caller has imported it if the value is a UUID
+    return str(value) if uuid is not None and isinstance(value, uuid.UUID) else plain(value)
+
+
+def _headers(value: Any) -> Any:
+    return {plain(name): _id(text) for name, text in value.items()} if isinstance(value, Mapping) else value
+
+
+def _names(value: Iterable[str]) -> Sequence[str]:
+    names = _listed(value)
+    return tuple(map(plain, names)) if isinstance(names, list) else names
+
+
 # -- requests ---------------------------------------------------------------------------------------------------------------------
 
 
-@attrs.define(slots=True)
+@attrs.define(slots=True, init=False)
 class Publish:
     """Publish `data` on `topic` to every node. Returns Published.
 
@@ -55,8 +117,25 @@ class Publish:
     headers: dict[str, str] | None = None
     timeout: float | None = None
 
+    def __init__(
+        self,
+        topic: str,
+        data: bytes,
+        acks: Acks = "quorum",
+        message_id: str | UUID | None = None,
+        headers: Mapping[str, str] | None = None,
+        timeout: Duration | None = None,
+    ) -> None:
+        # Converters of attrs would cost five calls for each record.
+        self.topic = topic if topic.__class__ is str else plain(topic)
+        self.data = data
+        self.acks = acks if acks.__class__ is str else plain(acks)
+        self.message_id = None if message_id is None else _id(message_id)
+        self.headers = None if headers is None else _headers(headers)
+        self.timeout = None if timeout is None else to_seconds(timeout)
 
-@attrs.define(slots=True)
+
+@attrs.define(slots=True, init=False)
 class Apply:
     """Run `handle_apply(index, op, data)` on every node's handler, in log order.
 
@@ -84,6 +163,15 @@ class Apply:
     number: int | None = None
     timeout: float | None = None
 
+    def __init__(
+        self, op: str, data: bytes = b"", session: str | UUID | None = None, number: int | None = None, timeout: Duration | None = None
+    ) -> None:
+        self.op = op if op.__class__ is str else plain(op)
+        self.data = data
+        self.session = None if session is None else _id(session)
+        self.number = None if number is None else _whole(number)
+        self.timeout = None if timeout is None else to_seconds(timeout)
+
 
 @attrs.define(slots=True)
 class PublishMany:
@@ -102,10 +190,10 @@ class PublishMany:
         NoQuorum, Overloaded, Indeterminate, NotDelivered: See `Publish`.
     """
 
-    topic: str
+    topic: str = attrs.field(converter=_text)
     data: Sequence[bytes] = attrs.field(converter=_listed)
-    acks: Acks = "quorum"
-    timeout: float | None = None
+    acks: Acks = attrs.field(default="quorum", converter=_acks)
+    timeout: float | None = attrs.field(default=None, converter=to_seconds)
     trace: dict[str, str] | None = None
 
 
@@ -119,9 +207,9 @@ class Write:
         Indeterminate: The outcome is unknown.
     """
 
-    op: str
+    op: str = attrs.field(converter=_text)
     data: bytes = b""
-    timeout: float | None = None
+    timeout: float | None = attrs.field(default=None, converter=to_seconds)
 
 
 @attrs.define(frozen=True)
@@ -141,10 +229,10 @@ class Read:
         InvalidRequest, NoQuorum, Overloaded: Nothing was read.
     """
 
-    op: str
+    op: str = attrs.field(converter=_text)
     data: bytes = b""
-    timeout: float | None = None
-    consistency: Consistency | None = None
+    timeout: float | None = attrs.field(default=None, converter=to_seconds)
+    consistency: Consistency | None = attrs.field(default=None, converter=_consistency)
 
 
 @attrs.define(frozen=True)
@@ -161,9 +249,9 @@ class Join:
         NotLeader, AlreadyMember, Unreachable, InvalidRequest, NoQuorum: The server did not become a voter.
     """
 
-    id: str
-    raft_addr: str = ""
-    timeout: float | None = None
+    id: str = attrs.field(converter=_text)
+    raft_addr: str = attrs.field(default="", converter=_text)
+    timeout: float | None = attrs.field(default=None, converter=to_seconds)
     by: str = attrs.field(default="", kw_only=True, eq=False)
 
 
@@ -177,8 +265,8 @@ class Leave:
         by: Where the request came from, for the log. "" for the application.
     """
 
-    id: str
-    timeout: float | None = None
+    id: str = attrs.field(converter=_text)
+    timeout: float | None = attrs.field(default=None, converter=to_seconds)
     by: str = attrs.field(default="", kw_only=True, eq=False)
 
 
@@ -190,8 +278,8 @@ class Status:
         local: Return this node's own view, without asking the leader.
     """
 
-    local: bool = False
-    timeout: float | None = None
+    local: bool = attrs.field(default=False, converter=_switch)
+    timeout: float | None = attrs.field(default=None, converter=to_seconds)
 
 
 @attrs.define(frozen=True)
@@ -213,9 +301,9 @@ class Subscribe:
     """
 
     listener: Any = None
-    capacity: int = 1024
-    replay: bool = True
-    past: bool = False
+    capacity: int = attrs.field(default=1024, converter=_count)
+    replay: bool = attrs.field(default=True, converter=_switch)
+    past: bool = attrs.field(default=False, converter=_switch)
 
 
 @attrs.define(frozen=True)
@@ -230,10 +318,10 @@ class RegisterHandler:
     """
 
     ref: Any
-    name: str | None = None
-    each: Each | None = None
-    start_at: StartAt | None = None
-    topics: str | None = None
+    name: str | None = attrs.field(default=None, converter=_name)
+    each: Each | None = attrs.field(default=None, converter=_each)
+    start_at: StartAt | None = attrs.field(default=None, converter=_start_at)
+    topics: str | None = attrs.field(default=None, converter=_name)
     # The library sets this for a handler that continues: {topic: next record}.
     seen: dict[str, int] | None = attrs.field(default=None, kw_only=True)
 
@@ -254,8 +342,8 @@ class TransferLeadership:
         Unreachable: The voter did not take over. This node still leads.
     """
 
-    id: str | None = None
-    timeout: float | None = None
+    id: str | None = attrs.field(default=None, converter=_name)
+    timeout: float | None = attrs.field(default=None, converter=to_seconds)
     by: str = attrs.field(default="", kw_only=True, eq=False)
 
 
@@ -272,10 +360,10 @@ class Retention:
         age: Seconds after which a record is removed. 0: no limit.
     """
 
-    pattern: str
-    records: int | None = None
-    size: int | None = None
-    age: float | None = None
+    pattern: str = attrs.field(converter=_text)
+    records: int | None = attrs.field(default=None, converter=_whole)
+    size: int | None = attrs.field(default=None, converter=_size)
+    age: float | None = attrs.field(default=None, converter=to_seconds)
 
 
 @attrs.define(frozen=True)
@@ -290,7 +378,7 @@ class SetRetention:
     """
 
     retention: Retention
-    timeout: float | None = None
+    timeout: float | None = attrs.field(default=None, converter=to_seconds)
 
 
 @attrs.define(frozen=True)
@@ -302,8 +390,8 @@ class DeleteTopics:
     Only the leader accepts this. Returns True. Raises the same errors as `SetRetention`.
     """
 
-    topics: Sequence[str]
-    timeout: float | None = None
+    topics: Sequence[str] = attrs.field(converter=_names)
+    timeout: float | None = attrs.field(default=None, converter=to_seconds)
 
 
 @attrs.define(frozen=True)
@@ -318,10 +406,10 @@ class DeadLetters:
         before: Only letters with a lower number than this. To get the next page, pass `LetterPage.next`.
     """
 
-    topic: str | None = None
-    limit: int = 100
-    before: int | None = None
-    timeout: float | None = None
+    topic: str | None = attrs.field(default=None, converter=_name)
+    limit: int = attrs.field(default=100, converter=_count)
+    before: int | None = attrs.field(default=None, converter=_whole)
+    timeout: float | None = attrs.field(default=None, converter=to_seconds)
 
 
 @attrs.define(frozen=True)
@@ -334,8 +422,8 @@ class Requeue:
     Raises InvalidRequest for an unknown letter, and the errors of `Publish`.
     """
 
-    letter: int
-    timeout: float | None = None
+    letter: int = attrs.field(converter=_count)
+    timeout: float | None = attrs.field(default=None, converter=to_seconds)
 
 
 @attrs.define(frozen=True)

@@ -84,6 +84,8 @@ def from_document(kind: type[M], document: dict[str, Any]) -> M:
     message = kind()
     for field in kind.DESCRIPTOR.fields:
         value = _find(document, field.json_name)
+        if value is None and kind.DESCRIPTOR.file.name.endswith("client.proto"):  # these messages are ours, and not go-cluster's
+            value = _find(document, field.name)
         if value is None:
             continue
         if _is_map(field):

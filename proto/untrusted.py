@@ -62,7 +62,7 @@ def parse_json(body: bytes) -> Any:
     if beside > MAX_BESIDE or short > MAX_SHORT:
         raise ValueError(
             f"{len(body)} bytes with too many parts: above {SLICE} bytes, JSON can have at most {MAX_STRINGS} strings, {MAX_BESIDE} bytes outside of strings, "
-            f"and {MAX_SHORT} bytes in strings of up to {LONG}"
+            f"and {MAX_SHORT} bytes in strings of up to {LONG}; send a larger value in base64, as the field data"
         )
     _check_gap(body[before:])
     strings = iter(long)

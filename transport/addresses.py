@@ -79,6 +79,10 @@ def format_address(host: str, port: int) -> str:
 
 def parse_address(text: str) -> Address:
     """Parse an address. Raises AddressError, whose message explains the valid forms."""
+    if "://" in text:
+        raise AddressError(f"{text!r} is a URL: remove {text.partition('://')[0] + '://'!r} and any path; {VALID}")
+    if len(re.findall(r":\d+(?:[\s,;]|$)", text.strip())) > 1:
+        raise AddressError(f"{text!r} is a list: give one address here; {VALID}")
     host, colon, port_text = text.rpartition(":")
     if not colon:
         raise AddressError(f"{text!r} has no port: {VALID}")
@@ -93,6 +97,8 @@ def _host(host: str, text: str) -> str:
             return str(ipaddress.IPv6Address(host[1:-1]))
         except ValueError as error:
             raise AddressError(f"{text!r}: {error}; {VALID}") from None
+    if host.count(":") == 1:
+        raise AddressError(f"{text!r} has two ports: {VALID}")
     if ":" in host:
         raise AddressError(f"{text!r}: an IPv6 address needs brackets; {VALID}")
     if host and not _NAME.match(host):

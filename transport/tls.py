@@ -7,10 +7,12 @@ messages such as "PEM lib".
 
 from __future__ import annotations
 
+import contextlib
 import datetime
+import os
 import ssl
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final, Literal
 
@@ -21,6 +23,7 @@ from coterie.transport.background import NodeThread
 from coterie.transport.certificate_ids import is_client_only, node_ids
 from coterie.transport.errors import TlsError, TlsFileError
 from coterie.transport.limits import LOG, Complaints, Counters
+from coterie.transport.text_files import usual_pem
 
 HANDSHAKE_TIMEOUT: Final = 5.0
 EVERY: Final = 1.0  # seconds between checks for changed files
@@ -364,7 +367,25 @@ def _read(setting: str, path: str) -> bytes:
         raise TlsFileError(setting, path, f"cannot be read: {error.strerror or error}; give a file that this process may read") from None
     if len(data) > MAX_FILE_BYTES:
         raise TlsFileError(setting, path, f"has more than {MAX_FILE_BYTES} bytes: check that it contains certificates")
-    return data
+    return usual_pem(data)
+
+
+@contextlib.contextmanager
+def _path_for_openssl(path: str, pem: bytes) -> Iterator[str]:
+    """Yield a path from which OpenSSL can read `pem`, the usual form of a file.
+
+    Python loads certificates and keys only from paths. If the file has another form, a pipe keeps the key off the disk.
+    """
+    with Path(path).open("rb") as file:
+        usual = file.read(MAX_FILE_BYTES) == pem
+    reading, writing = os.pipe()
+    try:
+        with os.fdopen(writing, "wb", buffering=0) as pipe:
+            os.set_blocking(writing, False)
+            piped = not usual and pipe.write(pem) == len(pem) and Path(f"/dev/fd/{reading}").exists()
+        yield f"/dev/fd/{reading}" if piped else path
+    finally:
+        os.close(reading)
 
 
 def _context(settings: TlsSettings, files: TlsFiles, for_server: bool) -> ssl.SSLContext:
@@ -377,12 +398,13 @@ def _context(settings: TlsSettings, files: TlsFiles, for_server: bool) -> ssl.SS
     context.options |= ssl.OP_NO_RENEGOTIATION
     try:
         if settings.cert:
-            context.load_cert_chain(settings.cert, settings.key, password=lambda: b"")
+            with _path_for_openssl(settings.cert, files.chain) as chain, _path_for_openssl(settings.key, files.key) as key:
+                context.load_cert_chain(chain, key, password=lambda: b"")
     except (OSError, ValueError) as error:
         raise TlsFileError("cert", settings.cert, f"is rejected by OpenSSL: {error}; give another certificate") from None
     try:
         if files.ca:
-            context.load_verify_locations(cadata=files.ca.decode("ascii", "replace"))
+            context.load_verify_locations(cadata=files.ca.decode("ascii", "ignore"))
         elif not for_server:
             context.load_default_certs(ssl.Purpose.SERVER_AUTH)
     except (OSError, ValueError) as error:

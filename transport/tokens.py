@@ -18,9 +18,10 @@ from pathlib import Path
 from typing import Final
 
 from coterie.transport.limits import LOG
+from coterie.transport.text_files import ascii_text
 
 MAX_BYTES: Final = 1 << 20
-_LINE: Final = re.compile(r"(?P<role>\w+)\s+sha256:(?P<digest>[0-9a-fA-F]{64})")
+_LINE: Final = re.compile(r"(?P<role>\w+)\s+sha256:\s*(?P<digest>[0-9a-f]{64})", re.IGNORECASE)
 _BEARER: Final = re.compile(r"bearer +(\S+)", re.IGNORECASE)
 
 
@@ -112,27 +113,24 @@ def _read(path: str) -> str:
         with Path(path).open("rb") as file:
             mode = os.fstat(file.fileno()).st_mode
             data = file.read(MAX_BYTES + 1)
-        text = data.decode()
     except OSError as error:
         raise TokenFileError(f"cannot be read ({error.strerror or error}): give a file that this process may read") from None
-    except UnicodeDecodeError:
-        raise TokenFileError("is not text: give lines of the form 'role sha256:…'") from None
     if mode & stat.S_IWOTH:
         raise TokenFileError(f"can be written by every user of this machine: run `chmod o-w {path}`")
     if len(data) > MAX_BYTES:
         raise TokenFileError(f"has more than {MAX_BYTES} bytes: check that this is the token file")
-    return text
+    return ascii_text(data)
 
 
 def _parse(text: str) -> tuple[tuple[bytes, Role], ...]:
     """Return the digests and roles in the file. Raises TokenFileError."""
     tokens: list[tuple[bytes, Role]] = []
-    for number, line in enumerate(text.splitlines(), 1):
+    for number, line in enumerate(text.split("\n"), 1):
         line = line.partition("#")[0].strip()
         if not line:
             continue
         match = _LINE.fullmatch(line)
-        role = GRANTED.get(match["role"]) if match is not None else None
+        role = GRANTED.get(match["role"].lower()) if match is not None else None
         if match is None or role is None:
             raise TokenFileError(f"has an invalid line {number}: give 'role sha256:<64 hex digits>' with the role {', '.join(GRANTED)}")
         tokens.append((bytes.fromhex(match["digest"]), role))

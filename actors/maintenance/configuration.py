@@ -18,6 +18,7 @@ from coterie.proto.raft_messages import COMMAND, CONFIGURATION, NONVOTER, VOTER,
 from coterie.proto.record_batch import encode_batch, encode_entry
 from coterie.transport.addresses import parse_address
 from coterie.transport.errors import AddressError
+from coterie.transport.text_files import exact_text
 
 MAX_ID: Final = 128
 FORM: Final = 'give [{"id": "n1", "address": "10.0.0.1:9520", "non_voter": false}, …]'
@@ -32,7 +33,7 @@ def parse_peers(text: str | bytes) -> Configuration:
         InvalidRequest: The message names the row, the field and the value.
     """
     try:
-        rows = json.loads(text)
+        rows = json.loads(exact_text(text) if isinstance(text, bytes) else text)
     except (ValueError, RecursionError) as error:
         raise InvalidRequest(f"peers: the file is not JSON ({error}); {FORM}") from None
     if not isinstance(rows, list) or not rows:

@@ -24,9 +24,11 @@ from coterie.actors.management.access import Access, NoToken, describe_caller, r
 from coterie.actors.management.failures import http_status, to_coterie_error
 from coterie.actors.management.http_streams import Backups, EventFeed, RecordFeed
 from coterie.actors.management.requests import (
+    GO_OPERATIONS,
     OPERATIONS,
     Operation,
     letters_document,
+    optional,
     parse_letters,
     parse_object,
     raft_document,
@@ -49,12 +51,15 @@ from coterie.actors.management.subscriptions import ReplicationPorts
 from coterie.actors.management.web_pages import RefuseWebPages
 from coterie.actors.messages import NO_LEADER, Join, Leave, Status, TransferLeadership
 from coterie.actors.raft.messages import GetRaftReport
+from coterie.actors.runtime.durations import seconds
+from coterie.actors.state.commands import MAX_VALUE
 from coterie.proto.untrusted import dump_json
 from coterie.transport.http_server import Bodies, BodiesFull, BodyTooLarge, BodyTooSlow
 from coterie.transport.tokens import Role
 
 METRICS_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 READY_TIMEOUT: Final = 2.0
+MAX_TIMEOUT: Final = 600.0  # seconds that a client may let its request occupy the node
 HEADROOM: Final = 64 << 10  # bytes that a request may have in addition to its payload
 
 
@@ -96,7 +101,7 @@ def http_app(
         route("/locks", Role.READ, endpoints.locks),
         route("/backup", Role.ADMIN, endpoints.backup),
         *(
-            route(f"/{name}", operation.role, traced_endpoint(service.node_id, f"/{name}", endpoints.post(operation)), "POST")
+            route(f"/{name}", operation.role, traced_endpoint(service.node_id, f"/{name}", endpoints.post(name, operation)), "POST")
             for name, operation in (OPERATIONS | STATE_OPERATIONS).items()
         ),
     ]
@@ -127,6 +132,7 @@ class _Endpoints:
     def __init__(self, service: ClusterService) -> None:
         self._service, self._backups = service, Backups(service)
         self._bodies = Bodies((service.max_payload * 4 + 2) // 3 + HEADROOM)
+        self._map_bodies = Bodies(3 * MAX_VALUE + HEADROOM)  # escapes in JSON take up to three times the bytes of UTF-8
 
     async def page(self, request: Request) -> Response:
         """Return the static status page, which fetches its data with the user's token."""
@@ -186,17 +192,22 @@ class _Endpoints:
             return StreamingResponse(iter(()), media_type="application/octet-stream")
         return await self._backups.answer()
 
-    def post(self, operation: Operation) -> Endpoint:
+    def post(self, name: str, operation: Operation) -> Endpoint:
+        if name == "map-put":
+            bodies, limit = self._map_bodies, f"a map takes up to {MAX_VALUE} bytes per key"
+        else:
+            bodies, limit = self._bodies, f"data may have max_payload={self._service.max_payload} bytes"
+
         async def serve(request: Request) -> Response:
             try:
                 # The request may wait a long time for its reply. Keep only the message in memory until then, not the body.
-                async with self._bodies.read(request.receive, request.headers.get("content-length")) as body:
-                    message = _with_caller(operation.parse(_with_query(parse_object(body), request)), request)
+                async with bodies.read(request.receive, request.headers.get("content-length")) as body:
+                    message = _with_caller(_message(name, operation, parse_object(body), request), request)
                     message = keep_trace(message, request.headers, self._service.max_payload)
                 del body
                 reply = await self._service.answer(message)
             except BodyTooLarge as error:
-                return _json(operation.refuse(PayloadTooLarge(str(error))), 413)
+                return _json(operation.refuse(PayloadTooLarge(f"{error}: {limit}")), 413)
             except BodyTooSlow as error:
                 return _json(operation.refuse(InvalidRequest(str(error))), 408, close=True)
             except BodiesFull as error:
@@ -225,10 +236,19 @@ def _with_caller(message: Any, request: Request) -> Any:
     return attrs.evolve(message, by=describe_caller(f"{request.client.host}:{request.client.port}", role_of(request)))
 
 
-def _with_query(document: dict[str, Any], request: Request) -> dict[str, Any]:
-    """Add `consistency` from the query string, unless the body contains it."""
-    consistency = request.query_params.get("consistency")
-    return document if consistency is None else {"consistency": consistency, **document}
+def _message(name: str, operation: Operation, document: dict[str, Any], request: Request) -> Any:
+    """Convert a body to a message. Our routes also take `timeout` and a query."""
+    if name in GO_OPERATIONS:
+        return operation.parse(document)
+    if request.scope["query_string"]:
+        document = {**request.query_params, **document}
+    timeout = optional(document, "timeout", seconds)
+    if timeout is None:
+        return operation.parse(document)
+    if not 0 < timeout <= MAX_TIMEOUT:
+        raise InvalidRequest(f"timeout={timeout:g}: give more than 0 and at most {MAX_TIMEOUT:g} seconds")
+    del document["timeout"]
+    return attrs.evolve(operation.parse(document), timeout=timeout)
 
 
 def _json(document: dict[str, Any], status: int = 200, close: bool = False) -> Response:

@@ -16,7 +16,7 @@ from starlette.responses import Response, StreamingResponse
 from coterie.actors.errors import InvalidRequest, Overloaded, Unreachable
 from coterie.actors.management.access import role_of, shown_event
 from coterie.actors.management.messages import TakeBackup, TakenBackup
-from coterie.actors.management.requests import parse_tail
+from coterie.actors.management.requests import parse_follow, parse_tail
 from coterie.actors.management.service import ClusterService, result_of, threadsafe_setter
 from coterie.actors.management.state_api import MapStream, changes_lines
 from coterie.actors.management.subscriptions import StoredRecord, Tail
@@ -88,7 +88,7 @@ class EventFeed:
             Overloaded: There are `MAX_LISTENERS` already.
             Unreachable: The node is stopping.
         """
-        if request.query_params.get("follow") == "false":
+        if not parse_follow(request.query_params):
             return await self._latest(role_of(request))
         message, role = Subscribe(capacity=CAPACITY), role_of(request)
         stream = await self._open(message, lambda stream: stream)

@@ -1,7 +1,7 @@
 """Converts between JSON documents and messages of the management API.
 
-Field names are the same as in go-cluster. Like Go's decoder, we ignore unknown fields and the case of names, and treat `null` as a missing
-field.
+Field names are the same as in go-cluster. On its routes we ignore unknown fields and the case of names, like Go's decoder.
+`field_names` has the stricter rules of our own routes. Everywhere, `null` counts as a missing field.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from google.protobuf.message import Message
 
 from coterie.actors.errors import InvalidRequest, NotDelivered, NotLeader
 from coterie.actors.management.failures import kind_of, to_coterie_error
+from coterie.actors.management.field_names import named
 from coterie.actors.messages import (
     Acks,
     Applied,
@@ -44,6 +45,7 @@ from coterie.actors.messages import (
     Write,
 )
 from coterie.actors.raft.messages import RaftReport, ServerReport
+from coterie.actors.runtime import arguments
 from coterie.actors.runtime.durations import seconds
 from coterie.proto import cluster_json
 from coterie.proto.errors import WireError
@@ -195,17 +197,10 @@ def _check_consistency(consistency: str) -> Consistency | None:
     return known[consistency]
 
 
-def named(*names: str) -> Callable[[Callable[[Document], T]], Callable[[Document], T]]:
-    """Make a parser match these field names case-insensitively.
-
-    Otherwise it would ignore `IfRevision`, for example, and the request would overwrite a value unconditionally.
-    """
-    known = {name.lower(): name for name in names}
-
-    def decorate(parse: Callable[[Document], T]) -> Callable[[Document], T]:
-        return lambda document: parse({known.get(name.lower(), name): value for name, value in document.items()} | document)
-
-    return decorate
+_transfer = named("id", member_id="id", any_of=("id",))(_parser(node.TransferRequest))
+_publish = named("topic", "data", "messageId", "headers", "acks")(_parser(client.PublishRequest))
+_apply = named("op", "data", "session", "number")(_parser(client.ApplyRequest))
+_read = named("op", "data", "consistency")(_parser(client.ClientReadRequest))
 
 
 @named("topics")
@@ -216,17 +211,22 @@ def _delete_topics(document: Document) -> DeleteTopics:
     return DeleteTopics(tuple(map(check_topic, topics)))
 
 
-@named("pattern", "records", "bytes", "age")
+@named("pattern", "records", "bytes", "age", size="bytes", any_of=("records", "bytes", "age"))
 def _set_retention(document: Document) -> SetRetention:
     pattern = document.get("pattern")
     if not isinstance(pattern, str):
         raise InvalidRequest(f"pattern={shown(pattern)}: give the name of a topic, or a pattern such as orders.*")
-    records, size = (_integer(document, field) if document.get(field) is not None else None for field in ("records", "bytes"))
-    try:
-        age = seconds(document["age"]) if document.get("age") is not None else None
-    except ValueError as error:
-        raise InvalidRequest(f"age={shown(document['age'])}: {error}") from None
+    records = _integer(document, "records") if document.get("records") is not None else None
+    size, age = optional(document, "bytes", arguments.size), optional(document, "age", seconds)
     return SetRetention(Retention(check_topic(pattern), records, size, age))
+
+
+def optional(document: Document, field: str, parse: Callable[[Any], T]) -> T | None:
+    """Parse a field, or return None if it is missing. Raises InvalidRequest."""
+    try:
+        return None if document.get(field) is None else parse(document[field])
+    except ValueError as error:
+        raise InvalidRequest(f"{field}={shown(document[field])}: {error}") from None
 
 
 @named("letter")
@@ -274,22 +274,24 @@ def _applied(applied: Applied) -> Document:
     return {"index": applied.index, "result": encode_base64(applied.result)}
 
 
+GO_OPERATIONS: Final = frozenset({"join", "leave", "appwrite", "appsync"})
 OPERATIONS: Final[dict[str, Operation]] = {
     "join": Operation(Role.ADMIN, _parser(cluster.JoinRequest), _accepted, _not_accepted),
     "leave": Operation(Role.ADMIN, _parser(cluster.LeaveRequest), _accepted, _not_accepted),
-    "transfer": Operation(Role.ADMIN, _parser(node.TransferRequest), _accepted, _not_accepted),
+    "transfer": Operation(Role.ADMIN, _transfer, _accepted, _not_accepted),
     "delete-topics": Operation(Role.ADMIN, _delete_topics, _accepted, _not_accepted),
     "set-retention": Operation(Role.ADMIN, _set_retention, _accepted, _not_accepted),
     "appwrite": Operation(Role.OPERATE, _parser(cluster.AppWriteRequest), _base64, refusal_document),
     # The endpoint of go-cluster for publishes. Our own endpoint, /publish, has more options and returns the record's position.
     "appsync": Operation(Role.OPERATE, _parser(cluster.AppSyncRequest), lambda _: {}, refusal_document),
     "requeue": Operation(Role.OPERATE, _requeue, _published, refusal_document),
-    "publish": Operation(Role.OPERATE, _parser(client.PublishRequest), _published, refusal_document),
-    "apply": Operation(Role.OPERATE, _parser(client.ApplyRequest), _applied, refusal_document),
-    "read": Operation(Role.READ, _parser(client.ClientReadRequest), _base64, refusal_document),
+    "publish": Operation(Role.OPERATE, _publish, _published, refusal_document),
+    "apply": Operation(Role.OPERATE, _apply, _applied, refusal_document),
+    "read": Operation(Role.READ, _read, _base64, refusal_document),
 }
 
 
+@named("topic", "limit", "before")
 def parse_letters(query: Mapping[str, str]) -> DeadLetters:
     """Convert the query of GET /dead-letters to a message.
 
@@ -306,6 +308,13 @@ def parse_letters(query: Mapping[str, str]) -> DeadLetters:
     return DeadLetters(check_topic(topic) if topic else None, **numbers)
 
 
+@named("follow")
+def parse_follow(query: dict[str, Any]) -> bool:
+    """Return whether GET /events waits for further events. Raises InvalidRequest."""
+    return not query.get("follow") or bool(optional(query, "follow", arguments.switch))
+
+
+@named("topic", "from")
 def parse_tail(query: Mapping[str, str]) -> tuple[str, int | None]:
     """Parse the query of GET /records into (topic pattern, first record).
 

@@ -15,14 +15,15 @@ import msgpack
 import pykka
 
 from coterie.actors.errors import InvalidRequest, RevisionConflict
-from coterie.actors.management.requests import Document, Operation, named, refusal_document
+from coterie.actors.management.field_names import named
+from coterie.actors.management.requests import Document, Operation, optional, refusal_document
 from coterie.actors.messages import Applied
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.durations import seconds
 from coterie.actors.state.commands import BreakLock, Conflict, Delete, Done, Put, Refused, Result, decode_result
 from coterie.actors.state.messages import MapChanges, StateCommand, StateRead, request
 from coterie.proto.packing import pack
-from coterie.proto.untrusted import dump_json, encode_base64, shown
+from coterie.proto.untrusted import decode_base64, dump_json, encode_base64, shown
 from coterie.transport.tokens import Role
 
 
@@ -43,24 +44,28 @@ def _number(document: Mapping[str, Any], field: str) -> int | None:
 # -- maps -------------------------------------------------------------------------------------------------------------------------
 
 
-@named("map", "key", "value", "ifRevision", "ttl")
+@named("map", "key", "value", "data", "ifRevision", "ttl", name="map")
 def _put(document: Document) -> StateCommand:
+    value, ttl = _value(document), optional(document, "ttl", seconds)
+    return request(Put(_text(document, "map"), _text(document, "key"), value, _number(document, "ifRevision"), ttl))
+
+
+def _value(document: Document) -> bytes:
     if "value" not in document:
-        raise InvalidRequest("value: give the value of the key, as JSON")
+        if not isinstance(document.get("data"), str):
+            raise InvalidRequest("value: give the value of the key, as JSON, or its bytes in base64 as data")
+        return optional(document, "data", decode_base64) or b""
+    if document.get("data") is not None:
+        raise InvalidRequest("value and data: give only one of them")
     try:
-        value = json.dumps(document["value"], ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode()
+        return json.dumps(document["value"], ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode()
     except UnicodeEncodeError:
         raise InvalidRequest("value: it is not valid Unicode; remove the lone surrogates") from None
     except ValueError:
         raise InvalidRequest("value: a number is too large for JSON") from None
-    try:
-        ttl = None if document.get("ttl") is None else seconds(document["ttl"])
-    except ValueError as error:
-        raise InvalidRequest(f"ttl={shown(document['ttl'])}: {error}") from None
-    return request(Put(_text(document, "map"), _text(document, "key"), value, _number(document, "ifRevision"), ttl))
 
 
-@named("map", "key", "ifRevision")
+@named("map", "key", "ifRevision", name="map")
 def _delete(document: Document) -> StateCommand:
     return request(Delete(_text(document, "map"), _text(document, "key"), _number(document, "ifRevision")))
 
@@ -77,6 +82,7 @@ def _done(applied: Applied) -> int:
     return result.revision
 
 
+@named("map", "prefix", name="map")
 def read_map(query: Mapping[str, str]) -> StateRead:
     """Convert the query of GET /map, with the fields `map` and `prefix`."""
     return StateRead("items", pack((_text(query, "map"), query.get("prefix", ""))))
@@ -185,7 +191,7 @@ class MapStream:
 # -- locks ------------------------------------------------------------------------------------------------------------------------
 
 
-@named("lock", "token")
+@named("lock", "token", name="lock")
 def _break(document: Document) -> StateCommand:
     return request(BreakLock(_text(document, "lock"), _number(document, "token") or 0, int(time.time() * 1000)))
 

@@ -12,8 +12,10 @@ from typing import Final, Protocol
 import attrs
 
 from coterie.actors.config import Config
+from coterie.actors.runtime.arguments import items
 from coterie.transport.addresses import parse_address
 from coterie.transport.errors import AddressError
+from coterie.transport.text_files import ascii_text
 
 MAX_SEEDS: Final = 256
 MAX_FILE_BYTES: Final = 1 << 20
@@ -87,7 +89,7 @@ class FileSeeds:
         for name in names:
             try:
                 found = _parse(_read(name), name)
-            except (OSError, UnicodeDecodeError) as error:
+            except OSError as error:
                 found = Found((), (f"{name} cannot be read: {getattr(error, 'strerror', None) or error}",))
             problems += found.problems or ([] if found.seeds else [f"{name} contains no seed"])
             self._last[name] = found.seeds or last.get(name, ())
@@ -100,11 +102,11 @@ class FileSeeds:
 
 
 def _parse(text: str, source: str) -> Found:
-    """Parse seeds separated by commas or line breaks. `#` begins a comment."""
+    """Parse seeds separated by commas, spaces or line breaks. `#` begins a comment."""
     seeds: dict[str, None] = {}
     problems: list[str] = []
     for number, line in enumerate(text.splitlines(), 1):
-        for part in filter(None, (part.strip() for part in line.partition("#")[0].split(","))):
+        for part in items(line.partition("#")[0]):
             problem = seed_problem(part)
             if problem:
                 problems.append(f"{source}, line {number}: {problem}")
@@ -116,7 +118,7 @@ def _parse(text: str, source: str) -> Found:
 
 
 def _read(name: str) -> str:
-    """Return the contents of a file. Raises OSError or UnicodeDecodeError."""
+    """Return the contents of a file. Raises OSError."""
     path = Path(name)
     found = path.stat()
     if not stat.S_ISREG(found.st_mode):  # reading a pipe might never end
@@ -124,7 +126,7 @@ def _read(name: str) -> str:
     if found.st_size > MAX_FILE_BYTES:
         raise OSError(f"it has {found.st_size} bytes, but the limit is {MAX_FILE_BYTES}")
     with path.open("rb") as file:
-        return file.read(MAX_FILE_BYTES).decode("utf-8-sig")
+        return ascii_text(file.read(MAX_FILE_BYTES))
 
 
 def seed_problem(text: str) -> str:

@@ -22,6 +22,7 @@ from coterie.actors.errors import CoterieError, VersionMismatch, describe
 from coterie.actors.handler import StateFile
 from coterie.actors.process import messages as own
 from coterie.actors.process import telemetry
+from coterie.actors.runtime.arguments import plain
 from coterie.actors.state import messages as shared_state
 from coterie.actors.tracing import Traced, from_text, to_text
 
@@ -89,8 +90,10 @@ def _default(value: Any) -> Any:
         return str(value)
     if isinstance(value, tuple):  # it arrives as a tuple
         return list(value)
+    if isinstance(value, str):
+        return plain(value)
     simple: Any
-    for simple in (dict, list, str, bytes, int, float):
+    for simple in (dict, list, bytes, int, float):
         if isinstance(value, simple) and value.__class__ is not simple:
             return simple(value)
     raise TypeError(f"{type(value).__name__} can't be sent to another process")

@@ -6,22 +6,55 @@ Every process calculates the same due times from it, no matter when the process 
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_left
-from datetime import UTC, datetime, tzinfo
+from collections.abc import Sequence
+from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from functools import lru_cache
-from typing import Final, Protocol
-from zoneinfo import ZoneInfo
+from typing import Final, NamedTuple, Protocol
+from zoneinfo import ZoneInfo, available_timezones
 
 from cronsim import CronSim, CronSimError
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime import durations
+from coterie.actors.runtime.arguments import trimmed, warn_once
 
 ALWAYS: Final = "always"
 SECOND, MINUTE, DAY = 1000, 60_000, 86_400_000  # milliseconds
 MONDAY: Final = 4 * DAY  # the first Monday after the epoch; intervals count from here, so that a week begins on Monday
 
 _UNITS: Final = (("h", 60 * MINUTE), ("m", MINUTE), ("s", SECOND), ("ms", 1))
+_ALIASES: Final = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
+_DAYS: Final = ["SUNDAY", "MONDAY", "TUESDAY", "WEDNESDAY", "THURSDAY", "FRIDAY", "SATURDAY"]
+_MONTHS: Final = ["JANUARY", "FEBRUARY", "MARCH", "APRIL", "MAY", "JUNE", "JULY", "AUGUST", "SEPTEMBER", "OCTOBER", "NOVEMBER", "DECEMBER"]
+_RANGE: Final = re.compile(r"([0-9]{1,2}|[A-Za-z]{3})-([0-9]{1,2}|[A-Za-z]{3})(?:/([0-9]{1,4}))?")
+
+
+class _Field(NamedTuple):
+    """A field of a cron expression. `names` names its values, from `first` on."""
+
+    unit: str
+    first: int
+    last: int
+    names: Sequence[str] = ()
+
+
+_FIELDS: Final = (
+    _Field("minutes", 0, 59),
+    _Field("hours", 0, 23),
+    _Field("days", 1, 31),
+    _Field("months", 1, 12, _MONTHS),
+    _Field("weekdays", 0, 6, _DAYS),
+)
 
 
 class Schedule(Protocol):
@@ -46,11 +79,89 @@ def every(interval: object) -> str:
     return f"every {text}"
 
 
-def cron(expression: str, tz: str = "UTC") -> str:
-    """Return the schedule for a cron expression in `tz`. Raises InvalidRequest."""
-    text = f"cron {' '.join(expression.split())} {tz}"
+def cron(expression: str, tz: str | tzinfo = "UTC") -> str:
+    """Return the schedule for a cron expression in `tz`. Raises InvalidRequest.
+
+    Schedules are stored in the log, so the result uses only spellings that every version of coterie reads alike.
+    """
+    if not isinstance(expression, str):
+        raise InvalidRequest(f"cron={expression!r:.80}: give text such as '0 3 * * *', or use every= for an interval")
+    written = " ".join(trimmed(expression).split())
+    fields = re.sub(r" ?, ?", ",", _without_alias(written)).split()
+    if len(fields) == len(_FIELDS):
+        fields = [_usual_field(text, field, written) for text, field in zip(fields, _FIELDS, strict=True)]
+    text = f"cron {' '.join(fields)} {zone_name(tz)}"
     parse(text)
     return text
+
+
+def _without_alias(written: str) -> str:
+    word, _, rest = written.partition(" ")
+    if word.upper().startswith(("CRON_TZ=", "TZ=")):
+        raise InvalidRequest(f"cron={written!r}: give the time zone separately, as cron={rest!r}, tz={word.partition('=')[2]!r}")
+    if word.lower() in ("@every", "every"):
+        raise InvalidRequest(f"cron={written!r}: give an interval as every={rest!r}")
+    if word.startswith("@") and written.lower() not in _ALIASES:
+        raise InvalidRequest(f"cron={written!r}: use one of {', '.join(_ALIASES)}, or omit cron for a job that always runs")
+    return _ALIASES.get(written.lower(), written)
+
+
+def _usual_field(text: str, field: _Field, written: str) -> str:
+    """Rewrite `?`, whole names, and ranges that pass the end of the field."""
+    if text == "?" and field.unit in ("days", "weekdays"):
+        return "*"
+    for word in re.findall(r"[A-Za-z]{4,}", text):
+        if any(name.startswith(word.upper()) for name in field.names):
+            text = text.replace(word, word[:3], 1)
+    for step in re.findall(r"/([0-9]{1,9})", text):
+        if int(step) > field.last - field.first + 1:
+            warn_once(
+                f"cron={written!r}: a step starts again in each round of the {field.unit}, so the job does not run every {step} {field.unit}; "
+                "use every= for such an interval"
+            )
+    return ",".join(_usual_range(term, field) for term in text.split(","))
+
+
+def _usual_range(term: str, field: _Field) -> str:
+    match = _RANGE.fullmatch(term)
+    if match is None:
+        return term
+    numbers = {name[:3]: number for number, name in enumerate(field.names, field.first)}
+    start, end = (int(part) if part.isdigit() else numbers.get(part.upper(), -1) for part in match.group(1, 2))
+    step, count = int(match[3] or 1), field.last - field.first + 1
+    if not step or not field.first <= end <= start <= (7 if field.unit == "weekdays" else field.last):
+        return term
+    if start == end:
+        return match[1] if match[3] else term  # before version 2.9, cronsim reads `5-5/2` as `5/2`
+    values = [(value - field.first) % count + field.first for value in range(start, end + count + 1)]
+    return ",".join(map(str, values[::step]))
+
+
+def zone_name(tz: object) -> str:
+    """Return the name of a time zone in the IANA database. Raises InvalidRequest.
+
+    Args:
+        tz: A name, or a zone of `zoneinfo`, `datetime`, pytz or pendulum.
+    """
+    if isinstance(tz, tzinfo):
+        offset = tz.utcoffset(None)
+        if offset == timedelta(0):
+            return "UTC"
+        name = getattr(tz, "key", None) or getattr(tz, "zone", None)
+        if name is None and isinstance(tz, timezone) and offset is not None and not offset % timedelta(hours=1):
+            name = f"Etc/GMT{-offset // timedelta(hours=1):+}"  # these names have the opposite sign
+        tz = name or tz
+    if not isinstance(tz, str):
+        raise InvalidRequest(f"tz={tz!r:.80} has no name that other nodes know; use a name such as 'Europe/Berlin', or a ZoneInfo")
+    name = trimmed(tz)
+    if name.upper() == "UTC":
+        return "UTC"
+    try:
+        zone(name)
+    except InvalidRequest:
+        name = next((known for known in available_timezones() if known.lower() == name.lower().replace(" ", "_")), name)
+        zone(name)
+    return name
 
 
 @lru_cache(4096)
@@ -61,7 +172,7 @@ def parse(text: str) -> Schedule:
         return _Every(_milliseconds(rest))
     if kind == "cron":
         expression, _, tz = rest.rpartition(" ")
-        return _Cron(expression, _zone(tz))
+        return _Cron(expression, zone(tz))
     raise InvalidRequest(f"schedule {text!r}: this version of coterie does not know it; upgrade this node")
 
 
@@ -148,7 +259,8 @@ def _milliseconds(interval: object) -> int:
     return milliseconds
 
 
-def _zone(name: str) -> tzinfo:
+def zone(name: str) -> tzinfo:
+    """Return the zone with a name that `zone_name` returned. Raises InvalidRequest."""
     if name == "UTC":
         return UTC
     try:

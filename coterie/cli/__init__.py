@@ -17,7 +17,7 @@ import click
 
 from coterie import __version__
 from coterie.cli import cluster, data, maintenance, state, ui
-from coterie.cli.flags import LOG, OUTPUT, PATH, SETTINGS, ask_node, command, examples, flag, variable_of
+from coterie.cli.flags import LOG, OUTPUT, PATH, PATH_TEXT, SETTINGS, ask_node, command, examples, flag, variable_of
 from coterie.cli.output import FAILED, REFUSED, as_table, print_json
 
 __all__ = ["app", "commands", "main"]
@@ -72,7 +72,14 @@ def tls_commands() -> None:
 
 
 @tls_commands.command("init", epilog=examples("tls init", "--dir certs --nodes n1,n2,n3 --hosts node1.lan,10.0.0.1"))
-@flag("dir", "Directory for the files. The command creates it if it doesn't exist.", variable=False, required=True, metavar="DIRECTORY")
+@flag(
+    "dir",
+    "Directory for the files. The command creates it if it doesn't exist.",
+    variable=False,
+    required=True,
+    type=PATH_TEXT,
+    metavar="DIRECTORY",
+)
 @flag("nodes", "Ids of the nodes.", variable=False, required=True, metavar="ID,ID")
 @flag("hosts", "Host names and IP addresses of the nodes, in addition to localhost.", variable=False, default="", metavar="HOSTS")
 @flag("days", "Number of days until the certificates expire.", variable=False, type=int, default=365, show_default=True, metavar="N")
@@ -90,7 +97,7 @@ def tls_init(dir: str, nodes: str, hosts: str, days: int, output: str | None) ->
 
 @command("token", "read monitoring.token >> /etc/coterie/auth", "admin ~/admin.token >> /etc/coterie/auth")
 @click.argument("role", type=click.Choice(["read", "operate", "admin"]))
-@click.argument("file")
+@click.argument("file", type=PATH_TEXT)
 def token(role: str, file: str) -> None:
     """Create a token for the management API.
 

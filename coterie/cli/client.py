@@ -50,7 +50,9 @@ class Target(NamedTuple):
         Args:
             tls: {name of a `--tls-*` flag, with underscores: value}.
         """
-        several = [part.strip() for part in addrs.split(",") if part.strip()]
+        from coterie.actors.runtime.arguments import items
+
+        several = [_without_scheme(part, bool(tls.get("tls_enable"))) for part in items(addrs)]
         if not several:
             raise CommandError("--addr is empty: give the management address of a node, host:port")
         token = _read_token(token_file) if token_file else ""
@@ -194,7 +196,8 @@ def exchange(target: Target, addr: Address, method: str, path: str, body: Docume
     if body is not None:
         headers["Content-Type"] = "application/json"
     with contextlib.closing(connect(target, addr)) as connection, _connection_errors(target, addr, sent=True):
-        connection.request(method, path, None if body is None else json.dumps(body), headers)
+        with contextlib.suppress(BrokenPipeError, ConnectionResetError):  # a node refuses a large body before its end, and says why
+            connection.request(method, path, None if body is None else json.dumps(body), headers)
         answer = connection.getresponse()
         return answer.status, answer.read(MAX_ANSWER)
 
@@ -327,12 +330,14 @@ def _tls(flags: Mapping[str, Any]) -> Tls | None:
 
 
 def _read_token(path: str) -> str:
+    from coterie.transport.text_files import ascii_text
+
     remedy = "give a file that `clusterctl token` has created"
     try:
-        token = Path(path).read_text("ascii").strip()
+        token = ascii_text(Path(path).read_bytes()).strip()
     except (OSError, ValueError) as error:
         raise CommandError(f"--token-file {path!r} cannot be read: {error}; {remedy}") from None
-    if not token or any(c.isspace() or not c.isprintable() for c in token):
+    if not token or not token.isascii() or any(c.isspace() or not c.isprintable() for c in token):
         raise CommandError(f"--token-file {path!r} does not contain a token; {remedy}")
     return token
 
@@ -340,6 +345,12 @@ def _read_token(path: str) -> str:
 def format_address(addr: Address) -> str:
     host, port = addr
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def _without_scheme(addr: str, tls: bool) -> str:
+    """Convert a URL to host:port, if its scheme agrees with the flags for TLS."""
+    scheme = "https://" if tls else "http://"
+    return addr.removeprefix(scheme).removesuffix("/") if addr.startswith(scheme) else addr
 
 
 def parse_address(addr: str) -> Address:
@@ -351,17 +362,17 @@ def parse_address(addr: str) -> Address:
     return host, int(port)
 
 
-def parse_duration(flag: str, text: str) -> float:
-    """Parse a duration above zero, and return it in seconds.
+def parse_duration(flag: str, text: str, zero: bool = False) -> float:
+    """Parse a duration above zero, or also of `zero`, and return it in seconds.
 
     Raises CommandError with the name of the flag.
     """
     from coterie.actors.runtime.durations import seconds
 
     try:
-        number = float(text) if text.replace(".", "", 1).isdigit() else seconds(text)
+        number = seconds(text)
     except ValueError as error:
         raise CommandError(f"{flag} {text!r}: {error}") from None
-    if number <= 0:
+    if number == 0 and not zero:
         raise CommandError(f"{flag} {text!r}: give a duration above zero")
     return number

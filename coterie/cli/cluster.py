@@ -13,7 +13,7 @@ from typing import Any, Final
 import click
 
 from coterie.cli.client import Address, StreamedAnswer, Target, exchange, format_address, parse_duration, parse_object, request, stream
-from coterie.cli.flags import ID, OUTPUT, combine, command, examples, flag, target_options
+from coterie.cli.flags import ID, OUTPUT, Size, combine, command, examples, flag, target_options
 from coterie.cli.output import (
     FAILED,
     OK,
@@ -426,11 +426,11 @@ def delete_topics(target: Target, topics: Sequence[str], output: str | None) -> 
 
 @topics.command(
     "retain",
-    epilog=examples("topics retain", "'*' --bytes 50000000", "'logs.*' --records 1000 --age 24h", "'logs.*' --reset"),
+    epilog=examples("topics retain", "'*' --bytes 50MB", "'logs.*' --records 1000 --age 24h", "'logs.*' --reset"),
 )
 @click.argument("pattern")
 @flag("records", "Number of records to keep in each topic.", variable=False, type=click.IntRange(min=1), metavar="N")
-@flag("bytes", "Number of bytes to keep in each topic.", variable=False, type=click.IntRange(min=1), metavar="N")
+@flag("bytes", "Bytes to keep in each topic, for example 512MB.", variable=False, type=Size(), metavar="SIZE")
 @flag("age", "Age at which records are removed. 0 means no limit.", variable=False, metavar="DURATION")
 @flag("reset", "Remove the rule for this pattern.", variable=False, is_flag=True)
 @target_options("15s")
@@ -443,7 +443,7 @@ def retain_topics(target: Target, pattern: str, age: str | None, reset: bool, ou
     """
     body = {"pattern": pattern, **{name: limit for name, limit in limits.items() if limit is not None}}
     if age is not None:
-        body["age"] = 0 if age == "0" else parse_duration("--age", age)
+        body["age"] = parse_duration("--age", age, zero=True)
     if reset is not (len(body) == 1):
         raise CommandError("give --records, --bytes or --age, or only --reset")
     _show_change("set-retention", pattern, _change(target, "set-retention", body), output)

@@ -17,6 +17,7 @@ from coterie.cli.flags import OUTPUT, command, flag, target_options
 from coterie.cli.output import REFUSED, CommandError, Document, as_table, print_answer, print_json, print_result, printable
 
 PAGE: Final = 1000  # maximum number of dead letters in a request
+MAX_INPUT: Final = 16 << 20  # bytes; the highest `max_payload` that a node can have
 SHOWN: Final = 1000  # characters of a record that `subscribe` shows to people
 
 OP: Final = click.argument("op")
@@ -174,16 +175,29 @@ def _post(target: Target, operation: str, body: Document, what: str, output: str
 
 def _payload(data: str | None) -> str:
     """Return the bytes that the argument DATA means, in base64."""
-    if data == "-":
-        raw = sys.stdin.buffer.read()
-    elif data is not None and data.startswith("@"):
-        try:
-            raw = Path(data[1:]).read_bytes()
-        except OSError as error:
-            raise CommandError(f"{data}: {error.strerror}; give @ and the path of a file that you can read") from None
-    else:
-        raw = (data or "").encode("utf-8", "surrogateescape")
+    raw = read_argument(data or "")
+    if len(raw) > MAX_INPUT:
+        limit = f"the limit is the nodes' max_payload: 1 MiB by default, and at most {MAX_INPUT >> 20} MiB"
+        raise CommandError(f"DATA has more than {MAX_INPUT} bytes, and {limit}; split it", REFUSED)
     return base64.b64encode(raw).decode()
+
+
+def read_argument(argument: str) -> bytes:
+    """Return the bytes of standard input (-), a file (@FILE), or the argument.
+
+    Stops reading just beyond `MAX_INPUT` bytes. Raises CommandError.
+    """
+    if argument == "-":
+        return sys.stdin.buffer.read(MAX_INPUT + 1)
+    if not argument.startswith("@"):
+        return argument.encode("utf-8", "surrogateescape")
+    from coterie.actors.runtime.arguments import path
+
+    try:
+        with Path(path(argument[1:])).open("rb") as file:
+            return file.read(MAX_INPUT + 1)
+    except OSError as error:
+        raise CommandError(f"{argument}: {error.strerror}; give @ and the path of a file that you can read") from None
 
 
 def _show_bytes(answer: Document, field: str, output: str | None) -> None:

@@ -20,7 +20,48 @@ from coterie.cli.output import REFUSED, CommandError
 F = TypeVar("F", bound=Callable[..., Any])
 
 LOCAL_TIMEOUT: Final = 10.0  # seconds for an answer of a node on this machine
-PATH: Final = click.Path(path_type=Path)
+
+
+class UserPath(click.Path):
+    """A path as in `Config`, since no shell expands the `~` of `--data=~/a`."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        from coterie.actors.runtime.arguments import path
+
+        return super().convert(path(value), param, ctx)
+
+
+class Size(click.ParamType):  # type: ignore[type-arg]  # generic only in newer versions of click
+    """Bytes above zero, such as `512MB`."""
+
+    name = "size"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        from coterie.actors.runtime.arguments import size
+
+        try:
+            number = size(value)
+        except ValueError as error:
+            self.fail(f"{value!r}: {error}.", param, ctx)
+        if number < 1:
+            self.fail(f"{value!r}: give a size above zero.", param, ctx)
+        return number
+
+
+class _Option(click.Option):
+    """An option whose variable may have spaces or quotes around its value."""
+
+    def resolve_envvar_value(self, ctx: click.Context) -> str | None:
+        value = super().resolve_envvar_value(ctx)
+        if value is None or self.type is click.STRING or isinstance(self.type, UserPath):  # their parsers decide
+            return value
+        from coterie.actors.runtime.arguments import trimmed
+
+        return trimmed(value).lower() or None
+
+
+PATH: Final = UserPath(path_type=Path)
+PATH_TEXT: Final = UserPath(readable=False)  # the command reports a file that it can't read
 
 
 def flag(name: str, text: str, *, variable: bool = True, **more: Any) -> Callable[[F], F]:
@@ -30,7 +71,9 @@ def flag(name: str, text: str, *, variable: bool = True, **more: Any) -> Callabl
         variable: Whether an environment variable can set the flag.
         more: Other arguments of `click.option`.
     """
-    return click.option(f"--{name}", help=text, envvar="COTERIE_" + name.upper().replace("-", "_") if variable else None, **more)
+    return click.option(
+        f"--{name}", cls=_Option, help=text, envvar="COTERIE_" + name.upper().replace("-", "_") if variable else None, **more
+    )
 
 
 def switch(name: str, text: str) -> Callable[[F], F]:
@@ -53,9 +96,9 @@ OUTPUT: Final = flag(
 )
 TLS: Final = combine(
     switch("tls-enable", "Use TLS."),
-    flag("tls-ca", "PEM file with the CA certificates that verify the other side.", metavar="FILE"),
-    flag("tls-cert", "PEM file with the certificate of this node or client, and its chain.", metavar="FILE"),
-    flag("tls-key", "PEM file with the private key of --tls-cert.", metavar="FILE"),
+    flag("tls-ca", "PEM file with the CA certificates that verify the other side.", type=PATH_TEXT, metavar="FILE"),
+    flag("tls-cert", "PEM file with the certificate of this node or client, and its chain.", type=PATH_TEXT, metavar="FILE"),
+    flag("tls-key", "PEM file with the private key of --tls-cert.", type=PATH_TEXT, metavar="FILE"),
     switch("tls-skip-verify", "Accept any server certificate. For experiments only."),
     flag("tls-server-name", "Name that a server's certificate must contain, instead of the address of the server.", metavar="NAME"),
 )
@@ -94,7 +137,12 @@ def target_options(timeout: str) -> Callable[[Callable[..., Any]], Callable[...,
         ),
         flag("mgmt-proto", "Protocol that --addr uses.", type=click.Choice(["http", "grpc"]), default="http", show_default=True),
         TLS,
-        flag("token-file", "File with a token. The command sends the token only over verified TLS, or to this machine.", metavar="FILE"),
+        flag(
+            "token-file",
+            "File with a token. The command sends the token only over verified TLS, or to this machine.",
+            type=PATH_TEXT,
+            metavar="FILE",
+        ),
     )
 
     def decorate(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -213,21 +261,20 @@ SETTINGS: Final = combine(
     flag("min-voters", "With --remove-dead-after: the minimum number of voters.", show_default="3", type=int, metavar="N"),
     flag("remove-dead-after", "Remove a server from the quorum after this time without contact.", show_default="never", metavar="DURATION"),
     flag("retain-records", "Number of records to keep in each topic.", show_default="100000", type=int, metavar="N"),
-    flag("retain-bytes", "Number of bytes to keep in each topic.", show_default="268435456", type=int, metavar="N"),
+    flag("retain-bytes", "Bytes to keep in each topic, for example 512MB.", show_default="268435456", metavar="SIZE"),
     flag("retain-age", "Age at which records are removed.", show_default="never", metavar="DURATION"),
     flag(
         "retain-topics",
-        "Other limits for some topics, for example 'logs.*: records=1000 age=24h; audit: bytes=5000000000'.",
+        "Other limits for some topics, for example 'logs.*: records=1000 age=24h; audit: bytes=5GB'.",
         metavar="RULES",
     ),
-    flag("retain-total-bytes", "Number of bytes to keep in all topics together. Default: no limit.", type=int, metavar="N"),
+    flag("retain-total-bytes", "Bytes to keep in all topics together. Default: no limit.", metavar="SIZE"),
     flag("data", "Directory for the state of the node. Default: the node keeps its state in memory.", metavar="DIRECTORY"),
     flag(
         "disk-reserve",
         "Bytes to keep free on the disk, but at most an eighth of the disk. The cluster refuses publishes if a quorum has less free space.",
         show_default="268435456",
-        type=int,
-        metavar="BYTES",
+        metavar="SIZE",
     ),
 )
 LOG: Final = combine(

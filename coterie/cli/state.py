@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import json
 import os
 import signal
 import stat
 import subprocess
-import sys
 import threading
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -18,6 +18,7 @@ import click
 
 from coterie.cli.client import Target, parse_duration
 from coterie.cli.cluster import follow, refusal
+from coterie.cli.data import MAX_INPUT, read_argument
 from coterie.cli.flags import LOCAL_TIMEOUT, OUTPUT, PATH, ask_node, command, examples, flag, target_options
 from coterie.cli.output import REFUSED, CommandError, Document, as_table, format_value, print_answer, print_json, print_result
 
@@ -26,6 +27,9 @@ NOT_FREE: Final = 124
 LOST: Final = 125
 NOT_RUN: Final = 126
 NOT_FOUND: Final = 127
+
+MAX_VALUE: Final = 1 << 20  # as in `actors.state.commands`, whose import would slow down every command
+MAX_AS_JSON: Final = 56 << 10  # bytes of a value that a node decodes as a part of the request
 
 MAP: Final = click.argument("map", metavar="MAP")
 KEY: Final = click.argument("key")
@@ -90,20 +94,41 @@ def put_key(
     ttl: str | None,
     output: str | None,
 ) -> None:
-    """Set a key to VALUE, which is JSON, or - for JSON on standard input."""
-    try:
-        parsed = json.loads(sys.stdin.read() if value == "-" else value)
-    except ValueError as error:
-        raise CommandError(f"{value!r:.80} is not JSON: {error}; write text as '\"text\"'") from None
+    """Set a key to VALUE, which is JSON, - for standard input, or @FILE.
+
+    The JSON may have 1 MiB without the spaces between its parts.
+    """
     body = {
         "map": map,
         "key": key,
-        "value": parsed,
+        **_value_field(value),
         "ifRevision": if_revision,
         "ttl": None if ttl is None else parse_duration("--ttl", ttl),
     }
     answer = _post(target, "map-put", body, f"put {key}")
     print_result(answer, f"{key}: revision {answer['revision']}", output)
+
+
+def _value_field(argument: str) -> Document:
+    """Return the field of POST /map-put that holds VALUE. Raises CommandError."""
+    from coterie.transport.text_files import exact_text
+
+    raw, source = read_argument(argument), "standard input" if argument == "-" else f"{argument!r:.80}"
+    too_large = f"a map takes up to {MAX_VALUE} bytes per key; split the value"
+    if len(raw) > MAX_INPUT:
+        raise CommandError(f"{source} has more than {MAX_INPUT} bytes, but {too_large}", REFUSED)
+    try:
+        parsed = json.loads(exact_text(raw))
+        compact = json.dumps(parsed, ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode()
+    except json.JSONDecodeError as error:
+        raise CommandError(f"{source} is not JSON: {error}; write text as '\"text\"'") from None
+    except (ValueError, RecursionError) as error:
+        raise CommandError(f"{source} is not JSON: {error}") from None
+    if len(compact) > MAX_VALUE:
+        raise CommandError(f"the value has {len(compact)} bytes, but {too_large}", REFUSED)
+    # Nodes refuse a large request with many parts, because decoding it would stall them. Those of version 0.1.0 know only `value`.
+    many_parts = len(json.dumps(parsed)) > MAX_AS_JSON and not (isinstance(parsed, str) and parsed.isprintable())
+    return {"data": base64.b64encode(compact).decode()} if many_parts else {"value": parsed}
 
 
 @map_commands.command("delete", epilog=examples("map delete", "flags checkout"))
@@ -215,7 +240,7 @@ def lock(name: str, command: Sequence[str], data: Path, wait: str | None, ttl: s
     from coterie.actors.service.reference import SharedRef
     from coterie.locks import Lock, Locks
 
-    seconds_to_wait = None if wait is None else 0.0 if wait == "0" else parse_duration("--wait", wait)
+    seconds_to_wait = None if wait is None else parse_duration("--wait", wait, zero=True)
     ttl_seconds = parse_duration("--ttl", ttl)
     try:
         node = ask_node(data, Status(local=True, timeout=LOCAL_TIMEOUT)).answered_by

@@ -24,9 +24,11 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from coterie.actors.runtime.arguments import items
 from coterie.cli.output import CommandError, as_table, print_json
 from coterie.transport.addresses import is_ip
 from coterie.transport.certificate_ids import is_dns_name, node_uri
+from coterie.transport.text_files import usual_pem
 from coterie.transport.tokens import line_of, new_token
 
 LOCAL: Final = ("localhost", "127.0.0.1", "::1")
@@ -56,15 +58,11 @@ def init(directory: str, nodes: str, hosts: str, days: int, output: str | None) 
 
     Raises CommandError.
     """
-    made = make_files(Path(directory), _list(nodes), _list(hosts), days)
+    made = make_files(Path(directory), items(nodes), items(hosts), days)
     if as_table(output):
         sys.stdout.write(_instructions(made))
     else:
         print_json(_document(made))
-
-
-def _list(text: str) -> list[str]:
-    return [part for part in (part.strip() for part in text.split(",")) if part]
 
 
 class Credentials(NamedTuple):
@@ -159,7 +157,8 @@ class _Issuer:
     @classmethod
     def read(cls, path: Path, key_path: Path) -> _Issuer:
         try:
-            certificate, key = x509.load_pem_x509_certificate(path.read_bytes()), load_pem_private_key(key_path.read_bytes(), None)
+            certificate = x509.load_pem_x509_certificate(usual_pem(path.read_bytes()))
+            key = load_pem_private_key(usual_pem(key_path.read_bytes()), None)
         except (ValueError, TypeError) as error:
             raise CommandError(f"{path} and {key_path} are not a certificate and its key in PEM: {error}; give another --dir") from None
         if key.public_key() != certificate.public_key():

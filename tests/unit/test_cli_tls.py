@@ -82,7 +82,7 @@ def test_incomplete_or_invalid_authority_is_refused(tmp_path: Path, clusterctl: 
         (("--nodes", "client-key"), "--nodes 'client-key'"),
         (("--nodes", "n1,n1-key"), "--nodes 'n1-key'"),
         (("--nodes", "n1", "--hosts", "a:80"), "--hosts 'a:80'"),
-        (("--nodes", "n1", "--hosts", "a b"), "--hosts 'a b'"),
+        (("--nodes", "n1", "--hosts", "a/b"), "--hosts 'a/b'"),
         (("--nodes", "n1,n2", "--hosts", "n2"), "--hosts 'n2' is the id of a node"),
         (("--nodes", "a.db.lan,b.db.lan", "--hosts", "*.db.lan"), "--hosts '*.db.lan' covers the node id 'a.db.lan'"),
         (("--nodes", "n1", "--days", "0"), "--days 0"),

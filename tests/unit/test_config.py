@@ -6,6 +6,7 @@ import math
 import re
 import threading
 from datetime import timedelta
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
@@ -41,6 +42,19 @@ from coterie.actors.runtime.durations import seconds
         ("100µs", 1e-4),
         ("100μs", 1e-4),
         ("1ns", 1e-9),
+        ("30", 30.0),
+        ('"0.5"\r', 0.5),
+        ("90 s", 90.0),
+        ("5S", 5.0),
+        ("5min", 300.0),
+        ("1d", 86400.0),
+        ("2 weeks", 1209600.0),
+        ("1h 30m", 5400.0),
+        ("1 hour and 30 minutes", 5400.0),
+        ("PT5M", 300.0),
+        ("P1DT1H", 90000.0),
+        (str(timedelta(days=2, seconds=61)), 172861.0),
+        (Decimal("1.5"), 1.5),
     ],
 )
 def test_duration_is_read_in_every_notation(given_as: object, expected: float) -> None:
@@ -49,7 +63,30 @@ def test_duration_is_read_in_every_notation(given_as: object, expected: float) -
 
 @pytest.mark.parametrize(
     "bad",
-    ["", "soon", "5", "s", "5 s", "5s5", "-5s", "1e3s", "5S", "٥s5", "1,5s", -1, math.nan, math.inf, None, True, [], b"5s", timedelta(-1)],
+    [
+        "",
+        "soon",
+        "1:30",
+        "s",
+        "5M",
+        "1y",
+        "P1M",
+        "PT",
+        "5s5",
+        "-5s",
+        "1e3s",
+        10**400,
+        "٥s5",
+        "1,5s",
+        -1,
+        math.nan,
+        math.inf,
+        None,
+        True,
+        [],
+        b"5s",
+        timedelta(-1),
+    ],
 )
 def test_invalid_duration_is_refused(bad: object) -> None:
     with pytest.raises(ValueError, match="give"):
@@ -127,7 +164,7 @@ BAD: list[tuple[str, Any]] = [
     ("mem_bind", "::1:7946"),
     ("mem_adv", "a b:1"),
     ("mgmt_addr", 17946),
-    ("mgmt_proto", "HTTP"),
+    ("mgmt_proto", "https"),
     ("http_addr", "x"),
     ("grpc_addr", "x"),
     ("discovery_kind", "dns"),  # without names
@@ -136,14 +173,14 @@ BAD: list[tuple[str, Any]] = [
     ("seeds_csv", "127.0.0.1"),
     ("seeds_csv", "127.0.0.1:0"),
     ("seeds_csv", ":7946"),
-    ("seeds_csv", ["127.0.0.1:7946"]),
+    ("seeds_csv", 7946),
     ("dns_names_csv", "a.b"),
     ("dns_port", 0),
-    ("dns_port", "7946"),
+    ("dns_port", "gossip"),
     ("dns_port", True),
     ("dns_port", 65536),
     ("dns_names_csv", "nodes.example.com,a..b"),
-    ("dns_names_csv", "a b"),
+    ("dns_names_csv", "a/b"),
     ("dns_names_csv", "nodes.example.com:0"),
     ("dns_names_csv", 7),
     ("dns_servers_csv", "ns.example.com"),
@@ -159,8 +196,8 @@ BAD: list[tuple[str, Any]] = [
     ("file_path", 7),
     ("data_dir", None),
     ("data_dir", "a\x00b"),
-    ("bootstrap", 1),
-    ("leave_on_stop", "yes"),
+    ("bootstrap", 2),
+    ("leave_on_stop", "maybe"),
     ("tls_enable", True),
     ("tls_ca", "ca.pem"),
     ("tls_cert", "c.pem"),
@@ -177,16 +214,16 @@ BAD: list[tuple[str, Any]] = [
     ("repl_retry", math.nan),
     ("repl_buffer_dir", "/somewhere"),
     ("retain_records", 0),
-    ("retain_bytes", "1GB"),
-    ("retain_age", "7d"),
-    ("retain_topics", ["logs.*"]),
+    ("retain_bytes", "1G"),
+    ("retain_age", "1 month"),
+    ("retain_topics", 7),
     ("retain_topics", "logs.*"),
     ("retain_topics", "logs.*:"),
     ("retain_topics", ": records=1"),
     ("retain_topics", "logs.*: records=0"),
-    ("retain_topics", "logs.*: records=1000, age=1h"),
+    ("retain_topics", "logs.*: records=1,000"),
     ("retain_topics", "logs.*: age=soon"),
-    ("retain_topics", "logs.*: size=5"),
+    ("retain_topics", "logs.*: count=5"),
     ("retain_total_bytes", -1),
     ("request_timeout", 0),
     ("max_payload", 0),
@@ -295,7 +332,7 @@ def test_config_is_frozen_keyword_only_and_refuses_unknown_fields() -> None:
         Config(nodeid="n1")  # type: ignore[call-arg]
 
 
-@pytest.mark.parametrize("value", [0, 2, 4, 100, "5", True])
+@pytest.mark.parametrize("value", [0, 2, 4, 100, "4", True])
 def test_number_of_voters_must_be_odd(value):
     with pytest.raises(ConfigError, match=r"^max_voters="):
         Config(node_id="n1", max_voters=value)

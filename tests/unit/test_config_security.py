@@ -62,7 +62,7 @@ def test_invalid_cluster_name_is_refused(name: Any) -> None:
         ({"tls_enable": True}, r"^tls_enable=True: needs tls_cert and tls_key, as PEM files"),
         ({"tls_enable": True, "tls_cert": "c"}, r"^tls_enable=True: needs tls_key, as PEM files"),
         ({"tls_enable": True, "tls_key": "k"}, r"^tls_enable=True: needs tls_cert, as PEM files"),
-        ({"tls_enable": 1}, r"^tls_enable=1: must be True or False"),
+        ({"tls_enable": 2}, r"^tls_enable=2: must be True or False"),
         ({"tls_enable": True, "tls_cert": "c", "tls_key": "k", "tls_server_name": "a b"}, r"^tls_server_name='a b': must be a DNS name"),
     ],
 )

@@ -484,7 +484,7 @@ def test_letters_are_listed_in_pages_latest_first_and_by_topic():
         assert len(letters_of(n1, topic="odd").letters) == 10 and letters_of(n1, topic="none").letters == ()
 
 
-@pytest.mark.parametrize("query", [{"limit": 0}, {"limit": 1001}, {"limit": "1"}, {"before": 0}, {"topic": ""}, {"topic": "x" * 256}])
+@pytest.mark.parametrize("query", [{"limit": 0}, {"limit": 1001}, {"limit": "all"}, {"before": 0}, {"topic": ""}, {"topic": "x" * 256}])
 def test_invalid_query_is_refused(query):
     with cluster("n1") as (n1, _), pytest.raises(InvalidRequest):
         letters_of(n1, **query)
@@ -509,7 +509,7 @@ def test_requeue_publishes_the_record_again_only_once():
         assert requeued(letter).headers == {"a": "b", PREFIX + "requeued": "1"}
         with pytest.raises(InvalidRequest, match="letter=2: this node has no such dead letter; the numbers in 'dead-letters' are: 1 to 1"):
             n2.replication.dead_letters.ask(Requeue(2), timeout=WAIT)
-        for number in (0, 2, "1"):
+        for number in (0, 2, "last"):
             with pytest.raises(InvalidRequest, match="letter="):
                 n2.replication.dead_letters.ask(Requeue(number), timeout=WAIT)
 

@@ -148,7 +148,7 @@ def test_an_invalid_expression_is_refused(expression: str, tz: str, text: str) -
         cron(expression, tz)
 
 
-@pytest.mark.parametrize("interval", ["1d", 0, 0.5, -1, None, "10ms"])
+@pytest.mark.parametrize("interval", ["1 month", 0, 0.5, -1, None, "10ms"])
 def test_an_invalid_interval_is_refused(interval: object) -> None:
     with pytest.raises(InvalidRequest, match="every="):
         every(interval)

@@ -1,0 +1,50 @@
+"""Decodes text files as editors and shells on any system save them."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Final
+
+_BOMS: Final = re.compile(rb"\xef\xbb\xbf|\xff\xfe|\xfe\xff")
+_INVISIBLE: Final = dict.fromkeys(map(ord, "\0\x1a\u200b\ufeff"))  # Ctrl-Z ends a file after `copy a+b` on Windows
+_PEM_BLOCK: Final = re.compile(r"-----BEGIN ([A-Z0-9 ]+)-----([A-Za-z0-9+/=\s]*)-----END \1-----")
+
+
+def exact_text(data: bytes) -> str:
+    """Decode UTF-8, UTF-16 or UTF-32, with or without a byte order mark.
+
+    Raises:
+        ValueError: The text has another encoding. Those can't be told apart, and a guess could change the user's data.
+    """
+    try:
+        return data.decode(json.detect_encoding(data)).lstrip("\ufeff").removesuffix("\x1a")
+    except UnicodeDecodeError as error:
+        line = data.count(b"\n", 0, error.start) + 1
+        raise ValueError(f"line {line} has the byte 0x{data[error.start]:02x}, which is not UTF-8; save the text as UTF-8") from None
+
+
+def ascii_text(data: bytes) -> str:
+    """Decode a file in which only comments have other characters than ASCII.
+
+    Any encoding will do, and so will a mix: PowerShell's `>>` appends UTF-16 to a file in UTF-8. Lines of the result end with "\\n".
+    """
+    try:
+        text = exact_text(data)
+    except ValueError:
+        text = _BOMS.sub(b"", data).decode(errors="replace")
+    return re.sub(r"\r\n?", "\n", text.translate(_INVISIBLE))
+
+
+def usual_pem(data: bytes) -> bytes:
+    """Return a file's PEM blocks, in the layout that every TLS library reads.
+
+    A file with a damaged or encrypted block is returned as it is, so that the library reports that.
+    """
+    text = ascii_text(data).replace("\\n", "\n")  # as in JSON and environment variables
+    text = re.sub(r"(?m)^[ \t]*#.*", "", text)
+    blocks = [(name, "".join(body.split())) for name, body in _PEM_BLOCK.findall(text)]
+    if len(blocks) != text.count("-----BEGIN "):
+        return data
+    lines = [line for name, body in blocks for line in (f"-----BEGIN {name}-----", *re.findall(r".{1,64}", body), f"-----END {name}-----")]
+    return "".join(f"{line}\n" for line in lines).encode()
