@@ -2,7 +2,8 @@
 
 Run it with `python -m tests.chaos [--rounds N] [--nodes 3,5] [--seed S]`.
 
-In each round, nodes under load are killed, paused, disconnected or get another disk. After the repair, every node must accept writes within ten seconds.
+Each host has two workers, which share a node in its own process. In each round, hosts under load are killed, paused, disconnected or get
+another disk, or a worker or a node alone is killed or paused. After the repair, every node must accept writes within ten seconds.
 After every ten rounds, all nodes must have the same records, without losses, and the clients' histories must be linearizable.
 A violation ends the run with exit code 1 and keeps all data.
 """

@@ -15,6 +15,7 @@ import attrs
 from tests.chaos.cluster import ChaosCluster, chaos_cluster
 from tests.chaos.faults import GROUPS, Fault, FaultSequence
 from tests.chaos.histories import check_lists, read_operations
+from tests.chaos.keys import check_keys
 from tests.chaos.registers import check_registers
 from tests.product.checks import check_same
 
@@ -44,6 +45,8 @@ class Figures:
     outcomes: Counter[str] = attrs.field(factory=Counter)
     commands: Counter[str] = attrs.field(factory=Counter)
     locks: Counter[str] = attrs.field(factory=Counter)
+    runs: Counter[str] = attrs.field(factory=Counter)
+    keys: Counter[str] = attrs.field(factory=Counter)
     snapshots: int = 0
 
     def lines(self) -> list[str]:
@@ -52,6 +55,8 @@ class Figures:
             f"  appends: {sum(self.outcomes.values())}: {dict(sorted(self.outcomes.items()))}",
             f"  registers: {dict(self.commands)}; snapshots installed: {self.snapshots}",
             f"  writes with a lock: {dict(self.locks)}",
+            f"  writes of a job: {dict(self.runs)}",
+            f"  new keys: {dict(self.keys)}",
             f"  from the repair until every node has accepted a write: {spread(self.healed)}",
             "  from the last step of a fault to the next acknowledged write, if a quorum was left:",
             *rows,
@@ -81,7 +86,7 @@ class Campaign:
             if number % CHECK_EVERY == 0 or number == rounds:
                 self.check()
                 if number < rounds:
-                    self.cluster.begin_clients(self.cluster.nodes)
+                    self.cluster.begin_clients(self.cluster.workers())
         return self.figures
 
     def round(self, name: str) -> None:
@@ -92,7 +97,7 @@ class Campaign:
         struck = self.cluster.perform(fault, order)
         repaired = self.cluster.repair(network_first)
         took = self.cluster.wait_progress()
-        self.cluster.resource.wait_holders(HOLDERS)
+        self.cluster.locks.wait_holders(HOLDERS)
         self.figures.healed.append(took)
         self.figures.faults[fault.name] += 1
         self.recent_faults.append((fault, struck, repaired))
@@ -106,20 +111,22 @@ class Campaign:
         cluster.wait_all_alive(60)
         cluster.wait_settled(60)
         for node in cluster.nodes:
-            counters = node.ask("raft")
-            broken = {name: counters[name] for name in FORBIDDEN if counters.get(name)}
+            broken = {name: count for name, count in node.status(local=True)["dropped"].items() if name.removeprefix("raft: ") in FORBIDDEN}
             assert not broken, f"{node.name}: {broken}"
-            log = (node.directory / f"{node.name}.stderr").read_text()
+            log = node.logs()
             assert "Traceback" not in log, f"{node.name}: {log[log.index('Traceback') :][:3000]}"
-        operations = read_operations(cluster.history_path(node) for node in cluster.nodes)
+        operations = read_operations(cluster.directory.glob("*.history"))
         history = check_same(cluster.nodes)
         self.figures.outcomes = check_lists(history, operations)
         self.figures.commands["commands applied"] = cluster.wait_same_registers(60)
         checked, undecided = check_registers(list(cluster.directory.glob("*.registers")), self.checked_at)
         self.figures.commands += Counter({"operations checked": checked, "of them undecided": undecided})
-        self.figures.locks = cluster.resource.check()
+        if not cluster.mixed:
+            cluster.runs.wait_holders(1)
+            self.figures.keys = check_keys(cluster.wait_same_maps(60), operations)
+        self.figures.locks, self.figures.runs = cluster.locks.check(), cluster.runs.check()
         self.checked_at = time.monotonic_ns()
-        self.figures.snapshots += cluster.snapshots_installed()
+        self.figures.snapshots = sum(len(node.snapshots()) for node in cluster.nodes)
         acknowledged = sorted((operation.began, operation.ended) for operation in operations if operation.outcome == "ok")
         for fault, struck, repaired in self.recent_faults:
             if fault.hits_leader and fault.quorum_left:
@@ -133,7 +140,7 @@ class Campaign:
 
 
 def run(
-    directory: Path, count: int, rounds: int, seed: int, tell: Tell, pause: float = 0.03, groups: Iterable[str] = tuple(GROUPS)
+    directory: Path, count: int, rounds: int, seed: int, tell: Tell, pause: float = 0.06, groups: Iterable[str] = tuple(GROUPS)
 ) -> Figures:
     """Run `rounds` rounds on `count` nodes. Raises AssertionError if a check fails."""
     # A short log, so that a node that was down for some seconds needs a snapshot.

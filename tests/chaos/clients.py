@@ -1,4 +1,4 @@
-"""Clients in a node's process, and the history that they write.
+"""Clients in a worker's process, and the history that they write.
 
 Each client has one open operation. It appends a line before the operation and one after it, each with one unbuffered write, so that a killed process
 leaves its open operations in the file. Times are from CLOCK_MONOTONIC, which all processes of a machine share.
@@ -14,6 +14,7 @@ import os
 import random
 import threading
 import time
+import traceback
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
@@ -81,6 +82,8 @@ class Client(threading.Thread):
         except pykka.ActorDeadError:  # the node is being stopped
             return "unknown", "stopped"
         except Exception as error:  # noqa: BLE001 - any other error is unexpected and is reported
+            if isinstance(error, AssertionError):
+                traceback.print_exc()  # the checks read the output, also that of a process that was killed since
             self.unexpected.append(f"{self.name}: {error!r}")
             return "unknown", repr(error)
 

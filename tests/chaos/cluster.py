@@ -1,12 +1,11 @@
-"""A cluster of real processes under faults.
+"""A cluster of hosts under faults.
 
-If possible, each is in its own network namespace.
+If possible, each host is in its own network namespace.
 """
 
 from __future__ import annotations
 
 import contextlib
-import os
 import shutil
 import signal
 import time
@@ -17,8 +16,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from coterie.actors.raft.settings import Settings
-from tests.chaos.faults import Copy, Cut, Fault, Freeze, Kill, Pause, ReplaceDisk, Restart, RestoreLinks, Resume, Step, Stop, Transfer
-from tests.chaos.locks import Resource
+from tests.chaos.faults import Copy, Cut, Fault, Freeze, Kill, Part, Pause, ReplaceDisk, Restart, RestoreLinks, Resume, Step, Stop, Transfer
+from tests.chaos.hosts import Host, Worker
+from tests.chaos.locks import JOB_SOCKET, LOCK_SOCKET, Resource
 from tests.chaos.network import Network
 from tests.deploy.networks import missing_requirement
 from tests.product.failover import first_write
@@ -38,14 +38,16 @@ class ChaosCluster(ProcessCluster):
 
     """
 
+    nodes: list[Host]
+
     def __init__(self, directory: Path, count: int, network: Network | None, pause: float, **config: Any) -> None:
         super().__init__(directory, count, **config)
+        self.nodes = [Host(node) for node in self.nodes]
         self.network, self.pause = network, pause
-        self.mixed = False  # whether some nodes run an earlier version, so that maps and locks don't work
-        self.resource = Resource(directory)
-        self.pool = ThreadPoolExecutor(count)
+        self.mixed = False  # whether some nodes run a version without maps, locks and jobs
+        self.locks, self.runs = Resource(directory / LOCK_SOCKET), Resource(directory / JOB_SOCKET)
+        self.pool = ThreadPoolExecutor(len(self.workers()))
         for node in self.nodes:
-            node.program = "tests.chaos.node"
             if network is not None:
                 address = network.addresses[node.name]
                 node.machine = network.at(node.name)
@@ -55,35 +57,35 @@ class ChaosCluster(ProcessCluster):
         for node in self.nodes:
             # Several seeds, so that a node that starts isolated from one finds another.
             node.config["seeds_csv"] = seed if count == 1 else ",".join(str(n.config["mem_bind"]) for n in self.nodes if n is not node)
-        self.paused: set[Node] = set()
-        self.down: set[Node] = set()
-        self.replaced: set[Node] = set()  # nodes whose disk was replaced since the last repair
+        self.paused: set[Host] = set()  # hosts with a paused process
+        self.down: set[Host] = set()  # hosts with a worker that has ended
+        self.replaced: set[Host] = set()  # nodes whose disk was replaced since the last repair
 
-    def history_path(self, node: Node) -> Path:
-        return self.directory / f"{node.name}.history"
+    def workers(self, hosts: list[Host] | None = None) -> list[Worker]:
+        return [worker for host in (self.nodes if hosts is None else hosts) for worker in host.workers]
 
     # -- clients ----------------------------------------------------------------------------------------------------------------------
 
-    def each(self, do: Callable[[Node], Any], nodes: list[Node]) -> list[Any]:
+    def each(self, do: Callable[[Any], Any], nodes: list[Host] | list[Worker]) -> list[Any]:
         return list(self.pool.map(do, nodes))
 
-    def begin_clients(self, nodes: list[Node]) -> None:
-        def begin(node: Node) -> None:
-            more = {"shared_state": False} if self.mixed and node.source == Node.source else {}  # earlier versions don't know the argument
-            node.ask("clients-begin", path=str(self.history_path(node)), pause=self.pause, **more)
+    def begin_clients(self, workers: list[Worker], **options: bool) -> None:
+        def begin(worker: Worker) -> None:
+            more = {"shared_state": False} if self.mixed and worker.source == Node.source else {}  # that version doesn't know the argument
+            worker.ask("clients-begin", path=str(worker.history_path), pause=self.pause, **more, **options)
 
-        self.each(begin, nodes)
+        self.each(begin, workers)
 
     def end_clients(self) -> None:
-        for wrong in self.each(lambda node: node.ask("clients-end", wait=90), self.nodes):
+        for wrong in self.each(lambda worker: worker.ask("clients-end", wait=90), self.workers()):
             assert not wrong, f"{len(wrong)} unexpected errors, among them: {wrong[:3]}"
 
-    def in_order(self, shuffled: list[Node]) -> list[Node]:
+    def in_order(self, shuffled: list[Host]) -> list[Host]:
         """Return the nodes with the leader first.
 
         Of several leaders, the one with the latest term.
         """
-        found: list[tuple[int, Node]] = []
+        found: list[tuple[int, Host]] = []
 
         def look() -> bool:
             found[:] = [(status["term"], node) for node, status in self.statuses(self.nodes) if status["role"] == "leader"]
@@ -93,14 +95,14 @@ class ChaosCluster(ProcessCluster):
         leader = max(found, key=lambda pair: pair[0])[1]
         return [leader, *(node for node in shuffled if node is not leader)]
 
-    def statuses(self, nodes: list[Node]) -> Iterator[tuple[Node, dict[str, Any]]]:
+    def statuses(self, nodes: list[Host]) -> Iterator[tuple[Host, dict[str, Any]]]:
         for node in nodes:
             with contextlib.suppress(CommandFailed, NodeFailed):
                 yield node, node.ask("status", local=True, wait=5)
 
     # -- faults -----------------------------------------------------------------------------------------------------------------------
 
-    def perform(self, fault: Fault, order: list[Node]) -> int:
+    def perform(self, fault: Fault, order: list[Host]) -> int:
         """Apply the fault, and return the time of its last step.
 
         The time is in nanoseconds of CLOCK_MONOTONIC.
@@ -112,19 +114,18 @@ class ChaosCluster(ProcessCluster):
                 struck = time.monotonic_ns()
         return struck
 
-    def _perform(self, step: Step, order: list[Node]) -> None:
+    def _perform(self, step: Step, order: list[Host]) -> None:
         nodes = [order[server] for server in getattr(step, "servers", ())]
         match step:
-            case Kill():
-                self._kill(nodes)
+            case Kill(_, part):
+                self._kill(nodes, part)
             case Stop():
                 for node in nodes:
                     node.stop(30)
                     self.down.add(node)
-            case Freeze():
+            case Freeze(_, part):
                 for node in nodes:
-                    node.signal(signal.SIGSTOP)
-                    self.paused.add(node)
+                    self._freeze(node, part)
             case Resume():
                 self._resume()
             case Restart():
@@ -146,36 +147,48 @@ class ChaosCluster(ProcessCluster):
             case Pause(seconds):
                 time.sleep(seconds)  # the duration of the fault
 
-    def _kill(self, nodes: list[Node]) -> None:
+    def _kill(self, nodes: list[Host], part: Part) -> None:
+        if part == "node":
+            self.each(Host.kill_node, nodes)
+            return
+        self.down.update(nodes)
+        if part != "host":
+            for node in nodes:
+                node.workers[part].kill()
+            return
         for node in nodes:
             node.signal(signal.SIGKILL)
         for node in nodes:
             node.kill()
-            self.down.add(node)
             self.paused.discard(node)
+
+    def _freeze(self, node: Host, part: Part) -> None:
+        self.paused.add(node)
+        if part == "node":
+            node.signal_node(signal.SIGSTOP)
+        else:
+            (node if part == "host" else node.workers[part]).signal(signal.SIGSTOP)
 
     def _resume(self) -> None:
         while self.paused:
             self.paused.pop().signal(signal.SIGCONT)
 
-    def _restart(self, nodes: list[Node]) -> None:
-        """Start these nodes and their clients.
+    def _restart(self, nodes: list[Host]) -> None:
+        """Start the workers of these hosts that have ended, and their clients.
 
         This does not wait until they have found the others.
         """
+        ended = [worker for worker in self.workers(nodes) if not worker.running]
         self.each(lambda node: node.start(STARTING), nodes)
-        self.begin_clients(nodes)
+        self.begin_clients(ended)
         self.down.difference_update(nodes)
 
-    def _copy_disk(self, node: Node) -> None:
-        """Copy the disk while the process is paused, so that the copy is consistent."""
+    def _copy_disk(self, node: Host) -> None:
+        """Copy the disk while the node is paused, so that the copy is consistent."""
         copy = self._copy_path(node)
         shutil.rmtree(copy, ignore_errors=True)
-        node.signal(signal.SIGSTOP)
-        assert node.process is not None
-        os.waitid(os.P_PID, node.process.pid, os.WSTOPPED)
-        shutil.copytree(node.config["data_dir"], copy, ignore=shutil.ignore_patterns("node.sock"))
-        node.signal(signal.SIGCONT)
+        with node.paused_node():
+            shutil.copytree(node.data, copy, ignore=shutil.ignore_patterns("node.sock"))
 
     def _positions_spread(self) -> bool:
         """Wait until each server has seen all others at positions beyond their present ones. Return False if the leader changes meanwhile.
@@ -200,14 +213,14 @@ class ChaosCluster(ProcessCluster):
         time.sleep(Settings().heartbeat_timeout)  # the leader adds the positions to the first request after this time
         return all_advance()
 
-    def _replace_disk(self, node: Node, by_copy: bool) -> None:
+    def _replace_disk(self, node: Host, by_copy: bool) -> None:
         assert not node.running
         self.replaced.add(node)
         shutil.rmtree(node.config["data_dir"])
         if by_copy:
             shutil.copytree(self._copy_path(node), node.config["data_dir"])
 
-    def _copy_path(self, node: Node) -> Path:
+    def _copy_path(self, node: Host) -> Path:
         return self.directory / f"{node.name}.copy"
 
     def repair(self, network_first: bool) -> int:
@@ -223,13 +236,13 @@ class ChaosCluster(ProcessCluster):
     # -- checks after the repair ------------------------------------------------------------------------------------------------------
 
     def wait_progress(self) -> float:
-        """Wait until every node accepts a write and nodes with a new disk vote again.
+        """Wait until every worker can write and nodes with a new disk vote again.
 
         Return the seconds until the last write.
         """
         for node in self.nodes:
-            assert node.running, f"{node.name} has ended by itself"
-        took = max(self.each(lambda node: first_write(node, PROGRESS), self.nodes))
+            assert node.running, f"a worker of {node.name} has ended by itself"
+        took = max(self.each(lambda worker: first_write(worker, PROGRESS), self.workers()))
         while self.replaced:
             node = self.replaced.pop()
             eventually(partial(node.ask, "votes"), f"{node.name} votes again", within=PROGRESS)
@@ -240,7 +253,8 @@ class ChaosCluster(ProcessCluster):
         found: list[Any] = []
 
         def same() -> bool:
-            found[:] = [node.ask("registers") for node in self.nodes]
+            # Only one worker of a host applies commands. The other one may have the state from an earlier turn.
+            found[:] = [max(worker.ask("registers") for worker in node.workers) for node in self.nodes]
             return all(one == found[0] for one in found)
 
         try:
@@ -249,14 +263,27 @@ class ChaosCluster(ProcessCluster):
             raise AssertionError(f"{error}: {found}") from None
         return int(found[0][0])
 
-    def snapshots_installed(self) -> int:
-        return sum(int(node.ask("raft").get("snapshots_installed", 0)) for node in self.nodes)
+    def wait_same_maps(self, deadline: float) -> dict[str, str]:
+        """Wait until the short-lived keys have expired, and all workers read and view the same maps. Return the map of `KeyClient`."""
+        found: list[Any] = []
+
+        def same() -> bool:
+            found[:] = [maps for both in self.each(lambda worker: worker.ask("maps"), self.workers()) for maps in both.values()]
+            return all(maps == found[0] for maps in found) and not any(key.startswith("short/") for key in found[0][0])
+
+        try:
+            eventually(same, "short-lived keys expire, and the maps of all workers are the same", within=deadline)
+        except AssertionError as error:
+            differences = [[sorted(a.items() ^ b.items())[:3] for a, b in zip(maps, found[0], strict=True)] for maps in found]
+            raise AssertionError(f"{error}: {differences}, {[key for key in found[0][0] if key.startswith('short/')][:3]}") from None
+        return dict(found[0][0])
 
     def close(self) -> None:
-        self.resource.close()
         self._resume()
         for node in self.nodes:
             node.kill()
+        self.locks.close()
+        self.runs.close()
         self.pool.shutdown()
 
 
@@ -269,5 +296,5 @@ def chaos_cluster(directory: Path, count: int, pause: float, **config: Any) -> I
         made = ChaosCluster(directory, count, network, pause, **config)
         stack.callback(made.close)
         made.start()
-        made.begin_clients(made.nodes)
+        made.begin_clients(made.workers())
         yield made

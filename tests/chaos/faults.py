@@ -13,22 +13,25 @@ import random
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from itertools import permutations
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 Servers = tuple[int, ...]
 Links = tuple[tuple[int, int], ...]  # from, to
+Part = Literal["host", "node", 0, 1]  # all processes of a server, its node alone, or one of its workers
 
 
 class Kill(NamedTuple):
-    """SIGKILL."""
+    """SIGKILL. If it hits the node alone, the workers start another one at once."""
 
     servers: Servers
+    part: Part = "host"
 
 
 class Freeze(NamedTuple):
     """SIGSTOP."""
 
     servers: Servers
+    part: Part = "host"
 
 
 class Resume(NamedTuple):
@@ -164,6 +167,48 @@ def transferred(rng: random.Random, count: int) -> Fault:
 def stopped(rng: random.Random, count: int) -> Fault:
     server = rng.choice((0, 0, 1))
     return Fault("leader stopped" if server == 0 else "follower stopped", (Stop((server,)), _long(rng, 0.5, 2.0)), server == 0, True)
+
+
+# -- single processes of a host ---------------------------------------------------------------------------------------------------
+
+
+def _role(server: int) -> str:
+    return "leader" if server == 0 else "follower"
+
+
+def worker_killed(rng: random.Random, count: int) -> Fault:
+    server = rng.choice((0, 1))
+    return Fault(f"{_role(server)}'s worker killed", (Kill((server,), rng.choice((0, 1))), _long(rng, 0.5, 2.0)), False, True)
+
+
+def worker_killed_on_each_host(rng: random.Random, count: int) -> Fault:
+    steps = (Kill((server,), rng.choice((0, 1))) for server in range(count))
+    return Fault("a worker killed on each host", (*steps, _long(rng, 0.5, 2.0)), False, True)
+
+
+def worker_paused(rng: random.Random, count: int) -> Fault:
+    server = rng.choice((0, 1))
+    return Fault(f"{_role(server)}'s worker paused", (Freeze((server,), rng.choice((0, 1))), _long(rng, 2.0, 5.0)), False, True)
+
+
+def node_killed(rng: random.Random, count: int, server: int) -> Fault:
+    return Fault(f"{_role(server)}'s node killed alone", (Kill((server,), "node"), _long(rng, 1.5, 3.0)), server == 0, True)
+
+
+def all_nodes_killed(rng: random.Random, count: int) -> Fault:
+    return Fault("all nodes killed alone", (Kill(tuple(range(count)), "node"), _long(rng, 1.5, 3.0)), True, False)
+
+
+def node_paused(rng: random.Random, count: int) -> Fault:
+    server = rng.choice((0, 1))
+    return Fault(f"{_role(server)}'s node paused alone", (Freeze((server,), "node"), _long(rng, 3.0, 5.0)), server == 0, True)
+
+
+def node_killed_while_worker_paused(rng: random.Random, count: int) -> Fault:
+    """The worker may hold a lock, and attaches late to the next node."""
+    server = rng.choice((0, 1))
+    steps = (Freeze((server,), rng.choice((0, 1))), Kill((server,), "node"), _long(rng, 3.0, 7.0))
+    return Fault("node killed while a worker is paused", steps, False, True)
 
 
 # -- the network ------------------------------------------------------------------------------------------------------------------
@@ -319,6 +364,16 @@ PROCESSES: tuple[Draw, ...] = (
     transferred,
     stopped,
 )
+WORKERS: tuple[Draw, ...] = (
+    worker_killed,
+    worker_killed_on_each_host,
+    worker_paused,
+    partial(node_killed, server=0),
+    partial(node_killed, server=1),
+    all_nodes_killed,
+    node_paused,
+    node_killed_while_worker_paused,
+)
 NETWORK: tuple[Draw, ...] = (
     leader_isolated,
     leader_isolated,
@@ -342,7 +397,7 @@ DISKS: tuple[Draw, ...] = (
     partial(quorum_forgets, by_copy=False),
     partial(quorum_forgets, by_copy=True),
 )
-GROUPS: Mapping[str, tuple[Draw, ...]] = {"processes": PROCESSES, "network": NETWORK, "disks": DISKS}
+GROUPS: Mapping[str, tuple[Draw, ...]] = {"processes": PROCESSES, "workers": WORKERS, "network": NETWORK, "disks": DISKS}
 
 
 class FaultSequence:

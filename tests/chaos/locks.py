@@ -1,10 +1,11 @@
-"""Holders of a lock that are killed, paused and cut off, and the resource that the lock protects.
+"""Holders of a lock and runs of a job that are killed, paused and cut off, and the resources that they write to.
 
-The resource belongs to the process of the test, which no fault hits. It accepts a write only if its token is not lower than the highest one so far.
+A resource belongs to the process of the test, which no fault hits. It accepts a write only if its token is not lower than the highest one so far.
 """
 
 from __future__ import annotations
 
+import contextlib
 import socket
 import socketserver
 import threading
@@ -13,20 +14,20 @@ from collections import Counter
 from pathlib import Path
 from typing import Any, Final
 
-from coterie import LockLost, LockTimeout
-from coterie.actors.state.leases import MARGIN
-from coterie.locks import Lock, Locks
+from coterie import LockLost, LockTimeout, Run, RunLost
 from tests.chaos.clients import Client, History
 from tests.waiting import eventually
 
-SOCKET: Final = "resource.sock"
+LOCK_SOCKET: Final = "lock.sock"
+JOB_SOCKET: Final = "job.sock"
 TTL: Final = 3.0  # seconds; shorter than most faults, so that leases end
+WARNING: Final = TTL / 20  # seconds; a holder learns of the loss at least so long before another one can write
 
 
 class Resource:
     """Checks the tokens of all writes."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, path: Path) -> None:
         self._lock = threading.Lock()
         self._highest = 0
         self._holders: dict[int, str] = {}
@@ -40,7 +41,7 @@ class Resource:
                     token, holder = line.decode().split()
                     self.wfile.write(b"accepted\n" if resource.write(int(token), holder) else b"refused\n")
 
-        self._server = socketserver.ThreadingUnixStreamServer(str(directory / SOCKET), Writes)
+        self._server = socketserver.ThreadingUnixStreamServer(str(path), Writes)
         self._server.daemon_threads = True
         threading.Thread(target=self._server.serve_forever, daemon=True).start()
 
@@ -53,15 +54,25 @@ class Resource:
             self._outcomes["accepted" if accepted else "refused"] += 1
             return accepted
 
-    def wait_holders(self, count: int) -> None:
-        """Wait until `count` more holders have written."""
-        wanted = len(self._holders) + count
-        eventually(lambda: len(self._holders) >= wanted, f"the lock is granted {count} more times")
+    def holders(self) -> list[str]:
+        """Return the holders so far. The name of each begins with that of its worker."""
+        with self._lock:
+            return list(self._holders.values())
+
+    def wait_holders(self, count: int, worker: str = "") -> None:
+        """Wait until `count` more holders have written, in any worker or in this one."""
+        before = len(self.holders())
+        eventually(
+            lambda: sum(holder.startswith(worker) for holder in self.holders()[before:]) >= count,
+            f"{count} more holders write to {self._server.server_address} from {worker or 'any worker'}",
+        )
 
     def check(self) -> Counter[str]:
-        """Return the outcomes of all writes. Raises AssertionError if two holders had the same token."""
+        """Return the outcomes of all writes. Raises AssertionError if two holders had the same token, or a run began twice."""
         with self._lock:
             assert not self._wrong, self._wrong
+            runs = Counter(holder.rpartition("@")[2] for holder in self._holders.values())
+            assert max(runs.values(), default=1) == 1, f"the same attempt for the same due time began twice: {runs.most_common(3)}"
             return self._outcomes + Counter({"holders": len(self._holders)})
 
     def close(self) -> None:
@@ -69,32 +80,56 @@ class Resource:
         self._server.server_close()
 
 
-class LockClient(Client):
-    """Takes the lock, and writes to the resource while `held.check()` raises nothing."""
-
-    kind = "l"
+class Holder(Client):
+    """Writes to a resource while `check()` raises nothing."""
 
     def __init__(self, cluster: Any, history: History, node: str, number: int, pause: float, path: Path) -> None:
         super().__init__(cluster, history, node, number, pause)
-        self.lock = Lock(Locks(lambda: cluster, node), "resource", 2.0, TTL)
         self.path = path
+
+    def write(self, held: Any, holder: str, times: int) -> None:
+        with socket.socket(socket.AF_UNIX) as sock:
+            sock.connect(str(self.path))
+            with sock.makefile("rb") as answers:
+                for _ in range(times):
+                    began = time.monotonic()
+                    held.check()
+                    sock.sendall(f"{held.token} {holder}\n".encode())
+                    if answers.readline() != b"accepted\n":
+                        # After a pause, another process may be the holder. Otherwise, `check` must have noticed the loss in time.
+                        took = time.monotonic() - began
+                        assert took > WARNING, (
+                            f"two holders: {holder} was refused {took:.3f} s after the check, with the token {held.token}"
+                        )
+                        held.check()
+                        raise AssertionError(f"two holders: {holder} was refused with the token {held.token}, and its check still passes")
+                    time.sleep(self.pause)
+
+
+class LockClient(Holder):
+    """Takes the lock again and again."""
+
+    kind = "l"
 
     def once(self, operation: str) -> None:
         self.attempt(lambda: self._work(operation))
 
     def _work(self, operation: str) -> None:
-        try:
-            with self.lock as held, socket.socket(socket.AF_UNIX) as sock:
-                sock.connect(str(self.path))
-                answers = sock.makefile("rb")
-                for _ in range(self.random.randint(1, 20)):
-                    began = time.monotonic()
-                    held.check()
-                    sock.sendall(f"{held.token} {operation}\n".encode())
-                    accepted = answers.readline() == b"accepted\n"
-                    took = time.monotonic() - began
-                    # After a pause, another process may have the lock. Otherwise, `check` must have noticed the loss in time.
-                    assert accepted or took > TTL * MARGIN / 2, f"refused {took:.3f} s after the check, with the token {held.token}"
-                    time.sleep(self.pause)
-        except (LockTimeout, LockLost):
-            pass
+        with contextlib.suppress(LockTimeout, LockLost), self.cluster.lock("resource", wait=2.0, ttl=TTL) as held:
+            self.write(held, operation, self.random.randint(1, 10))
+
+
+class JobClient(Holder):
+    """Registers a job. It needs no thread, and works until its process ends."""
+
+    kind = "j"
+
+    def register(self) -> None:
+        self.cluster.job(every="1s", name="tick", ttl=TTL)(self._run)
+
+    def _run(self, run: Run) -> None:
+        self.attempt(lambda: self._work(run))
+
+    def _work(self, run: Run) -> None:
+        with contextlib.suppress(RunLost):
+            self.write(run, f"{self.name}@{run.due.timestamp():.0f}.{run.attempt}", 5)

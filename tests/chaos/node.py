@@ -1,4 +1,7 @@
-"""The chaos test's node: `tests.product.worker` with clients."""
+"""The chaos test's worker: `tests.product.worker` with clients.
+
+The tests of upgrades run this package with an earlier version too, so the clients use only the public API.
+"""
 
 from __future__ import annotations
 
@@ -6,11 +9,11 @@ import time
 from pathlib import Path
 from typing import Any
 
-from coterie import Status
-from coterie.actors.raft.messages import GetRaftView
+from coterie import Cluster, Status
 from tests.chaos import registers
 from tests.chaos.clients import Client, Flood, History, Publisher, Retrier, left_open
-from tests.chaos.locks import SOCKET, LockClient
+from tests.chaos.keys import MAP, KeyClient
+from tests.chaos.locks import JOB_SOCKET, LOCK_SOCKET, JobClient, LockClient
 from tests.chaos.registers import MapClient, RegisterClient, Registers
 from tests.product.worker import Worker, main
 
@@ -18,29 +21,35 @@ from tests.product.worker import Worker, main
 class ChaosWorker(Worker):
     handler = Registers
     clients: tuple[Client, ...] = ()
+    service: Cluster | None = None  # for maps, locks and jobs; it shares the node, like another process
+    job: JobClient | None = None
 
-    def do_clients_begin(self, path: str, pause: float, shared_state: bool = True) -> Any:
-        """Start the clients: three that append, two that use registers, and with `shared_state` one with a map and one with a lock.
+    def do_clients_begin(self, path: str, pause: float, shared_state: bool = True, job: bool = True) -> Any:
+        """Start the clients: three that append and two that use registers. One of each kind retries.
 
-        One of those that append and of those with registers retries.
+        With `shared_state`, there are also two clients with maps, one with a lock, and with `job` a job.
 
         Returns the number of open appends of an earlier process that are continued.
-
         """
-        history, node = History(path), self.config.node_id
+        history, worker = History(path), Path(path).stem
         self.stream = Path(f"{path}.{time.monotonic_ns()}.registers").open("x")  # noqa: SIM115 - closed when these clients have ended
         commands = registers.History(stream=self.stream)
         left = left_open(path)
         self.clients = (
-            *(Publisher(self.cluster, history, node, number, pause) for number in range(2)),
-            Retrier(self.cluster, history, node, 0, pause, left),
-            *(RegisterClient(self.cluster, commands, node, number, pause, session=number == 1) for number in range(2)),
+            *(Publisher(self.cluster, history, worker, number, pause) for number in range(2)),
+            Retrier(self.cluster, history, worker, 0, pause, left),
+            *(RegisterClient(self.cluster, commands, worker, number, pause, session=number == 1) for number in range(2)),
         )
         if shared_state:
+            service = self.service = self.service or Cluster(self.config).start()
             self.clients += (
-                MapClient(self.cluster, commands, node, 0, pause),
-                LockClient(self.cluster, history, node, 0, pause, Path(path).with_name(SOCKET)),
+                MapClient(service, commands, worker, 0, pause),
+                KeyClient(service, history, worker, 0, 3 * pause),
+                LockClient(service, history, worker, 0, pause, Path(path).with_name(LOCK_SOCKET)),
             )
+            if job and self.job is None:
+                self.job = JobClient(service, history, worker, 0, pause, Path(path).with_name(JOB_SOCKET))
+                self.job.register()
         for client in self.clients:
             client.start()
         return len(left)
@@ -54,17 +63,20 @@ class ChaosWorker(Worker):
         if self.clients and not any(client.is_alive() for client in self.clients):
             self.stream.close()
         hang = [f"{client.name} has had no response for a minute" for client in self.clients if client.is_alive()]
-        return hang + [error for client in self.clients for error in client.unexpected]
+        return hang + [error for client in (*self.clients, self.job) if client for error in client.unexpected]
 
     def do_votes(self) -> Any:
         """Return whether this server votes.
 
         It does not while it may lack entries that it acknowledged.
         """
-        if not self.config.runs_in_thread:
-            return not any("does not vote" in warning for warning in self.cluster.ask(Status(local=True)).warnings)
-        components = self.cluster._actor_weakref()._components  # type: ignore[union-attr]
-        return not components.raft.ask(GetRaftView(), timeout=10).in_doubt
+        return not any("does not vote" in warning for warning in self.cluster.ask(Status(local=True)).warnings)
+
+    def do_maps(self) -> Any:
+        """Return each map as the cluster answers, and as this process's view has it."""
+        assert self.service is not None
+        maps = [self.service.map(name, str) for name in (MAP, "registers")]
+        return {source: [dict(one.items() if source == "read" else one.view.items()) for one in maps] for source in ("read", "view")}
 
     def do_registers(self) -> Any:
         return self.recorder.digest()
@@ -81,6 +93,11 @@ class ChaosWorker(Worker):
         self.floods.stopping.set()
         self.floods.join()
         return self.do_flood()
+
+    def serve(self) -> None:
+        super().serve()
+        if self.service is not None:
+            self.service.stop()
 
 
 if __name__ == "__main__":

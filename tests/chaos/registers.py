@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Any, Final
 
 from coterie import Apply, Read, RevisionConflict
-from coterie.maps import Map, Maps
 from tests.chaos.clients import TIMEOUT, Client
 from tests.histories.checker import check
 from tests.histories.history import READ, History, load
@@ -120,7 +119,7 @@ class MapClient(Client):
 
     def __init__(self, cluster: Any, history: History, node: str, number: int, pause: float) -> None:
         super().__init__(cluster, history, node, number, pause)
-        self.map: Map[str] = Maps(lambda: cluster, Map).get("registers", str)
+        self.map = cluster.map("registers", str)
         self.last: dict[str, tuple[str | None, int]] = {}  # {key: (value, revision)}
 
     def once(self, operation: str) -> None:

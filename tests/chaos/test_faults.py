@@ -27,6 +27,9 @@ def test_a_seed_always_gives_the_same_faults_and_they_cover_every_kind(count: in
     for wanted in (
         "leader killed",
         "all killed",
+        "a worker killed on each host",
+        "leader's node killed alone",
+        "node killed while a worker is paused",
         "leader paused",
         "leader isolated",
         "leader cannot send",

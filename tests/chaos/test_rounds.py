@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.chaos import campaign
+from tests.chaos.faults import WORKERS
 from tests.chaos.network import Network
 from tests.deploy.networks import missing_requirement
 from tests.waiting import eventually
@@ -47,7 +48,17 @@ def test_a_link_can_be_cut_in_one_direction_and_restored() -> None:
 @pytest.mark.timeout(600)
 def test_eight_rounds_of_faults_lose_no_acknowledged_record(tmp_path: Path) -> None:
     """A short `make chaos`. Without root, there are no network faults."""
-    figures = campaign.run(tmp_path, 3, 8, 20, print)
+    figures = campaign.run(tmp_path, 3, 8, 20, print, groups=["processes", "network", "disks"])
     print("\n".join(figures.lines()))
     assert figures.outcomes["ok"] > 500
+    assert figures.locks["holders"] > 20
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_each_fault_of_a_single_worker_or_node_loses_nothing(tmp_path: Path) -> None:
+    figures = campaign.run(tmp_path, 3, len(WORKERS), 20, print, groups=["workers"])
+    print("\n".join(figures.lines()))
+    assert figures.outcomes["ok"] > 500
+    assert figures.keys["ok"] > 50
     assert figures.locks["holders"] > 20

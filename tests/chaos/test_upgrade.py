@@ -1,13 +1,15 @@
-"""Upgrade three nodes from an earlier commit, one by one and under load."""
+"""Upgrade hosts from earlier versions, one by one and under load."""
 
 from __future__ import annotations
 
 import io
 import random
+import shutil
 import signal
 import subprocess
 import sys
 import tarfile
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -15,26 +17,29 @@ import pytest
 from tests.authority import Authority, Files
 from tests.chaos.campaign import Campaign
 from tests.chaos.cluster import ChaosCluster
+from tests.chaos.histories import read_operations
+from tests.chaos.hosts import Host
 from tests.product.failover import first_write
 from tests.product.nodes import CommandFailed, Node
 from tests.waiting import eventually
 
-EARLIER = "45ca5a3"  # the current version must read its data directories and messages
+FIRST = "45ca5a3"  # the earliest version that works with the current one. Its node runs in a thread
+RELEASED = "b4580e9"  # version 0.1.0, the first with maps, locks and jobs
+MISSED = 200  # entries; many more than the log keeps
 
 
-@pytest.fixture(scope="module")
-def earlier(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return a checkout of the earlier version.
+def checkout(commit: str, root: Path) -> Path:
+    """Write the files of an earlier version to `root`, and return it.
 
-    Its layout keeps Python from importing the installed package instead.
+    Their layout keeps Python from importing the installed package instead.
     """
-    root = tmp_path_factory.mktemp("earlier")
-    archive = subprocess.run(["git", "archive", EARLIER], cwd=Node.source, capture_output=True, check=False)
+    archive = subprocess.run(["git", "archive", commit], cwd=Node.source, capture_output=True, check=False)
     if archive.returncode:
-        pytest.skip(f"this takes a git clone that has commit {EARLIER}: {archive.stderr.decode().strip()}")
+        pytest.skip(f"this takes a git clone that has commit {commit}: {archive.stderr.decode().strip()}")
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
         files.extractall(root, filter="data")
     for part in ("actors", "proto", "transport"):
+        (root / "coterie" / part).unlink(missing_ok=True)
         (root / part).rename(root / "coterie" / part)
     where = "import coterie.actors.supervisor as module; print(module.__file__)"
     found = subprocess.run([sys.executable, "-c", where], cwd=root, capture_output=True, text=True, check=True).stdout
@@ -42,7 +47,25 @@ def earlier(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return root
 
 
-def make_leader(cluster: ChaosCluster, node: Node) -> None:
+@pytest.fixture(scope="module")
+def earlier(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return checkout(FIRST, tmp_path_factory.mktemp("earlier"))
+
+
+@pytest.fixture(scope="module")
+def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return a checkout of 0.1.0 with the current clients."""
+    root = checkout(RELEASED, tmp_path_factory.mktemp("released"))
+    shutil.copytree(Path(__file__).parent, root / "tests" / "chaos", dirs_exist_ok=True, ignore=shutil.ignore_patterns("__pycache__"))
+    return root
+
+
+def runs_from(host: Host, source: Path) -> bool:
+    """Return whether the node's process imports from this checkout."""
+    return repr(str(source)) in Path(f"/proc/{host.node_pid()}/cmdline").read_text()
+
+
+def make_leader(cluster: ChaosCluster, node: Host) -> None:
     """Transfer the leadership until `node` has it."""
 
     def leads() -> bool:
@@ -57,7 +80,7 @@ def make_leader(cluster: ChaosCluster, node: Node) -> None:
     eventually(leads, f"{node.name} leads", within=30)
 
 
-def form_quorum(cluster: ChaosCluster, leader: Node, follower: Node) -> None:
+def form_quorum(cluster: ChaosCluster, leader: Host, follower: Host) -> None:
     """Check that these two form a quorum.
 
     Writes succeed while the third process is paused.
@@ -73,11 +96,15 @@ def form_quorum(cluster: ChaosCluster, leader: Node, follower: Node) -> None:
         third.signal(signal.SIGCONT)
 
 
-def upgrade(cluster: ChaosCluster, node: Node) -> None:
+def upgrade(cluster: ChaosCluster, node: Host, source: Path = Node.source) -> None:
+    """Restart a host with this version, after the others have gone so far that it needs a snapshot."""
     node.stop(30)
-    node.source = Node.source
+    node.install(source)
+    other = cluster.others(node)[0]
+    behind = other.status(local=True)["commit_index"] + MISSED
+    eventually(lambda: other.status(local=True)["commit_index"] > behind, f"{MISSED} entries are committed without {node.name}")
     node.start()
-    cluster.begin_clients([node])
+    cluster.begin_clients(node.workers)
     cluster.wait_progress()
 
 
@@ -92,7 +119,7 @@ def test_a_rolling_upgrade_under_load_loses_no_acknowledged_record(tmp_path: Pat
     With TLS, the certificates name the node ids, as `clusterctl tls init` always did. Only the current version verifies them.
     """
 
-    cluster = ChaosCluster(tmp_path, 3, None, 0.01, trailing_entries=10)  # a short log, so that the versions also exchange snapshots
+    cluster = ChaosCluster(tmp_path, 3, None, 0.02, trailing_entries=10)  # a short log, so that the versions also exchange snapshots
     cluster.mixed = True
     first, second, third = cluster.nodes
     if secured:
@@ -101,9 +128,9 @@ def test_a_rolling_upgrade_under_load_loses_no_acknowledged_record(tmp_path: Pat
             node.config |= Files(tmp_path / f"{node.name}-tls", authority.pem, authority.issue(node.name)).config()
     try:
         for node in cluster.nodes:
-            node.source = earlier
+            node.install(earlier, workers=1)
         cluster.start()
-        cluster.begin_clients(cluster.nodes)
+        cluster.begin_clients(cluster.workers())
         campaign = Campaign(cluster, random.Random(0), print, ())
         make_leader(cluster, first)
         upgrade(cluster, second)
@@ -112,7 +139,7 @@ def test_a_rolling_upgrade_under_load_loses_no_acknowledged_record(tmp_path: Pat
         upgrade(cluster, third)
         form_quorum(cluster, first, third)
         campaign.check()
-        cluster.begin_clients(cluster.nodes)
+        cluster.begin_clients(cluster.workers())
         upgrade(cluster, first)
         form_quorum(cluster, first, second)
         campaign.check()
@@ -120,3 +147,83 @@ def test_a_rolling_upgrade_under_load_loses_no_acknowledged_record(tmp_path: Pat
         cluster.close()
     assert campaign.figures.outcomes["ok"] > 300
     assert campaign.figures.snapshots
+
+
+def use_shared_state(cluster: ChaosCluster) -> None:
+    """Wait until each host has had the lock, and the job has run."""
+    for node in cluster.nodes:
+        cluster.locks.wait_holders(1, node.name)
+    cluster.runs.wait_holders(1)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(400)
+def test_a_rolling_upgrade_keeps_maps_locks_and_jobs(tmp_path: Path, released: Path) -> None:
+    """Beside the records and commands above, all workers put keys with and without `ttl`, take a lock and run a job.
+
+    Each version leads while the other one follows, and the checks compare the maps of old and new nodes.
+    """
+    # A short log and frequent states, so that the versions exchange snapshots with the shared state.
+    cluster = ChaosCluster(tmp_path, 3, None, 0.04, trailing_entries=10, command_snapshot_every=100)
+    first, second, third = cluster.nodes
+    campaign = Campaign(cluster, random.Random(0), print, ())
+
+    def check_and_continue() -> None:
+        use_shared_state(cluster)
+        campaign.check()
+        cluster.begin_clients(cluster.workers())
+
+    try:
+        for node in cluster.nodes:
+            node.install(released)
+        cluster.start()
+        cluster.begin_clients(cluster.workers())
+        make_leader(cluster, first)
+        use_shared_state(cluster)
+        upgrade(cluster, second)
+        assert [runs_from(node, released) for node in cluster.nodes] == [True, False, True]
+        assert first.name in {sender for _, sender in second.snapshots()}, "a new node installs the snapshot of an old one"
+        form_quorum(cluster, first, second)
+        check_and_continue()
+        form_quorum(cluster, second, third)
+        upgrade(cluster, third, released)  # an ordinary restart
+        assert second.name in {sender for _, sender in third.snapshots()}, "an old node installs the snapshot of a new one"
+        upgrade(cluster, third)
+        check_and_continue()
+        make_leader(cluster, first)
+        upgrade(cluster, first)  # the last old node stops while it leads
+        use_shared_state(cluster)
+        campaign.check()
+    finally:
+        cluster.close()
+    print("\n".join(campaign.figures.lines()))
+    assert campaign.figures.outcomes["ok"] > 300
+    assert campaign.figures.keys["ok"] > 50
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("old_node", [True, False], ids=["new worker on an old node", "old worker on a new node"])
+def test_a_worker_shares_the_node_of_another_version(tmp_path: Path, released: Path, old_node: bool) -> None:
+    """A deploy replaces the workers of a host one by one, and any of them may have started the node."""
+    cluster = ChaosCluster(tmp_path, 1, None, 0.02)
+    (host,) = cluster.nodes
+    starter, guest = host.workers
+    (starter if old_node else guest).source = released
+    campaign = Campaign(cluster, random.Random(0), print, ())
+    try:
+        starter.start()
+        cluster.start()
+        node = host.node_pid()
+        assert runs_from(host, released) == old_node
+        cluster.begin_clients([starter], job=False)
+        cluster.begin_clients([guest])
+        for worker in (guest, starter, guest):
+            cluster.locks.wait_holders(2, worker.label)
+        cluster.runs.wait_holders(2, guest.label)
+        campaign.check()
+        assert host.node_pid() == node
+    finally:
+        cluster.close()
+    outcomes = Counter((operation.kind, operation.outcome) for operation in read_operations([guest.history_path]))
+    assert outcomes["append", "ok"] > 10 and outcomes["put", "ok"] > 3, outcomes

@@ -223,7 +223,7 @@ class Worker:
     def do_raft(self) -> Any:
         """Return the current counters of the Raft actor. A node in a process of its own shows only those above zero."""
         if not self.config.runs_in_thread:
-            return {name.removeprefix("raft "): count for name, count in self.cluster.ask(Status(local=True)).dropped.items()}
+            return {name.removeprefix("raft: "): count for name, count in self.cluster.ask(Status(local=True)).dropped.items()}
         components = self.cluster._actor_weakref()._components  # type: ignore[union-attr]
         return components.raft.ask(GetRaftView(), timeout=10).counters
 
