@@ -8,10 +8,10 @@ the leader may have dropped this node.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from fnmatch import fnmatchcase
+from collections.abc import Callable, Sequence
 from typing import Final
 
+from coterie.actors.buffer.patterns import PatternIndex
 from coterie.actors.replication.messages import AcksArrived, HandlerTrouble
 from coterie.proto.command import CHANNELS
 
@@ -25,8 +25,36 @@ ANNOUNCED_PER_SECOND: Final = 1000  # average number of topics per second in the
 SendAcks = Callable[[str, dict[str, int], bool, Sequence[HandlerTrouble] | None], bool]
 
 
-class AckSender:
-    """Collects the acknowledgements of this node, and sends them to the leader.
+class Acks:
+    """The acknowledgements of one handler.
+
+    Args:
+        sender: Sends them along with those of the node's other handlers. None: the leader doesn't wait for this handler.
+
+    Attributes:
+        acked: {topic: sequence number of the last acknowledged record}.
+    """
+
+    def __init__(self, sender: AckSender | None = None) -> None:
+        self.acked: dict[str, int] = {}
+        self.troubles_changed = False
+        self._sender = sender
+
+    def acknowledge(self, topic: str, seq: int) -> None:
+        if seq > self.acked.get(topic, 0):
+            self.acked[topic] = seq
+            if self._sender is not None:
+                self._sender.other_changed(topic)
+
+    def withdraw(self, topic: str, seq: int) -> None:
+        """Take back the acknowledgement of all records after `seq`."""
+        self.acked[topic] = seq
+        if self._sender is not None:
+            self._sender.announce()
+
+
+class AckSender(Acks):
+    """The main handler's acknowledgements. Sends those of all handlers to the leader.
 
     Args:
         acked: {topic: sequence number of the last acknowledged record}.
@@ -47,9 +75,9 @@ class AckSender:
         send: SendAcks,
         troubles: Callable[[bool], list[HandlerTrouble]],
     ) -> None:
+        super().__init__()
         self.acked = acked
-        self.others: list[tuple[str, Mapping[str, int]]] = []  # (pattern of topics, `acked`) of this node's other handlers
-        self.troubles_changed = False
+        self.others: PatternIndex[Acks] = PatternIndex()  # of this node's other handlers
         self._node, self._retry, self._batch = node, retry, batch
         self._to_subscriber, self._send, self._troubles = to_subscriber, send, troubles
         self._leader, self._term = "", 0
@@ -68,7 +96,6 @@ class AckSender:
             self._unsent += seq - before
 
     def withdraw(self, topic: str, seq: int) -> None:
-        """Take back the acknowledgement of all records after `seq`."""
         self.acked[topic], self._announce = seq, True
 
     def by_all(self, topic: str, seq: int) -> int:
@@ -77,20 +104,15 @@ class AckSender:
         Args:
             seq: The last record that the main handler has acknowledged.
         """
-        return (
-            seq
-            if topic in CHANNELS
-            else min([seq, *(acked.get(topic, 0) for pattern, acked in self.others if fnmatchcase(topic, pattern))])
-        )
+        return seq if topic in CHANNELS else min([seq, *(other.acked.get(topic, 0) for other in self.others.matching(topic))])
 
-    def others_changed(self, topics: Iterable[str], announce: bool) -> None:
-        """Note that another handler of this node has acknowledged records in `topics`.
+    def other_changed(self, topic: str) -> None:
+        """Note that another handler of this node has acknowledged records in `topic`."""
+        self._changed[topic] = self.acked.get(topic, 0)
 
-        Args:
-            announce: Whether that handler has taken acknowledgements back.
-        """
-        self._changed.update((topic, self.acked.get(topic, 0)) for topic in topics)
-        self._announce |= announce
+    def announce(self) -> None:
+        """Let the next `flush` send the numbers of all topics."""
+        self._announce = True
 
     def set_leader(self, leader: str, term: int) -> None:
         """Set the leader ("" if unknown). The next `flush` announces to a new leader."""

@@ -1,201 +1,262 @@
-"""Delivers records to the handlers of a node besides the main one.
+"""Delivers records to a handler besides the main one, and decides where a new one begins.
 
-Each handler has its own `Delivery` actor and its own positions. When that actor begins, the main `Delivery` tells it where the topics end,
-and then passes on all later messages about records. So both see the same records in the same order.
+A handler that begins `now` must get every record that is published after its registration. While the node catches up, older records still
+arrive. The handler skips one only if the node can show that it is older: see `OldRecords`.
 """
 
 from __future__ import annotations
 
-import contextlib
+import math
 import time
-from collections.abc import Callable, Collection, Mapping
-from typing import Any, Protocol
+from collections.abc import Mapping
+from typing import Any, Final, Protocol
 
 import attrs
 
-from coterie.actors.buffer.contract import BufferState, ReplicationBuffer
-from coterie.actors.buffer.messages import CursorsMoved, HandlerPresent
-from coterie.actors.delivery.actor import Delivery, DeliverySettings, Followed, FollowRecords, OldRecords, OthersAcknowledged
+from coterie.actors.buffer.contract import Gap
+from coterie.actors.buffer.messages import NewBatch
+from coterie.actors.delivery.ack_sender import Acks, AckSender
+from coterie.actors.delivery.consumer import Consumer, DeliveryContext
 from coterie.actors.delivery.topic_queue import TopicQueue
-from coterie.actors.errors import StorageError
-from coterie.actors.handler import ALL_TOPICS, OF_PROCESS, BeginRecords
-from coterie.actors.messages import DeadLettered, Publish, RegisterHandler
+from coterie.actors.handler import ALL_TOPICS, BeginRecords, SetHandler
+from coterie.actors.messages import RegisterHandler
 from coterie.actors.replication.metrics import ReplicationMetrics
-from coterie.actors.runtime import Crash, LightFuture, Ref
+from coterie.actors.runtime import LightFuture
+
+# Stored positions have the time of the registration under this key, in milliseconds since the epoch. No topic has this name, so 0.1.0
+# passes it on like any position.
+SINCE: Final = ""
+# Replaces that time once the node has found the cluster, so that a wrong clock can't cause skips later. Positions only ever grow.
+SETTLED: Final = 1 << 53
+ROUNDING: Final = 0.001  # seconds by which the time of a batch may be too early
 
 
 class HandlerCursors(Protocol):
-    """Stores the next record of each topic for each handler, by the handler's name."""
+    """Stores the next record of each topic for each handler, by the handler's name.
 
-    def keep(self, name: str, cursors: Mapping[str, int]) -> bool: ...
-
-    def of(self, name: str) -> dict[str, int] | None: ...
-
-
-class AdditionalDelivery(Delivery):
-    """Delivers to one additional handler.
-
-    Args:
-        handler: Its registration, with all fields set. With `each="node"`, the node stores its positions, and the leader waits for it as
-            for the main handler. With `each="process"`, neither happens, and this actor ends with the handler.
-        old: None if not known yet. It then arrives as a message, and a handler that begins `now` waits for it.
-        main: The main `Delivery`.
-        cursors: Stores the positions. Only used for `each="node"`.
-        metrics: The metrics of this handler alone.
+    The methods raise StorageError.
     """
 
-    def __init__(
-        self,
-        node: str,
-        buffer: ReplicationBuffer,
-        handler: RegisterHandler,
-        main: Ref[FollowRecords | OthersAcknowledged],
-        writer: Ref[CursorsMoved | HandlerPresent],
-        cursors: HandlerCursors,
-        emit: Callable[[Any], object],
-        publish: Callable[[Publish], LightFuture],
-        settings: DeliverySettings,
-        old: OldRecords | None,
-        metrics: ReplicationMetrics,
-        on_crash: Callable[[Crash], None] | None = None,
-    ) -> None:
-        name = handler.name or ""
-        self._old, self._skips_old = old, False
-        self._new = True  # whether the handler has no earlier position
-        self._registration, self._main, self._cursors = handler, main, cursors
-        self._counts = handler.each == "node"
-        self._begun = False  # whether the main `Delivery` has answered
-        self._first_cursors: dict[str, int] = {}  # where the handler begins
-        super().__init__(
-            node,
-            buffer,
-            BufferState({}, (0, 0), ()),
-            writer if handler.each == "node" else _Nowhere(),  # type: ignore[arg-type]
-            lambda acks: self._acknowledged(acks.acks, acks.announce, acks.troubles),
-            lambda leader, acks, announce, troubles: self._acknowledged(acks, announce, troubles),
-            lambda event: None if isinstance(event, DeadLettered) else emit(event),  # the main handler's actor reports these
-            publish,
-            settings,
-            _StoredPositions(name, cursors) if self._counts else None,
-            handler=name.partition(OF_PROCESS)[0],  # all processes share their dead letters
-            pattern=handler.topics or ALL_TOPICS,
-            metrics=metrics,
-            on_crash=on_crash,
-        )
-        # Sent by the caller's thread, so that the handler gets all records that are published after its registration.
-        self._main.send(FollowRecords(self.ref, self._pattern, self._acks.acked if self._counts else None))
+    def keep(self, name: str, cursors: Mapping[str, int], /) -> bool: ...
 
-    def on_stop(self) -> None:
-        super().on_stop()
-        for topic in {*self._acks.acked, *self._topics}:  # otherwise the lag of a process would outlive it
-            self._metrics.position(topic, None)
+    def everything(self) -> dict[str, dict[str, int]]: ...
 
-    def on_receive(self, message: Any) -> Any:
-        if isinstance(message, Followed):
-            return self._begin(message)
-        if isinstance(message, OldRecords):
-            self._old = message
-            if self._skips_old and self._resuming:
-                self._resuming, self._ready = False, dict.fromkeys(self._topics)
-                self._report_at = time.monotonic() if self._counts else None
-                if not self._counts:
-                    self._registration.ref.send(BeginRecords(self._first_cursors))
-            return None
-        return super().on_receive(message)
 
-    def _begin(self, message: Followed) -> None:
-        known = self._cursors.of(self._name) if self._counts else self._registration.seen
-        self._new = known is None
-        first = 1 if known is not None else None  # of topics that are new since the positions were stored
-        oldest = self._registration.start_at == "oldest"
-        cursors: dict[str, int] = {}
-        for topic, last in message.ends.items():
-            cursors[topic] = cursor = min((known or {}).get(topic) or first or (1 if oldest else last + 1), last + 1)
-            self._acks.acked[topic] = last
+@attrs.define(eq=False)
+class AddHandler:
+    """Deliver to an additional handler. Returns True once the node has its position.
+
+    Attributes:
+        handler: Its registration, with all fields set.
+        since: Records from this time on are new, although the node may have them already. None: the time is now.
+    """
+
+    handler: RegisterHandler
+    since: float | None = None
+
+
+@attrs.define(eq=False)
+class OldRecords:
+    """Marks the records that existed when this node first found the leader.
+
+    Some of them may be newer than a handler, because the node starts before it finds the leader. Their time decides that.
+
+    Attributes:
+        index: The last log entry.
+        seqs: {topic: last record}. A node outside the quorum uses this instead of `index`.
+        clock: No member's clock shows less than `time.monotonic() + clock`. Minus infinity if that is unknown, so that no record is old.
+    """
+
+    index: int
+    seqs: Mapping[str, int]
+    clock: float = -math.inf
+
+
+class AdditionalConsumer(Consumer):
+    """The consumer of an additional handler.
+
+    Args:
+        metrics: The metrics of this handler alone.
+
+    Attributes:
+        durable: With `each="node"`, the node stores the positions, and the leader waits for the handler as for the main one. With
+            `each="process"`, neither happens, and this consumer ends with the handler.
+    """
+
+    def __init__(self, context: DeliveryContext, handler: RegisterHandler, sender: AckSender, metrics: ReplicationMetrics) -> None:
+        self.durable, self._sender = handler.each == "node", sender
+        super().__init__(context, handler.name or "", Acks(sender if self.durable else None), metrics)
+        self.place = handler.name, handler.each  # a handler replaces the one with the same place
+        self._dormant: dict[str, int] = {}  # {topic: cursor} of topics that the handler had earlier
+        self._new = False  # whether the handler has no earlier position
+        self._since: float | None = None  # records from before this time are old, in seconds since the epoch. None: no record is
+        self._since_monotonic = 0.0  # the same moment; the wall clock may be set before the node finds the leader
+        self._old: OldRecords | None = None
+        self._present: Mapping[str, int] = {}  # {topic: last record} at a late registration; these records may be old, too
+        self._reached: set[str] = set()  # topics in which the handler has got past the old records
+
+    @property
+    def troubled(self) -> bool:
+        """Whether the handler fails or has ended."""
+        return bool(self._failing) or self.handler_died or self.letters.pending
+
+    def begin(self, message: AddHandler, known: Mapping[str, int] | None, ends: Mapping[str, int], old: OldRecords | None) -> None:
+        """Start to deliver.
+
+        Args:
+            known: The handler's stored positions. None if it is new.
+            ends: {topic: last record so far}.
+        """
+        self._new, self._old, now = known is None, old, time.time()
+        if known is not None:
+            cursors, self._dormant = dict(known), {name: cursor for name, cursor in known.items() if name not in ends}
+            self._since = known[SINCE] / 1000 if known.get(SINCE, SETTLED) < SETTLED else None
+        elif message.handler.start_at == "oldest":
+            cursors = {}
+        elif message.since is not None:
+            cursors, self._since, self._present = {}, min(message.since, now), ends
+        else:
+            cursors, self._since = {name: last + 1 for name, last in ends.items()}, now
+        positions = self._add_topics(ends, cursors)
+        if self._since is not None:
+            self._since_monotonic = time.monotonic() - max(0.0, now - self._since)
+            positions[SINCE] = int(self._since * 1000) if old is None else SETTLED
+        self._use(message.handler, positions)
+
+    def replace(self, handler: RegisterHandler, ends: Mapping[str, int]) -> None:
+        """Continue with another handler of the same name, which may have other topics."""
+        positions = {}
+        if handler.topics != self.pattern:
+            before = self.cursors() | {name: topic.cursor for name, topic in self.topics.items()}
+            for name in before.keys() - ends.keys():
+                self._dormant[name] = before[name]
+                self._drop(name)
+            positions = self._add_topics({name: last for name, last in ends.items() if name not in before}, self._dormant)
+        self._use(handler, positions)
+
+    def close(self) -> None:
+        """End a consumer that is not `durable`."""
+        self.closed, self.handler = True, None
+        for name in self._acks.acked.keys() | self.topics.keys():
+            self._drop(name)
+
+    def set_handler(self, ref: Any, died: bool = False) -> None:
+        if ref is None and not self.durable:
+            self.close()
+        else:
+            super().set_handler(ref, died)
+
+    def _use(self, handler: RegisterHandler, positions: dict[str, int]) -> None:
+        self.pattern, self.handler = handler.topics or ALL_TOPICS, handler.ref
+        self._note(positions)
+        if self.durable:
+            self._sender.others.set(self._acks, self.pattern)
+        self._store_cursors()  # before the buffer writer learns of the handler, since it would keep all records
+        self.set_handler(handler.ref)
+
+    def _add_topics(self, ends: Mapping[str, int], cursors: Mapping[str, int]) -> dict[str, int]:
+        """Begin these topics at `cursors`, or else at their start. Return the cursors."""
+        positions = {}
+        for name, last in ends.items():
+            positions[name] = cursor = min(cursors.get(name) or 1, last + 1)
+            self._acks.acked[name] = last  # `set_handler` takes back what the handler has not handled
             if cursor <= last:
-                self._topics[topic] = TopicQueue(topic, cursor, last)
-        self._first_cursors, self._skips_old = cursors, known is None and not oldest
-        self._begun, self._resuming = True, self._skips_old and self._old is None
-        if self._counts:
-            self._moved = cursors
-        elif not self._resuming:  # until then, the handler must count as new for the next node, which would not skip the old records
-            self._registration.ref.send(BeginRecords(cursors))
-        self._set_topology(message.topology)
-        self._set_handler(self._registration.ref)
+                self.topics[name] = TopicQueue(name, cursor, last)
+        return positions
+
+    def _drop(self, name: str) -> None:
+        if (topic := self.topics.pop(name, None)) is not None:
+            self._forget(topic)
+        self._acks.acked.pop(name, None)
+        self._failing.pop(name, None)
+        self._retries.pop(name, None)
+        self.letters.drop(name)
+        self._metrics.position(name, None)  # otherwise the lag of a process would outlive it
+
+    # -- positions ------------------------------------------------------------------------------------------------------------
+
+    def _note(self, positions: dict[str, int]) -> None:
+        """Store positions that the handler has reached without handling records."""
+        if self.durable:
+            self._moved.update(positions)
+        else:  # the process tells the next node where to continue
+            self.handler.send(BeginRecords(positions))
+
+    def _store_cursors(self) -> None:
+        if self.durable:
+            super()._store_cursors()
+        else:
+            self._moved = {}
+
+    def _keep_records(self, present: bool) -> None:
+        if self.durable:
+            super()._keep_records(present)
+
+    # -- old records ----------------------------------------------------------------------------------------------------------
+
+    def set_old(self, old: OldRecords) -> None:
+        """Continue in the topics that wait to learn which records are old."""
+        self._old = old
+        if self._since is not None and not self.closed:
+            self._note({SINCE: SETTLED})
+            self.resume({})
 
     def _deliver(self, topic: TopicQueue) -> None:
-        if self._skips_old and self._old is not None:
-            cursor = topic.cursor
-            self._skip_old(topic, self._old)
-            if topic.cursor > cursor and not self._counts:  # the process tells the next node where to continue
-                self._registration.ref.send(BeginRecords({topic.topic: topic.cursor}))
-            if not topic.batches:
-                return  # the buffer has not stored the next records yet, and they may be old, too
-        super()._deliver(topic)
+        if self._since is None or topic.topic in self._reached or self._skip_old(topic, self._since):
+            super()._deliver(topic)
 
-    def _skip_old(self, topic: TopicQueue, old: OldRecords) -> None:
-        last = min(old.seqs.get(topic.topic, 0), topic.last)
-        if topic.cursor <= last:
-            self._move(topic, last + 1)
-        while True:
-            if not topic.batches and topic.behind:
-                self._refill(topic)
-            front = topic.front(1)
-            if front is None or front[0].index > old.index:
-                return
-            self._move(topic, front[0].last_seq + 1)
+    def _skip_old(self, topic: TopicQueue, since: float) -> bool:
+        """Skip the old batches in memory. Return whether the next batch is new."""
+        old, cursor = self._old, topic.cursor
+        if old is not None:
+            since = min(since, self._since_monotonic + old.clock)  # the member that has set a batch's time may have a slow clock
+        while topic.batches and self._may_be_old(batch := topic.batches[0]):
+            if batch.time + ROUNDING >= since:
+                self._reached.add(topic.topic)  # times in a topic can decrease, and the handler must not see a hole
+                break
+            if old is None:
+                return False
+            self._move(topic, batch.last_seq + 1)  # removed records before this batch are old, too
+        if topic.cursor > cursor:
+            self._note({topic.topic: topic.cursor})
+            if not topic.batches:  # read on in the next turn, after the other handlers
+                self._ready[topic.topic] = self._context.due[self] = None
+        return bool(topic.batches)
+
+    def _may_be_old(self, batch: NewBatch) -> bool:
+        old, name = self._old, batch.topic
+        return old is None or batch.index <= old.index or batch.last_seq <= max(old.seqs.get(name, 0), self._present.get(name, 0))
+
+    def _removed(self, topic: TopicQueue, gaps: list[Gap]) -> None:
+        if self._since is None or not topic.batches:  # otherwise they may be old; if not, `_deliver` finds the hole
+            super()._removed(topic, gaps)
 
     def _skip_missing(self, topic: TopicQueue, first: int, last: int) -> None:
         super()._skip_missing(topic, first, last)
         if self._new and first == 1:  # it begins at the oldest record that the node still has, so it has missed nothing
-            self._counters["gaps"] -= 1
-        self._acks.troubles_changed = True
-
-    def _move(self, topic: TopicQueue, cursor: int) -> None:
-        self._acks.troubles_changed |= topic.error is not None  # otherwise the main `Delivery` would keep the warning about this record
-        super()._move(topic, cursor)
-
-    def _set_handler(self, ref: Any, died: bool = False) -> None:
-        if not self._begun:
-            self._registration = attrs.evolve(self._registration, ref=ref)  # for `_begin`
-        elif ref is None and not self._counts:
-            self.stop()
-        else:
-            super()._set_handler(ref, died)
-
-    def _acknowledged(self, topics: Collection[str], announce: bool, troubles: object) -> bool:
-        """Report progress and failures to the main `Delivery`.
-
-        The main `Delivery` acknowledges only the records that all handlers have handled.
-        """
-        view = self._view(()) if troubles is not None else None
-        if view is not None:
-            self._counters["gaps"] = 0  # the main `Delivery` adds them to its own
-        counted = tuple(topics) if self._counts else ()
-        return self._main.send(OthersAcknowledged(self.actor_urn, counted, announce and self._counts, view))
+            self._context.gaps -= 1
 
 
-class _Nowhere:
-    """Replaces the buffer writer, which keeps no records for a single process."""
+class AdditionalDelivery:
+    """Passes the node's messages for one additional handler to the `Delivery` actor."""
 
-    def send(self, message: object) -> bool:
-        return True
+    def __init__(self, main: Any, handler: RegisterHandler) -> None:
+        self._main, self._handler = main, handler
 
+    @classmethod
+    def start(cls, node: str, buffer: object, handler: RegisterHandler, main: Any, writer: object, cursors: HandlerCursors, *_: Any) -> Any:
+        main.actor.use_cursors(cursors)
+        if _[3] is not None:
+            main.send(_[3])
+        main.send(AddHandler(handler))
+        return cls(main, handler)
 
-class _StoredPositions:
-    """The `HandlerPositions` of one additional handler, in the data directory."""
+    def send(self, message: SetHandler | OldRecords) -> bool:
+        return bool(
+            self._main.send(message if isinstance(message, OldRecords) else AddHandler(attrs.evolve(self._handler, ref=message.ref)))
+        )
 
-    def __init__(self, name: str, cursors: HandlerCursors) -> None:
-        self._name, self._cursors = name, cursors
-        self._moved: dict[str, int] = {}
-        self._known = False  # whether the handler has an entry; without one, it would count as new after a restart
-
-    def report(self, moved: Mapping[str, int], everything: Callable[[], Mapping[str, int]]) -> None:
-        self._moved.update(moved)
-        if self._moved or not self._known:
-            with contextlib.suppress(StorageError):  # the disk may be full; the next report comes in a second
-                self._cursors.keep(self._name, self._moved)
-                self._moved, self._known = {}, True
-
-    def recall(self, ends: bool, done: Callable[[dict[str, int] | None], object]) -> None:
-        """Not needed: `AdditionalDelivery` begins with the stored positions."""
+    def stop(self, block: bool = True, timeout: float | None = None) -> LightFuture:
+        stopped = LightFuture()
+        stopped.set()
+        return stopped

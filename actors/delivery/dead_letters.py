@@ -147,6 +147,15 @@ class Letters:
         self._publish, self._when_done, self._written = publish, when_done, written
         self._pending: dict[str, _PendingLetter] = {}
 
+    @property
+    def pending(self) -> bool:
+        """Whether a letter is not committed yet."""
+        return bool(self._pending)
+
+    def drop(self, topic: str) -> None:
+        """Forget the letter of a topic that the handler no longer gets."""
+        self._pending.pop(topic, None)
+
     def holds(self, topic: str) -> bool:
         """Return whether delivery of `topic` must wait until a letter is committed."""
         return topic in self._pending

@@ -216,6 +216,10 @@ class NodeClient:
 
         return self._call(address, _NODE + "Positions", request, timeout, node.HandlerPositions, result, repeatable=True)
 
+    def clock(self, address: str, timeout: float) -> LightFuture:
+        """Ask another node for its wall clock. Returns seconds since the epoch."""
+        return self._call(address, _NODE + "Clock", node.ClockRequest(), timeout, node.ClockReply, lambda r: r.time, repeatable=True)
+
     def report_warnings(self, address: str, warnings: Sequence[str], failed: bool, timeout: float) -> LightFuture:
         """Replace this node's warnings in the status of another node. Returns True."""
         request = node.WarningReport(node_id=self._node_id, warnings=warnings, failed=failed)

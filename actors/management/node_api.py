@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import queue
 import threading
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple, NoReturn, Protocol, TypeVar
 
@@ -163,6 +164,7 @@ def node_service(service: ClusterService, ports: NodePorts, refusal: Refusal | N
         "ChangeTopics": Method("work", _unary(node.ChangeTopicsRequest, node.ChangeTopicsReply, api.change_topics), role=Role.ADMIN),
         "KeepPositions": Method("work", api.keep_positions, role=Role.NODE),
         "Positions": Method("work", api.positions, role=Role.NODE),
+        "Clock": Method("control", lambda body, call: node.ClockReply(time=time.time()).SerializeToString(), role=Role.NODE),
         "ReportWarnings": Method("control", api.report_warnings, role=Role.NODE),
         "Forward": Method("bidi", api.forward, between_nodes=True, role=Role.NODE),
         "Acks": Method("client_stream", api.acks, between_nodes=True, role=Role.NODE),

@@ -11,9 +11,9 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from coterie.actors.delivery.actor import OldRecords
 from coterie.actors.handler import AwaitCommands
 from coterie.actors.messages import NO_LEADER, ClusterStatus
+from coterie.actors.node.old_records import OldRecordsFinder
 from coterie.actors.node.start import Components
 from coterie.actors.quorum.topology import Observed
 from coterie.actors.replication.messages import CommandsUpTo
@@ -34,14 +34,20 @@ class CatchUp:
     def __init__(self, components: Components, observed: Observed, when_done: WhenDone, changed: Callable[[], None]) -> None:
         self._components, self._observed, self._when_done, self._changed = components, observed, when_done, changed
         self.done = False
-        self.next_time: float | None = None
+        self._check_at: float | None = None  # when a node outside the quorum next asks the leader
         self._goal = 0  # index of the last log entry that the node must apply
         self._began: int | None = None  # the applied index when the node learned its first goal
         self._last_seqs: dict[str, int] | None = None  # {topic: last sequence number that a node outside the quorum must have}
         self._records = (0, 0)  # (number of missing records now, number at first)
         self._asked_at = 0.0  # when the leader was last asked
-        self._knows_old = False  # whether the handlers know which records are old
+        found = components.replication.set_old_records
+        self._old = OldRecordsFinder(observed.me, components.client.clock, lambda: observed.topology, when_done, found)
         self._awaits_handler = False  # whether only the handler still has to apply commands
+
+    @property
+    def next_time(self) -> float | None:
+        """When to call `on_wake`."""
+        return min((when for when in (self._check_at, self._old.next_time) if when is not None), default=None)
 
     def reason(self) -> str:
         """Return why this node has not caught up, "" if it has. Any thread may call this."""
@@ -74,7 +80,7 @@ class CatchUp:
         if self.done or not topology.leader_id:
             return
         if goal:
-            self._set_old(goal, {})
+            self._old.begin(goal, {})
             if goal != self._goal:
                 self._goal, self._awaits_handler = goal, False
                 self._began = self._components.replication.applied[0] if self._began is None else self._began
@@ -84,10 +90,10 @@ class CatchUp:
         elif topology.in_quorum:
             return
         elif topology.foreign_leader:  # this leader only streams new records, so there is nothing to catch up with
-            self._set_old(0, {})
+            self._old.begin(0, {})
             self._finish()
-        elif self.next_time is None:
-            self.next_time = time.monotonic()
+        elif self._check_at is None:
+            self._check_at = time.monotonic()
 
     def _applied(self, goal: int, counted: dict[str, LightFuture]) -> None:
         if goal == self._goal and all(asked.error is None for asked in counted.values()):
@@ -104,44 +110,40 @@ class CatchUp:
         if goal == self._goal:
             self._finish()
 
-    def _set_old(self, index: int, seqs: dict[str, int]) -> None:
-        if not self._knows_old:
-            self._knows_old = True
-            self._components.replication.set_old_records(OldRecords(index, seqs))
-
     def _finish(self) -> None:
         if not self.done:
-            self.done, self.next_time = True, None
+            self.done, self._check_at = True, None
             self._changed()
 
     # -- a node outside the quorum --------------------------------------------------------------------------------------------
 
     def on_wake(self, now: float) -> None:
-        if self.next_time is None or now < self.next_time:
+        self._old.on_wake(now)
+        if self._check_at is None or now < self._check_at:
             return
         topology = self._observed.topology
         address = topology.grpc_addr.get(topology.leader_id, "")
         if self.done or self._goal or topology.in_quorum or not topology.leader_id:
-            self.next_time = None
+            self._check_at = None
         elif address:
-            self._asked_at, self.next_time = now, now + 2 * PATIENCE
+            self._asked_at, self._check_at = now, now + 2 * PATIENCE
             self._when_done(self._components.client.status(address, PATIENCE), self._leader_answered)
         else:
-            self.next_time = now + CHECK_EVERY
+            self._check_at = now + CHECK_EVERY
 
     def _leader_answered(self, asked: LightFuture) -> None:
-        if self.next_time is None:
+        if self._check_at is None:
             return
         now = time.monotonic()
         if asked.error is not None:
-            self.next_time = now + CHECK_EVERY
+            self._check_at = now + CHECK_EVERY
             return
         # Ask rarely: with 100,000 topics, each answer costs the leader a second.
-        self.next_time = now + max(CHECK_EVERY, 10 * (now - self._asked_at))
+        self._check_at = now + max(CHECK_EVERY, 10 * (now - self._asked_at))
         status: ClusterStatus = asked.get(timeout=0)
         retained = {topic.topic: topic.seq for topic in status.topics if topic.retained_from <= topic.seq}
         goal = retained if self._last_seqs is None else self._last_seqs
-        self._set_old(0, goal)
+        self._old.begin(0, goal)
         # Drop the other topics, because their records can no longer arrive.
         self._last_seqs = {topic: seq for topic, seq in goal.items() if topic in retained}
         ends = self._components.replication.hub.ends()

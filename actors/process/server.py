@@ -13,6 +13,7 @@ import os
 import socket
 import threading
 import time
+import uuid
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
@@ -31,6 +32,7 @@ from coterie.actors.event_bus import CurrentState
 from coterie.actors.handler import (
     NAMED,
     OF_PROCESS,
+    BeginRecords,
     CommandSupport,
     Deliver,
     HandleRead,
@@ -63,6 +65,7 @@ from coterie.actors.process.settings import start_problem
 from coterie.actors.process.telemetry import Losses, forward_spans
 from coterie.actors.replication.publish_run import PublishRun
 from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, gather, run_in_thread
+from coterie.actors.runtime.actor import StopEvent
 from coterie.actors.state.messages import ProcessEnded, ProcessStarted, StopWatch
 from coterie.actors.tracing import Traced
 
@@ -228,6 +231,38 @@ class RemoteHandler(Actor[Any]):
         return LATER
 
 
+class NamedHandlerRef(Ref[Deliver | BeginRecords]):
+    """A reference to a handler with a name in another process.
+
+    Such a handler gets only records, which the sender's thread passes to the connection. So it needs no actor and no thread in the node.
+    """
+
+    def __init__(self, process: ServiceProcess, number: int) -> None:
+        self.process, self.number = process, number
+        self.actor_class, self.actor_urn, self.actor_stopped = RemoteHandler, uuid.uuid4().urn, StopEvent()
+
+    @property
+    def actor(self) -> NamedHandlerRef:
+        return self
+
+    @property
+    def started_before_fork(self) -> bool:
+        return False
+
+    def send(self, message: Deliver | BeginRecords) -> bool:
+        self.ask_for(message, LightFuture())
+        return self.is_alive()
+
+    def ask_for(self, message: Deliver | BeginRecords, reply: LightFuture) -> None:
+        if self.actor_stopped.happened:
+            reply.fail(pykka.ActorDeadError("the handler has ended"))
+        else:
+            self.process.call(self.number, message, reply)
+
+    def stop(self, *, block: bool = True, timeout: float | None = None) -> Any:
+        self.actor_stopped.set()
+
+
 class ServiceServer(Actor[_Received | _Closed | Retire | Leaving | Event]):
     """Accepts the processes of the service, and chooses their handlers.
 
@@ -255,7 +290,8 @@ class ServiceServer(Actor[_Received | _Closed | Retire | Leaving | Event]):
         self._retire_at: float | None = None  # when to end, although processes use the node
         self._detaching: dict[ServiceProcess, float] = {}  # until when their handlers may finish
         self._offers: dict[str, dict[ServiceProcess, OfferHandler]] = {}  # by the handler's name; the first one of each is in use
-        self._handlers: dict[str, Ref[Any]] = {}  # the `RemoteHandler` in use, by name
+        self._handlers: dict[str, Ref[Any]] = {}  # the proxy in use, by name
+        self._registering: dict[str, LightFuture] = {}  # the registration of each proxy in use
         with storage_errors(self._directory):
             for left in self._directory.glob(f"{NAMED}*"):  # their process has ended before it could take them over
                 left.unlink(missing_ok=True)
@@ -339,7 +375,8 @@ class ServiceServer(Actor[_Received | _Closed | Retire | Leaving | Event]):
             offers.pop(process, None)
         else:
             offers[process] = request
-        registered = self._choose_handler(name)
+        self._choose_handler(name)
+        registered = self._registering.get(name)  # also that of another process, or this one's next publish could overtake it
         if registered is None:
             return True
         registered.pass_to(self.reply_to)
@@ -563,9 +600,14 @@ class ServiceServer(Actor[_Received | _Closed | Retire | Leaving | Event]):
         if in_use is not None and in_use.process is process and offer is not None and in_use.number == offer.number:
             return None
         self._handlers.pop(name, None)
+        self._registering.pop(name, None)
         if process is not None and offer is not None and offer.support is not None:
-            handler = self._handlers[name] = RemoteHandler.start(process, offer.number, offer.support, self._directory)
-            registered = self._node.ask(attrs.evolve(offer.handler, ref=handler, name=name), block=False)
+            handler = self._handlers[name] = (
+                NamedHandlerRef(process, offer.number)
+                if name
+                else RemoteHandler.start(process, offer.number, offer.support, self._directory)
+            )
+            registered = self._registering[name] = self._node.ask(attrs.evolve(offer.handler, ref=handler, name=name), block=False)
         if before is not None and registered is not None:
             registered.on_done(partial(before.stop, block=False))  # so that no record finds a dead handler
         elif before is not None:

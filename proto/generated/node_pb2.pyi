@@ -240,6 +240,16 @@ class WarningsTaken(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
+class ClockRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class ClockReply(_message.Message):
+    __slots__ = ("time",)
+    TIME_FIELD_NUMBER: _ClassVar[int]
+    time: float
+    def __init__(self, time: _Optional[float] = ...) -> None: ...
+
 class HandlerStateRequest(_message.Message):
     __slots__ = ("at_least", "topic")
     AT_LEAST_FIELD_NUMBER: _ClassVar[int]

@@ -7,7 +7,8 @@ from contextlib import contextmanager
 
 from coterie.actors.buffer.contract import DEFAULT, Kept, RetentionPolicy
 from coterie.actors.buffer.memory_buffer import MemoryBuffer
-from coterie.actors.delivery.actor import DeliverySettings, OldRecords
+from coterie.actors.delivery.additional import OldRecords
+from coterie.actors.delivery.settings import DeliverySettings
 from coterie.actors.errors import NotLeader
 from coterie.actors.handler import HandlerActor
 from coterie.actors.node.replication import PeerLinks, Replication, ReplicationSettings

@@ -10,7 +10,7 @@ import pytest
 
 from coterie.actors.buffer import lmdb_buffer
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
-from coterie.actors.delivery import ack_sender, actor
+from coterie.actors.delivery import ack_sender, consumer
 from coterie.actors.disk.lmdb_env import Identity
 from coterie.actors.messages import Publish
 from tests.unit.actors import actor_of
@@ -33,7 +33,7 @@ def fill(node, prefix, count):
 def test_idle_topic_costs_a_few_hundred_bytes_per_node(tmp_path, with_handler):
     buffers = {name: LmdbBuffer.open(tmp_path / name, Identity(name, "a" * 32)) for name in ("n1", "n2")}
     with (
-        mock.patch.object(actor, "MAX_IDLE_TOPICS", 16),
+        mock.patch.object(consumer, "MAX_IDLE_TOPICS", 16),
         mock.patch.object(lmdb_buffer, "MOST_RECENT", 16),
         cluster("n1", "n2", buffers=buffers) as (n1, n2, raft),
     ):

@@ -11,11 +11,11 @@ import pytest
 from coterie.actors.buffer.contract import BufferWrite, Gap, StoredBatch
 from coterie.actors.buffer.memory_buffer import MemoryBuffer
 from coterie.actors.buffer.messages import Stored
-from coterie.actors.delivery.actor import OldRecords
+from coterie.actors.delivery.additional import OldRecords
 from coterie.actors.errors import StorageError
 from coterie.actors.messages import Publish, RegisterHandler, ReplicationGap, Retention
 from coterie.actors.metrics.metrics import Metrics
-from coterie.actors.raft.messages import Committed
+from coterie.actors.raft.messages import Committed, Propose
 from coterie.actors.replication.following import READ_BYTES, FollowHub
 from coterie.actors.replication.messages import StreamedBatches, Topology
 from coterie.actors.runtime import Actor
@@ -32,6 +32,12 @@ WAIT = 10.0
 
 def publish(node, topic, *datas):
     return [f.get(timeout=WAIT).seq for f in [node.publisher.ask(Publish(topic, data), block=False) for data in datas]]
+
+
+def arrive(node, topic, written, *datas):
+    """Commit a batch that another member has published when its clock showed `written`."""
+    entry = encode_entry([encode_batch(topic, int(written * 1000), list(datas)).data])
+    node.raft.ask(Propose(entry), timeout=WAIT)
 
 
 def numbers(notes, topic="t"):
@@ -141,10 +147,10 @@ def test_a_new_function_skips_old_records_that_are_stored_while_it_looks_for_the
     with cluster("n1", buffers={"n1": SlowBuffer()}, memory=0) as (n1, _):
         new = Notes.start()
         before = n1.publisher.ask(Publish("other", b"x"), timeout=WAIT).index
-        n1.replication.set_old_records(OldRecords(before + 20, {}))
+        n1.replication.set_old_records(OldRecords(before + 20, {}, time.time() - time.monotonic()))
         n1.replication.add_handler(RegisterHandler(new, "new", "process", "now"))
         for number in range(20):
-            publish(n1, "t", b"%d" % number)
+            arrive(n1, "t", time.time() - 60, b"%d" % number)
         eventually(lambda: publish(n1, "t", b"new") and numbers(actor_of(new).seen))  # each write to the buffer causes another read
         assert numbers(actor_of(new).seen)[0] == 21
         new.stop()
@@ -287,7 +293,7 @@ def test_slow_handler_uses_limited_memory_and_misses_nothing():
         for entry in entries:
             n1.publisher.tell(Committed([entry]))
         eventually(lambda: n1.view().applied_index == 200)
-        assert delivery._held <= 2000
+        assert delivery._context.held <= 2000
         gate.set()
         eventually(lambda: len(notes) == 1000)
         assert numbers(notes) == list(range(1, 1001))

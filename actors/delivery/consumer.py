@@ -1,0 +1,478 @@
+"""Delivers the committed records of each topic to one handler, in order.
+
+Each topic has a cursor, and at most one `Deliver` of a topic is at the handler. Therefore a topic whose records fail does not delay the
+others. After `attempts` failures, a record becomes a dead letter. Without a handler the cursor stays, but the node acknowledges the records
+that it stores, so that it does not block publishers. All methods run as part of the `Delivery` actor.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Hashable, Mapping
+from functools import partial
+from itertools import islice
+from typing import Any, Final
+
+import attrs
+import pykka
+
+from coterie.actors.buffer.contract import Gap, ReplicationBuffer
+from coterie.actors.buffer.messages import CursorsMoved, HandlerPresent, NewBatch
+from coterie.actors.delivery.ack_sender import Acks
+from coterie.actors.delivery.dead_letters import Letters, read_letter
+from coterie.actors.delivery.settings import DeliverySettings
+from coterie.actors.delivery.topic_queue import TopicQueue
+from coterie.actors.errors import RejectRecord, describe
+from coterie.actors.handler import ALL_TOPICS, OF_PROCESS, Deliver, Delivered
+from coterie.actors.messages import Failing, Publish, ReplicationGap
+from coterie.actors.replication.messages import MOST_TROUBLES, HandlerTrouble
+from coterie.actors.replication.metrics import ReplicationMetrics
+from coterie.actors.runtime import Actor, LightFuture, Ref
+from coterie.proto.command import CHANNELS
+from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
+
+MAX_RECORDS: Final = 1024  # records in one `Deliver`
+FAR_BEHIND: Final = 32  # if this many records wait after a batch, one `Deliver` takes several batches
+MAX_IDLE_TOPICS: Final = 1024  # number of idle topics that stay in memory; the others are created again at the next publish
+
+
+@attrs.define(eq=False)
+class DeliveryContext:
+    """What the consumers of one `Delivery` actor share."""
+
+    actor: Actor[Any]
+    buffer: ReplicationBuffer
+    writer: Ref[CursorsMoved | HandlerPresent]
+    emit: Callable[[Any], object]
+    publish: Callable[[Publish], LightFuture]
+    settings: DeliverySettings
+    term: int = 0
+    held: int = 0  # bytes of records in the memory of all consumers
+    gaps: int = 0  # of all consumers
+    # The consumers that need a `flush`. The actor visits no others, so idle handlers cost nothing.
+    due: dict[Consumer, None] = attrs.field(factory=dict)
+
+
+class Consumer:
+    """The positions of one handler, and the records that wait for it.
+
+    Args:
+        name: Name of the handler. "" for the main one.
+
+    Attributes:
+        topics: Topics without an entry are idle: the handler has handled all acknowledged records.
+        paused: Whether delivery waits, because the handler's position is not known yet.
+        unreported: {topic: cursor}, for the cursors that have moved since the actor last stored them.
+        timer: When the actor calls `on_wake` next. Only the actor uses this.
+    """
+
+    def __init__(self, context: DeliveryContext, name: str, acks: Acks, metrics: ReplicationMetrics) -> None:
+        self._context, self._acks, self._metrics = context, acks, metrics
+        self._settings = settings = context.settings
+        self.node, self.log = context.actor.node, context.actor.log
+        self.name, self.pattern = name.partition(OF_PROCESS)[0], ALL_TOPICS  # all processes share their dead letters
+        self.topics: dict[str, TopicQueue] = {}
+        self.paused = self.closed = False
+        self.unreported: dict[str, int] = {}
+        self.timer: float | None = None
+        self.counters = Counter(delivery_errors=0, redelivered=0, dead_letters=0, dead_letters_skipped=0)
+        self.letters = Letters(
+            self.node,
+            self.name,
+            settings.attempts,
+            settings.dead_letter_topic,
+            settings.retry,
+            context.publish,
+            self._when_done,
+            self._letter_written,
+        )
+        self._repeats = Repeats(FAILURES_EVERY)
+        self._held = 0  # bytes of records in memory
+        self._ready: dict[str, None] = {}  # topics that may have records for the handler
+        self._unread: OrderedDict[str, None] = OrderedDict()  # topics that wait for a read of the buffer, which needs room in memory
+        self._retries: dict[str, float] = {}  # {topic: when the handler gets the failed record again}
+        self._failing: dict[str, TopicQueue] = {}  # topics in which the handler has not succeeded since its last failure
+        self._moved: dict[str, int] = {}  # {topic: cursor}, not sent to the buffer writer yet
+        self._unknown: list[tuple[int, int]] = []  # ranges (first, last) of log entries whose records are lost, not reported yet
+        self.handler: Any = None
+        self.handler_died = False  # a dead handler needs a warning, unlike a node that never had one
+        self._handler_since = 0.0  # when the handler was registered, in monotonic seconds
+        self._give_up_at: float | None = None  # when the new handler gets the batches that the replaced one has not finished
+
+    def flush(self) -> None:
+        if self._unknown and self.handler is not None:
+            self._report_unknown()
+        if (self._ready or self._unread) and not self.paused:
+            self._deliver_ready()
+        if self._moved:
+            self._store_cursors()
+
+    def next_time(self) -> float | None:
+        """Return when to call `on_wake`."""
+        times = (*self._retries.values(), self.letters.next_time(), self._give_up_at)
+        return min((when for when in times if when is not None), default=None)
+
+    def on_wake(self, now: float) -> None:
+        for name in [name for name, when in self._retries.items() if when <= now]:
+            del self._retries[name]
+            self._ready[name] = None
+        if self._give_up_at is not None and self._give_up_at <= now:
+            self._give_up_at = None
+            for topic in self.topics.values():
+                if topic.outstanding is not None and topic.started < self._handler_since:
+                    topic.outstanding = None
+                    topic.attempt += 1
+                    self._ready[topic.topic] = None
+        self.letters.resend(now)
+        self._context.due[self] = None
+
+    def finish(self, until: float) -> None:
+        """Wait up to the monotonic time `until` for the handler to finish its records."""
+        for topic in self.topics.values():
+            if topic.outstanding is not None:
+                with contextlib.suppress(Exception):  # the handler raised an error, died, or does not return, so its progress is unknown
+                    topic.outstanding.get(timeout=max(0.0, until - time.monotonic()))
+                    self._advance(topic, Delivered.of(topic.outstanding).count)
+        if self._moved:
+            self._store_cursors()
+
+    def _when_done(self, future: LightFuture, then: Callable[[LightFuture], object], at_once: bool = False) -> None:
+        self._context.actor.when_done(future, partial(self._continue, then), at_once=at_once)
+
+    def _continue(self, then: Callable[[LightFuture], object], future: LightFuture) -> None:
+        if not self.closed:
+            self._context.due[self] = None
+            then(future)
+
+    # -- new records ----------------------------------------------------------------------------------------------------------
+
+    def _topic(self, name: str) -> TopicQueue:
+        topic = self.topics.get(name)
+        if topic is None:
+            acked = self._acks.acked.get(name, 0)
+            topic = self.topics[name] = TopicQueue(name, acked + 1, acked)
+            self._show_position(name, acked)
+        return topic
+
+    def arrived(self, batch: NewBatch) -> bool:
+        """Take a committed batch. Return False if the batch is already known."""
+        topic = self._topic(batch.topic)
+        before = topic.held
+        if not topic.arrived(batch, self.handler is not None and self._has_room()):
+            return False
+        self._count_memory(topic.held - before)
+        self._ready[batch.topic] = self._context.due[self] = None
+        if self.handler is None:
+            self._acks.acknowledge(batch.topic, batch.last_seq)
+        return True
+
+    def restored(self, name: str, next_seq: int) -> None:
+        """Continue in a topic after the node has installed a snapshot.
+
+        The snapshot's records are in the buffer. Missing records are reported as a gap.
+        """
+        topic = self._topic(name)
+        topic.last = max(topic.last, next_seq - 1)
+        self._ready[name] = self._context.due[self] = None
+        if self.handler is None:
+            self._acks.acknowledge(name, topic.last)
+
+    def lacks_entries(self, entries: tuple[int, int]) -> None:
+        """Note the (first, last) log entries whose records this node will never have."""
+        self._unknown.append(entries)
+        self._context.due[self] = None
+
+    def _report_unknown(self) -> None:
+        """Report log entries whose records are lost.
+
+        Their topics are unknown, so no cursor moves.
+        """
+        unknown, self._unknown = self._unknown, []
+        for first, last in unknown:
+            self._context.gaps += 1
+            self._context.emit(ReplicationGap(time=time.time(), term=self._context.term, first_index=first, last_index=last))
+
+    def stored(self, name: str, first: int) -> None:
+        """Continue after the buffer has changed a topic, which now begins at `first`."""
+        topic = self.topics.get(name)
+        if topic is None or self.handler is None or topic.cursor > topic.last:
+            return
+        self._ready[name] = self._context.due[self] = None
+        if topic.cursor < first:
+            # The record at the cursor was deleted: drop the topic's records from memory, so that the gap is reported.
+            self._forget(topic)
+            self._retries.pop(name, None)
+
+    # -- memory ---------------------------------------------------------------------------------------------------------------
+
+    def _has_room(self) -> bool:
+        """Return whether more records may wait in memory.
+
+        A handler without any always has room, so that handlers that hang don't delay the others.
+        """
+        limit = self._settings.memory
+        return self._held < limit and (not self._held or self._context.held < 2 * limit)
+
+    def _count_memory(self, size: int) -> None:
+        self._held += size
+        self._context.held += size
+
+    def _forget(self, topic: TopicQueue) -> None:
+        self._count_memory(-topic.held)
+        topic.forget()
+
+    def _make_room(self) -> bool:
+        """Return whether there is room for a read of the buffer.
+
+        Topics with a failing record give up their memory first, because they may never get further.
+        """
+        if self._held and not self._has_room():
+            for topic in self._failing.values():
+                if topic.outstanding is None:
+                    self._forget(topic)
+        return not self._held or self._has_room()
+
+    def _refill(self, topic: TopicQueue) -> None:
+        """Read the next batches from the buffer.
+
+        If the buffer has not stored them yet, the buffer writer sends `Stored` later.
+        """
+        before, gaps = topic.held, list[Gap]()
+        topic.refill(self._context.buffer, gaps.append)
+        self._count_memory(topic.held - before)
+        self._removed(topic, gaps)
+
+    def _removed(self, topic: TopicQueue, gaps: list[Gap]) -> None:
+        """Skip the records that a read has found removed."""
+        for gap in gaps:  # several, until the writer knows of the handler and stops removing records
+            self._skip_missing(topic, topic.cursor, gap.first_retained - 1)
+
+    # -- the handler ----------------------------------------------------------------------------------------------------------
+
+    def set_handler(self, ref: Any, died: bool = False) -> None:
+        """Deliver to `ref` from now on. None: keep the records for the next handler."""
+        self._context.due[self] = None
+        self.handler, self.handler_died, self._handler_since = ref, died, time.monotonic()
+        self.letters.withdraw()
+        self._keep_records(ref is not None)
+        for topic in self.topics.values():
+            if ref is None:
+                self._forget(topic)
+                self._acks.acknowledge(topic.topic, topic.last)
+            elif self._acks.acked.get(topic.topic, 0) >= topic.cursor:
+                # These records were stored and acknowledged without a handler, but not delivered yet.
+                self._acks.withdraw(topic.topic, topic.cursor - 1)
+                topic.since = 0.0
+            topic.failures = topic.errors = 0
+            if not self.letters.holds(topic.topic):
+                topic.error = None
+            self._ready[topic.topic] = None
+        for name, seq in (self._acks.acked | {name: topic.cursor - 1 for name, topic in self.topics.items()}).items():
+            if name not in CHANNELS:
+                self._show_position(name, seq)
+        self._retries.clear()
+        self._failing.clear()
+        self._acks.troubles_changed = True
+        if ref is not None and any(topic.outstanding is not None for topic in self.topics.values()):
+            self._give_up_at = self._handler_since + self._settings.retry
+
+    def _keep_records(self, present: bool) -> None:
+        self._context.writer.send(HandlerPresent(present, self.name, self.pattern))
+
+    def _deliver_ready(self) -> None:
+        ready, self._ready = self._ready, {}
+        if self.handler is None:
+            self._unread.clear()
+            return
+        for name in ready:
+            topic = self._deliverable(name)
+            if topic is not None and not topic.batches and topic.behind:
+                self._unread[name] = None
+            elif topic is not None:
+                self._deliver(topic)
+                if topic.idle and len(self.topics) > MAX_IDLE_TOPICS:
+                    del self.topics[name]
+        while self._unread and self._make_room():  # without room, the handler's next answer continues here
+            if not self._context.actor.may_block:
+                self._context.due[self] = None
+                self._context.actor.finish_later()
+                return
+            topic = self._deliverable(self._unread.popitem(last=False)[0])
+            if topic is not None:
+                if not topic.batches and topic.behind:
+                    self._refill(topic)
+                self._deliver(topic)
+
+    def _deliverable(self, name: str) -> TopicQueue | None:
+        """Return a topic, unless it waits for the handler, a retry or a dead letter."""
+        topic = self.topics.get(name)
+        return None if topic is None or topic.outstanding is not None or name in self._retries or self.letters.holds(name) else topic
+
+    def _deliver(self, topic: TopicQueue) -> None:
+        hole = topic.hole()
+        if hole is not None:
+            self._skip_missing(topic, *hole)
+        front = topic.front(MAX_RECORDS)
+        if front is None:
+            return
+        batch, records = front
+        if topic.attempt > 1:
+            self.counters["redelivered"] += 1
+            self._metrics.redelivered(topic.topic, 1)
+        letters = None
+        if topic.topic == self.letters.topic:
+            letters = [read_letter(seq, batch.time, record) for seq, record in enumerate(records, topic.cursor)]
+        message = Deliver(topic.topic, topic.cursor, records, batch.index, batch.time, topic.attempt, self.node, batch.trace, letters)
+        # A round trip to a busy process takes several milliseconds, so send several batches when far behind.
+        # With few records, prefer exact positions, so that a crash repeats fewer records.
+        if topic.last - batch.last_seq >= FAR_BEHIND and letters is None and topic.attempt == 1:
+            message.later = topic.after_front(MAX_RECORDS)
+        topic.started = time.monotonic()
+        if not topic.errors and topic.since:
+            topic.since = topic.started
+        topic.outstanding = future = self.handler.ask(message, block=False)
+        self._when_done(future, partial(self._done, topic.topic), at_once=True)
+
+    def _done(self, name: str, future: LightFuture) -> None:
+        topic = self.topics.get(name)
+        if topic is None or topic.outstanding is not future:
+            return  # the handler was replaced, and the new handler gets the batch
+        topic.outstanding = None
+        self._ready[name] = None
+        if isinstance(future.error, pykka.ActorDeadError):
+            if self.handler is not None and self.handler.actor_stopped.is_set():
+                # Only info: this also happens at each normal stop, and the status has a warning.
+                self.log.info("the handler actor has stopped; records wait for a new one")
+                self.set_handler(None, died=True)
+            return
+        result = Delivered.of(future)
+        self._metrics.delivery_seconds(time.monotonic() - topic.started, result.count)
+        if result.count:
+            self._advance(topic, result.count)
+            topic.errors, topic.since = 0, time.monotonic()
+            self._acks.troubles_changed |= self._failing.pop(name, None) is not None
+        if result.error is not None:
+            self._failed(topic, result.error, by_handler=future.error is None and future.get() is result)
+
+    def _failed(self, topic: TopicQueue, error: BaseException, by_handler: bool) -> None:
+        """Retry the record later, or write a dead letter.
+
+        Args:
+            by_handler: Whether the handler itself raised the error. Only these failures count towards a dead letter.
+        """
+        self.counters["delivery_errors"] += 1
+        topic.attempt += 1
+        topic.errors += 1
+        topic.failures += by_handler
+        if topic.error is None:
+            topic.failing_since = time.monotonic()
+        topic.error, topic.raised = error, type(error).__name__
+        self._failing[topic.topic] = topic
+        self._acks.troubles_changed = True
+        name, seq, limit, text = topic.topic, topic.cursor, self.letters.limit, describe(error)
+        rejected = by_handler and isinstance(error, RejectRecord)
+        if not rejected:
+            self._log_seldom(
+                name, self.log.warning, f"handler failed on {name!r} seq {seq}, retrying every {self._settings.retry:g} s: {text}", error
+            )
+        if not rejected and (not by_handler or not limit or topic.failures < limit):
+            self._retries[name] = time.monotonic() + self._settings.retry
+        elif name == self.letters.topic:
+            self.counters["dead_letters_skipped"] += 1
+            self._log_seldom(("skipped", name), self.log.error, f"skipped {name!r} seq {seq} after {topic.failures} failures: {text}")
+            self._advance(topic, 1)
+        elif not self.letters.write(topic, error):
+            self._retries[name] = time.monotonic() + self._settings.retry
+
+    def _letter_written(self, name: str, letter: int) -> None:
+        topic = self._topic(name)
+        self.counters["dead_letters"] += 1
+        self._metrics.dead_letter(name)
+        text = describe(topic.error) if topic.error is not None else ""
+        self._log_seldom(("letter", name), self.log.error, f"{name!r} seq {topic.cursor} became dead letter {letter}: {text}")
+        self._advance(topic, 1)
+        self._ready[name] = None
+
+    def _log_seldom(self, key: Hashable, log: Callable[..., None], text: str, error: BaseException | None = None) -> None:
+        """Log a failure, unless one with the same key was logged recently.
+
+        The first log line contains the traceback of `error`.
+        """
+        held = self._repeats.held_back(key)
+        if held is not None:
+            log("%s%s", text, not_logged(held), exc_info=None if held else error)
+
+    # -- cursors --------------------------------------------------------------------------------------------------------------
+
+    def _advance(self, topic: TopicQueue, count: int) -> None:
+        """Move the cursor past `count` handled, skipped or dead-lettered records."""
+        self._move(topic, topic.cursor + count)
+        self._metrics.delivered(topic.topic, count)
+
+    def _move(self, topic: TopicQueue, cursor: int) -> None:
+        before = topic.held
+        topic.advance(cursor - topic.cursor)
+        self._count_memory(topic.held - before)
+        topic.attempt, topic.failures, topic.error = 1, 0, None
+        self._moved[topic.topic] = cursor
+        self._acks.acknowledge(topic.topic, cursor - 1)
+        self._show_position(topic.topic, cursor - 1)
+
+    def _skip_missing(self, topic: TopicQueue, first: int, last: int) -> None:
+        self._context.gaps += 1
+        where = {"topic": topic.topic, "first_missing": first, "last_missing": last}
+        self.log.warning("records %d to %d of %r were removed before this node delivered them", first, last, topic.topic, extra=where)
+        self._move(topic, last + 1)
+        self._context.emit(
+            ReplicationGap(time=time.time(), term=self._context.term, topic=topic.topic, first_missing=first, last_missing=last)
+        )
+
+    def _show_position(self, topic: str, seq: int) -> None:
+        """Update the position in the metrics.
+
+        A node that never had a handler has no position, but a node whose handler died has one.
+        """
+        self._metrics.position(topic, seq if self.handler is not None or self.handler_died else None)
+
+    def _store_cursors(self) -> None:
+        moved, self._moved = self._moved, {}
+        self._context.writer.send(CursorsMoved(moved, self.name))
+        self.unreported |= moved
+
+    def resume(self, cursors: Mapping[str, int]) -> int:
+        """End the pause, and skip ahead to `cursors`. Return the number of these topics."""
+        ahead = {name: cursor for name, cursor in cursors.items() if name not in CHANNELS and cursor > 1}
+        for name, cursor in ahead.items():
+            topic = self._topic(name)
+            self._move(topic, max(cursor, topic.cursor))
+        self.paused, self._ready = False, dict.fromkeys(self.topics)
+        self._context.due[self] = None
+        return len(ahead)
+
+    def cursors(self) -> dict[str, int]:
+        """Return {topic: next seq} for the topics in which the handler has progressed."""
+        idle = {name: acked + 1 for name, acked in self._acks.acked.items() if name not in self.topics and name not in CHANNELS}
+        return idle | {name: topic.cursor for name, topic in self.topics.items() if topic.cursor > 1}
+
+    # -- reports --------------------------------------------------------------------------------------------------------------
+
+    def troubles(self, announce: bool) -> list[HandlerTrouble]:
+        """Return the topics in which the handler fails.
+
+        An announcement also includes the topics in which the handler doesn't return. The current leader notices such topics itself, but a
+        new leader doesn't know them yet.
+        """
+        late = time.monotonic() - self._settings.limits.slow_member_timeout
+        found = [topic for topic in self.topics.values() if topic.outstanding is not None and topic.since < late] if announce else []
+        topics = {topic.topic: topic for topic in islice((*self._failing.values(), *found), MOST_TROUBLES)}.values()
+        return [HandlerTrouble(topic.topic, topic.errors, topic.raised, topic.since < late) for topic in topics]
+
+    def failing(self) -> tuple[Failing, ...]:
+        """Return the failing records, each of which blocks its topic."""
+        return self.letters.failing(self.topics.values())
+
+    def abandoned(self) -> bool:
+        """Return whether records wait for a handler that has ended."""
+        return self.handler_died and any(topic.cursor <= topic.last for topic in self.topics.values())
