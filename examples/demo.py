@@ -28,6 +28,7 @@ from typing import Any
 
 from rich.console import Console
 
+from coterie.cli.output import OK, status_code
 from coterie.cli.tables import show, status_view
 
 TIMEOUT = 60.0  # seconds; starting three processes can take long on a busy machine
@@ -185,7 +186,7 @@ def run(nodes: list[Node]) -> None:
     took = wait_until(lambda: "without-n1-3 via n3" in dead.received, "the handler of n1 gets the missing records")
     missed = [text for text in dead.received if text == "still here" or text.startswith("without-n1")]
     console.print(f"    {took:.2f} s after n1 was ready, its handler had them: {', '.join(missed)}")
-    wait_until(lambda: not nodes[2].status().get("Warnings") and len(nodes[2].status()["Members"]) == 3, "no warnings are left")
+    wait_until(lambda: status_code(nodes[2].status()) == OK and len(nodes[2].status()["Members"]) == 3, "the cluster is healthy again")
     publish_and_check(nodes, nodes, "together")
     show(status_view(nodes[2].status()))
 

@@ -114,7 +114,9 @@ def status_code(document: Document) -> int:
     alive = [m for m in voters if m.get("State", "alive") in ("alive", "suspect")]
     if voters and len(alive) < len(voters) // 2 + 1:
         return FAILED
-    return OK if document["Healthy"] and not document.get("Warnings") and len(alive) == len(voters) else REFUSED
+    # The warning about a kill outlasts the restart by 15 minutes, and scripts wait for code 0 before they restart the next node.
+    present = [text for text in document.get("Warnings") or () if " has restarted because its process " not in text]
+    return OK if document["Healthy"] and not present and len(alive) == len(voters) else REFUSED
 
 
 def progress() -> Callable[[str, int, int], None]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import signal
@@ -14,6 +15,7 @@ import pytest
 
 from coterie import Cluster, StorageError
 from coterie.actors.node import status as status_module
+from coterie.cli.output import OK, status_code
 from coterie.testing import LocalCluster
 from tests.http import fetch
 from tests.product.nodes import node_of
@@ -49,6 +51,7 @@ def test_the_node_after_a_killed_one_names_the_signal(directory: Path, caplog: p
         assert cluster.publish("t", b"2", message_id="a", timeout=60).seq == 2
         assert len(warned(cluster, f"n1 has restarted because its process {pid} was killed by SIGKILL")) == 1
         assert problem(cluster, "killed") == 1
+        assert status_code(json.loads(fetch(f"http://{cluster.ref.addresses()['http']}/status")[1])) == OK, "the node is back"
         eventually(lambda: logged(caplog, f"{pid} was killed by SIGKILL"))
 
 
