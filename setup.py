@@ -9,6 +9,13 @@ from setuptools.command.sdist import sdist
 
 ROOT = Path(__file__).resolve().parent
 
+# Git without symbolic links, and some tools that unpack archives, write a small file in place of each link.
+if missing := [name for name in ("actors", "proto", "transport") if not (ROOT / "coterie" / name).is_dir()]:
+    raise SystemExit(
+        f"coterie/{missing[0]} must be a symbolic link to ../{missing[0]}, or the package would lack that folder; "
+        "clone with `git clone -c core.symlinks=true`, and on Windows do that inside WSL"
+    )
+
 
 def write_commit(tree: str) -> None:
     commit = runpy.run_path(str(ROOT / "coterie" / "commit.py"))["commit"]

@@ -14,9 +14,7 @@ x-node: &node
   # A node whose publishes wait for a quorum uses up to 512 MiB. The rest is for your handler.
   mem_limit: 1g
   pids_limit: 1000
-  build:
-    context: ..
-    dockerfile: deploy/Dockerfile
+  pull_policy: never
   entrypoint: [/bin/sh, -ec]
   command: ["export COTERIE_GOSSIP_KEY=$$(cat /certs/gossip.key); exec clusterctl run"]
   restart: unless-stopped
@@ -41,6 +39,7 @@ x-listen: &listen
 # Repeating a join is harmless: for a voter it returns at once.
 x-join: &join
   image: coterie
+  pull_policy: never
   logging: *logging
   mem_limit: 128m
   restart: on-failure
@@ -58,6 +57,11 @@ x-join: &join
 services:
   certs:
     image: coterie
+    # Only this service builds the image, because parallel builds of one name collide. The others start after it.
+    build:
+      context: ..
+      dockerfile: deploy/Dockerfile
+    pull_policy: build
     logging: *logging
     mem_limit: 128m
     entrypoint: [/bin/sh, -ec]

@@ -5,16 +5,33 @@ Reports each problem as a TlsFileError with the setting, the path and what to do
 
 from __future__ import annotations
 
+import contextlib
 import datetime
+from typing import Final
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec, padding
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_private_key
-from cryptography.x509.oid import ExtendedKeyUsageOID, ObjectIdentifier
+from cryptography.x509.oid import ExtendedKeyUsageOID, ObjectIdentifier, PublicKeyAlgorithmOID
 
 from coterie.transport.certificate_ids import is_dns_name, node_ids, node_uri
 from coterie.transport.errors import TlsFileError
 from coterie.transport.tls import Role, TlsSettings
+
+# gRPC brings BoringSSL, which supports less than OpenSSL, and reports no reason.
+_GRPC_VERIFIES: Final = frozenset({"RSA", "secp256r1", "secp384r1"})  # in a handshake
+_GRPC_LOADS: Final = _GRPC_VERIFIES | {"secp521r1", "Ed25519"}
+_GRPC_ISSUERS: Final = _GRPC_LOADS | {"secp224r1"}
+_USUAL_KEYS: Final = "a key of the type RSA, ECDSA P-256 or ECDSA P-384"
+_KEY_TYPES: Final = {
+    PublicKeyAlgorithmOID.RSAES_PKCS1_v1_5: "RSA",
+    PublicKeyAlgorithmOID.RSASSA_PSS: "RSA-PSS",
+    PublicKeyAlgorithmOID.ED25519: "Ed25519",
+    PublicKeyAlgorithmOID.ED448: "Ed448",
+    PublicKeyAlgorithmOID.DSA: "DSA",
+}
 
 
 def load(setting: str, path: str, data: bytes) -> list[x509.Certificate]:
@@ -101,6 +118,47 @@ def authority_of(chain: list[x509.Certificate], ca: bytes) -> x509.Certificate |
     """
     found = [authority for authority in x509.load_pem_x509_certificates(ca) if _issued(chain[-1], authority) or authority in chain]
     return max(found, key=lambda authority: authority.not_valid_after_utc, default=None)
+
+
+def problem_of_grpc(settings: TlsSettings, chain: list[x509.Certificate], authority: x509.Certificate | None) -> str:
+    """Return why other nodes can't use gRPC with a node that has this certificate, or "".
+
+    Raises TlsFileError if gRPC's server can't even load it.
+    """
+    kind = _key_type(chain[0])
+    problem = f"has a key of the type {kind}, which gRPC does not support: issue a certificate with {_USUAL_KEYS}"
+    if kind not in _GRPC_LOADS:
+        raise TlsFileError("cert", settings.cert, problem)
+    if settings.skip_verify and not settings.ca:  # gRPC verifies nothing
+        return ""
+    if kind not in _GRPC_VERIFIES:
+        return problem
+    signed = chain[: chain.index(authority)] if authority in chain else chain
+    for issuer in filter(None, (*signed[1:], authority)):
+        if (kind := _key_type(issuer)) not in _GRPC_ISSUERS:
+            return f"comes from a CA with a key of the type {kind}, which gRPC does not support: use a CA with {_USUAL_KEYS}"
+    if not all(map(_grpc_verifies_signature, signed)):
+        return "has a signature that gRPC does not support: sign it with SHA-256, SHA-384 or SHA-512, and for RSA-PSS with a salt of that length"
+    return ""
+
+
+def _key_type(certificate: x509.Certificate) -> str:
+    algorithm = certificate.public_key_algorithm_oid
+    if algorithm == PublicKeyAlgorithmOID.EC_PUBLIC_KEY:
+        with contextlib.suppress(ValueError, UnsupportedAlgorithm):
+            if isinstance(key := certificate.public_key(), ec.EllipticCurvePublicKey):
+                return key.curve.name
+    return _KEY_TYPES.get(algorithm, algorithm.dotted_string)
+
+
+def _grpc_verifies_signature(certificate: x509.Certificate) -> bool:
+    try:
+        digest, scheme = certificate.signature_hash_algorithm, certificate.signature_algorithm_parameters
+    except (ValueError, UnsupportedAlgorithm):
+        return False
+    if isinstance(scheme, padding.PSS):
+        return isinstance(digest, (hashes.SHA256, hashes.SHA384, hashes.SHA512)) and scheme._salt_length == digest.digest_size
+    return digest is None or not digest.name.startswith("sha3-")
 
 
 def _issued(certificate: x509.Certificate, authority: x509.Certificate) -> bool:

@@ -7,6 +7,7 @@ This does not protect against attackers who send valid requests on every connect
 
 from __future__ import annotations
 
+import contextlib
 import resource
 import threading
 import time
@@ -18,6 +19,7 @@ GRACE: Final = 0.25  # seconds before a new connection can be evicted
 SHARE: Final = 8
 LEAST: Final = 64  # a port may always have this many connections
 ENOUGH: Final = 1 << 16  # open files that a node needs at most
+MAC_FILES: Final = 10240  # macOS reports no hard limit, but may refuse more than this
 
 
 class Evictable(Protocol):
@@ -95,7 +97,9 @@ def raise_file_limit() -> int:
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = ENOUGH if hard == resource.RLIM_INFINITY else min(hard, ENOUGH)
-    if soft != resource.RLIM_INFINITY and soft < wanted:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-        return wanted
+    for limit in (wanted, min(wanted, MAC_FILES)):
+        if soft != resource.RLIM_INFINITY and soft < limit:
+            with contextlib.suppress(ValueError, OSError):
+                resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
+                return limit
     return soft

@@ -8,16 +8,19 @@ channel. The old channel closes when its last call has ended. If certificates co
 from __future__ import annotations
 
 import contextlib
+import ipaddress
+import math
 import queue
 import threading
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
 import attrs
 import grpc
 
-from coterie.transport.addresses import node_at
+from coterie.transport.addresses import host_of, node_at
 from coterie.transport.certificate_ids import is_dns_name
 from coterie.transport.errors import AddressError
 from coterie.transport.grpc_server import MAX_MESSAGE
@@ -27,6 +30,7 @@ from coterie.transport.tls_tunnel import TlsTunnel
 
 IDLE_AFTER: Final = 300.0
 MAX_RECONNECT_DELAY: Final = 1_000  # milliseconds; gRPC's own back-off grows to two minutes, which is too long when a peer restarts
+NEW_CHANNEL_AFTER: Final = 2.0  # seconds after a failure to connect to a host name
 JOIN_TIMEOUT: Final = 2.0
 STREAM_BACKLOG: Final = 64 << 20
 OPTIONS: Final = (
@@ -35,6 +39,7 @@ OPTIONS: Final = (
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.min_reconnect_backoff_ms", MAX_RECONNECT_DELAY),
     ("grpc.max_reconnect_backoff_ms", MAX_RECONNECT_DELAY),
+    ("grpc.dns_min_time_between_resolutions_ms", MAX_RECONNECT_DELAY),  # by default, a moved host is found only after 30 s
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 2_000),  # gRPC also closes the connection if TCP acknowledgements take longer
     ("grpc.keepalive_permit_without_calls", 1),
@@ -44,7 +49,8 @@ OPTIONS: Final = (
     ("grpc.use_local_subchannel_pool", 1),
 )
 _UNUSABLE_ADDRESS: Final = (AddressError, OSError)
-_NEVER_CONNECTED: Final = "failed to connect to all addresses"
+_NOT_RESOLVED: Final = ("errors resolving", "DNS resolution failed", "empty address list")  # how gRPC's resolvers begin their errors
+_NEVER_CONNECTED: Final = ("failed to connect to all addresses", *_NOT_RESOLVED)
 
 Metadata = tuple[tuple[str, str | bytes], ...]
 
@@ -85,6 +91,8 @@ class _Channel:
     tunnel: TlsTunnel | None = None
     retired: bool = False  # another channel has replaced this channel, which closes after its last call
     in_use: int = 0
+    named: bool = False  # whether the address has a host name
+    expires: float = math.inf  # when a new channel replaces this one
 
     def close(self) -> None:
         self.channel.close()
@@ -141,7 +149,7 @@ class ChannelPool:
 
         def finished(done: Any) -> None:
             self._give_back(entry)
-            on_done(_answer(done, unary=True))
+            self._ended(entry, on_done, _answer(done, unary=True))
 
         call.add_done_callback(finished)
 
@@ -172,7 +180,7 @@ class ChannelPool:
             return None
         if entry is None:
             return None
-        stream = ClientStream(self._name, on_message, on_closed, lambda: self._stream_ended(entry, stream))
+        stream = ClientStream(self._name, on_message, partial(self._ended, entry, on_closed), lambda: self._stream_ended(entry, stream))
         if first is not None:
             stream.send(first)
         with self._lock:
@@ -225,7 +233,7 @@ class ChannelPool:
             if self._closed:
                 return None
             entry = self._channels.get(key)
-            outdated = entry if entry is not None and self._tls is not None and entry.state is not self._tls.state else None
+            outdated = entry if entry is not None and self._is_outdated(entry) else None
             if outdated is not None:
                 outdated.retired = True
                 self._retired.add(outdated)
@@ -233,6 +241,7 @@ class ChannelPool:
             fresh = entry is None
             if entry is None:
                 entry = self._channels[key] = self._open(*key)
+                entry.named = _is_name(host_of(address))
             entry.in_use += 1
             active = len(self._channels)
         if outdated is not None:
@@ -244,6 +253,20 @@ class ChannelPool:
             else:
                 self._observer.reused()
         return entry
+
+    def _is_outdated(self, entry: _Channel) -> bool:
+        return (self._tls is not None and entry.state is not self._tls.state) or self._clock() >= entry.expires
+
+    def _ended(self, entry: _Channel, report: Callable[[Answer], None], answer: Answer) -> None:
+        """Report the end of a call, and replace its channel soon if a host name led nowhere.
+
+        The name of a stopped container has no address. gRPC then waits up to two minutes before it looks again, and has no option for that.
+        """
+        if not answer.sent and entry.named:
+            entry.expires = min(entry.expires, self._clock() + NEW_CHANNEL_AFTER)
+        elif answer.code == "OK":
+            entry.expires = math.inf
+        report(answer)
 
     def _open(self, address: str, node_id: str) -> _Channel:
         if self._tls is None:
@@ -365,6 +388,14 @@ class ClientStream:
             self._on_ended()
             if not was_closed:
                 self._on_closed(_answer(self._call, unary=False))
+
+
+def _is_name(host: str) -> bool:
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return True
+    return False
 
 
 def _answer(done: Any, unary: bool) -> Answer:

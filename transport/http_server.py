@@ -11,6 +11,7 @@ import contextlib
 import logging
 import socket
 import threading
+import time
 from collections.abc import AsyncIterator, Callable
 from typing import Any, Final, cast
 
@@ -38,6 +39,7 @@ UNREAD_TIMEOUT: Final = 15.0  # seconds that a client may take to read its answe
 UNREAD_BYTES: Final = 64 << 20  # total size of the unread answers of all connections
 LINGER: Final = 5.0  # seconds that a client may still send a body after we have answered, for example with a 413
 STOP_TIMEOUT: Final = 1
+STOP_POLL: Final = 0.01
 TLS_SHUTDOWN_TIMEOUT: Final = 1.0
 START_TIMEOUT: Final = 10.0
 
@@ -181,18 +183,16 @@ class HttpServer:
             connections = arguments["server_state"].connections
             return _TlsHandshake(tls, connections, Protocol.limit, lambda: Protocol(**arguments), complain, head_timeout)
 
-        config = uvicorn.Config(
+        config = _Config(
             within_budget,
             http=Protocol if tls is None else cast(Any, handshake),
             ws="none",
             loop="asyncio",
             lifespan="off",
-            log_config=None,
-            access_log=False,
+            workers=1,  # otherwise uvicorn reads the application's WEB_CONCURRENCY
             proxy_headers=False,
             server_header=False,
             timeout_keep_alive=KEEP_ALIVE,
-            timeout_graceful_shutdown=STOP_TIMEOUT,
         )
         self._server = _Server(config)
         self._thread = NodeThread(self._run, f"{name}/http" if name else "http")
@@ -220,8 +220,16 @@ class HttpServer:
             raise RuntimeError("the HTTP server ended unexpectedly")
 
 
+class _Config(uvicorn.Config):
+    def configure_logging(self) -> None:
+        """Leave uvicorn's loggers alone, because the application's own server may use them."""
+
+
 class _Server(uvicorn.Server):
-    """A server that stops without uvicorn's fixed waits of up to 0.2 seconds."""
+    """A server that stops without uvicorn's fixed waits, and writes nothing to its loggers.
+
+    A line such as "Started server process" would look like another worker of the application.
+    """
 
     def __init__(self, config: uvicorn.Config) -> None:
         super().__init__(config)
@@ -236,9 +244,13 @@ class _Server(uvicorn.Server):
             with contextlib.suppress(RuntimeError):  # the loop has ended
                 self._loop.call_soon_threadsafe(self._stopping.set)
 
-    async def startup(self, sockets: list[socket.socket] | None = None) -> None:
-        await super().startup(sockets)
+    async def serve(self, sockets: list[socket.socket] | None = None) -> None:
+        self.config.load()
+        self.lifespan = self.config.lifespan_class(self.config)
+        await self.startup(sockets)
         self.ready.set()
+        await self.main_loop()
+        await self.shutdown(sockets)
 
     async def main_loop(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -252,12 +264,18 @@ class _Server(uvicorn.Server):
         for sock in sockets or ():
             asyncio.get_running_loop().remove_reader(sock)
         await asyncio.sleep(0)
-        if not self.server_state.connections and len(asyncio.all_tasks()) == 1:  # another task is a request or a new connection
-            for server in self.servers:
-                server.close()
-            return
-        await super().shutdown(sockets)
-        for connection in list(self.server_state.connections):
+        for server in self.servers:
+            server.close()
+        state, until = self.server_state, time.monotonic() + STOP_TIMEOUT
+        while (
+            state.connections or len(asyncio.all_tasks()) > 1
+        ) and time.monotonic() < until:  # another task is a request or a new connection
+            for connection in list(state.connections):
+                connection.shutdown()  # closes it after its current request
+            await asyncio.sleep(STOP_POLL)
+        for task in state.tasks:
+            task.cancel()
+        for connection in list(state.connections):
             connection.evict()  # type: ignore[union-attr]  # this also closes connections whose client does not read
         await asyncio.sleep(0)  # give the event loop time to call `connection_lost`
 
@@ -275,7 +293,7 @@ class _BoundedProtocol(H11Protocol):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self.logger = _WIRE_LOG
+        self.logger, self.access_log = _WIRE_LOG, False
         self._head_timer: asyncio.TimerHandle | None = None
         self._unread_timer: asyncio.TimerHandle | None = None
         self._refused = False

@@ -24,6 +24,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
+from coterie.actors.disk.flush import flush
 from coterie.actors.disk.lmdb_env import Identity, sync_directory
 from coterie.actors.errors import StorageError
 from coterie.actors.runtime.forks import reset_after_fork
@@ -347,7 +348,7 @@ def write_durably(path: Path, content: bytes) -> None:
     with os.fdopen(descriptor, "wb") as file:
         file.write(content)
         file.flush()
-        os.fsync(file.fileno())
+        flush(file.fileno())
     temporary.replace(path)
     sync_directory(path.parent)
 

@@ -24,6 +24,7 @@ import attrs
 import lmdb
 
 from coterie.actors.disk import lmdb_meta
+from coterie.actors.disk.flush import flush, flush_drive
 from coterie.actors.errors import DiskFull, Overloaded, StorageError
 from coterie.proto.errors import WireError
 
@@ -137,7 +138,7 @@ class LmdbEnvironment:
     """An open environment. Every error of LMDB is raised as a StorageError."""
 
     def __init__(self, path: Path, layout: Layout, environment: lmdb.Environment, map_bytes: int, read_only: bool = False) -> None:
-        self.path, self.layout = path, layout
+        self.path, self.layout, self._file = path, layout, path / DATA_FILE
         self._name = f"{layout.kind} in {path}"  # used in error messages
         self._environment, self._map_bytes = environment, map_bytes
         self._databases: dict[str, Database] = {}
@@ -285,6 +286,8 @@ class LmdbEnvironment:
                     try:
                         with self._environment.begin(write=True) as transaction:
                             result = work(transaction)
+                        if self.layout.metasync:  # LMDB writes the page that commits with O_DSYNC, which leaves it in a Mac's drive cache
+                            flush_drive(self._file)
                         self._full_since = 0.0
                         return result
                     except lmdb.MapFullError:
@@ -305,7 +308,8 @@ class LmdbEnvironment:
         """Make all commits durable. Only needed if the layout has no metasync."""
         try:
             self._environment.sync(True)
-        except lmdb.Error as error:
+            flush_drive(self._file)
+        except (lmdb.Error, OSError) as error:
             self._failure = self.failure("the sync failed", error)
             raise self._failure from error
 
@@ -430,7 +434,7 @@ class LmdbEnvironment:
             if self._closed:
                 return
             self._closed = True
-        errors: list[lmdb.Error] = []
+        errors: list[Exception] = []
         closer = threading.Thread(target=self._release, args=(errors,), name=f"close {self.path.name}", daemon=True)
         closer.start()
         closer.join(CLOSE_PATIENCE)
@@ -441,7 +445,7 @@ class LmdbEnvironment:
         for error in errors:
             raise self.failure("the last sync failed", error) from error
 
-    def _release(self, errors: list[lmdb.Error]) -> None:
+    def _release(self, errors: list[Exception]) -> None:
         self._end_long_reads()
         with self._gate:
             self._gate.wait_for(lambda: not self._readers)
@@ -449,7 +453,8 @@ class LmdbEnvironment:
             try:
                 if self._failure is None and not self.read_only:
                     self._environment.sync(True)
-            except lmdb.Error as error:
+                    flush_drive(self._file)
+            except (lmdb.Error, OSError) as error:
                 errors.append(error)
             self._environment.close()
         self._released = True
@@ -581,7 +586,7 @@ def sync_directory(path: Path) -> None:
     """
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        os.fsync(descriptor)
+        flush(descriptor)
     finally:
         os.close(descriptor)
 

@@ -5,7 +5,6 @@ We copy the data directory first, then append the new configuration to the log. 
 
 from __future__ import annotations
 
-import os
 import shutil
 from contextlib import closing
 from pathlib import Path
@@ -14,6 +13,7 @@ import attrs
 
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.disk.data_dir import HANDLERS_FILE, POSITIONS_FILE, RESERVE, DataDir
+from coterie.actors.disk.flush import flush
 from coterie.actors.errors import StorageError
 from coterie.actors.maintenance.configuration import check_among, forced_entries, forced_state
 from coterie.actors.maintenance.findings import Tell
@@ -141,7 +141,7 @@ def _copy(directory: Path, buffer_path: Path | None, target: Path, tell: Tell) -
                     done += len(piece)
                     tell("copy", done, total)
                 write.flush()
-                os.fsync(write.fileno())
+                flush(write.fileno())
             shutil.copystat(file, to)
     except OSError as error:
         raise StorageError(f"{target}: the copy failed ({error.strerror}); {remedy}") from None

@@ -12,7 +12,7 @@ import platform
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, ProcessCollector, generate_latest
+from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
 from prometheus_client.core import Metric
 
 from coterie.actors.membership.messages import MembershipView
@@ -20,6 +20,7 @@ from coterie.actors.messages import Durations
 from coterie.actors.metrics.inboxes import Inboxes
 from coterie.actors.metrics.peers import MOST_TOPICS
 from coterie.actors.metrics.replication import LATENCY_BUCKETS, ReplicationSeries
+from coterie.actors.metrics.series import Counter, Gauge, Histogram
 from coterie.actors.metrics.views import Views
 from coterie.actors.raft.messages import DiskTimes, RaftView
 from coterie.actors.replication.messages import ReplicationView

@@ -11,10 +11,11 @@ from collections.abc import Iterable
 from itertools import accumulate
 from typing import Final
 
-from prometheus_client import CollectorRegistry, Histogram
+from prometheus_client import CollectorRegistry
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 
 from coterie.actors.metrics.peers import MOST_TOPICS, OTHERS, ProgressMetrics, TopicLabels
+from coterie.actors.metrics.series import Histogram
 from coterie.actors.metrics.views import counter_family, gauge_family
 from coterie.actors.replication.metrics import ReplicationMetrics
 

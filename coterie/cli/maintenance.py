@@ -174,12 +174,13 @@ def _write(file: Path, force: bool, fill: Callable[[IO[bytes]], None]) -> Docume
     except OSError as error:
         raise CommandError(f"{file}: {error.strerror}; give a directory that this user may write to") from None
     with contextlib.closing(out), _as_command_errors():
+        from coterie.actors.disk.flush import flush
         from coterie.actors.maintenance.backup import verify
 
         try:
             fill(out)
             out.flush()
-            os.fsync(out.fileno())
+            flush(out.fileno())
             out.seek(0)
             document = _backup_document(file, out, verify(out))
             _give_name(Path(out.name), file, force)

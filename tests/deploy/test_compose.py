@@ -75,6 +75,12 @@ def test_the_image_uses_the_default_ports_and_data_directory() -> None:
     check_command(health[1:], {})
 
 
+def test_one_service_builds_the_image_and_no_service_pulls_it() -> None:
+    policies = {name: ("build" in service, service["pull_policy"]) for name, service in compose()["services"].items()}
+    assert policies.pop("certs") == (True, "build")
+    assert set(policies.values()) == {(False, "never")}
+
+
 def test_all_files_for_the_image_build_exist() -> None:
     ignore = (COMPOSE.parent / "Dockerfile.dockerignore").read_text().split()
     for word in ignore:
