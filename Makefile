@@ -126,6 +126,7 @@ reference: install
 	$(BIN)/python -m tools.generate_cli_reference
 	$(BIN)/python -m tools.generate_import_diagram
 	$(BIN)/python -m tools.generate_screenshots
+	$(BIN)/python -m tools.public_surface
 
 docs: install
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build

@@ -202,8 +202,8 @@ class HandlerActor(Actor[Any]):
             until: Wait for the current record until this monotonic time. None: don't wait.
         """
         self.__finishes = True
-        if until is not None and not self.in_own_thread and self._turn.acquire(timeout=max(0.0, until - time.monotonic())):
-            self._turn.release()
+        if until is not None and not self.in_own_thread and self._actor_turn.acquire(timeout=max(0.0, until - time.monotonic())):
+            self._actor_turn.release()
 
     def on_receive(self, message: Any) -> Any:
         try:
@@ -383,13 +383,35 @@ def complete(registration: RegisterHandler) -> RegisterHandler:
     ):
         given = getattr(registration, field)
         values[field] = value = getattr(ref.actor, attribute, ALL_TOPICS if field == "topics" else None) if given is None else given
-        if not isinstance(value, str) or (valid and value not in valid):
-            raise InvalidRequest(f"{field}={value!r}: use {' or '.join(map(repr, valid)) if valid else 'a string'}")
+        if isinstance(value, str) and (not valid or value in valid):
+            continue
+        remedy = f"use {' or '.join(map(repr, valid)) if valid else 'a string'}"
+        if (
+            given is not None
+            or not isinstance(ref.actor, HandlerActor)
+            or (field != "name" and (values["name"] or values["each"] == "process"))
+        ):
+            raise InvalidRequest(f"{field}={value!r}: {remedy}")
+        # A main handler may be older than these attributes, and use their names for something else.
+        values[field] = getattr(HandlerActor, attribute)
+        ref.actor.log.warning("ignored the handler's attribute %s=%.80r; if it is meant for coterie, %s", attribute, value, remedy)
     if values["each"] == "process" and not values["name"]:
         values["name"] = f"{ref.actor_class.__module__}.{ref.actor_class.__qualname__}"  # the main handler is one for each node
     if values["topics"] != ALL_TOPICS and not values["name"]:
         raise InvalidRequest(f"topics={values['topics']!r}: the main handler gets all topics; give this handler a name")
+    if registration.name is None and values["name"] and (unused := _only_for_main(ref.actor)):
+        ref.actor.log.warning(
+            "%s of the handler %r never runs: only the main handler gets such calls, and it has no handler_name", unused, values["name"]
+        )
     return attrs.evolve(registration, **values)
+
+
+def _only_for_main(handler: object) -> str:
+    """Return an overridden method that only runs in a main handler, or ""."""
+    for name in ("handle_write", "handle_read", "handle_apply"):
+        if hasattr(handler, name) and getattr(getattr(handler, name), "__func__", None) is not getattr(HandlerActor, name):
+            return name
+    return ""
 
 
 def _takes(method: Callable[..., Any], name: str, after: int) -> bool:

@@ -15,12 +15,13 @@ import secrets
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import attrs
 import pykka
 
 import coterie.actors.gocluster  # noqa: F401 - plugs in support for nodes of go-cluster
+from coterie import deprecated
 from coterie.actors.config import Config
 from coterie.actors.disk.data_dir import storage_errors
 from coterie.actors.disk.disk_watch import DiskWatch
@@ -61,6 +62,7 @@ from coterie.actors.node.catch_up import CatchUp
 from coterie.actors.node.events import Elections, Journal
 from coterie.actors.node.interpreter import InterpreterWatch
 from coterie.actors.node.messages import (
+    CheckTracer,
     GetReadiness,
     LeaderReported,
     MembershipChanged,
@@ -603,6 +605,7 @@ _INTERNAL: Final[dict[type, Callable[[Supervisor, Any], Any]]] = {
     Started: Supervisor._begin,
     QuorumFileFailed: lambda self, message: self._quorum.file_failed(message.error),
     SetProblem: Supervisor._set_problem,
+    CheckTracer: lambda self, _: self._check_tracer() if self._fatal is None else None,
     Crash: Supervisor._crash,
     GetAddresses: lambda self, message: dict(self._components.addresses),
     GetFailure: lambda self, message: self._fatal or self._ended,
@@ -633,3 +636,7 @@ _REQUESTS: Final[dict[type, Callable[[Supervisor, Any, LightFuture], object]]] =
     TakeBackup: lambda self, message, reply: self._requests.back_up(reply, self._catch_up.lacks_entries()),
     Status: lambda self, message, reply: self._status.answer(message, reply),
 }
+
+
+if not TYPE_CHECKING:  # type checkers would accept every name
+    __getattr__ = deprecated.names_of(__name__)

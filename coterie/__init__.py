@@ -20,7 +20,10 @@ from __future__ import annotations
 import importlib
 from typing import Any
 
+from coterie import deprecated
+
 __version__ = "0.2.0"
+deprecated.install()
 
 # The public names of each module. __init__.pyi lists the same names for type checkers.
 _NAMES = {

@@ -8,9 +8,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Sequence
-from typing import Any, TypeVar, overload
+from typing import Any, Self, TypeVar, Unpack, overload
 
 from coterie.actors.config import Config
+from coterie.actors.config_keywords import ConfigKeywords
 from coterie.actors.event_bus import EventStream
 from coterie.actors.messages import (
     Acks,
@@ -43,10 +44,12 @@ from coterie.actors.messages import (
     Write,
 )
 from coterie.actors.runtime import LightFuture, gather, run_in_thread
-from coterie.actors.service.functions import REGISTER_PATIENCE, Decorators, Functions, configured
+from coterie.actors.service.base import ClusterBase
+from coterie.actors.service.functions import REGISTER_PATIENCE
 from coterie.actors.service.futures import AsyncStream, resolved
 from coterie.actors.service.isolation import ClusterSupervisor
 from coterie.cluster import all_to_bytes, to_bytes
+from coterie.deprecated import renamed
 from coterie.locks import AsyncLock, Locks
 from coterie.maps import AsyncMap, Maps
 from coterie.transport.logs import Log
@@ -81,7 +84,7 @@ class AsyncEvents(AsyncStream[Event]):
         return self._stream.missed if self._stream is not None else 0
 
 
-class AsyncCluster(Decorators):
+class AsyncCluster(ClusterBase):
     """A node for asyncio, with the methods of `Cluster` as coroutines.
 
     It takes the same arguments as `Cluster`.
@@ -92,12 +95,11 @@ class AsyncCluster(Decorators):
     ```
     """
 
-    def __init__(self, config: Config | None = None, handler: Any = None, **fields: Any) -> None:
-        self.config = configured(config, handler, fields)
-        self._functions = Functions(blocking=False)
+    def __init__(self, config: Config | None = None, handler: Any = None, **fields: Unpack[ConfigKeywords]) -> None:
+        super().__init__(config, handler, fields, blocking=False)
         self._ref: Any | None = None
-        self._maps: Maps[AsyncMap[Any]] = Maps(lambda: self.ref, AsyncMap)
-        self._locks = Locks(lambda: self.ref, self.config.node_id)
+        self.__maps: Maps[AsyncMap[Any]] = Maps(lambda: self.ref, AsyncMap)
+        self.__locks = Locks(lambda: self.ref, self._node_config().node_id)
 
     @property
     def ref(self) -> Any:
@@ -109,7 +111,7 @@ class AsyncCluster(Decorators):
             raise RuntimeError("this AsyncCluster has not been started: use `async with AsyncCluster(config)` or `await cluster.start()`")
         return self._ref
 
-    async def start(self) -> AsyncCluster:
+    async def start(self) -> Self:
         """Start the node, as `async with` does.
 
         If you cancel the call, the node is stopped. In a forked child of a process that has started a shared node, this starts the jobs.
@@ -123,19 +125,19 @@ class AsyncCluster(Decorators):
             if not self._functions.forked or getattr(self._ref, "started_before_fork", False):
                 raise RuntimeError("this AsyncCluster is already running: create another AsyncCluster for another node")
             self._functions.loop.use_running()
-            self._functions.begin(self.config.node_id, self._ref)
+            self._functions.begin(self._node_config().node_id, self._ref)
             return self
-        config = self._functions.configure(self.config)
+        config = self._functions.configure(self._node_config())
         with self._functions.loop.paused():  # the node delivers waiting records at once, and the functions may use this object
-            starting = run_in_thread(f"{self.config.node_id}/start", lambda: ClusterSupervisor.start(config))
+            starting = run_in_thread(f"{self._node_config().node_id}/start", lambda: ClusterSupervisor.start(config))
             try:
                 self._ref = await resolved(starting)
             except asyncio.CancelledError:
-                run_in_thread(f"{self.config.node_id}/start-cancelled", lambda: _stop_after_start(starting))
+                run_in_thread(f"{self._node_config().node_id}/start-cancelled", lambda: _stop_after_start(starting))
                 raise
-            self._maps.close()  # they may still refer to a previous node that failed
-            self._locks.close()
-        self._functions.begin(self.config.node_id, self._ref)
+            self.__maps.close()  # they may still refer to a previous node that failed
+            self.__locks.close()
+        self._functions.begin(self._node_config().node_id, self._ref)
         return self
 
     async def stop(self) -> None:
@@ -143,17 +145,20 @@ class AsyncCluster(Decorators):
 
         A leader first transfers leadership to another node. You can safely call this twice.
         """
+        self._expect_no_start()
         if self._ref is not None:
-            await resolved(run_in_thread(f"{self.config.node_id}/stop", self._stop))  # the application may use all threads of asyncio
+            await resolved(
+                run_in_thread(f"{self._node_config().node_id}/stop", self._stop)
+            )  # the application may use all threads of asyncio
 
     def _stop(self) -> None:
         self._functions.end()
-        self._maps.close()
-        self._locks.close()
+        self.__maps.close()
+        self.__locks.close()
         self.ref.stop()
         self._functions.close()
 
-    async def __aenter__(self) -> AsyncCluster:
+    async def __aenter__(self) -> Self:
         return await self.start()
 
     async def __aexit__(self, *_: object) -> None:
@@ -244,6 +249,8 @@ class AsyncCluster(Decorators):
         """
         await self._ask(TransferLeadership(member_id, timeout))
 
+    transfer_leadership = renamed(transfer, "transfer_leadership")
+
     async def delete_topics(self, *topics: str, timeout: float | None = None) -> None:
         """Delete all records of some topics, on all servers of the quorum.
 
@@ -291,11 +298,11 @@ class AsyncCluster(Decorators):
 
         See `Cluster.map` and `coterie.maps.AsyncMap`.
         """
-        return self._maps.get(name, type)
+        return self.__maps.get(name, type)
 
     def lock(self, name: str, wait: Any = None, ttl: Any = 10.0) -> AsyncLock:
         """Return a lock that only one process of the cluster holds at a time.
 
         Use it as `async with cluster.lock("billing") as held`. See `Cluster.lock`.
         """
-        return AsyncLock(self._locks, name, wait, ttl)
+        return AsyncLock(self.__locks, name, wait, ttl)

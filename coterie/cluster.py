@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack, overload
 
 from coterie.actors.config import Config
+from coterie.actors.config_keywords import ConfigKeywords
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.messages import (
     Acks,
@@ -42,8 +43,9 @@ from coterie.actors.messages import (
 )
 from coterie.actors.runtime.forks import ProcessLock
 from coterie.actors.runtime.imports import IMPORTING
-from coterie.actors.service.functions import Decorators, Functions, configured
+from coterie.actors.service.base import ClusterBase
 from coterie.actors.service.isolation import ClusterSupervisor
+from coterie.deprecated import renamed
 
 if TYPE_CHECKING:
     from coterie.actors.event_bus import EventStream
@@ -53,7 +55,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class Cluster(Decorators):
+class Cluster(ClusterBase):
     """A node of the cluster, for this process.
 
     ```python
@@ -72,30 +74,35 @@ class Cluster(Decorators):
         handler: The application, as in `Config.app_handlers`.
     """
 
-    def __init__(self, config: Config | None = None, handler: Any = None, **fields: Any) -> None:
-        self.config = configured(config, handler, fields)
-        self._functions = Functions()
+    def __init__(self, config: Config | None = None, handler: Any = None, **fields: Unpack[ConfigKeywords]) -> None:
+        super().__init__(config, handler, fields, blocking=True)
         self._ref: Any = None
-        self._maps: Maps[Map[Any]] | None = None  # created at the first use, because the import takes long
-        self._locks: Locks | None = None
-        self._starting = ProcessLock()
+        self.__maps: Maps[Map[Any]] | None = None  # created at the first use, because the import takes long
+        self.__locks: Locks | None = None
+        self.__starting = ProcessLock()
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Let `multiprocessing` pass this object to a process that shares the node."""
-        return Cluster, (self.config,)
+        return Cluster, (self._node_config(),)
 
     @property
     def ref(self) -> Any:
         """The reference of the node, which accepts the messages of `coterie`.
 
         The first use starts the node. For a node in a thread, this is a `ClusterRef` (`actors.node.reference`).
-        Otherwise it is a `SharedRef` (`actors.process.reference`).
+        Otherwise it is a `SharedRef` (`actors.service.reference`).
         """
         while (ref := self._ref) is None:
             self.start()
+            if self._ref is None:  # the `start` of a subclass may be older than ours, and start something else
+                Cluster.start(self)
         return ref
 
-    def start(self) -> Cluster:
+    @ref.setter
+    def ref(self, ref: Any) -> None:
+        self._ref = ref
+
+    def start(self) -> Self:
         """Start the node, or connect to the one that serves the data directory.
 
         Does nothing if the node is already running. Returns this object.
@@ -105,11 +112,11 @@ class Cluster(Decorators):
             StorageError: The data directory cannot be used.
             BindFailed: The node cannot bind an address.
         """
-        with self._starting():
+        with self.__starting():
             if self._ref is None or not self._ref.is_alive():
                 stopped, self._ref = self._ref, None  # so that requests wait: the node calls handlers during its start
                 try:
-                    node = ClusterSupervisor.start(self._functions.configure(self.config))
+                    node = ClusterSupervisor.start(self._functions.configure(self._node_config()))
                 except BaseException:
                     self._ref = stopped  # only the first start is implicit
                     raise
@@ -117,7 +124,7 @@ class Cluster(Decorators):
                 self._ref = node  # only now, because other threads use it at once
             elif not self._functions.forked or getattr(self._ref, "started_before_fork", False):
                 return self
-            self._functions.begin(self.config.node_id, self._ref)
+            self._functions.begin(self._node_config().node_id, self._ref)
         return self
 
     def register(self, handler: Any, *, name: str | None = None, each: Each | None = None, start_at: StartAt | None = None) -> None:
@@ -285,6 +292,8 @@ class Cluster(Decorators):
         """
         self.ref.ask(TransferLeadership(member_id, timeout))
 
+    transfer_leadership = renamed(transfer, "transfer_leadership")
+
     def delete_topics(self, *topics: str, timeout: float | None = None) -> None:
         """Delete all records of some topics, on all servers of the quorum.
 
@@ -372,12 +381,12 @@ class Cluster(Decorators):
             type: The type of the values: a dataclass, an attrs, pydantic or msgspec type, `bytes`, or for example `list[int]`.
                 None means any JSON.
         """
-        if self._maps is None:
+        if self.__maps is None:
             with IMPORTING:
                 from coterie.maps import Map, Maps
 
-                self._maps = self._maps or Maps(lambda: self.ref, Map)
-        return self._maps.get(name, type)
+                self.__maps = self.__maps or Maps(lambda: self.ref, Map)
+        return self.__maps.get(name, type)
 
     def lock(self, name: str, wait: Any = None, ttl: Any = 10.0) -> Lock:
         """Return a lock that only one process of the cluster holds at a time.
@@ -388,14 +397,14 @@ class Cluster(Decorators):
             wait: Seconds to wait for the lock, or for example "5m". None: forever. 0: not at all.
             ttl: Seconds after which the lock is free if its holder's machine dies. If only the process dies, it is free at once.
         """
-        if self._locks is None:
+        if self.__locks is None:
             with IMPORTING:
                 from coterie.locks import Locks
 
-                self._locks = self._locks or Locks(lambda: self.ref, self.config.node_id)
+                self.__locks = self.__locks or Locks(lambda: self.ref, self._node_config().node_id)
         from coterie.locks import Lock
 
-        return Lock(self._locks, name, wait, ttl)
+        return Lock(self.__locks, name, wait, ttl)
 
     def stop(self) -> None:
         """Stop the node gracefully.
@@ -403,6 +412,7 @@ class Cluster(Decorators):
         Jobs that are running in this process first get time to finish. A leader transfers leadership to another node.
         If other processes use the node, it keeps running for them. You can safely call this twice.
         """
+        self._expect_no_start()
         if self._ref is not None:
             self._functions.end()
         self._close_maps_and_locks()
@@ -411,12 +421,13 @@ class Cluster(Decorators):
             self._functions.close()
 
     def _close_maps_and_locks(self) -> None:
-        for used in (self._maps, self._locks):
+        for used in (self.__maps, self.__locks):
             if used is not None:
                 used.close()
 
-    def __enter__(self) -> Cluster:
-        return self.start()
+    def __enter__(self) -> Self:
+        self.start()
+        return Cluster.start(self) if self._ref is None else self  # see `ref`
 
     def __exit__(self, *_: object) -> None:
         self.stop()

@@ -10,7 +10,7 @@ import threading
 import time
 import weakref
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar, overload
 
 import msgpack
 
@@ -30,6 +30,7 @@ from coterie.proto.packing import pack
 __all__ = ["AsyncMap", "Change", "Deleted", "Entry", "Expired", "Map", "Maps", "Put", "Snapshot", "Values", "View", "Watch"]
 
 T = TypeVar("T")
+D = TypeVar("D")
 
 
 class _Requests(Generic[T]):
@@ -145,7 +146,13 @@ class Map(_Requests[T]):
         super().__init__(*arguments)
         self.view: View[T] = self._view
 
-    def get(self, key: str, default: Any = None, *, timeout: float | None = None) -> T | Any:
+    @overload
+    def get(self, key: str, *, timeout: float | None = None) -> T | None: ...
+
+    @overload
+    def get(self, key: str, default: D, *, timeout: float | None = None) -> T | D: ...
+
+    def get(self, key: str, default: Any = None, *, timeout: float | None = None) -> Any:
         """Return the value of a key, or `default`.
 
         Raises:
@@ -218,7 +225,13 @@ class AsyncMap(_Requests[T]):
             await resolved(self._copied().ask(Load(), block=False))
         return self._view
 
-    async def get(self, key: str, default: Any = None, *, timeout: float | None = None) -> T | Any:
+    @overload
+    async def get(self, key: str, *, timeout: float | None = None) -> T | None: ...
+
+    @overload
+    async def get(self, key: str, default: D, *, timeout: float | None = None) -> T | D: ...
+
+    async def get(self, key: str, default: Any = None, *, timeout: float | None = None) -> Any:
         """Return the value of a key, or `default`. See `Map.get`."""
         entry = await self.entry(key, timeout=timeout)
         return default if entry is None else entry.value

@@ -24,12 +24,13 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from os import PathLike
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, Unpack
 
 import attrs
 import pykka
 
 from coterie.actors.config import Config
+from coterie.actors.config_keywords import ConfigKeywords
 from coterie.actors.errors import CoterieError
 from coterie.actors.handler import HandlerActor, ObjectHandler
 from coterie.actors.messages import Applied, Published, PublishedMany
@@ -145,7 +146,12 @@ class LocalCluster(Decorators):
     """
 
     def __init__(
-        self, nodes: int = 3, handler: Handler | None = None, *, directory: str | PathLike[str] | None = None, **config: Any
+        self,
+        nodes: int = 3,
+        handler: Handler | None = None,
+        *,
+        directory: str | PathLike[str] | None = None,
+        **config: Unpack[ConfigKeywords],
     ) -> None:
         if nodes < 1:
             raise ValueError(f"nodes must be at least 1, got {nodes}")
@@ -156,7 +162,8 @@ class LocalCluster(Decorators):
         self._functions = _OnAllNodes(self.nodes)
         self._addresses: dict[str, tuple[str, str]] = {}
         self._reserved: dict[str, list[socket.socket]] = {}  # bound to the ports of stopped nodes
-        self._handler, self._config = handler, config
+        self._handler = handler
+        self._config: dict[str, Any] = dict(config)
         self._directory = None if directory is None else Path(directory)
         try:
             self._start("n1", bootstrap=True)

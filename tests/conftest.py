@@ -11,6 +11,7 @@ from collections.abc import Generator
 import hypothesis
 import pytest
 
+from coterie.actors.service import reminders
 from coterie.transport import logs
 from tests.campaigns import share
 
@@ -59,3 +60,11 @@ class _Drained:
 def caplog(caplog):
     assert logs.backlog.drain(10), "the log thread is blocked"  # keep messages of the previous test out
     return _Drained(caplog)
+
+
+@pytest.fixture(autouse=True)
+def _no_late_reminders():
+    """Keep the warning about a cluster that a test never starts out of the log of a later test."""
+    yield
+    for node in tuple(reminders._unstarted):
+        reminders.cancel(node)

@@ -13,7 +13,7 @@ ROOT = Path(__file__).resolve().parent.parent
 IMAGE = ROOT / "docs" / "images" / "imports.svg"
 
 SHARED = "shared modules"
-VERSION = ("coterie", "coterie.commit")  # every package may import these, and they import nothing
+VERSION = ("coterie", "coterie.commit", "coterie.deprecated")  # every package may import these, and they import nothing
 
 BOX = 150, 28  # width and height in pixels
 STEP = 170, 60  # distance between the centres of two boxes
@@ -40,7 +40,6 @@ def part_of(module: str, packages: frozenset[str]) -> str:
 def imports() -> dict[str, set[str]]:
     """Return {box: the boxes that it imports}. Imports for type checkers alone don't count."""
     graph = grimp.build_graph("coterie", exclude_type_checking_imports=True, cache_dir=None)
-    graph.remove_import(importer="coterie.actors.service.functions", imported="coterie.jobs")  # loaded at the first job
     packages = frozenset(module for module in graph.modules if graph.find_children(module))
     found: dict[str, set[str]] = {part_of(module, packages): set() for module in sorted(graph.modules)}
     for module in graph.modules:

@@ -73,6 +73,10 @@ class SetProblem(NamedTuple):
     text: str
 
 
+class CheckTracer(NamedTuple):
+    """This process has a new tracer provider, which the next publish must use."""
+
+
 SupervisorMessage = (
     Request
     | StateRequest
@@ -88,5 +92,6 @@ SupervisorMessage = (
     | Started
     | QuorumFileFailed
     | SetProblem
+    | CheckTracer
     | Crash
 )

@@ -166,14 +166,15 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
         self.node = node
         self.log = Log(f"coterie.{node}.{self.concern}" if node else f"coterie.{self.concern}", node, self.concern)
         self.reply_to: LightFuture | None = None
-        self._started = False
+        # The application's handlers inherit these attributes. The prefix keeps them apart from a handler's own, such as `_started`.
+        self._actor_started = False
         self._on_crash = on_crash
         self._wake_time: float | None = None
-        self._turn = threading.Lock()  # held by the thread that handles messages, which is usually the actor's own
+        self._actor_turn = threading.Lock()  # held by the thread that handles messages, which is usually the actor's own
         self.may_block = True
-        self._unfinished = False  # the actor's own thread must call `flush` before it handles other messages
-        self._messages_handled = 0
-        self._asleep_until: float | None = None  # None: until the next message
+        self._actor_unfinished = False  # the actor's own thread must call `flush` before it handles other messages
+        self._actor_handled = 0
+        self._actor_asleep_until: float | None = None  # None: until the next message
         self._restarts: list[float] = []
 
     @classmethod
@@ -213,7 +214,7 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
 
     def finish_later(self) -> None:
         """Let the actor's own thread call `flush` again, before any other message."""
-        self._unfinished = True
+        self._actor_unfinished = True
 
     def refuse_waiting(self) -> None:
         """Fail the requests in the inbox now. Call this first in a slow `on_stop`."""
@@ -249,9 +250,9 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
         inbox: queue.SimpleQueue[tuple[Any, LightFuture | None]] = self.actor_inbox  # type: ignore[assignment]
         ref = self.ref
         try:
-            with self._turn:
-                self._started = self._guarded(self.on_start, fatal=True)
-                when = self._asleep_until = self._wake_time
+            with self._actor_turn:
+                self._actor_started = self._guarded(self.on_start, fatal=True)
+                when = self._actor_asleep_until = self._wake_time
             while not self.actor_stopped.happened and ref._forks == forks.count:  # a green thread survives a fork
                 item = None
                 try:
@@ -262,15 +263,15 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
                         item = inbox.get(timeout=wait) if wait > 0 else inbox.get_nowait()
                 except queue.Empty:
                     pass
-                with self._turn:
-                    if self._unfinished and not self.actor_stopped.happened:
-                        self._unfinished = False
+                with self._actor_turn:
+                    if self._actor_unfinished and not self.actor_stopped.happened:
+                        self._actor_unfinished = False
                         self._guarded(self.flush)
                     if self.actor_stopped.happened:  # the actor crashed, perhaps while another thread handled a message
                         inbox.put(item or _WAKE)  # type: ignore[unreachable]
                     elif item is not _WAKE:
                         self._guarded(self._burst, item, inbox.qsize())
-                    when = self._asleep_until = self._wake_time
+                    when = self._actor_asleep_until = self._wake_time
         finally:  # even if reporting a crash has failed, so that an actor without a thread never seems to be running
             if ref._forks == forks.count:
                 self.actor_stopped.set()
@@ -297,21 +298,21 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
         Returns False if the actor is busy, has stopped, or has other messages. An empty inbox is not enough: the actor's own thread may
         have taken a message without handling it yet. The message numbers show that.
         """
-        if not self._started or not self._turn.acquire(blocking=False):
+        if not self._actor_started or not self._actor_turn.acquire(blocking=False):
             return False
         try:
-            if self._unfinished:
+            if self._actor_unfinished:
                 return False
-            if self._messages_handled + 1 != next(self.message_numbers) or self.actor_stopped.happened:
-                self._messages_handled += 1  # account for the number taken by next()
+            if self._actor_handled + 1 != next(self.message_numbers) or self.actor_stopped.happened:
+                self._actor_handled += 1  # account for the number taken by next()
                 return False
             self.may_block = may_block
             self._guarded(self._burst, (message, reply), 0)
-            wake = self._unfinished or self.actor_stopped.happened
+            wake = self._actor_unfinished or self.actor_stopped.happened
         finally:
             self.may_block = True
-            self._turn.release()
-        asleep_until = self._asleep_until
+            self._actor_turn.release()
+        asleep_until = self._actor_asleep_until
         if wake or (self._wake_time is not None and (asleep_until is None or self._wake_time < asleep_until)):
             self.actor_inbox.put(_WAKE)  # type: ignore[arg-type]
         return True
@@ -323,7 +324,7 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
             if item is _WAKE:
                 return
             receive = self._handle_internal
-        self._messages_handled += 1
+        self._actor_handled += 1
         self.reply_to = reply
         if reply is None:
             receive(message)
@@ -368,7 +369,9 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
         now = time.monotonic()
         self._restarts = [t for t in self._restarts if now - t < RESTART_WINDOW] + [now]
         fatal = fatal or len(self._restarts) > MAX_RESTARTS
-        if self._started or not isinstance(error, CoterieError):  # the code that started the actor reports a CoterieError from `on_start`
+        if self._actor_started or not isinstance(
+            error, CoterieError
+        ):  # the code that started the actor reports a CoterieError from `on_start`
             self.log.error(
                 "%s crashed and %s: %r",
                 self.concern,

@@ -243,11 +243,12 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
         Returns:
             The seconds of `timeout` that are left.
         """
+        traces = self._traces()  # first, because it may send a request
         connection, direct, until = self._connection, self._direct, time.monotonic() + timeout
         if connection is not None and direct is not None and not connection.busy:
             if isinstance(message, StateCommand):
                 self._track(message, answer)
-            traced = self._with_context(message) if self._traces() else message
+            traced = self._with_context(message) if traces else message
             if direct.ask(traced, answer, timeout):
                 return max(0.0, until - time.monotonic())
         self.request(message, answer, at_once=True)
@@ -313,20 +314,19 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
     def _traces(self) -> bool:
         """Return whether the application has a tracer provider.
 
-        The application may set one at any time.
+        The application may set one at any time. The node learns of it before the next request.
         """
         now = time.monotonic()
         if now >= self._tracer_at:  # the check takes longer than the rest of a publish here
             self._tracer_at = now + TRACER_INTERVAL
             TRACING.refresh()
+        if TRACING.on and not self._traced and (connection := self._latest) is not None:
+            connection.ask(StartTracing(), LightFuture())  # until the answer, no request overtakes it on the direct connection
+            self._traced = True
         return TRACING.on
 
     def _with_context(self, message: Any) -> Any:
         """Add the current span, so that the node's spans belong to it."""
-        connection = self._connection  # another thread may remove it
-        if not self._traced and connection is not None:
-            self._traced = True
-            connection.tell(StartTracing())
         context = current_context()
         # A `StateCommand` has no span. Inside `Traced`, an older node would refuse a `StateBatch` with the wrong error.
         return Traced(message, context) if context is not None and not isinstance(message, StateCommand) else message
@@ -500,6 +500,8 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
         if self._direct is not None:
             self._direct.close()
         self._latest, self._direct, self._traced, self._ages = connection, direct, False, {}
+        self._tracer_at = 0.0
+        self._traces()  # also for a process that sends no requests
         self._watches.open_all(connection)
         registered = self.handlers.offer_all(connection)
         if self._forked and not self.started.done:  # a child sends requests before its handlers have started

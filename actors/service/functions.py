@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import difflib
 import functools
 import inspect
 import sys
@@ -28,6 +27,7 @@ from coterie.actors.messages import Each, RegisterHandler, StartAt
 from coterie.actors.runtime import LightFuture, Ref, forks, gather
 from coterie.actors.runtime.databases import close_old_async_connections
 from coterie.actors.runtime.imports import IMPORTING
+from coterie.actors.service import reminders
 from coterie.transport.logs import Log
 
 if TYPE_CHECKING:
@@ -117,39 +117,20 @@ def _stop_nodes() -> None:
         functions.stop_node()
 
 
-def configured(config: Any, handler: Any, fields: dict[str, Any]) -> Config:
-    """Build the configuration from the arguments of `Cluster`.
-
-    Raises:
-        ConfigError: A setting is invalid.
-        TypeError: `config` is not a Config, or a setting is unknown.
-    """
-    if config is not None and not isinstance(config, Config):
-        raise TypeError(
-            f"{config!r:.80} is not a Config; use node_id={config!r:.80}" if isinstance(config, str) else f"{config!r:.80} is not a Config"
-        )
-    settings = [field.name for field in attrs.fields(Config)]
-    for name in fields.keys() - set(settings):
-        near = difflib.get_close_matches(name, settings, 1)
-        raise TypeError(f"there is no setting {name!r}{f'; use {near[0]!r}' if near else ''}")
-    if handler is not None:
-        fields["app_handlers"] = handler
-    return Config(**fields) if config is None else attrs.evolve(config, **fields) if fields else config
-
-
 class Functions:
     """The functions of one cluster object.
 
     Args:
         blocking: Whether `add_topic` waits until the node has registered the function, so that it receives the caller's next publish.
+        unstarted: Called when a function or a job is added while no node runs.
 
     Attributes:
         registering: The registrations that the node has not answered yet. If `add_topic` doesn't wait for them, the next publish must.
         forked: The jobs were started in the parent process, but not in this one.
     """
 
-    def __init__(self, blocking: bool = True) -> None:
-        self._blocking = blocking
+    def __init__(self, blocking: bool = True, unstarted: Callable[[], object] = lambda: None) -> None:
+        self._blocking, self._unstarted = blocking, unstarted
         self.loop = EventLoop()
         self.registering: list[LightFuture] = []
         self.forked = False
@@ -168,7 +149,9 @@ class Functions:
         if self._ref is not None:
             function.prepare()
         self.topics[function.handler_name] = function
-        if self._ref is not None:
+        if self._ref is None:
+            self._unstarted()
+        else:
             self._register(function)
             if self._blocking:
                 with contextlib.suppress(pykka.Timeout):  # a busy node registers the function later
@@ -196,7 +179,9 @@ class Functions:
         self.jobs[job.name] = job
         if self._runner is not None:
             self._runner.tell(job)
-        elif self._ref is not None and not self.forked:
+        elif self._ref is None:
+            self._unstarted()
+        elif not self.forked:
             self._run_jobs()
 
     def copy(self, other: Functions) -> None:
@@ -211,6 +196,7 @@ class Functions:
 
         Raises InvalidRequest if an annotation refers to an undefined type.
         """
+        reminders.cancel(config.node_id)
         self.loop.use_running()
         given = config.app_handlers
         self._given = list(given) if isinstance(given, (list, tuple)) else [] if given is None else [given]
@@ -228,6 +214,7 @@ class Functions:
             node: The id of the node.
             ref: The reference of the node.
         """
+        reminders.cancel(node)  # a handler may have added a function during the start
         if ref is not self._ref:  # otherwise this is a forked child, whose topic functions already run
             self.end(gracefully=False)  # in case a previous node has failed
             self.close()
@@ -246,6 +233,12 @@ class Functions:
     def _run_jobs(self) -> None:
         from coterie.actors.service.job_runner import JobRunner, running
 
+        others = [other for other in tuple(_begun) if other is not self and other._runner is not None and other._node == self._node]
+        if shared := sorted(self.jobs.keys() & {name for other in others for name in other.jobs}):
+            LOG.warning(
+                "another cluster object of this process also runs the job %s, so either function may get a run; stop() the earlier object",
+                ", ".join(shared),
+            )
         self._runner = JobRunner.start(self._node, self._ref, self.loop, list(self.jobs.values()))
         running.add(self)
 

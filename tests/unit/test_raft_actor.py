@@ -75,7 +75,7 @@ def test_transfer_succeeds_only_if_its_target_leads_next(target, winner, succeed
     servers = Configuration(tuple(Server(f"n{n}", f"127.0.0.1:{n}") for n in (1, 2, 3)))
     with leader_alone() as ref:
         actor = actor_of(ref)
-        with actor._turn:  # the other servers never answer, so they can't join
+        with actor._actor_turn:  # the other servers never answer, so they can't join
             leader.append_configuration(actor.core, servers, None)
             transfer = ref.ask(TransferLeadership(target), block=False)
             ref.tell(PeerRequest(Answers([]), AppendRequest(Header(winner, servers.get(winner).address), 9, 0, 0, 0, ()), None))

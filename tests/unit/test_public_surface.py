@@ -1,0 +1,71 @@
+"""Whatever programs can rely on stays, and type checkers find their common mistakes."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tools import generate_configuration, public_surface
+
+
+def test_nothing_public_has_disappeared() -> None:
+    promised = set(public_surface.LIST.read_text().splitlines())
+    assert {line.split()[0] for line in promised} == {"python", "setting", "command", "variable", "route", "json", "grpc", "metric"}
+    assert sorted(promised - public_surface.surface()) == [], "programs rely on these; keep them, for example in coterie/deprecated.py"
+
+
+def test_type_checkers_know_every_setting() -> None:
+    assert generate_configuration.KEYWORDS.read_text() == generate_configuration.keywords(), "run `make reference`"
+
+
+PROGRAM = """
+from pathlib import Path
+
+from coterie import AsyncCluster, Cluster, Config
+from coterie.testing import LocalCluster
+
+cluster = Cluster(node_id="n1", data_dir=Path("x"), request_timeout="5s", on_leader_change=lambda leader: leader.term)
+Cluster(node_id="n1", datadir="x")  # wrong
+AsyncCluster(node_id="n1", datadir="x")  # wrong
+LocalCluster(3, datadir="x")  # wrong
+Config(node_id="n1", datadir="x")  # wrong
+
+names = cluster.map("names", str)
+names.get("k").upper()  # wrong
+names.get("k", None).upper()  # wrong
+names.get("k", "").upper()
+names.view.get("k", "").upper()
+cluster.map("untyped").get("k").upper()  # wrong
+
+
+async def main(cluster: AsyncCluster) -> None:
+    (await cluster.map("names", str).get("k")).upper()  # wrong
+    (await cluster.map("names", str).get("k", "")).upper()
+"""
+WRONG = {number for number, line in enumerate(PROGRAM.splitlines(), 1) if line.endswith("# wrong")}
+
+
+def check(tool: str, directory: Path, *flags: str) -> str:
+    (program := directory / "program.py").write_text(PROGRAM)
+    command = [sys.executable, "-m", tool, *flags, str(program)]
+    return subprocess.run(command, cwd=public_surface.ROOT, capture_output=True, text=True, timeout=200, check=False).stdout
+
+
+@pytest.mark.long
+def test_mypy_finds_wrong_settings_and_missing_keys(tmp_path: Path) -> None:
+    report = check("mypy", tmp_path, "--follow-imports=silent")
+    assert set(map(int, re.findall(r"program\.py:(\d+): error", report))) == WRONG, report
+
+
+@pytest.mark.long
+def test_pyright_finds_wrong_settings_and_missing_keys(tmp_path: Path) -> None:
+    if shutil.which("node") is None:
+        pytest.skip("pyright needs Node.js")
+    report = json.loads(check("pyright", tmp_path, "--outputjson", "--pythonpath", sys.executable))
+    assert {found["range"]["start"]["line"] + 1 for found in report["generalDiagnostics"] if found["severity"] == "error"} == WRONG, report
