@@ -10,10 +10,11 @@ import select
 import signal
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final
 
-from tests.product.nodes import Node, node_of, pause_process
+from tests.product.nodes import Delivery, Node, node_of, pause_process
 
 WORKERS: Final = 2
 
@@ -44,6 +45,7 @@ class Host(Node):
         self.config = like.config | {"isolation": "process"}
         self.data = Path(self.config["data_dir"])
         self.workers: list[Worker] = []
+        self.crashes = 0  # of the node alone
         self.install(Node.source)
 
     def install(self, source: Path, workers: int = WORKERS) -> None:
@@ -73,6 +75,20 @@ class Host(Node):
         """Return the output of the workers and of the node."""
         paths = self.directory / f"{self.name}.stderr", self.data / "node.log"
         return "".join(path.read_text() for path in paths if path.exists())
+
+    def deliveries(self) -> dict[str, list[Delivery]]:
+        """Return the deliveries. A life also ends with the node's process, after which a worker may get records again.
+
+        So for each crash of the node alone, one step back in each topic counts as the beginning of another life.
+        """
+        by_topic = super().deliveries()
+        for topic, deliveries in by_topic.items():
+            by_topic[topic], repeats = deliveries[:1], 0
+            for before, delivery in pairwise(deliveries):
+                if before.life == delivery.life and delivery.seq <= before.seq and repeats < self.crashes:
+                    repeats += 1
+                by_topic[topic].append(delivery._replace(life=delivery.life + (repeats << 32)))
+        return by_topic
 
     def snapshots(self) -> set[tuple[int, str]]:
         """Return the last entry and the sender of each snapshot that the node has received."""
@@ -111,13 +127,14 @@ class Host(Node):
 
     def kill_node(self) -> None:
         """Kill the node, and wait for its end. Workers that still run start another one."""
+        self.crashes += 1
         self._end_node(signal.SIGKILL, 30)
 
     def kill(self) -> None:
         self.signal(signal.SIGKILL)
         for worker in self.workers:
             worker.kill()
-        self.kill_node()
+        self._end_node(signal.SIGKILL, 30)
 
     def stop(self, deadline: float = 20) -> None:
         """Stop the workers gracefully. The node ends with the last one."""
