@@ -372,9 +372,13 @@ def open_tls(config: Config) -> Tls | None:
     if warning := unverified_ids(config):
         LOG.warning("%s tls: %s", config.node_id, warning)
     try:
-        return Tls(settings, config.node_id)
+        tls = Tls(settings, config.node_id)
     except TlsFileError as error:
         raise ConfigError(f"tls_{error.setting}", error.path, error.remedy) from None
+    if (problem := tls.state.files.grpc_problem) and (config.seeds() or config.discovery_kind != "static"):  # a single node works
+        tls.close()
+        raise ConfigError("tls_cert", config.tls_cert, problem)
+    return tls
 
 
 def open_tokens(config: Config) -> TokenFile | None:

@@ -12,6 +12,7 @@ import ipaddress
 import re
 import socket
 import struct
+import sys
 import urllib.parse
 from typing import Final, NamedTuple
 
@@ -21,7 +22,7 @@ VALID: Final = "an address is host:port, :port for all interfaces, or [ipv6]:por
 LOOPBACK: Final = "127.0.0.1"
 
 _NAME = re.compile(r"(?=.{1,253}\Z)[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?(\.[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?)*\.?\Z")
-_SIOCGIFADDR: Final = 0x8915
+_SIOCGIFADDR: Final = 0xC0206921 if sys.platform == "darwin" else 0x8915
 # An address reserved for documentation. Connecting a UDP socket to it sends nothing, but reveals the interface of the default route.
 _ELSEWHERE: Final = ("203.0.113.1", 9)
 

@@ -74,6 +74,7 @@ class TlsFiles:
         not_before, not_after: From when to when our own certificate is valid.
         ca_not_before, ca_not_after: From when to when the CA certificate that issued ours is valid. If none did, the one that expires last.
         issued_by_ca: Whether a CA in `ca` issued our certificate. If not, other nodes with the same CAs refuse it.
+        grpc_problem: Why gRPC between nodes fails with our certificate, or "".
     """
 
     ca: bytes = attrs.field(repr=False)
@@ -85,6 +86,7 @@ class TlsFiles:
     ca_not_before: datetime.datetime | None = None
     ca_not_after: datetime.datetime | None = None
     issued_by_ca: bool = True
+    grpc_problem: str = ""
 
 
 @attrs.define(frozen=True, eq=False)
@@ -224,6 +226,8 @@ class Tls:
                 f"TLS of {self._name}: no CA in {self.settings.ca} issued the certificate in {self.settings.cert}: "
                 "nodes with the same CAs refuse it"
             )
+        if files.grpc_problem:
+            problems.append(f"TLS of {self._name}: other nodes can't work with this one, because {self.settings.cert} {files.grpc_problem}")
         for what, path, begin, end in (
             ("certificate", self.settings.cert, files.not_before, files.not_after),
             ("CA", self.settings.ca, files.ca_not_before, files.ca_not_after),
@@ -262,6 +266,8 @@ class Tls:
         before = self.state
         try:
             state = self._read(before.number + 1)
+            if state.files.grpc_problem and not before.files.grpc_problem:
+                raise TlsFileError("cert", self.settings.cert, state.files.grpc_problem)
         except Exception as error:  # noqa: BLE001 - an unexpected exception of a parser must not end the thread
             self._problem = str(error) if isinstance(error, TlsFileError) else f"{type(error).__name__}: {error}"
             self._complain("reloads failed", "its files", self._problem)
@@ -356,6 +362,7 @@ def read_files(settings: TlsSettings, now: datetime.datetime, role: Role = "node
         begins,
         ends,
         not ca or authority is not None,
+        certificates.problem_of_grpc(settings, ours, authority) if role == "node" else "",
     )
 
 
@@ -404,6 +411,7 @@ def _context(settings: TlsSettings, files: TlsFiles, for_server: bool) -> ssl.SS
         raise TlsFileError("cert", settings.cert, f"is rejected by OpenSSL: {error}; give another certificate") from None
     try:
         if files.ca:
+            context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # trust an intermediate CA without its root, as gRPC does
             context.load_verify_locations(cadata=files.ca.decode("ascii", "ignore"))
         elif not for_server:
             context.load_default_certs(ssl.Purpose.SERVER_AUTH)

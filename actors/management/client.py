@@ -10,6 +10,7 @@ import json
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, TypeVar
 
+from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import DecodeError, Message
 from opentelemetry.trace import SpanContext
 
@@ -219,6 +220,10 @@ class NodeClient:
     def clock(self, address: str, timeout: float) -> LightFuture:
         """Ask another node for its wall clock. Returns seconds since the epoch."""
         return self._call(address, _NODE + "Clock", node.ClockRequest(), timeout, node.ClockReply, lambda r: r.time, repeatable=True)
+
+    def ping(self, address: str, timeout: float) -> LightFuture:
+        """Check that a node's gRPC port answers. Returns True."""
+        return self._call(address, "/grpc.health.v1.Health/Check", Empty(), timeout, Empty, lambda _: True, repeatable=True)
 
     def report_warnings(self, address: str, warnings: Sequence[str], failed: bool, timeout: float) -> LightFuture:
         """Replace this node's warnings in the status of another node. Returns True."""

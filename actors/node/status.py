@@ -17,6 +17,7 @@ import attrs
 from coterie.actors.event_bus import MISSED, GetMissed
 from coterie.actors.membership.messages import GetMembership, Member, MembershipView
 from coterie.actors.messages import ClusterStatus, JobStatus, MemberStatus, Status
+from coterie.actors.node.leader_probe import LeaderProbe, cut_off_members
 from coterie.actors.node.start import Components
 from coterie.actors.node.warnings import REPEAT, Problems, RecentWarnings, WarningSender, prefix_of
 from coterie.actors.quorum.manager import TWO_CLUSTERS, wanted_voters
@@ -119,6 +120,7 @@ def combine(
         warnings=(
             *notes,
             *_warnings(me, raft, voters, living, needed, rows, max_voters),
+            *cut_off_members(me, raft.term, membership.members),
             *membership.warnings,
             *membership.discovery,
             *replication.warnings,
@@ -242,6 +244,7 @@ class StatusReporter:
         notes: {subject: warning of the supervisor}.
         disks: {store: warning about its disk}.
         recent: Warnings about past events.
+        update_meta: Announces `probe.meta()` in gossip.
     """
 
     def __init__(
@@ -252,12 +255,15 @@ class StatusReporter:
         disks: Mapping[str, str],
         recent: RecentWarnings,
         when_done: WhenDone,
+        update_meta: Callable[[], object] = lambda: None,
     ) -> None:
         self._components, self._observed, self._notes, self._disks, self._when_done = components, observed, notes, disks, when_done
         self._recent = recent
         self._log = logs.Log(f"coterie.{observed.me}.supervisor", observed.me, "supervisor")
         self.problems = Problems(self._log, components.metrics.problem)
         self._sender = WarningSender(partial(components.client.report_warnings, timeout=REPORT_TIMEOUT))
+        self.probe = LeaderProbe(observed.me, partial(components.client.ping, timeout=LEADER_PATIENCE), when_done, self._probed)
+        self._update_meta = update_meta
         self._repeats = Repeats(FAILURES_EVERY)
         self._replication = ReplicationView()  # from the latest check, without topics
         self._failed = False
@@ -273,7 +279,14 @@ class StatusReporter:
             self._waiting.popleft()[1]()
         if now >= self._check_at:
             self._check_at = now + REPEAT
+            if not self._failed:
+                self.probe.check(self._observed.topology)
             self._collect({_HANDLERS: self._ask_publisher(0)}, self._report)
+
+    def _probed(self) -> None:
+        self.problems.set("leader_unreachable", self.probe.warning())
+        self._update_meta()
+        self._check_at = min(self._check_at, time.monotonic() + RECHECK)
 
     def report_soon(self) -> None:
         """Check this node's warnings now, because they or the leader have changed."""

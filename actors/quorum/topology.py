@@ -29,10 +29,11 @@ META_WANTS = "wants"  # this member wants to join the quorum; the value is a ran
 META_EXPECT = "expect"  # the number of nodes that this member needs to form a cluster
 META_FOUNDER = "founder"  # the node that this member allows to form the cluster
 META_PROMISES = "promises"  # number of times that META_FOUNDER of this member has changed
+META_CUT_OFF = "cut_off"  # the term whose leader this member can't reach over gRPC
 NO_CLUSTER = "new"
 SOME_CLUSTER = "?"
 # Metadata that the roster does not contain.
-TRANSIENT = frozenset({META_LEADS, META_DIRECTORY, META_CLUSTER, META_WANTS, META_EXPECT, META_FOUNDER, META_PROMISES})
+TRANSIENT = frozenset({META_LEADS, META_DIRECTORY, META_CLUSTER, META_WANTS, META_EXPECT, META_FOUNDER, META_PROMISES, META_CUT_OFF})
 LIVE = ("alive", "suspect")
 
 
