@@ -1,0 +1,215 @@
+"""Encodes values as JSON so that they come back equal, and decodes JSON into a given type.
+
+Maps and typed topics use this package. Bytes stay unchanged.
+A writer reads its own JSON back and compares, unless a shortcut shows that the value is safe. See `docs/values.md`.
+"""
+
+from __future__ import annotations
+
+import datetime as dt
+import functools
+import uuid
+from collections.abc import Callable
+from decimal import Decimal
+from itertools import combinations
+from typing import Any, Final
+
+from coterie.actors.errors import InvalidRequest, UndecodablePayload, describe
+from coterie.actors.service.payloads.comparing import Comparison, Loss, refuse_masked
+from coterie.actors.service.payloads.reading import Reader, explain, reader
+from coterie.actors.service.payloads.shapes import ANY, Open, Shape, has_fields, is_model, is_pydantic, keys_of, own_shape, tag_of
+from coterie.actors.service.payloads.shortcuts import JSON_LEAVES, is_plain, trusts_equality, with_shortcut
+from coterie.actors.service.payloads.writing import fixed_fields, set_fixed_fields, unwritable_part, write
+from coterie.transport.logs import Log
+
+__all__ = ["decoder", "encode", "encoder"]
+
+Encoder = Callable[[Any], bytes]
+
+_BYTES: Final = (bytes, bytearray, memoryview)
+_LEAVES: Final[frozenset[type]] = JSON_LEAVES | {dt.datetime, dt.date, uuid.UUID, Decimal}  # untyped values that need no check
+_MAX_CLASSES: Final = 4096  # an application may create classes without end
+_log: Final = Log("coterie.payloads")
+_by_class: Final[dict[type, Encoder]] = {}
+
+
+class _UndefinedName(InvalidRequest, NameError):
+    """A type names a class that doesn't exist. Callers that can try again later catch NameError."""
+
+
+def encode(value: Any) -> bytes:
+    """Encode a value whose reader is unknown: bytes as they are, and everything else as JSON.
+
+    Raises:
+        InvalidRequest: JSON can't represent the value, or an instance in it would not come back as its own class.
+    """
+    return (_by_class.get(type(value)) or _for_class(type(value)))(value)
+
+
+def encoder(kind: Any = None) -> Encoder:
+    """Return a function that encodes values for `decoder(kind)`.
+
+    The function raises InvalidRequest for a value that would not come back. The error names the type and the field.
+
+    Raises:
+        InvalidRequest: The type does not describe JSON.
+    """
+    if kind is bytes:
+        return _only_bytes
+    shape = ANY if kind is None else Shape(kind)
+    read = _reader(shape)
+    if shape.cls is object:
+        return _no_bytes
+    # On first use, because a model may name classes that are defined later.
+    checked = functools.cache(lambda: _checked(shape, read))
+    return lambda value: checked()(value)  # noqa: PLW0108 - delays the call
+
+
+def decoder(kind: Any = None) -> Callable[[bytes], Any]:
+    """Return a function that decodes values of a type.
+
+    The function ignores unknown fields. If the data doesn't fit, it raises UndecodablePayload, which names the field and quotes no data.
+
+    Args:
+        kind: The type. With `bytes`, the function returns the data unchanged. With None, it returns any JSON.
+
+    Raises:
+        InvalidRequest: The type does not describe JSON.
+    """
+    if kind is bytes:
+        return bytes
+    shape = ANY if kind is None else Shape(kind)
+    read = _reader(shape)
+    _warn_of_twins(shape)
+
+    def decoded(data: bytes) -> Any:
+        try:
+            return read(data)
+        except Exception as error:  # noqa: BLE001 - the application's type can raise anything
+            raise UndecodablePayload(explain(error)) from None
+
+    return decoded
+
+
+def _reader(shape: Shape) -> Reader:
+    try:
+        return reader(shape)
+    except NameError as error:
+        raise _UndefinedName(f"{shape} has an annotation that can't be resolved: {error} at the top level of its module") from None
+    except (TypeError, RuntimeError) as error:  # pydantic raises RuntimeError
+        raise InvalidRequest(f"{shape.hint!r} does not describe JSON: {error}") from None
+
+
+def _warn_of_twins(shape: Shape) -> None:
+    """Warn of a union of models in which the first also reads the JSON of the second. A publisher can't notice that."""
+    models = [each for each in shape.members if is_model(each.cls) and each.cls.__pydantic_complete__]
+    for first, second in combinations(models, 2):
+        required = {name for name, info in first.cls.model_fields.items() if info.is_required()}
+        if required <= second.fields.keys() <= first.fields.keys() and tag_of([first, second]) is None:
+            _log.warning(
+                "in the type %s, a %s may be read as a %s; give each a `Literal` field with a value of its own", shape, second, first
+            )
+    if not shape.fields and not is_pydantic(shape.cls):
+        for each in shape.args:
+            _warn_of_twins(each)
+
+
+def _only_bytes(value: Any) -> bytes:
+    if not isinstance(value, _BYTES):
+        raise InvalidRequest(f"got {type(value).__name__}, but the declared type is bytes; encode the value, or declare its type")
+    return bytes(value)
+
+
+def _no_bytes(value: Any) -> bytes:
+    if isinstance(value, _BYTES):
+        raise InvalidRequest("bytes would come back as text; declare the type `bytes`")
+    return encode(value)
+
+
+def _for_class(cls: type) -> Encoder:
+    made: Encoder = _untyped
+    if issubclass(cls, _BYTES):
+        made = bytes
+    elif has_fields(cls):
+        shape = own_shape(cls)
+        try:
+            made = _checked(shape, _reader(shape))
+        except InvalidRequest:  # `decoder` refuses this class, so its readers use another type, such as `dict`
+            made = _unreadable
+    if len(_by_class) >= _MAX_CLASSES:
+        _by_class.clear()
+    _by_class[cls] = made
+    return made
+
+
+def _checked(shape: Shape, read: Reader) -> Encoder:
+    comparison, trusted = Comparison(shape, encode), trusts_equality(shape)
+    has_fixed = any(each.cls is Open or fixed_fields(each.cls) for each in shape.walk())
+
+    def careful(value: Any) -> bytes:
+        data = _written(value)
+        if has_fixed:
+            set_fixed_fields(value)  # only now, when the value is known not to contain itself
+            data = _written(value)
+        try:
+            back = read(data)
+        except Exception as error:  # noqa: BLE001 - the application's type can raise anything
+            _refusing(refuse_masked, value, str(shape))  # the reader's error would be about null or asterisks
+            raise InvalidRequest(f"the value doesn't fit the type {shape}: {explain(error)}") from None
+        try:
+            if trusted and back == value:
+                return data
+        except (TypeError, ValueError, ArithmeticError, RecursionError):  # such as arrays, or a signalling NaN
+            pass
+        _refusing(comparison.check, value, back)
+        return data
+
+    return with_shortcut(shape, careful)
+
+
+def _untyped(value: Any) -> bytes:
+    try:
+        if is_plain(value, _LEAVES):
+            return write(value)
+    except (ValueError, OverflowError, RecursionError):  # `_written` names the cause
+        pass
+    _written(value)
+    _refusing(_PLAIN.untyped, value, type(value).__name__)
+    return write(value)  # the check may have set fixed fields
+
+
+def _unreadable(value: Any) -> bytes:
+    data = _written(value)
+    for name in keys_of(type(value)):
+        _refusing(_PLAIN.untyped, getattr(value, name, None), f"{type(value).__name__}.{name}")
+    return data
+
+
+def _written(value: Any) -> bytes:
+    name = type(value).__name__
+    try:
+        return write(value)
+    except RecursionError:
+        raise InvalidRequest(f"a value of the type {name} can't be encoded as JSON: it contains itself, or is nested too deeply") from None
+    except Exception as error:  # noqa: BLE001 - the application's serializers can raise anything
+        reason = str(error) if isinstance(error, (TypeError, ValueError, OverflowError)) else describe(error)
+    try:
+        path = unwritable_part(value)
+    except Exception:  # noqa: BLE001 - the value contains itself, or reading a field fails
+        path = ""
+    place = f" (at {name}{path})" if path else ""
+    raise InvalidRequest(
+        f"a value of the type {name} can't be encoded as JSON: {reason}{place}; use bytes, JSON, or a dataclass, attrs, pydantic or msgspec type"
+    )
+
+
+def _refusing(check: Callable[[Any, Any], None], value: Any, other: Any) -> None:
+    try:
+        check(value, other)
+    except Loss as loss:
+        raise InvalidRequest(str(loss)) from None
+    except RecursionError:
+        raise InvalidRequest(f"a value of the type {type(value).__name__} is nested too deeply; flatten it") from None
+
+
+_PLAIN: Final = Comparison(ANY, encode)
