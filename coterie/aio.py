@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Self, TypeVar, Unpack, overload
+from uuid import UUID
 
 from coterie.actors.config import Config
 from coterie.actors.config_keywords import ConfigKeywords
@@ -44,6 +45,7 @@ from coterie.actors.messages import (
     Write,
 )
 from coterie.actors.runtime import LightFuture, gather, run_in_thread
+from coterie.actors.runtime.durations import Duration
 from coterie.actors.service.base import ClusterBase
 from coterie.actors.service.functions import REGISTER_PATIENCE
 from coterie.actors.service.futures import AsyncStream, resolved
@@ -186,9 +188,9 @@ class AsyncCluster(ClusterBase):
         data: Any,
         *,
         acks: Acks = "quorum",
-        message_id: str | None = None,
-        headers: dict[str, str] | None = None,
-        timeout: float | None = None,
+        message_id: str | UUID | None = None,
+        headers: Mapping[str, str] | None = None,
+        timeout: Duration | None = None,
     ) -> Published:
         """Publish a record to the handlers of all nodes. See `Cluster.publish`."""
         if self._functions.registering:
@@ -196,7 +198,7 @@ class AsyncCluster(ClusterBase):
         return await self._ask(Publish(topic, to_bytes(data), acks, message_id, headers, timeout))
 
     async def apply(
-        self, op: str, data: bytes = b"", *, session: str | None = None, number: int | None = None, timeout: float | None = None
+        self, op: str, data: bytes = b"", *, session: str | UUID | None = None, number: int | None = None, timeout: Duration | None = None
     ) -> Applied:
         """Run a replicated command.
 
@@ -204,7 +206,9 @@ class AsyncCluster(ClusterBase):
         """
         return await self._ask(Apply(op, data, session, number, timeout))
 
-    async def publish_many(self, topic: str, data: Sequence[Any], *, acks: Acks = "quorum", timeout: float | None = None) -> PublishedMany:
+    async def publish_many(
+        self, topic: str, data: Sequence[Any], *, acks: Acks = "quorum", timeout: Duration | None = None
+    ) -> PublishedMany:
         """Publish several records with consecutive sequence numbers.
 
         Either all of them are published, or none. See `Cluster.publish_many`.
@@ -213,36 +217,36 @@ class AsyncCluster(ClusterBase):
             await self._registered()
         return await self._ask(PublishMany(topic, all_to_bytes(data), acks, timeout))
 
-    async def write(self, op: str, data: bytes = b"", *, timeout: float | None = None) -> bytes:
+    async def write(self, op: str, data: bytes = b"", *, timeout: Duration | None = None) -> bytes:
         """Run `handle_write(op, data)` on the leader.
 
         You can call this on any node. See `Cluster.write`.
         """
         return await self._ask(Write(op, data, timeout))
 
-    async def read(self, op: str, data: bytes = b"", *, timeout: float | None = None, consistency: Consistency | None = None) -> bytes:
+    async def read(self, op: str, data: bytes = b"", *, timeout: Duration | None = None, consistency: Consistency | None = None) -> bytes:
         """Run `handle_read(op, data)`. You can safely repeat a read. See `Cluster.read`."""
         return await self._ask(Read(op, data, timeout, consistency))
 
-    async def status(self, *, local: bool = False, timeout: float | None = None) -> ClusterStatus:
+    async def status(self, *, local: bool = False, timeout: Duration | None = None) -> ClusterStatus:
         """Return the state of the cluster, as the leader sees it. See `Cluster.status`."""
         return await self._ask(Status(local, timeout))
 
-    async def join(self, member_id: str, raft_addr: str = "", *, timeout: float | None = None) -> Joined:
+    async def join(self, member_id: str, raft_addr: str = "", *, timeout: Duration | None = None) -> Joined:
         """Add a server to the quorum, once it has caught up.
 
         Only the leader can do this. See `Cluster.join`.
         """
         return await self._ask(Join(member_id, raft_addr, timeout))
 
-    async def leave(self, member_id: str, *, timeout: float | None = None) -> Left:
+    async def leave(self, member_id: str, *, timeout: Duration | None = None) -> Left:
         """Remove a server from the quorum.
 
         Only the leader can do this. See `Cluster.leave`.
         """
         return await self._ask(Leave(member_id, timeout))
 
-    async def transfer(self, member_id: str | None = None, *, timeout: float | None = None) -> None:
+    async def transfer(self, member_id: str | None = None, *, timeout: Duration | None = None) -> None:
         """Transfer leadership to another voter.
 
         Only the leader can do this. See `Cluster.transfer`.
@@ -251,7 +255,7 @@ class AsyncCluster(ClusterBase):
 
     transfer_leadership = renamed(transfer, "transfer_leadership")
 
-    async def delete_topics(self, *topics: str, timeout: float | None = None) -> None:
+    async def delete_topics(self, *topics: str, timeout: Duration | None = None) -> None:
         """Delete all records of some topics, on all servers of the quorum.
 
         Only the leader can do this. See `Cluster.delete_topics`.
@@ -259,7 +263,13 @@ class AsyncCluster(ClusterBase):
         await self._ask(DeleteTopics(topics, timeout))
 
     async def set_retention(
-        self, pattern: str, *, records: int | None = None, size: int | None = None, age: float | None = None, timeout: float | None = None
+        self,
+        pattern: str,
+        *,
+        records: int | None = None,
+        size: int | str | None = None,
+        age: Duration | None = None,
+        timeout: Duration | None = None,
     ) -> None:
         """Set how many records of some topics all servers of the quorum keep.
 
@@ -268,7 +278,7 @@ class AsyncCluster(ClusterBase):
         await self._ask(SetRetention(Retention(pattern, records, size, age), timeout))
 
     async def dead_letters(
-        self, topic: str | None = None, limit: int = 100, *, before: int | None = None, timeout: float | None = None
+        self, topic: str | None = None, limit: int = 100, *, before: int | None = None, timeout: Duration | None = None
     ) -> LetterPage:
         """Return the dead letters that this node stores, newest first.
 
@@ -276,7 +286,7 @@ class AsyncCluster(ClusterBase):
         """
         return await self._ask(DeadLetters(topic, limit, before, timeout))
 
-    async def requeue(self, letter: int, *, timeout: float | None = None) -> Published:
+    async def requeue(self, letter: int, *, timeout: Duration | None = None) -> Published:
         """Publish the record of a dead letter to its topic again.
 
         If you requeue a letter twice within a minute, its record is published only once. See `Cluster.requeue`.

@@ -41,6 +41,7 @@ from coterie.actors.messages import (
     TransferLeadership,
     Write,
 )
+from coterie.actors.runtime.durations import Duration
 from coterie.actors.runtime.forks import ProcessLock
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.base import ClusterBase
@@ -48,6 +49,8 @@ from coterie.actors.service.isolation import ClusterSupervisor
 from coterie.deprecated import renamed
 
 if TYPE_CHECKING:
+    from uuid import UUID
+
     from coterie.actors.event_bus import EventStream
     from coterie.locks import Lock, Locks
     from coterie.maps import Map, Maps
@@ -67,7 +70,7 @@ class Cluster(ClusterBase):
     node. With a `data_dir`, the node runs in its own process, and all processes of a service share it. `Config.isolation` changes that.
 
     Any thread may call the methods. If a method fails, it raises a `CoterieError`.
-    `timeout` is in seconds. None means `Config.request_timeout`.
+    `timeout` is seconds, a `timedelta`, or text such as "5s". None means `Config.request_timeout`.
 
     Args:
         config: The configuration. Instead, you can pass its fields as keyword arguments.
@@ -147,9 +150,9 @@ class Cluster(ClusterBase):
         data: Any,
         *,
         acks: Acks = "quorum",
-        message_id: str | None = None,
-        headers: dict[str, str] | None = None,
-        timeout: float | None = None,
+        message_id: str | UUID | None = None,
+        headers: Mapping[str, str] | None = None,
+        timeout: Duration | None = None,
     ) -> Published:
         """Publish a record to the handlers of all nodes.
 
@@ -178,7 +181,7 @@ class Cluster(ClusterBase):
         return self.ref.ask(Publish(topic, to_bytes(data), acks, message_id, headers, timeout))
 
     def apply(
-        self, op: str, data: bytes = b"", *, session: str | None = None, number: int | None = None, timeout: float | None = None
+        self, op: str, data: bytes = b"", *, session: str | UUID | None = None, number: int | None = None, timeout: Duration | None = None
     ) -> Applied:
         """Run a replicated command.
 
@@ -200,7 +203,7 @@ class Cluster(ClusterBase):
         """
         return self.ref.ask(Apply(op, data, session, number, timeout))
 
-    def publish_many(self, topic: str, data: Sequence[Any], *, acks: Acks = "quorum", timeout: float | None = None) -> PublishedMany:
+    def publish_many(self, topic: str, data: Sequence[Any], *, acks: Acks = "quorum", timeout: Duration | None = None) -> PublishedMany:
         """Publish several records with consecutive sequence numbers.
 
         Either all of them are published, or none.
@@ -213,7 +216,7 @@ class Cluster(ClusterBase):
         """
         return self.ref.ask(PublishMany(topic, all_to_bytes(data), acks, timeout))
 
-    def write(self, op: str, data: bytes = b"", *, timeout: float | None = None) -> bytes:
+    def write(self, op: str, data: bytes = b"", *, timeout: Duration | None = None) -> bytes:
         """Run `handle_write(op, data)` on the leader. You can call this on any node.
 
         Returns:
@@ -226,7 +229,7 @@ class Cluster(ClusterBase):
         """
         return self.ref.ask(Write(op, data, timeout))
 
-    def read(self, op: str, data: bytes = b"", *, timeout: float | None = None, consistency: Consistency | None = None) -> bytes:
+    def read(self, op: str, data: bytes = b"", *, timeout: Duration | None = None, consistency: Consistency | None = None) -> bytes:
         """Run `handle_read(op, data)`. You can safely repeat a read.
 
         Args:
@@ -244,7 +247,7 @@ class Cluster(ClusterBase):
         """
         return self.ref.ask(Read(op, data, timeout, consistency))
 
-    def status(self, *, local: bool = False, timeout: float | None = None) -> ClusterStatus:
+    def status(self, *, local: bool = False, timeout: Duration | None = None) -> ClusterStatus:
         """Return the state of the cluster, as the leader sees it.
 
         If the leader does not answer, returns this node's view, with a warning.
@@ -254,7 +257,7 @@ class Cluster(ClusterBase):
         """
         return self.ref.ask(Status(local, timeout))
 
-    def join(self, member_id: str, raft_addr: str = "", *, timeout: float | None = None) -> Joined:
+    def join(self, member_id: str, raft_addr: str = "", *, timeout: Duration | None = None) -> Joined:
         """Add a server to the quorum, once it has caught up. Only the leader can do this.
 
         Args:
@@ -269,7 +272,7 @@ class Cluster(ClusterBase):
         """
         return self.ref.ask(Join(member_id, raft_addr, timeout))
 
-    def leave(self, member_id: str, *, timeout: float | None = None) -> Left:
+    def leave(self, member_id: str, *, timeout: Duration | None = None) -> Left:
         """Remove a server from the quorum. Only the leader can do this.
 
         Raises:
@@ -279,7 +282,7 @@ class Cluster(ClusterBase):
         """
         return self.ref.ask(Leave(member_id, timeout))
 
-    def transfer(self, member_id: str | None = None, *, timeout: float | None = None) -> None:
+    def transfer(self, member_id: str | None = None, *, timeout: Duration | None = None) -> None:
         """Transfer leadership to another voter. Only the leader can do this.
 
         Args:
@@ -294,7 +297,7 @@ class Cluster(ClusterBase):
 
     transfer_leadership = renamed(transfer, "transfer_leadership")
 
-    def delete_topics(self, *topics: str, timeout: float | None = None) -> None:
+    def delete_topics(self, *topics: str, timeout: Duration | None = None) -> None:
         """Delete all records of some topics, on all servers of the quorum.
 
         Only the leader can do this.
@@ -307,7 +310,13 @@ class Cluster(ClusterBase):
         self.ref.ask(DeleteTopics(topics, timeout))
 
     def set_retention(
-        self, pattern: str, *, records: int | None = None, size: int | None = None, age: float | None = None, timeout: float | None = None
+        self,
+        pattern: str,
+        *,
+        records: int | None = None,
+        size: int | str | None = None,
+        age: Duration | None = None,
+        timeout: Duration | None = None,
     ) -> None:
         """Set how many records of some topics all servers of the quorum keep.
 
@@ -318,8 +327,8 @@ class Cluster(ClusterBase):
         Args:
             pattern: A topic, or a pattern with `*` and `?`. If several patterns match a topic, the longest pattern applies.
             records: The number of records to keep in each topic.
-            size: The number of bytes to keep in each topic.
-            age: Seconds after which records are removed. 0 means no limit.
+            size: The bytes to keep in each topic, such as "512MB".
+            age: The time after which records are removed, such as "7d". 0 means no limit.
 
         Raises:
             NotLeader: This node does not lead. The error contains the leader's address.
@@ -329,7 +338,7 @@ class Cluster(ClusterBase):
         self.ref.ask(SetRetention(Retention(pattern, records, size, age), timeout))
 
     def dead_letters(
-        self, topic: str | None = None, limit: int = 100, *, before: int | None = None, timeout: float | None = None
+        self, topic: str | None = None, limit: int = 100, *, before: int | None = None, timeout: Duration | None = None
     ) -> LetterPage:
         """Return the dead letters that this node stores, newest first.
 
@@ -343,7 +352,7 @@ class Cluster(ClusterBase):
         """
         return self.ref.ask(DeadLetters(topic, limit, before, timeout))
 
-    def requeue(self, letter: int, *, timeout: float | None = None) -> Published:
+    def requeue(self, letter: int, *, timeout: Duration | None = None) -> Published:
         """Publish the record of a dead letter to its topic again.
 
         If you requeue a letter twice within a minute, its record is published only once.

@@ -49,9 +49,27 @@ config = Config(node_id="n1", raft_addr="127.0.0.1:9521", data_dir="/var/lib/ord
 ```
 
 - Each flag also has an environment variable: `--raft-addr` is `COTERIE_RAFT_ADDR`. A flag overrides its variable.
-- Durations are seconds, a `timedelta`, or text such as `1500ms`, `5s` or `1m30s`.
 - Addresses are `host:port`, or `:port` for all interfaces. With port 0, the system chooses a free port.
 - `Config` refuses an invalid value with a `ConfigError`, which names the field, the value and the valid values.
+
+## How to write values
+
+Settings, arguments in Python, flags and variables take the same spellings. So do durations and sizes over HTTP.
+Spaces and quotes around a setting are removed, except around `node_id` and `dead_letter_topic`.
+
+| kind | examples | notes |
+|---|---|---|
+| duration | `30`, `90 s`, `1h30m`, `7d`, `PT5M`, `1:30:00`, a `timedelta` | A number is seconds. A day has 24 hours. `5M`, months and years are refused. |
+| size | `4096`, `512MB`, `1.5 GiB`, `512Mi` | `MB` is 1000², and `MiB` is 1024². `512M` is refused, because tools disagree about it. |
+| switch | `True`, `true`, `yes`, `on`, `1` and their opposites | Empty text is refused in Python, and counts as not set in a variable. |
+| path | `~/data`, `$HOME/data`, a `Path` | A path that exists exactly as written stays in use, with a warning. |
+| address | `10.0.0.1:7946`, `[::1]:7946`, `("10.0.0.1", 7946)` | Only `--addr` also takes a URL. |
+| list | `a:1,b:2`, `a:1 b:2`, `["a:1", "b:2"]` | Commas, semicolons, spaces or line breaks separate the items. |
+| name | `"orders"`, a member of `class Topic(str, Enum)` | Every subclass of `str` means its text. A `message_id` or `session` may be a `UUID`. |
+| retention rules | `audit: bytes=5GB; logs.*: age=1d`, `{"audit": {"bytes": "5GB"}}` | A line break also ends a rule. `# ` begins a comment. |
+
+Files with certificates, keys, tokens or seeds may be in UTF-8, UTF-16 or a Windows code page, with any line ends.
+JSON for `--peers` and `map put` must be in UTF-8 or UTF-16. `clusterctl publish` sends a file's bytes unchanged.
 """
 
 # The first field of each section. The order of the fields is that of `Config`.
