@@ -167,34 +167,33 @@ class BufferWriter(Actor[BufferWriterMessage]):
     def on_start(self) -> None:
         self.wake_at(self._pass_at)
 
-    def on_receive(self, message: Any) -> Any:
-        kind = message.__class__
-        if kind is Changes:
+    def on_receive(self, message: BufferWriterMessage) -> Any:
+        if type(message) is Changes:
             self._take(message)
-        elif kind is CursorsMoved:
+        elif type(message) is CursorsMoved:
             if message.handler:
                 self._others.setdefault(message.handler, _Other()).cursors.update(message.cursors)
             else:
                 self._moved.update(message.cursors)
                 self._dirty = True
-        elif kind is CommandsDone:
+        elif type(message) is CommandsDone:
             self._moved[message.channel] = message.cursor
             self._holds[message.channel] = message.hold
             if message.anew:
                 self._results, self._results_anew = {}, True
             self._results.update(message.rows)
             self._dirty = True
-        elif kind is KeepState:
+        elif type(message) is KeepState:
             self._write_before_large()
             self._buffer.write(BufferWrite(states={message.channel: message.new}))
             return True
-        elif kind is MakeSafe:
+        elif type(message) is MakeSafe:
             return self._make_safe()
-        elif kind is Restore:
+        elif type(message) is Restore:
             return self._restore(message)
-        elif kind is RestoreRoster:
+        elif type(message) is RestoreRoster:
             return self._restore_roster(message)
-        elif kind is HandlerPresent:
+        elif type(message) is HandlerPresent:
             until = math.inf if message.present else time.monotonic() + HANDLER_PATIENCE
             if message.handler:
                 other = self._others.setdefault(message.handler, _Other())

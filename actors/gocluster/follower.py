@@ -84,7 +84,10 @@ class _Record:
             self.taken.handled = max(self.seq, self.taken.handled)
 
 
-class ForeignFollower(Actor[Topology | SetHandler | LinkClosed | _Record]):
+ForeignFollowerMessage = Topology | SetHandler | LinkClosed | _Record
+
+
+class ForeignFollower(Actor[ForeignFollowerMessage]):
     """Subscribes to a go-cluster leader and passes its records to the handler.
 
     Args:
@@ -135,16 +138,15 @@ class ForeignFollower(Actor[Topology | SetHandler | LinkClosed | _Record]):
             "foreign streams ended": 0,
         }
 
-    def on_receive(self, message: Any) -> Any:
-        kind = message.__class__
-        if kind is _Record:
+    def on_receive(self, message: ForeignFollowerMessage) -> Any:
+        if type(message) is _Record:
             self._received(message)
-        elif kind is Topology:
+        elif type(message) is Topology:
             self._set_topology(message)
-        elif kind is SetHandler:
+        elif type(message) is SetHandler:
             self._handler = message.ref
             self._follow()
-        elif kind is LinkClosed:
+        elif type(message) is LinkClosed:
             if message.link_id == self._stream_id:
                 self._lost(message.error)
         else:

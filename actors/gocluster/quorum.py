@@ -10,7 +10,7 @@ from __future__ import annotations
 import time
 import zlib
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, ClassVar, Final
+from typing import ClassVar, Final
 
 from coterie.actors.messages import RosterMember
 from coterie.actors.raft.messages import Propose, TakeOver
@@ -98,8 +98,8 @@ class SharedQuorum(Actor[Topology]):
     def on_start(self) -> None:
         self.flush()  # after a crash, `_check_at` is still set
 
-    def on_receive(self, message: Any) -> None:
-        if isinstance(message, Topology):
+    def on_receive(self, message: Topology) -> None:
+        if type(message) is Topology:
             self._topology, self._check_at = message, time.monotonic()
         else:
             self.log.warning("unexpected message: a %s", type(message).__name__)

@@ -154,8 +154,8 @@ class ManagementServer(Actor[Open]):
         self._http: HttpServer | None = None
         self._grpc: GrpcServer | None = None
 
-    def on_receive(self, message: Any) -> Any:
-        if isinstance(message, Open):
+    def on_receive(self, message: Open) -> Any:
+        if type(message) is Open:
             return self._open()
         self.log.warning("unexpected message: a %s", type(message).__name__)
         return None

@@ -19,7 +19,6 @@ from coterie.actors.errors import BindFailed, CoterieError
 from coterie.actors.membership import effects
 from coterie.actors.membership.core import MembershipCore
 from coterie.actors.membership.dialler import Dialler, PushPullDone, Result, SeedDialled, SeedsFound, StreamPingDone, Workers
-from coterie.actors.membership.discovery import Discovery
 from coterie.actors.membership.member_store import MemberStore, StoredMembers
 from coterie.actors.membership.messages import (
     GetMembership,
@@ -30,6 +29,7 @@ from coterie.actors.membership.messages import (
     SetMeta,
     encode_meta,
 )
+from coterie.actors.membership.seed_source import Discovery
 from coterie.actors.membership.seeds import SeedSearch
 from coterie.actors.membership.settings import GossipSettings
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture
@@ -176,7 +176,7 @@ class MembershipActor(Actor[MembershipMessage]):
 
     # -- messages ---------------------------------------------------------------------------------------------------------------------
 
-    def on_receive(self, message: Any) -> Any:
+    def on_receive(self, message: MembershipMessage) -> Any:
         now = time.monotonic()
         match message:
             case _Packet():

@@ -11,8 +11,8 @@ from typing import Final
 
 import attrs
 
-from coterie.actors.membership.discovery import Discovery, Found
 from coterie.actors.membership.effects import StreamPing
+from coterie.actors.membership.seed_source import Discovery, Found
 from coterie.proto.errors import WireError
 from coterie.proto.gossip_messages import PushPull
 from coterie.transport.addresses import parse_address, resolve

@@ -7,38 +7,16 @@ import os
 import stat
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Final, Protocol
-
-import attrs
+from typing import Final
 
 from coterie.actors.config import Config
+from coterie.actors.membership.seed_source import Discovery, Found, seed_problem
 from coterie.actors.runtime.arguments import items
-from coterie.transport.addresses import parse_address
-from coterie.transport.errors import AddressError
 from coterie.transport.text_files import ascii_text
 
 MAX_SEEDS: Final = 256
 MAX_FILE_BYTES: Final = 1 << 20
 PROBLEMS_SHOWN: Final = 5  # how many invalid lines of one source are reported
-
-
-@attrs.define(frozen=True)
-class Found:
-    """The valid seeds of a source, and descriptions of its problems for the operator."""
-
-    seeds: tuple[str, ...] = ()
-    problems: tuple[str, ...] = ()
-
-
-class Discovery(Protocol):
-    """A source of seeds. Each seed is a `host:port`."""
-
-    @property
-    def refresh(self) -> float | None:
-        """Seconds between two calls of `find`, or None if the result never changes."""
-
-    def find(self) -> Found:
-        """Return the current seeds. Runs in a worker thread, so it may block."""
 
 
 class StaticSeeds:
@@ -127,17 +105,6 @@ def _read(name: str) -> str:
         raise OSError(f"it has {found.st_size} bytes, but the limit is {MAX_FILE_BYTES}")
     with path.open("rb") as file:
         return ascii_text(file.read(MAX_FILE_BYTES))
-
-
-def seed_problem(text: str) -> str:
-    """Return why `text` is not a valid seed, or "" if it is valid."""
-    try:
-        address = parse_address(text)
-    except AddressError as error:
-        return str(error)
-    if not address.dialable:
-        return f"{text!r} is not the address of one node; give the host:port of that node's gossip"
-    return ""
 
 
 # -- from the configuration -----------------------------------------------------------------------------------------------------------

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import attrs
 
-from coterie.actors.membership.discovery import Found, seed_problem
+from coterie.actors.membership.seed_source import Found, seed_problem
 from coterie.transport.addresses import format_address, is_ip
 from coterie.transport.name_lookup import Lookup, Records, Resolver
 

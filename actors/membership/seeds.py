@@ -16,8 +16,8 @@ import attrs
 
 from coterie.actors.membership.core import MembershipCore
 from coterie.actors.membership.dialler import Dialler, SeedDialled, SeedsFound
-from coterie.actors.membership.discovery import Discovery
 from coterie.actors.membership.effects import PeerView
+from coterie.actors.membership.seed_source import Discovery
 from coterie.proto.gossip_messages import ALIVE, DEAD, SUSPECT, NodeState, PushPull
 from coterie.transport.logs import Log
 

@@ -7,7 +7,7 @@ gRPC between nodes (`topology.is_foreign`). Raft treats a foreign member like an
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
 from coterie.actors.errors import Unreachable
 from coterie.actors.handler import SetHandler
@@ -17,17 +17,14 @@ from coterie.actors.raft.snapshot_manager import ForeignSnapshots
 from coterie.actors.replication.messages import GetReplicationView, Topology
 from coterie.actors.runtime import LightFuture, Ref
 
-if TYPE_CHECKING:
-    from coterie.actors.node.start import Components
-
 
 class Interop:
     """Supports no foreign nodes, and warns about them. Subclasses add support."""
 
     plugged_in: ClassVar[type[Interop]]
 
-    def __init__(self, components: Components) -> None:
-        """Prepare the support for foreign nodes.
+    def __init__(self, components: object) -> None:
+        """Prepare the support for foreign nodes, with the node's `start.Components`.
 
         The storage and the management client are open, but Raft and the publisher have not started yet.
         """

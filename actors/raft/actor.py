@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from coterie.actors.disk.disk_watch import MAKE_ROOM
 from coterie.actors.errors import BindFailed, CoterieError, DiskFull, Indeterminate, NotLeader, StorageError, Unreachable
@@ -35,7 +35,6 @@ from coterie.actors.raft.messages import (
     GetRaftView,
     Leadership,
     LinkMessage,
-    NewcomerIdentified,
     PeerConnected,
     PeerDisconnected,
     PeerRequest,
@@ -75,7 +74,18 @@ SMALL: Final = 4 << 10  # bytes; smaller messages may be handled in the thread t
 _POLL: Final = 0.05  # seconds between two attempts to continue a quorum change
 
 
-class RaftActor(Actor[RaftMessage]):
+class NewcomerIdentified(NamedTuple):
+    """Tells the Raft actor which id a server sent for a `QuorumChange`, or the error."""
+
+    change: QuorumChange
+    header: Header | None
+    error: CoterieError | None
+
+
+_Message = RaftMessage | NewcomerIdentified
+
+
+class RaftActor(Actor[_Message]):
     """One Raft server. It processes each `Ready` in the order that `Ready` documents.
 
     The future `started` resolves to the advertised address. It fails on errors at the start, such as a port in use or a damaged log. Quorum
@@ -216,9 +226,8 @@ class RaftActor(Actor[RaftMessage]):
 
     # -- inbox ----------------------------------------------------------------------------------------------------------------
 
-    def on_receive(self, message: Any) -> Any:
-        kind = message.__class__
-        if kind is Propose:
+    def on_receive(self, message: _Message) -> Any:
+        if type(message) is Propose:
             context = message.context
             if context is None:
                 context = self.reply_to
@@ -231,53 +240,53 @@ class RaftActor(Actor[RaftMessage]):
                 return LATER
             self._proposals.append((message.data, context, message.want_appended, message.extensions))
             return LATER
-        if kind is PeerResponse:
+        if type(message) is PeerResponse:
             if self._is_current(message):
                 self.core.response(message.peer, message.token, message.response, time.monotonic())
             return None
-        if kind is PeerRequest:
+        if type(message) is PeerRequest:
             return self._request(message)
-        if kind is EntriesApplied:
+        if type(message) is EntriesApplied:
             return self.core.applied_to(message.index)
-        if kind is ReadIndex:
+        if type(message) is ReadIndex:
             return self._read_index(message)
-        if kind is GetRaftView:
+        if type(message) is GetRaftView:
             return self.view()
-        if kind is GetRaftReport:
+        if type(message) is GetRaftReport:
             return raft_report(self.core, self._raft_log, time.monotonic())
-        return self._handle_rare(message, kind)
+        return self._handle_rare(message)
 
-    def _handle_rare(self, message: Any, kind: type) -> Any:
-        if kind is PeerConnected or kind is PeerDisconnected:
+    def _handle_rare(self, message: _Message) -> Any:
+        if type(message) is PeerConnected or type(message) is PeerDisconnected:
             return self._connection_changed(message)
-        if kind is SnapshotArrived:
+        if type(message) is SnapshotArrived:
             return self._snapshots.arrived(message)
-        if kind is SnapshotSent:
+        if type(message) is SnapshotSent:
             return self._snapshots.sent(message)
-        if kind is NewcomerIdentified:
+        if type(message) is NewcomerIdentified:
             return self._changes.identified(message.change, message.header, message.error)
-        if kind is ChangeQuorum:
+        if type(message) is ChangeQuorum:
             return self._changes.change(message, self.reply_to) or LATER
-        if kind is Bootstrap:
+        if type(message) is Bootstrap:
             return self._bootstrap_with(message.servers)
-        if kind is FoundingAgreed:
+        if type(message) is FoundingAgreed:
             return self.core.agree_to_founding()
-        if kind is PeersElsewhere:
+        if type(message) is PeersElsewhere:
             assert self._links is not None
             return self._links.elsewhere(message.addresses)
-        if kind is PeerSeen:
+        if type(message) is PeerSeen:
             assert self._links is not None
             return self._links.seen(message.id)
-        if kind is SetSink:
+        if type(message) is SetSink:
             return self._sink.attach(message.ref)
-        if kind is TakeOver:
+        if type(message) is TakeOver:
             self._counts["take-overs"] += self.core.take_over(message.leader_id, time.monotonic())
             return None
-        if kind is TransferLeadership:
+        if type(message) is TransferLeadership:
             assert self.reply_to is not None
             self._changes.transfer(message, self.reply_to, time.monotonic())
             return LATER
-        raise TypeError(f"the Raft actor does not accept {kind.__name__}")
+        raise TypeError(f"the Raft actor does not accept {type(message).__name__}")
 
     def _bootstrap_with(self, servers: tuple[tuple[str, str], ...]) -> None:
         try:

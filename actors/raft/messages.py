@@ -6,16 +6,14 @@ from typing import IO, TYPE_CHECKING, Any, Literal, NamedTuple
 
 import attrs
 
-from coterie.actors.errors import CoterieError
 from coterie.actors.messages import TransferLeadership
 from coterie.actors.runtime import LightFuture, Ref
-from coterie.proto.raft_messages import Entry, Header, Request, Response, RpcError, SnapshotRequest
+from coterie.proto.raft_messages import Entry, Request, Response, RpcError, SnapshotRequest
 from coterie.transport.raft_server import ReplyHandle
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from coterie.actors.raft.changes import QuorumChange
     from coterie.actors.raft.ready import SnapshotToken
 
 
@@ -428,14 +426,6 @@ class PeerDisconnected(NamedTuple):
     link: int
 
 
-class NewcomerIdentified(NamedTuple):
-    """Tells the Raft actor which id a server sent for a `QuorumChange`, or the error."""
-
-    change: QuorumChange
-    header: Header | None
-    error: CoterieError | None
-
-
 class SnapshotArrived(NamedTuple):
     """Tells the Raft actor that the leader's snapshot has arrived, or is arriving.
 
@@ -480,7 +470,6 @@ RaftMessage = (
     | GetRaftView
     | GetRaftReport
     | ChangeQuorum
-    | NewcomerIdentified
     | Bootstrap
     | FoundingAgreed
     | PeersElsewhere

@@ -147,17 +147,16 @@ class Subscriber(Actor[SubscriberMessage]):
         self._unshown: dict[str, int] = {}  # changes for the metrics: newly acknowledged records by topic
         self._show_at = 0.0
 
-    def on_receive(self, message: Any) -> Any:
-        kind = message.__class__
-        if kind is AcksArrived:
+    def on_receive(self, message: SubscriberMessage) -> Any:
+        if type(message) is AcksArrived:
             self._acknowledged(message)
-        elif kind is TopicsMoved:
+        elif type(message) is TopicsMoved:
             self._show_soon(message.topics)
-        elif kind is Topology:
+        elif type(message) is Topology:
             if message.leads and not self._leads:
                 self._show_soon(tuple(self._ends()))  # the metrics drop values from before this leadership
             self._leads = message.leads
-        elif kind is GetStalled:
+        elif type(message) is GetStalled:
             return self._stalled()
         else:
             self.log.warning("unexpected message: a %s", type(message).__name__)

@@ -11,7 +11,7 @@ import threading
 import time
 from collections.abc import Callable
 from itertools import count
-from typing import Any, ClassVar, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, TypeVar
 
 import pykka
 from pykka import messages as pykka_messages
@@ -192,6 +192,10 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
     def in_own_thread(self) -> bool:
         """Whether the current thread is the actor's own."""
         return threading.get_ident() == self._thread.ident
+
+    if TYPE_CHECKING:  # so that mypy compares the messages of each override with those of the reference
+
+        def on_receive(self, message: Message) -> Any: ...
 
     def flush(self) -> None:
         """Finish pending work. Called after each batch of messages and `on_wake`."""

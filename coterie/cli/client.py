@@ -12,6 +12,8 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
+from coterie.cli.addresses import Address as Address
+from coterie.cli.addresses import format_address as format_address
 from coterie.cli.output import REFUSED, CommandError, Document, NoAnswer, print_note
 
 if TYPE_CHECKING:
@@ -21,7 +23,6 @@ if TYPE_CHECKING:
     from coterie.transport.tls import Tls
 
 T = TypeVar("T")
-Address = tuple[str, int]
 
 MAX_ANSWER: Final = 64 << 20  # bytes; the rest of an answer is ignored
 
@@ -340,11 +341,6 @@ def _read_token(path: str) -> str:
     if not token or not token.isascii() or any(c.isspace() or not c.isprintable() for c in token):
         raise CommandError(f"--token-file {path!r} does not contain a token; {remedy}")
     return token
-
-
-def format_address(addr: Address) -> str:
-    host, port = addr
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def _without_scheme(addr: str, tls: bool) -> str:

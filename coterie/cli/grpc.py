@@ -7,20 +7,33 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, Protocol
 
 from coterie.actors.errors import AccessDenied, CoterieError, NotLeader, Unreachable, VersionMismatch
 from coterie.actors.management.client import NodeClient
 from coterie.actors.management.requests import OPERATIONS, status_document
 from coterie.actors.messages import Apply, DeleteTopics, Join, Leave, Publish, Read, Retention, SetRetention, TransferLeadership, Write
 from coterie.actors.runtime import LightFuture
-from coterie.cli.client import Address, Target, format_address
+from coterie.cli.addresses import Address, format_address
 from coterie.cli.output import REFUSED, CommandError, Document, NoAnswer
 from coterie.transport.grpc_client import ChannelPool
+from coterie.transport.tls import Tls
+
+
+class CallSettings(Protocol):
+    """The part of `client.Target` that a call needs."""
+
+    @property
+    def tls(self) -> Tls | None: ...
+
+    @property
+    def timeout(self) -> float: ...
+
+    def token_for(self, addr: Address, /) -> str: ...
 
 
 @contextlib.contextmanager
-def _client(target: Target, addr: Address) -> Iterator[NodeClient]:
+def _client(target: CallSettings, addr: Address) -> Iterator[NodeClient]:
     pool = ChannelPool(tls=target.tls)
     try:
         yield NodeClient(pool, forwarded=False, as_json=True, token=target.token_for(addr))
@@ -30,7 +43,7 @@ def _client(target: Target, addr: Address) -> Iterator[NodeClient]:
         pool.close()
 
 
-def status(target: Target, addr: Address) -> Document:
+def status(target: CallSettings, addr: Address) -> Document:
     """Fetch the status, as the same document as GET /status returns.
 
     Raises CommandError, NoAnswer.
@@ -44,7 +57,7 @@ def status(target: Target, addr: Address) -> Document:
             raise NoAnswer(str(error), sent=True) from None
 
 
-def post(target: Target, addr: Address, operation: str, body: Document) -> Document:
+def post(target: CallSettings, addr: Address, operation: str, body: Document) -> Document:
     """Run an operation of the management API.
 
     The answer may be a refusal. Raises CommandError, NoAnswer.

@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from coterie.cli.client import Address, Target, exchange
+from coterie.cli.addresses import Address
+from coterie.cli.client import Target, exchange
 from coterie.cli.flags import command, flag, target_options
 from coterie.cli.output import FAILED, CommandError
 

@@ -13,9 +13,10 @@ import pytest
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.membership.dialler import Workers
-from coterie.actors.membership.discovery import Found, StaticSeeds
+from coterie.actors.membership.discovery import StaticSeeds
 from coterie.actors.membership.member_store import MemberStore, StoredMembers
 from coterie.actors.membership.messages import decode_meta, encode_meta
+from coterie.actors.membership.seed_source import Found
 from coterie.actors.membership.seeds import LONGEST_PAUSE, SeedSchedule
 
 ME = ("10.0.0.1", 7946)

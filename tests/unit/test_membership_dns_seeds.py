@@ -11,8 +11,9 @@ import threading
 import pytest
 
 from coterie.actors.config import Config
-from coterie.actors.membership.discovery import MAX_SEEDS, Found, configured_discovery
+from coterie.actors.membership.discovery import MAX_SEEDS, configured_discovery
 from coterie.actors.membership.dns_seeds import HOLD, LONGEST_ABSENCE, LONGEST_TTL, DnsSeeds
+from coterie.actors.membership.seed_source import Found
 from coterie.transport import name_lookup
 from coterie.transport.addresses import parse_address
 from coterie.transport.name_lookup import NameNotFound, NameUnanswered, Records, Resolver, SrvTarget

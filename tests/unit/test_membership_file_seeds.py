@@ -6,7 +6,8 @@ import os
 
 import pytest
 
-from coterie.actors.membership.discovery import MAX_FILE_BYTES, FileSeeds, Found
+from coterie.actors.membership.discovery import MAX_FILE_BYTES, FileSeeds
+from coterie.actors.membership.seed_source import Found
 
 
 @pytest.fixture
