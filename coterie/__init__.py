@@ -18,9 +18,13 @@
 from __future__ import annotations
 
 import importlib
+import sys
 from typing import Any
 
 from coterie import deprecated
+
+if sys.platform == "win32":
+    raise ImportError("coterie does not run on Windows, because it needs Unix sockets and file locks; use it inside WSL (`wsl --install`)")
 
 __version__ = "0.2.0"
 deprecated.install()

@@ -121,7 +121,7 @@ def authority_of(chain: list[x509.Certificate], ca: bytes) -> x509.Certificate |
 
 
 def problem_of_grpc(settings: TlsSettings, chain: list[x509.Certificate], authority: x509.Certificate | None) -> str:
-    """Return why other nodes can't use gRPC with a node that has this certificate, or "".
+    """Return why gRPC between nodes fails with this certificate, or "".
 
     Raises TlsFileError if gRPC's server can't even load it.
     """

@@ -258,7 +258,7 @@ class ChannelPool:
         return (self._tls is not None and entry.state is not self._tls.state) or self._clock() >= entry.expires
 
     def _ended(self, entry: _Channel, report: Callable[[Answer], None], answer: Answer) -> None:
-        """Report the end of a call, and replace its channel soon if a host name led nowhere.
+        """Report the end of a call, and replace its channel soon if a host name failed.
 
         The name of a stopped container has no address. gRPC then waits up to two minutes before it looks again, and has no option for that.
         """

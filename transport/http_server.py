@@ -222,11 +222,11 @@ class HttpServer:
 
 class _Config(uvicorn.Config):
     def configure_logging(self) -> None:
-        """Leave uvicorn's loggers alone, because the application's own server may use them."""
+        """Leave uvicorn's loggers alone, since the application's server may use them."""
 
 
 class _Server(uvicorn.Server):
-    """A server that stops without uvicorn's fixed waits, and writes nothing to its loggers.
+    """A server that stops without uvicorn's fixed waits, and without its log lines.
 
     A line such as "Started server process" would look like another worker of the application.
     """

@@ -11,6 +11,6 @@ ROOM: Final = 32  # bytes for a private directory and the name of a socket in it
 
 
 def short_temporary_directory() -> str:
-    """Return the directory for temporary files, or /tmp if its path is too long for a socket."""
+    """Return the temporary directory, or /tmp if its path is too long for a socket."""
     usual = tempfile.gettempdir()
     return usual if len(os.fsencode(usual)) + ROOM <= MAX_SOCKET_PATH else "/tmp"

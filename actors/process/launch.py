@@ -244,7 +244,7 @@ def _memory_file() -> IO[bytes]:
 
 @contextlib.contextmanager
 def _short_path(directory: Path) -> Iterator[Path]:
-    """Return a path of `directory` that is short enough for the address of its socket."""
+    """Return a path of `directory` that is short enough for its socket's address."""
     if len(os.fsencode(directory / SOCKET)) <= MAX_SOCKET_PATH:
         yield directory
     elif Path("/proc/self/fd").is_dir():

@@ -1,4 +1,4 @@
-"""Treats Django's database connections in our threads as Django does in a request.
+"""Closes Django's old database connections in our threads, as a request does.
 
 Django closes broken and old connections only when a request begins or ends. Without that, a thread keeps a broken one forever.
 Django is never imported here, so other applications pay nothing.
@@ -21,7 +21,7 @@ forks.reset_after_fork(_queued.clear)
 
 
 class FreshConnections:
-    """Closes broken and old connections before and after a `with` block of application code.
+    """Closes broken and old connections before and after a `with` block.
 
     Args:
         last: The thread ends after the block, so all its connections close, whatever `CONN_MAX_AGE` says.

@@ -29,12 +29,12 @@ _greenlets: Final[set[Any]] = set()  # our threads, if they are green
 
 
 def reset_after_fork(reset: Callable[[], object]) -> None:
-    """Call `reset` in each forked child, before the child uses the cluster. It must not block."""
+    """Call `reset` in each forked child, before it uses the cluster. Must not block."""
     _resets.append(reset)
 
 
 def start_after_fork(start: Callable[[], object]) -> None:
-    """Call `start` in each forked child, after the resets, as soon as it may start threads."""
+    """Call `start` in each forked child, after the resets, once it may start threads."""
     _starts.append(start)
 
 
@@ -68,7 +68,7 @@ def _start() -> None:
 
 
 class ProcessLock:
-    """A lock that may be held for long, and that is created before forks or monkey-patching.
+    """A long-held lock that may be created before forks or monkey-patching.
 
     Use it as `with lock():`. A child gets a new lock, since a thread of its parent may have held the old one.
     So does a process that gevent or eventlet has patched, where a greenlet that waits for the old one would stop its holder.
@@ -116,7 +116,7 @@ def _end_greenlets() -> None:
 
 
 def prepare_uwsgi() -> None:
-    """Let the workers of uWSGI start their handlers at once, and warn about unsafe options.
+    """Let uWSGI's workers start their handlers at once, and warn of unsafe options.
 
     Call this when a cluster starts. Does nothing under other servers.
     """

@@ -69,12 +69,12 @@ def new_queue() -> queue.SimpleQueue[Any]:
 
 
 def only_in_main_thread(module: str) -> bool:
-    """Return whether a module is green while threads are real, after `patch_all(thread=False)`."""
+    """Return whether gevent has patched a module, but not threads."""
     return not library() and _asks("gevent.monkey", "is_module_patched", module)
 
 
 def unix_socket() -> socket.socket:
-    """Return a socket that all threads of this process can use, whether they are real or green."""
+    """Return a socket for this process's threads, whether they are real or green."""
     create = sys.modules["gevent.monkey"].get_original("socket", "socket") if only_in_main_thread("socket") else socket.socket
     sock: socket.socket = create(socket.AF_UNIX, socket.SOCK_STREAM)
     sock.settimeout(None)  # the application may have called `socket.setdefaulttimeout`
@@ -82,6 +82,6 @@ def unix_socket() -> socket.socket:
 
 
 def wait_readable(descriptor: int) -> None:
-    """Let other greenlets run until a pipe has data. Returns at once with real threads."""
+    """Let other greenlets, if there are any, run until a pipe has data."""
     if library():
         select.select([descriptor], [], [])
