@@ -7,6 +7,7 @@ The node renews the lease for all its processes. A lock belongs to the `held` ob
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 from collections.abc import Callable
 from types import TracebackType
@@ -17,6 +18,7 @@ from coterie.actors.errors import (
     LockLost,
 )
 from coterie.actors.runtime import LightFuture, Ref
+from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.durations import LONGEST, seconds
 from coterie.actors.service.futures import resolved
 from coterie.actors.service.keeper import Claim, Confirm, Leave, Locks, Take, taken_here
@@ -102,10 +104,11 @@ class _Lock(Generic[H]):
 
     def __init__(self, locks: Locks, name: str, wait: Any, ttl: Any) -> None:
         try:
-            self._wait = None if wait is None else min(seconds(wait), LONGEST)
+            self._wait = None if wait is None or wait is True or wait == math.inf else min(seconds(0 if wait is False else wait), LONGEST)
             self._ttl = seconds(ttl)
         except ValueError as error:
             raise InvalidRequest(f"lock {name!r}: wait={wait!r}, ttl={ttl!r}: {error}") from None
+        name = plain(name)
         check(Acquire(name, "node", "process", 1, self._ttl))
         self.name = name
         self._locks = locks

@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable
-from datetime import UTC, tzinfo
+from datetime import tzinfo
 from typing import Any
-from zoneinfo import ZoneInfo
 
 import attrs
 
 from coterie.actors.errors import InvalidRequest
+from coterie.actors.runtime.arguments import plain, switch
 from coterie.actors.runtime.durations import seconds
+from coterie.actors.service.signatures import job_caller, name_of
 from coterie.actors.state import commands, schedules
-from coterie.actors.state.commands import (
-    RegisterJob,
-)
+from coterie.actors.state.commands import RegisterJob
 
 
 @attrs.frozen(eq=False)
@@ -23,6 +21,7 @@ class Job:
     """A function that runs on a schedule.
 
     See `schedules` for the format of `schedule`. `grace` and `ttl` are in seconds.
+    `defined` is the application's function. `function` is the same, or an adapter that passes the `Run` by keyword.
     """
 
     function: Callable[..., Any]
@@ -33,31 +32,45 @@ class Job:
     grace: float
     ttl: float
     wants_run: bool
+    defined: Callable[..., Any]
 
     @classmethod
     def of(
-        cls, function: Callable[..., Any], every: Any, cron: str | None, tz: str, name: str | None, repeat: bool, grace: Any, ttl: Any
+        cls,
+        function: Callable[..., Any],
+        every: Any,
+        cron: str | None,
+        tz: str | tzinfo,
+        name: str | None,
+        repeat: bool,
+        grace: Any,
+        ttl: Any,
     ) -> Job:
         """Create a job from the arguments of the decorator. Raises InvalidRequest."""
-        name = name or getattr(function, "__name__", type(function).__name__)
+        name = plain(name) or getattr(function, "__name__", type(function).__name__)
         if every is not None and cron is not None:
             raise InvalidRequest(f"job {name!r} has every={every!r} and cron={cron!r}; use one of them")
-        if cron is None and tz != "UTC":
+        if cron is None and schedules.zone_name(tz) != "UTC":
             raise InvalidRequest(f"job {name!r} has tz={tz!r} without cron; intervals don't depend on the time zone")
         schedule = schedules.every(every) if every is not None else schedules.cron(cron, tz) if cron is not None else schedules.ALWAYS
         try:
             grace, ttl = seconds(grace), seconds(ttl)
         except ValueError as error:
             raise InvalidRequest(f"job {name!r}: grace={grace!r}, ttl={ttl!r}: {error}") from None
-        commands.check(RegisterJob(name, "node", "process", schedule, ttl, repeat))
-        zone = UTC if tz == "UTC" else ZoneInfo(tz)
-        signature = inspect.signature(function)
-        wants_run = bool(signature.parameters)
         try:
-            signature.bind(*[None] * wants_run)
-        except TypeError as error:
-            raise InvalidRequest(f"job {name!r}: the function gets only a Run: {error}") from None
-        return cls(function, name, schedule, zone, repeat, grace, ttl, wants_run)
+            repeat = switch(repeat)
+        except ValueError as error:
+            raise InvalidRequest(f"job {name!r}: repeat={repeat!r} {error}") from None
+        commands.check(RegisterJob(name, "node", "process", schedule, ttl, repeat))
+        try:
+            call, wants_run = job_caller(function)
+        except InvalidRequest as error:
+            raise InvalidRequest(f"job {name!r}: {error}") from None
+        return cls(call, name, schedule, schedules.zone(schedules.zone_name(tz)), repeat, grace, ttl, wants_run, function)
+
+    def named_by_schedule(self) -> Job:
+        """Return this job as a further schedule of its function: `sync (every 1h)`."""
+        return attrs.evolve(self, name=f"{self.name} ({self.schedule})")
 
     def __str__(self) -> str:
-        return f"the job {getattr(self.function, '__qualname__', self.function)}"
+        return f"the job {name_of(self.defined)}"

@@ -11,7 +11,9 @@ from typing import Any, Final, get_args
 from coterie.actors.errors import InvalidRequest, RejectRecord, UndecodablePayload
 from coterie.actors.handler import FOR_HANDLER, REQUEUED, Record
 from coterie.actors.messages import DeadLetter, Each, StartAt
+from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.imports import IMPORTING
+from coterie.actors.service.signatures import body_runs, is_option, name_of, signature_of
 
 _NO_TYPE: Final = inspect.Parameter.empty
 
@@ -34,12 +36,14 @@ class TopicFunction:
         loop: Any,
         names: Mapping[str, Any] | None = None,
     ) -> None:
+        topics, name, each, start = plain(topics), plain(name), plain(each), plain(start)
         if not callable(function):
             raise InvalidRequest(f"{function!r:.80} is not a function; write @cluster.on({topics!r}) in the line before `def`")
         for field, value, valid in (("each", each, ("node", "process")), ("start", start, ("now", "oldest"))):
             if value not in valid:
                 raise InvalidRequest(f"{field}={value!r}: use {' or '.join(map(repr, valid))}")
-        self.function, self._loop, self._names = function, loop, names
+        self.defined, self._loop, self._names = function, loop, names
+        self.function = body_runs(function)
         self.handler_topics, self.each, self.start_at = topics, each, start
         self.handler_name = name or f"{getattr(function, '__name__', type(function).__name__)} on {topics}"
         self._decode: Callable[[bytes], Any] | None = None
@@ -52,7 +56,7 @@ class TopicFunction:
             return
 
     def __str__(self) -> str:
-        return f"the function {getattr(self.function, '__qualname__', self.function)}"
+        return f"the function {name_of(self.defined)}"
 
     def prepare(self) -> None:
         """Work out which arguments the function takes. Raises InvalidRequest."""
@@ -67,7 +71,7 @@ class TopicFunction:
         if self._positional is not None:
             return
         positional, named = list[str](), dict[str, str]()
-        for place, parameter in enumerate(inspect.signature(self.function, locals=self._names, eval_str=True).parameters.values()):
+        for place, parameter in enumerate(signature_of(self.defined, locals=self._names, eval_str=True).parameters.values()):
             kind, annotation = parameter.kind, parameter.annotation
             wanted = [*positional, *named.values()]
             if kind is parameter.VAR_KEYWORD:
@@ -75,7 +79,7 @@ class TopicFunction:
             about_record = Record in (annotation, *get_args(annotation)) or (parameter.name == "record" and annotation in (_NO_TYPE, Any))
             if about_record and "record" not in wanted:
                 value = "record"
-            elif "data" not in wanted:
+            elif "data" not in wanted and not is_option(self.defined, parameter):
                 value, self._type = "data", bytes if annotation is _NO_TYPE else annotation
             elif parameter.default is _NO_TYPE and kind is not parameter.VAR_POSITIONAL:
                 raise InvalidRequest(

@@ -1,0 +1,155 @@
+"""Works out how the application expects a decorated function to be called.
+
+A parameter with a default keeps it, unless its type or name asks for what coterie passes.
+"""
+
+from __future__ import annotations
+
+import dis
+import functools
+import inspect
+import re
+from collections.abc import Callable
+from inspect import Parameter, Signature
+from typing import Any, Final
+
+from coterie.actors.errors import InvalidRequest
+
+_VARIABLE: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
+_RUN: Final = re.compile(r"\bRun\b")
+_VALUE_TYPE: Final = re.compile(
+    r"(\w+\.)*(Optional\[)?(\w+\.)*(str|bytes|int|float|bool|list|dict|set|tuple|date|datetime|timedelta|Path)\b"
+)
+
+
+def name_of(function: Any) -> str:
+    return str(getattr(function, "__qualname__", function))
+
+
+def signature_of(function: Callable[..., Any], **options: Any) -> Signature:
+    """Return the parameters that a caller must fill. Raises InvalidRequest.
+
+    Args:
+        options: Those of `inspect.signature`.
+    """
+    if not callable(function):
+        raise InvalidRequest(f"{function!r:.80} is not a function; put the decorator in the line before `def`, or pass a bound method")
+    if any(inspect.isgeneratorfunction(each) or inspect.isasyncgenfunction(each) for each in (function, type(function).__call__)):
+        raise _generator(function)
+    try:
+        inner, outer = inspect.signature(function, **options), inspect.signature(function, follow_wrapped=not inspect.isfunction(function))
+    except ValueError:
+        raise InvalidRequest(f"the parameters of {name_of(function)} are unknown; call it from a function of your own") from None
+    # `functools.wraps` shows the parameters of the inner function, even if the wrapper supplies some of them itself.
+    if len(outer.parameters) != len(inner.parameters) and not any(each.kind in _VARIABLE for each in outer.parameters.values()):
+        inner = outer.replace(parameters=[_annotated_like(each, inner) for each in outer.parameters.values()])
+    first = next(iter(inner.parameters), "")
+    if first in ("self", "cls") and _uses(function, first):
+        raise InvalidRequest(f"{name_of(function)} is a method without an object; apply the decorator to `obj.{function.__name__}` instead")
+    return inner
+
+
+def _annotated_like(parameter: Parameter, inner: Signature) -> Parameter:
+    return parameter.replace(annotation=inner.parameters.get(parameter.name, parameter).annotation)
+
+
+def _uses(function: Any, name: str) -> bool:
+    """Return whether a function reads a parameter. If not, any value will do."""
+    code = getattr(inspect.unwrap(function), "__code__", None)
+    return code is not None and any(
+        name in (each.argval if isinstance(each.argval, tuple) else (each.argval,))
+        for each in dis.get_instructions(code)
+        if each.opcode in dis.haslocal or each.opcode in dis.hasfree
+    )
+
+
+def _generator(function: Any) -> InvalidRequest:
+    """A call would not run the body, so records and runs would count as handled."""
+    return InvalidRequest(f"{name_of(function)} must not be a generator; remove `yield`")
+
+
+def body_runs(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return `function`, or for a wrapped generator one that checks that it ran.
+
+    Only a call shows whether the wrapper iterates over the generator.
+    """
+    inner = inspect.unwrap(function)
+    if not (inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner)):
+        return function
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        result = function(*args, **kwargs)
+        if inspect.isgenerator(result) or inspect.isasyncgen(result):
+            raise _generator(function)
+        return result
+
+    return call
+
+
+def job_caller(function: Callable[..., Any]) -> tuple[Callable[..., Any], bool]:
+    """Return what to call for a job, and whether its one argument is the `Run`.
+
+    Raises InvalidRequest.
+    """
+    signature, call = signature_of(function), body_runs(function)
+    parameters = [each for each in signature.parameters.values() if not _is_bound(function, each)]
+    taker = next(filter(_asks_for_run, parameters), None)
+    if taker is None and parameters and parameters[0].default is Parameter.empty and parameters[0].kind is not Parameter.VAR_KEYWORD:
+        taker = parameters[0]
+        if taker.kind is Parameter.KEYWORD_ONLY or (_VALUE_TYPE.match(_annotation(taker)) and _uses(function, taker.name)):
+            raise InvalidRequest(
+                f"the function gets only a Run, but {name_of(function)} needs {taker.name!r}; give it a default, or use functools.partial"
+            )
+    by_position = taker is not None and taker is parameters[0] and taker.kind is not Parameter.KEYWORD_ONLY
+    keywords = [taker.name] if taker is not None and not by_position else []
+    try:
+        signature.bind(*[None] * by_position, **dict.fromkeys(keywords))
+    except TypeError as error:
+        raise InvalidRequest(f"the function gets only a Run: {error}") from None
+    return (lambda run: call(**{keywords[0]: run})) if keywords else call, taker is not None
+
+
+def _asks_for_run(parameter: Parameter) -> bool:
+    if parameter.kind in _VARIABLE:
+        return False
+    annotation = _annotation(parameter)
+    by_name = parameter.name.lstrip("_") == "run" and (parameter.default is None or parameter.default is Parameter.empty)
+    return bool(_RUN.search(annotation)) or (by_name and not _VALUE_TYPE.match(annotation))
+
+
+def _annotation(parameter: Parameter) -> str:
+    """Return an annotation as text, since only type checkers may know its names."""
+    annotation = parameter.annotation
+    if annotation is Parameter.empty:
+        return ""
+    return annotation.strip("'\"") if isinstance(annotation, str) else inspect.formatannotation(annotation)
+
+
+def _is_bound(function: Any, parameter: Parameter) -> bool:
+    return isinstance(function, functools.partial) and parameter.name in function.keywords
+
+
+def is_option(function: Any, parameter: Parameter) -> bool:
+    """Return whether a topic function's parameter keeps its default.
+
+    Otherwise it can take the content of a record, as `order: Order | None = None` does.
+    """
+    default = parameter.default
+    if _is_bound(function, parameter):
+        return True
+    if default is Parameter.empty or default is None or isinstance(default, bytes) or parameter.name in ("data", "payload"):
+        return False
+    return parameter.annotation is Parameter.empty or parameter.kind is Parameter.KEYWORD_ONLY
+
+
+def is_redefinition(before: Any, new: Any) -> bool:
+    """Return whether `new` is a later version of `before`, as in a notebook.
+
+    Two lambdas, two closures, or two definitions in one file are different functions.
+    """
+    old, code = (getattr(inspect.unwrap(each), "__code__", None) for each in (before, new))
+    if old is None or code is None:
+        return True
+    if old is code or code.co_name == "<lambda>":
+        return False
+    return bool(old.co_filename != code.co_filename or old.co_firstlineno == code.co_firstlineno or code.co_filename.startswith("<"))
