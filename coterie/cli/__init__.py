@@ -18,7 +18,7 @@ import click
 from coterie import __version__
 from coterie.cli import cluster, data, maintenance, state, ui
 from coterie.cli.flags import LOG, OUTPUT, PATH, PATH_TEXT, SETTINGS, ask_node, command, examples, flag, variable_of
-from coterie.cli.output import FAILED, REFUSED, as_table, print_json
+from coterie.cli.output import FAILED, REFUSED, as_table, print_json, print_note
 
 __all__ = ["app", "commands", "main"]
 
@@ -195,7 +195,7 @@ def _devnull() -> TextIO:
 
 
 def _print_error(text: str, code: int) -> int:
-    click.echo("clusterctl: " + " ".join(text.split()), err=True)
+    print_note(" ".join(text.split()))
     return code
 
 

@@ -14,7 +14,7 @@ import click
 from coterie.cli.client import Target
 from coterie.cli.cluster import FOLLOW, follow, refusal
 from coterie.cli.flags import OUTPUT, command, flag, target_options
-from coterie.cli.output import REFUSED, CommandError, Document, as_table, print_answer, print_json, print_result, printable
+from coterie.cli.output import REFUSED, CommandError, Document, as_table, print_answer, print_json, print_line, print_result, printable
 
 PAGE: Final = 1000  # maximum number of dead letters in a request
 MAX_INPUT: Final = 16 << 20  # bytes; the highest `max_payload` that a node can have
@@ -100,8 +100,7 @@ def _write_record(record: Document) -> None:
     text = printable(data[: 4 * SHOWN].decode(errors="replace")[:SHOWN])
     headers = "".join(f"  {name}={value!r}" for name, value in (record.get("headers") or {}).items())
     more = f"… ({len(data)} bytes)" if len(data) > 4 * SHOWN or len(data.decode(errors="replace")) > SHOWN else ""
-    sys.stdout.write(f"{at}  {record['topic']} {record['seq']}  {text}{more}{headers}\n")
-    sys.stdout.flush()
+    print_line(f"{at}  {record['topic']} {record['seq']}  {text}{more}{headers}")
 
 
 @command("write", "reserve 42", "import @orders.json --output raw")
@@ -201,13 +200,17 @@ def read_argument(argument: str) -> bytes:
 
 
 def _show_bytes(answer: Document, field: str, output: str | None) -> None:
-    """Print the handler's answer: its bytes on a terminal, otherwise JSON."""
+    """Print the handler's answer: its text on a terminal, its bytes with --output raw, otherwise JSON."""
     if output != "raw" and not as_table(output):
         _print_with_text(answer, field)
         return
     raw = base64.b64decode(answer[field])
+    if output != "raw":
+        for line in raw.splitlines():
+            print_line(line.decode(errors="backslashreplace"))
+        return
     sys.stdout.flush()
-    sys.stdout.buffer.write(raw if output == "raw" or not raw or raw.endswith(b"\n") else raw + b"\n")
+    sys.stdout.buffer.write(raw)
     sys.stdout.buffer.flush()
 
 
@@ -251,7 +254,7 @@ def dead_letters(target: Target, topic: str | None, limit: int, requeue: Sequenc
     else:
         for row in rows:
             if "error" not in row:
-                click.echo(f"letter {row['letter']}: published again on {row['topic']}, seq {row['seq']}")
+                print_line(f"letter {row['letter']}: published again on {row['topic']}, seq {row['seq']}")
     refused = [f"letter {row['letter']}: {row['error']}" for row in rows if row.get("error")]
     if refused:
         raise CommandError("; ".join(refused), REFUSED)

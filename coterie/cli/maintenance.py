@@ -28,6 +28,7 @@ from coterie.cli.output import (
     exit_with,
     print_answer,
     print_json,
+    print_line,
     progress,
 )
 
@@ -308,12 +309,12 @@ def restore(
             }
         )
         return
-    click.echo(f"restored {verified.records} records of {verified.header.node_id} to {data_dir}, as of {verified.header.created}")
-    click.echo(f"the log of {id} continues after entry {made.last_index}, in term {made.term}")
+    print_line(f"restored {verified.records} records of {verified.header.node_id} to {data_dir}, as of {verified.header.created}")
+    print_line(f"the log of {id} continues after entry {made.last_index}, in term {made.term}")
     if others := [server.id for server in configuration.servers if server.id != id]:
-        click.echo(f"next: restore the same backup with the same --peers for {', '.join(others)}, then start all of them")
+        print_line(f"next: restore the same backup with the same --peers for {', '.join(others)}, then start all of them")
     else:
-        click.echo(f"next: start {id} without --bootstrap, then let other nodes join it")
+        print_line(f"next: start {id} without --bootstrap, then let other nodes join it")
 
 
 def _single_server(node: str, raft_addr: str) -> Configuration:

@@ -1,6 +1,7 @@
 """Prints the output of commands.
 
 Answers go to standard output, as a table or JSON, and messages for the operator to standard error. Also defines the exit codes.
+Names and error texts come from users, so every function here escapes control characters. Commands print such text only through them.
 """
 
 from __future__ import annotations
@@ -15,6 +16,8 @@ from typing import Any, Final
 
 import click
 
+from coterie.transport.escaping import escaped, escaped_json
+
 Document = dict[str, Any]
 
 OK: Final = 0
@@ -26,7 +29,7 @@ class CommandError(click.ClickException):
     """Ends a command with a message on standard error, and the exit code `code`."""
 
     def __init__(self, text: str, code: int = FAILED) -> None:
-        super().__init__(" ".join(text.split()))
+        super().__init__(escaped(" ".join(text.split())))
         self.code = code
         vars(self)["exit_code"] = code  # click reads this attribute, even if another application includes our commands
 
@@ -52,13 +55,18 @@ def as_table(output: str | None) -> bool:
 
 def print_json(document: Document) -> None:
     """Print a JSON document on one line."""
-    sys.stdout.write(json.dumps(document, ensure_ascii=False) + "\n")
+    sys.stdout.write(escaped_json(json.dumps(document, ensure_ascii=False)) + "\n")
     sys.stdout.flush()
+
+
+def print_line(text: str) -> None:
+    """Print one line of text."""
+    click.echo(escaped(text))
 
 
 def print_note(text: str) -> None:
     """Print a message for the operator on standard error."""
-    sys.stderr.write(f"clusterctl: {text}\n")
+    sys.stderr.write(f"clusterctl: {escaped(text)}\n")
 
 
 def print_answer(document: Document, view: str, output: str | None) -> None:
@@ -72,7 +80,16 @@ def print_answer(document: Document, view: str, output: str | None) -> None:
         return
     from coterie.cli import tables  # imports rich, which takes longer than the request
 
-    tables.show(getattr(tables, view)(document))
+    tables.show(getattr(tables, view)(for_table(document)))
+
+
+def for_table(part: Any) -> Any:
+    """Return a document with all its text escaped. Only then can a table tell its own line breaks from those of users."""
+    if isinstance(part, dict):  # `format_value` escapes the value of a map, as JSON
+        return {for_table(key): each if key == "value" else for_table(each) for key, each in part.items()}
+    if isinstance(part, (list, tuple)):
+        return [for_table(each) for each in part]
+    return escaped(part) if isinstance(part, str) else part
 
 
 def print_result(document: Document, text: str, output: str | None) -> None:
@@ -83,12 +100,12 @@ def print_result(document: Document, text: str, output: str | None) -> None:
     if not as_table(output):
         print_json(document)
     elif text:
-        click.echo(text)
+        print_line(text)
 
 
 def format_value(item: Document) -> str:
     """Return the value of a map's item as text."""
-    return json.dumps(item["value"], ensure_ascii=False) if "value" in item else f"{item['data']} (base64)"
+    return escaped_json(json.dumps(item["value"], ensure_ascii=False)) if "value" in item else f"{item['data']} (base64)"
 
 
 def printable(text: str) -> str:

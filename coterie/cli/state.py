@@ -20,7 +20,7 @@ from coterie.cli.client import Target, parse_duration
 from coterie.cli.cluster import follow, refusal
 from coterie.cli.data import MAX_INPUT, read_argument
 from coterie.cli.flags import LOCAL_TIMEOUT, OUTPUT, PATH, ask_node, command, examples, flag, target_options
-from coterie.cli.output import REFUSED, CommandError, Document, as_table, format_value, print_answer, print_json, print_result
+from coterie.cli.output import REFUSED, CommandError, Document, as_table, format_value, print_answer, print_json, print_line, print_result
 
 # Exit codes of `clusterctl lock` besides those of the command; `timeout` and shells use the same.
 NOT_FREE: Final = 124
@@ -157,9 +157,11 @@ def watch_map(target: Target, map: str, output: str | None) -> None:  # noqa: A0
 
 def _write_change(change: Document) -> None:
     if change["event"] == "snapshot":
-        click.echo("".join(f"{item['key']}  {format_value(item)}\n" for item in change["items"]) + f"revision {change['revision']}")
+        for item in change["items"]:
+            print_line(f"{item['key']}  {format_value(item)}")
+        print_line(f"revision {change['revision']}")
     else:
-        click.echo(f"{change['event']}  {change['key']}  {format_value(change) if change['event'] == 'put' else ''}".rstrip())
+        print_line(f"{change['event']}  {change['key']}  {format_value(change) if change['event'] == 'put' else ''}".rstrip())
 
 
 def _query(**fields: str) -> str:
