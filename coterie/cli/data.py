@@ -205,12 +205,13 @@ def _show_bytes(answer: Document, field: str, output: str | None) -> None:
         _print_with_text(answer, field)
         return
     raw = base64.b64decode(answer[field])
-    if output != "raw":
+    binary = raw.decode(errors="replace").encode() != raw
+    if output != "raw" and (sys.stdout.isatty() or not binary):  # a pipe gets binary data unchanged
         for line in raw.splitlines():
             print_line(line.decode(errors="backslashreplace"))
         return
     sys.stdout.flush()
-    sys.stdout.buffer.write(raw)
+    sys.stdout.buffer.write(raw if output == "raw" or raw.endswith(b"\n") else raw + b"\n")
     sys.stdout.buffer.flush()
 
 
