@@ -227,19 +227,19 @@ class Supervisor(Actor[SupervisorMessage]):
             self._watch_directory(components.data_path)
 
     def _watch_directory(self, directory: Path) -> None:
-        """Remember the node's files, and report if its last run was killed.
+        """Remember the node's files, and report how its last run ended.
 
         This is the last step of the start, so that a start that fails leaves the report to the next one.
         """
         with storage_errors(directory):
             self._files = OpenFiles(store.path / DATA_FILE for store in self._components.stores.values())
         self._running = RunningFile(directory)
+        restarted, until = f"the node {self.config.node_id} has restarted because its", time.monotonic() + RECENT
+        if self._running.take_failure():
+            self._status.problems.set("failed", f"{restarted} process had failed; its log has the reason", until)
         if ending := self._running.create():
-            text = (
-                f"the node {self.config.node_id} has restarted because its {ending}; "
-                "look for a lack of memory in the kernel's log, and for a traceback in the node's output"
-            )
-            self._status.problems.set("killed", text, time.monotonic() + RECENT)
+            remedy = "look for a lack of memory in the kernel's log, and for a traceback in the node's output"
+            self._status.problems.set("killed", f"{restarted} {ending}; {remedy}", until)
 
     def _cause_of(self, error: BaseException) -> BaseException:
         """Return why the start failed: for an ActorDeadError, that actor's error."""
@@ -263,7 +263,8 @@ class Supervisor(Actor[SupervisorMessage]):
         self.refuse_waiting()  # a peer that stops too may wait for its answer, while this node waits for that peer
         self._router.close()
         if self._running is not None and not self._files.loss():  # otherwise the file is not this node's
-            self._running.remove()  # first, because the next node may start as soon as the directory is unlocked
+            # First, because the next node may start as soon as the directory is unlocked.
+            self._running.remove(failed=self._fatal is not None)
         if self._interpreter is not None:
             self._interpreter.stop()
         if self.started.error is None and self._fatal is None and self.takes_leave:

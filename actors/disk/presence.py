@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final
 
 RUNNING_FILE: Final = "running"
+FAILED_FILE: Final = "failed"
 _GONE: Final = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ESTALE})
 
 
@@ -51,6 +52,14 @@ class RunningFile:
     def __init__(self, directory: Path) -> None:
         self._path = directory.absolute() / RUNNING_FILE
 
+    def take_failure(self) -> bool:
+        """Return whether the last node had failed, and forget that."""
+        try:
+            self._path.with_name(FAILED_FILE).unlink()
+        except OSError:
+            return False
+        return True
+
     def create(self) -> str:
         """Mark the directory for this process.
 
@@ -68,9 +77,13 @@ class RunningFile:
         with contextlib.suppress(OSError):
             self._write(os.O_APPEND, f"{pid} {code}\n")
 
-    def remove(self) -> None:
+    def remove(self, failed: bool = False) -> None:
+        """Note that the node stops."""
         with contextlib.suppress(OSError):
-            self._path.unlink()
+            if failed:
+                self._path.replace(self._path.with_name(FAILED_FILE))  # needs no free space
+            else:
+                self._path.unlink()
 
     def _write(self, flags: int, line: str) -> None:
         with os.fdopen(os.open(self._path, os.O_WRONLY | os.O_NOFOLLOW | flags, 0o600), "w") as file:

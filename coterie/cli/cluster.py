@@ -184,7 +184,9 @@ def topics_document(status: Document) -> Document:
         for topic in status.get("Topics") or ()
     ]
     source = {key: status.get(key) for key in ("LeaderID", "AnsweredBy")}
-    return {**source, "Topics": topics, "TopicsLeftOut": status.get("TopicsLeftOut", 0)}
+    document = {**source, "Topics": topics, "TopicsLeftOut": status.get("TopicsLeftOut", 0)}
+    incomplete = [text for text in status.get("Warnings") or () if text.startswith("this status is incomplete")]
+    return document | {"Warnings": incomplete} if incomplete else document
 
 
 DOCUMENTS: Final[dict[str, Callable[[Document], Document]]] = {

@@ -87,7 +87,7 @@ def members_view(document: Document) -> RenderableType:
 def topics_view(document: Document) -> RenderableType:
     """Format the document of `clusterctl topics`."""
     if not document["Topics"]:
-        return Text("nothing has been published yet")
+        return Text(next(iter(document.get("Warnings") or ()), "nothing has been published yet"))
     delivered = f"delivered on {_answered_by(document)}"
     table = _table("topic", "seq", delivered, "retained", "bytes", "keeps", "acked", "lag")
     narrower = _table("topic", "seq", delivered, "retained", "lag")

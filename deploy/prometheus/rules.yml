@@ -348,14 +348,14 @@ groups:
           description: "The node refuses all requests, because its next start would not find what it stores."
           runbook: docs/monitoring.md#coteriedatalost
 
-      - alert: CoterieNodeKilled
-        expr: coterie_problem{kind="killed"} == 1
+      - alert: CoterieNodeRestarted
+        expr: coterie_problem{kind=~"killed|failed"} == 1
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} has restarted after its process was killed"
-          description: "The node runs again. Its status names the signal, if that is known. A lack of memory is the usual cause."
-          runbook: docs/monitoring.md#coterienodekilled
+          summary: "{{ $labels.instance }} has restarted without stopping ({{ $labels.kind }})"
+          description: "The node runs again. Its status says whether it had failed, or which signal killed it."
+          runbook: docs/monitoring.md#coterienoderestarted
 
       - alert: CoterieSettingsRefused
         expr: coterie_problem{kind="settings_refused"} == 1

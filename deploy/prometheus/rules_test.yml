@@ -968,6 +968,8 @@ tests:
     input_series:
       - series: 'coterie_problem{job="orders", instance="n1:17946", kind="killed"}'
         values: "0x4 1x20 0x20"
+      - series: 'coterie_problem{job="orders", instance="n4:17946", kind="failed"}'
+        values: "0x4 1x20 0x20"
       - series: 'coterie_problem{job="orders", instance="n2:17946", kind="data_lost"}'
         values: "0x4 1x20 0x20"
       - series: 'coterie_problem{job="orders", instance="n3:17946", kind="settings_refused"}'
@@ -976,7 +978,9 @@ tests:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing", alertname!="CoterieNoTargets"})
         eval_time: 3m
         exp_samples:
-          - labels: '{alertname="CoterieNodeKilled", instance="n1:17946"}'
+          - labels: '{alertname="CoterieNodeRestarted", instance="n1:17946"}'
+            value: 1
+          - labels: '{alertname="CoterieNodeRestarted", instance="n4:17946"}'
             value: 1
           - labels: '{alertname="CoterieDataLost", instance="n2:17946"}'
             value: 1

@@ -347,7 +347,7 @@ def test_alert_for_a_worker_with_wrong_settings(watched: Watched) -> Iterator[No
     watched.prometheus.wait_quiet("service", "CoterieSettingsRefused")
 
 
-@fires("service", "CoterieNodeKilled")
+@fires("service", "CoterieNodeRestarted")
 def test_alert_for_a_killed_node(watched: Watched) -> Iterator[None]:
     kill_node(watched.settings["data_dir"])
     yield

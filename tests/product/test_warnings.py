@@ -15,7 +15,9 @@ import pytest
 
 from coterie import Cluster, StorageError
 from coterie.actors.node import status as status_module
+from coterie.cli.cluster import topics_document
 from coterie.cli.output import OK, status_code
+from coterie.cli.tables import topics_view
 from coterie.testing import LocalCluster
 from tests.http import fetch
 from tests.product.nodes import node_of
@@ -154,6 +156,8 @@ def test_a_status_without_its_topics_says_so(monkeypatch: pytest.MonkeyPatch, ca
             go_on.set()
         assert status.topics == ()
         assert [text for text in status.warnings if text.startswith("this status is incomplete: n1") and "topics" in text]
+        shown = topics_view(topics_document({"Topics": [], "Warnings": status.warnings}))
+        assert str(shown).startswith("this status is incomplete"), "and not that nothing was published"
         assert metric(cluster.ref.addresses()["http"], "coterie_incomplete_statuses_total") == 1
         eventually(lambda: logged(caplog, "this status is incomplete"))
         eventually(lambda: "t" in [topic.topic for topic in cluster.status().topics] and not warned(cluster, "incomplete"))
