@@ -324,6 +324,8 @@ class RegisterHandler:
     topics: str | None = attrs.field(default=None, converter=_name)
     # The library sets this for a handler that continues: {topic: next record}.
     seen: dict[str, int] | None = attrs.field(default=None, kw_only=True)
+    # The library sets this if the node gets the registration late: when it was made, in seconds since the epoch.
+    since: float | None = attrs.field(default=None, kw_only=True)
 
 
 @attrs.define(frozen=True)

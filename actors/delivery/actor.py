@@ -269,7 +269,7 @@ class Delivery(Actor[DeliveryMessage]):
             self._sweep()
             known = self._unregistered.pop(handler.name or "", None) if handler.each == "node" else handler.seen
             consumer = self._others[place] = AdditionalConsumer(self._context, handler, self._acks, self._metrics.additional_handler())
-            consumer.begin(message, known, ends, self._old)
+            consumer.begin(handler, known, ends, self._old)
             if known is None and consumer.durable:  # otherwise it would count as new after a crash, and miss the records in between
                 self._store(consumer)
         self._by_topic.set(consumer, consumer.pattern)

@@ -48,11 +48,9 @@ class AddHandler:
 
     Attributes:
         handler: Its registration, with all fields set.
-        since: Records from this time on are new, although the node may have them already. None: the time is now.
     """
 
     handler: RegisterHandler
-    since: float | None = None
 
 
 @attrs.define(eq=False)
@@ -100,7 +98,7 @@ class AdditionalConsumer(Consumer):
         """Whether the handler fails or has ended."""
         return bool(self._failing) or self.handler_died or self.letters.pending
 
-    def begin(self, message: AddHandler, known: Mapping[str, int] | None, ends: Mapping[str, int], old: OldRecords | None) -> None:
+    def begin(self, handler: RegisterHandler, known: Mapping[str, int] | None, ends: Mapping[str, int], old: OldRecords | None) -> None:
         """Start to deliver.
 
         Args:
@@ -111,17 +109,17 @@ class AdditionalConsumer(Consumer):
         if known is not None:
             cursors, self._dormant = dict(known), {name: cursor for name, cursor in known.items() if name not in ends}
             self._since = known[SINCE] / 1000 if known.get(SINCE, SETTLED) < SETTLED else None
-        elif message.handler.start_at == "oldest":
+        elif handler.start_at == "oldest":
             cursors = {}
-        elif message.since is not None:
-            cursors, self._since, self._present = {}, min(message.since, now), ends
+        elif handler.since is not None:  # the node may have some of its records already
+            cursors, self._since, self._present = {}, min(handler.since, now), ends
         else:
             cursors, self._since = {name: last + 1 for name, last in ends.items()}, now
         positions = self._add_topics(ends, cursors)
         if self._since is not None:
             self._since_monotonic = time.monotonic() - max(0.0, now - self._since)
             positions[SINCE] = int(self._since * 1000) if old is None else SETTLED
-        self._use(message.handler, positions)
+        self._use(handler, positions)
 
     def replace(self, handler: RegisterHandler, ends: Mapping[str, int]) -> None:
         """Continue with another handler of the same name, which may have other topics."""

@@ -23,7 +23,7 @@ import pykka
 
 from coterie.actors.config import Config
 from coterie.actors.errors import InvalidRequest, describe
-from coterie.actors.messages import Each, RegisterHandler, StartAt
+from coterie.actors.messages import Each, GetFailure, RegisterHandler, StartAt
 from coterie.actors.runtime import LightFuture, Ref, forks, gather
 from coterie.actors.runtime.databases import close_old_async_connections
 from coterie.actors.runtime.imports import IMPORTING
@@ -153,9 +153,12 @@ class Functions:
             self._unstarted()
         else:
             self._register(function)
-            if self._blocking:
-                with contextlib.suppress(pykka.Timeout):  # a busy node registers the function later
-                    gather(tuple(self.registering)).get(timeout=REGISTER_PATIENCE)
+            self._await_registrations()
+
+    def _await_registrations(self, *others: LightFuture) -> None:
+        if self._blocking:
+            with contextlib.suppress(pykka.Timeout):  # a busy node registers the function later
+                gather((*self.registering, *others)).get(timeout=REGISTER_PATIENCE)
 
     def _register(self, function: TopicFunction) -> None:
         from coterie.actors.handler import ObjectHandler  # the start of the node has imported it
@@ -226,6 +229,9 @@ class Functions:
                 if function not in self._configured:
                     function.prepare()
                     self._register(function)
+            self._await_registrations()
+        elif self._given or self.topics:  # the child sends no request before the node has registered its handlers
+            self._await_registrations(ref.ask(GetFailure(), block=False))
         self.forked = False
         if self.jobs:
             self._run_jobs()

@@ -6,6 +6,7 @@ The `call` methods run in the connection's thread, and the others in the thread 
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -55,6 +56,7 @@ class Handlers:
         self._handlers: dict[int, RegisterHandler] = {}  # by the number that the node uses
         self._last = 0
         self._seen: dict[int, dict[str, int]] = {}  # {number: {topic: next record}} of handlers for each process
+        self._since: dict[int, float] = {}  # {number: time of the registration} of handlers that no node has called yet
         self._inherited = inherited  # of handlers that are not registered in this process yet
 
     def register(self, message: RegisterHandler, answer: LightFuture) -> None:
@@ -63,11 +65,12 @@ class Handlers:
         for number in [number for number, before in self._handlers.items() if before.name == message.name]:
             del self._handlers[number]
             self._seen.pop(number, None)
+            self._since.pop(number, None)
         self._last += 1
-        self._handlers[self._last] = message
+        self._handlers[self._last], self._since[self._last] = message, time.time()
         seen = self._inherited.pop(message.name, None)
-        if seen is not None and message.start_at == "oldest" and message.ref.actor_class is ObjectHandler:
-            self._seen[self._last] = dict(seen)  # its memory has the earlier records already
+        if seen is not None and message.ref.actor_class is ObjectHandler:
+            self._seen[self._last] = dict(seen)  # its memory has the earlier records, and lacks the later ones
         if (connection := self._connection()) is not None:
             self._offer(connection, self._last, answer)
         else:
@@ -88,14 +91,14 @@ class Handlers:
         """Offer all handlers to a new node. Returns the futures of its answers."""
         answers = [LightFuture() for _ in self._handlers]
         for number, answer in zip(self._handlers, answers, strict=True):
-            self._offer(connection, number, answer)
+            self._offer(connection, number, answer, self._since.get(number))  # no earlier node may have stored where it begins
         return answers
 
-    def _offer(self, connection: Connection, number: int, answer: LightFuture) -> None:
+    def _offer(self, connection: Connection, number: int, answer: LightFuture, since: float | None = None) -> None:
         handler = self._handlers[number]
         support = getattr(handler.ref.actor, "command_support", None)
         seen = dict(self._seen[number]) if number in self._seen else None
-        connection.ask(OfferHandler(number, attrs.evolve(handler, ref=None, seen=seen), support), answer)
+        connection.ask(OfferHandler(number, attrs.evolve(handler, ref=None, seen=seen, since=since), support), answer)
 
     def positions(self) -> Positions:
         """Return the positions of the objects and functions with `each="process"`.
@@ -110,6 +113,7 @@ class Handlers:
         call, handler = message.message, self._handlers.get(message.number)
         if handler is None:
             raise HandlerFailed("another handler has replaced this one")
+        self._since.pop(message.number, None)
         if message.check:
             call = attrs.evolve(call, leadership=_Confirmation(self._connection, message.check))
         if not handler.ref.is_alive():
