@@ -36,6 +36,8 @@ from coterie.actors.runtime.databases import FreshConnections
 
 MISSED: Final = "missed by slow listeners"  # the name of this counter in the status and the metrics
 MOST_PAST: Final = 100  # events to remember
+MAX_BYTES: Final = 64 << 20  # of the events that wait for one listener
+EVENT_BYTES: Final = 200  # memory that an event takes besides its texts
 INBOX_CHECK_INTERVAL: Final = 0.2  # seconds between checks for free space in the inbox of a slow listener
 
 State = Sequence[Event]  # the current state, as events marked `current`
@@ -93,6 +95,11 @@ class CurrentState:
 # -- streams ----------------------------------------------------------------------------------------------------------------------
 
 
+def _size(event: Event) -> int:
+    """Estimate the bytes of an event. A dead letter's reason can be as large as a record."""
+    return EVENT_BYTES + sum(len(value) for value in attrs.astuple(event, recurse=False) if isinstance(value, str))
+
+
 class _Gap:
     """Stands for dropped events in a backlog. after: The state after these events."""
 
@@ -106,7 +113,7 @@ class _Gap:
 class Backlog:
     """The events that wait for one listener. Not thread-safe.
 
-    When `capacity` events wait, new events are dropped. A gap at the end of the backlog counts them.
+    When `capacity` events or `MAX_BYTES` wait, new events are dropped. A gap at the end of the backlog counts them.
 
     Args:
         replay: Whether to return the current state after a gap.
@@ -114,7 +121,7 @@ class Backlog:
     """
 
     def __init__(self, capacity: int, replay: bool, state: State = ()) -> None:
-        self.missed = 0
+        self.missed = self._size = 0
         self._capacity, self._replay = capacity, replay
         self._state = collections.deque(state)  # returned before the waiting events
         self._events: collections.deque[Event | _Gap] = collections.deque()
@@ -124,7 +131,8 @@ class Backlog:
 
     def put(self, event: Event, state: State) -> None:
         """Add an event, or count it as missed. `state` is the state after the event."""
-        if len(self._events) < self._capacity:
+        if len(self._events) < self._capacity and self._size < MAX_BYTES:
+            self._size += _size(event)
             self._events.append(event)
             return
         gap = self._events[-1] if self._events else None
@@ -142,6 +150,7 @@ class Backlog:
             return None
         event = self._events.popleft()
         if not isinstance(event, _Gap):
+            self._size -= _size(event)
             return event
         if self._replay:
             self._state.extend(event.after)
@@ -237,6 +246,8 @@ class _ActorListener:
     def __init__(self, ref: Any, capacity: int, replay: bool, state: State) -> None:
         self.ref, self._capacity = ref, capacity
         self.backlog = Backlog(0, replay, state)  # for the current state, and for the number of missed events
+        self._sent: collections.deque[int] = collections.deque()  # the bytes of each event that may still be in the inbox
+        self._sent_bytes = 0
 
     def offer(self, event: Event, state: State) -> None:
         if len(self.backlog) or not self._has_room():  # until the actor knows of the gap, new events are added to it
@@ -251,9 +262,14 @@ class _ActorListener:
                 self._tell(event)
 
     def _has_room(self) -> bool:
-        return bool(self.ref.actor_inbox.qsize() < self._capacity)
+        waiting: int = self.ref.actor_inbox.qsize()
+        while len(self._sent) > waiting:
+            self._sent_bytes -= self._sent.popleft()
+        return waiting < self._capacity and self._sent_bytes < MAX_BYTES
 
     def _tell(self, event: Event) -> None:
+        self._sent.append(_size(event))
+        self._sent_bytes += self._sent[-1]
         with contextlib.suppress(pykka.ActorDeadError):  # the actor has just stopped
             self.ref.tell(event)
 

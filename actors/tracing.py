@@ -31,6 +31,7 @@ LOG: Final = Log("coterie.tracing")
 COUNT: Final = "messaging.batch.message_count"  # the attribute for the number of records
 MAX_LINKS: Final = 128  # links per span; SDKs drop further links by default
 MAX_WAITING: Final = 10_000  # finished spans that may wait to be ended
+SPAN_BYTES: Final = 2048  # memory that a span takes besides its name and its `op`
 MAX_TEXT: Final = 700  # characters of a context: 55 for traceparent, 512 for tracestate, and some reserve
 EXIT_TIMEOUT: Final = 1.0  # seconds that the process waits for the last spans when it exits
 HEADER_RESERVE: Final = 1024  # bytes; a record gets no context if that could make it larger than `max_payload`
@@ -130,7 +131,7 @@ class _FinishedSpans:
     """
 
     def __init__(self) -> None:
-        self._queue: Background[tuple[Span, int]] = Background("coterie/trace", _end, MAX_WAITING, self._lost, self.failed)
+        self._queue: Background[tuple[Span, int]] = Background("coterie/trace", _end, MAX_WAITING, self._lost, self.failed, _size)
         self.drain = self._queue.drain
         self._failures = 0
         self._at_exit = False
@@ -155,6 +156,12 @@ class _FinishedSpans:
         self._failures += 1
         if self._failures in (1, 1000) or self._failures % 100_000 == 0:
             LOG.warning("%d spans have been lost so far, because a sampler or span processor raised an error: %r", self._failures, error)
+
+
+def _size(item: tuple[Span, int]) -> int:
+    """Estimate the bytes of a span. The application sets the length of its `op`."""
+    attributes = getattr(item[0], "attributes", None) or {}
+    return SPAN_BYTES + len(str(attributes.get("coterie.op", ""))) + len(getattr(item[0], "name", ""))
 
 
 def _end(item: tuple[Span, int]) -> None:

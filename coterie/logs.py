@@ -109,7 +109,7 @@ class BackgroundHandler(logging.Handler):
         super().__init__()
         self.setFormatter(formatter or TextFormatter())
         self._stream = stream
-        self._queue: Background[str] = Background("coterie/log-writer", self._write, capacity, self._report_dropped)
+        self._queue: Background[str] = Background("coterie/log-writer", self._write, capacity, self._report_dropped, size=len)
 
     @property
     def dropped(self) -> int:

@@ -8,6 +8,9 @@ from collections import deque
 from collections.abc import Callable
 from typing import ClassVar, Final, Generic, TypeVar
 
+from coterie.transport.quota import Quota
+
+MAX_BYTES: Final = 32 << 20  # of the items in one queue
 LOST_EVERY: Final = 5.0  # minimum seconds between reports of dropped items while the queue is not empty
 
 T = TypeVar("T")
@@ -52,6 +55,7 @@ class Background(Generic[T]):
         most: The maximum length of the queue. `put` drops further items.
         lost: Called with the number of dropped items, after the thread has processed another item.
         failed: Called with each exception that `work` raises.
+        size: Returns the bytes of an item. `put` also drops items beyond `MAX_BYTES`.
     """
 
     def __init__(
@@ -61,9 +65,11 @@ class Background(Generic[T]):
         most: int,
         lost: Callable[[int], object] = lambda count: None,
         failed: Callable[[BaseException], object] = lambda error: None,
+        size: Callable[[T], int] = lambda item: 0,
     ) -> None:
-        self._name, self._work, self._most, self._lost, self._failed = name, work, most, lost, failed
-        self._waiting: deque[T] = deque()
+        self._name, self._work, self._lost, self._failed, self._size = name, work, lost, failed, size
+        self._waiting: deque[tuple[T, int]] = deque()  # with the bytes of each item
+        self._quota = Quota(most, MAX_BYTES)
         self._some = threading.Semaphore(0)
         self._starting = threading.Lock()
         self._thread: threading.Thread | None = None
@@ -79,10 +85,11 @@ class Background(Generic[T]):
 
         Never blocks. Returns False, and drops the item, if the queue is full.
         """
-        if len(self._waiting) >= self._most:
+        size = self._size(item)
+        if not self._quota.take(size):
             self.dropped += 1
             return False
-        self._waiting.append(item)
+        self._waiting.append((item, size))
         self._some.release()
         if self._thread is None:
             self._start()
@@ -116,6 +123,11 @@ class Background(Generic[T]):
                 self._thread = threading.Thread(target=self._run, name=self._name, daemon=True)
                 self._thread.start()
 
+    def _take(self) -> T:
+        item, size = self._waiting.popleft()
+        self._quota.release(size)
+        return item
+
     def _run(self) -> None:
         reported, report_after = 0, 0.0
         while True:
@@ -124,7 +136,7 @@ class Background(Generic[T]):
                 self._busy = True
                 if not self._waiting:  # `close` was called, and the queue is empty
                     return
-                self._work(self._waiting.popleft())
+                self._work(self._take())
                 if self.dropped > reported and (not self._waiting or time.monotonic() >= report_after):
                     lost, reported, report_after = self.dropped - reported, self.dropped, time.monotonic() + LOST_EVERY
                     self._lost(lost)

@@ -19,6 +19,7 @@ from typing import Any, Final
 from coterie.transport.background import Background
 
 MAX_WAITING: Final = 10_000  # maximum length of the queue; further records are dropped and counted
+RECORD_BYTES: Final = 1024  # memory that a record takes besides its texts
 EXIT_TIMEOUT: Final = 1.0  # seconds to write the queued records when the interpreter exits
 
 Item = tuple[logging.Logger, logging.LogRecord]
@@ -32,7 +33,7 @@ class Backlog:
     """
 
     def __init__(self, most: int = MAX_WAITING) -> None:
-        self._queue: Background[Item] = Background("coterie/log", self._hand_over, most, self._lost)
+        self._queue: Background[Item] = Background("coterie/log", self._hand_over, most, self._lost, size=lambda item: size_of(item[1]))
         self._last: logging.Logger | None = None
         self.elsewhere = 0
         self.put = self._queue.put
@@ -105,6 +106,11 @@ class Log:
             record.msg = f"{message} (the arguments cannot be formatted: {type(error).__name__})"
         record.args = None
         backlog.put((logger, record))
+
+
+def size_of(record: logging.LogRecord) -> int:
+    """Estimate the bytes of a log record from the texts in its fields."""
+    return RECORD_BYTES + sum(len(value) for value in vars(record).values() if isinstance(value, (str, bytes)))
 
 
 def span_fields() -> dict[str, str]:

@@ -26,11 +26,14 @@ from coterie.actors.runtime import LightFuture
 from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.generated import node_pb2 as node
 from coterie.transport.grpc_server import Call, Method, Refused
+from coterie.transport.quota import Quota
 from coterie.transport.tokens import Role
 
 READ_PATIENCE: Final = 10.0  # seconds to wait if the caller has set no deadline
 STATE_PATIENCE: Final = 600.0  # seconds to wait for a snapshot of the whole state
 PIECE: Final = 256 << 10  # bytes of a snapshot in one message
+MAX_UNSENT: Final = 1 << 16  # replies of a Forward stream that its peer has not read
+MAX_UNSENT_BYTES: Final = 64 << 20
 PAUSE: Final = 1.0  # seconds between checks that the peer of an idle stream is still connected
 
 M = TypeVar("M", bound=Message)
@@ -126,12 +129,14 @@ class NodePorts:
 class ForwardSession:
     """An open Forward stream.
 
-    `answers` holds the encoded replies until the stream's thread sends them.
+    `answers` holds the encoded replies until the stream's thread sends them. The session ends if the peer leaves too many of them unread.
     """
 
     def __init__(self, peer: str) -> None:
         self.peer = peer
         self.answers: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
+        self._unsent = Quota(MAX_UNSENT, MAX_UNSENT_BYTES)
+        self._ended = False
 
     def __repr__(self) -> str:
         return f"<session of {self.peer}>"
@@ -142,9 +147,20 @@ class ForwardSession:
             message = node.ForwardReply(id=forward_id, ok=True, payload=payload or b"")
         else:
             message = node.ForwardReply(id=forward_id, failure=to_failure(error))
-        self.answers.put(message.SerializeToString())
+        answer = message.SerializeToString()
+        if not self._ended and self._unsent.take(len(answer)):
+            self.answers.put(answer)
+        elif not self._ended:
+            self.end()
+
+    def replies(self) -> Iterator[bytes]:
+        """Yield the encoded replies until the session ends."""
+        while (answer := self.answers.get()) is not None:
+            self._unsent.release(len(answer))
+            yield answer
 
     def end(self) -> None:
+        self._ended = True
         self.answers.put(None)
 
 
@@ -264,8 +280,7 @@ class _Node:
         threading.Thread(
             target=self._take_forwarded, args=(session, requests), name=f"{self._service.node_id}/forward-session", daemon=True
         ).start()
-        while (answer := session.answers.get()) is not None:
-            yield answer
+        yield from session.replies()
 
     def _take_forwarded(self, session: ForwardSession, requests: Iterator[bytes]) -> None:
         try:

@@ -11,13 +11,24 @@ import contextlib
 import time
 from collections.abc import Callable
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any, Final
 
 import attrs
 import pykka
 
 from coterie import __version__
-from coterie.actors.errors import CoterieError, HandlerFailed, Indeterminate, InvalidRequest, NoQuorum, NotLeader, StorageError, Unreachable
+from coterie.actors.errors import (
+    CoterieError,
+    HandlerFailed,
+    Indeterminate,
+    InvalidRequest,
+    NoQuorum,
+    NotLeader,
+    Overloaded,
+    StorageError,
+    Unreachable,
+)
 from coterie.actors.handler import HandleRead, HandleWrite, complete
 from coterie.actors.management.messages import TakenBackup
 from coterie.actors.management.service import refused, then
@@ -54,9 +65,12 @@ from coterie.proto.backup import BackupHeader
 from coterie.proto.raft_messages import NONVOTER, STAGING, VOTER, Configuration, Server
 from coterie.transport.addresses import parse_address
 from coterie.transport.errors import AddressError
+from coterie.transport.quota import Quota
 
 CONFIRM_PATIENCE: Final = 2.0  # seconds that a call in the handler's thread waits for a quorum to confirm the leader
 RETRY_PAUSE: Final = 0.05  # seconds before a request that was refused is sent again
+MAX_WAITING: Final = 65_536  # writes and reads without an answer, on this node and again in its handler's inbox
+MAX_WAITING_BYTES: Final = 256 << 20
 LAST_TRY: Final = 0.25  # seconds; a refused request is always retried while at least this much time is left (see `may_be_sent`)
 
 _SUFFRAGE: Final = {"voter": VOTER, "learner": NONVOTER, "staging": STAGING}
@@ -85,6 +99,9 @@ class Requests:
         self._components, self._observed, self._router, self._when_done = components, observed, router, when_done
         self._leaves, self._requested = leaves, requested
         self._handler: Any = None
+        self._unanswered = Quota(MAX_WAITING, MAX_WAITING_BYTES)
+        # A request stays in the inbox of a handler that hangs, also after its deadline.
+        self._at_handler = Quota(MAX_WAITING, MAX_WAITING_BYTES)
 
     def register(self, message: RegisterHandler) -> bool:
         """Deliver to a handler. Returns True."""
@@ -93,7 +110,7 @@ class Requests:
         if message.name:
             self._components.replication.add_handler(message)
         elif self._handler is None or handler.actor_urn != self._handler.actor_urn:
-            self._handler = handler
+            self._handler, self._at_handler = handler, Quota(MAX_WAITING, MAX_WAITING_BYTES)
             self._components.set_handler(handler)
         return True
 
@@ -143,7 +160,12 @@ class Requests:
         name = f"{type(message).__name__.lower()} {call.op!r}"
         if not isinstance(call.op, str) or not isinstance(call.data, (bytes, bytearray, memoryview)):
             raise InvalidRequest(f"{name}: op must be a string, and data must be bytes")
-        self._router.place(RoutedRequest(name, reply, self._deadline(message), lambda: self._ask_handler(call), there, forwarded, foreign))
+        deadline, size = self._deadline(message), _size(call)
+        if not self._unanswered.take(size):
+            text = f"too many writes and reads wait on this node: {self._unanswered}; send fewer at once"
+            raise Overloaded(f"{name} was not carried out, because {text}", reason="queue_full")
+        reply.on_done(partial(self._unanswered.release, size))
+        self._router.place(RoutedRequest(name, reply, deadline, lambda: self._ask_handler(call), there, forwarded, foreign))
 
     def _ask_handler(self, call: HandleWrite | HandleRead) -> LightFuture:
         """Confirm with a quorum that this node leads, then ask the handler.
@@ -153,7 +175,11 @@ class Requests:
         handler, me = self._handler, self._observed.me
         if handler is None:
             raise InvalidRequest(f"op={call.op!r}: no handler is registered on the leader {me!r}; register one there")
+        if not self._at_handler.take(_size(call)):
+            text = f"too many writes and reads wait for the handler of {me!r}: {self._at_handler}; find out why it is slow"
+            raise Overloaded(f"op={call.op!r} was not carried out, because {text}", reason="queue_full")
         answer, raft = LightFuture(), self._components.raft
+        answer.on_done(partial(self._at_handler.release, _size(call)))
         by_lease = not self._observed.topology.foreign  # a go-cluster voter has its own election timeout, so a lease proves nothing
         confirmed: LightFuture = raft.ask(ReadIndex(), block=False)
 
@@ -418,6 +444,10 @@ class _StillLeads:
         except (pykka.Timeout, pykka.ActorDeadError):
             raise NotLeader() from None
         return point.leadership.term
+
+
+def _size(call: HandleRead) -> int:
+    return len(call.op) + len(call.data)
 
 
 @attrs.define(eq=False)

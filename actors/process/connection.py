@@ -19,7 +19,7 @@ import weakref
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from coterie.actors.errors import CoterieError, InvalidRequest, PayloadTooLarge, describe
+from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, PayloadTooLarge, describe
 from coterie.actors.handler import Deliver, Delivered
 from coterie.actors.messages import Publish, Published
 from coterie.actors.process.codec import MAX_BYTES, Unreadable, decoder, encode, encoder
@@ -42,6 +42,7 @@ RUN_LENGTH: Final = 256  # publishes in a run
 RUN_DATA: Final = 4096  # bytes of a publish in a run; a larger one gains little
 DIRECT_BYTES: Final = 1 << 16  # of a request on a `DirectConnection`; the socket takes that many at once
 MESSAGE_BYTES: Final = 1024  # memory that a waiting message takes besides its data
+MAX_UNREAD: Final = 512 << 20  # unsent bytes from which an error replaces each large answer; a small request can have a large answer
 LOG: Final = Log("coterie.process")
 
 _ASK, _REPLY, _FAILED = range(3)
@@ -272,6 +273,9 @@ class Connection:
                 raise ValueError(f"it has {len(data)} bytes, and the limit is {MAX_ITEM}")
         except (TypeError, ValueError, OverflowError, OSError) as problem:  # OSError: of a `StateFile`
             data = encode([_FAILED, number, CoterieError(f"the answer can't be sent to another process: {problem}")])
+        if self.unsent > MAX_UNREAD and len(data) > MESSAGE_BYTES:
+            text = f"the answer was dropped, because {MAX_UNREAD >> 20} MiB already wait for this process; send fewer requests at once"
+            data = encode([_FAILED, number, Indeterminate(f"the request may have taken effect, but {text}")])
         self._send(data, at_once)
 
     def answer_run(self, numbers: Sequence[int], topic: str, first_seq: int, index: int) -> None:

@@ -73,6 +73,7 @@ MAX_EVENTS: Final = 1 << 16  # events that may wait for the server, or for one p
 FIRST_LINGER: Final = 10.0  # seconds for the first process to connect, after it has started the node
 LEAVE_PATIENCE: Final = 1.0  # seconds to answer the requests of all processes, before the node stops
 MAX_UNREAD: Final = 10_000  # unsent messages to a process; above this number, log records and spans for it are dropped
+MAX_UNREAD_BYTES: Final = 192 << 20  # the same in bytes, also for events; more than the records that may wait for its handlers
 ACCEPT_PAUSE: Final = 0.1  # seconds before the next attempt to accept a process, for example after there were too many open files
 DETACH_PATIENCE: Final = 2.0  # seconds for a handler to finish its records before its process detaches
 CHECK_INTERVAL: Final = 0.02  # seconds between checks whether it has
@@ -347,7 +348,7 @@ class ServiceServer(Actor[_Received | _Closed | Retire | Leaving | Event]):
         if isinstance(message, Event):
             self._state.update(message)
             for process in self._processes:
-                if process.connection.backlog < MAX_EVENTS:
+                if process.connection.backlog < MAX_EVENTS and process.connection.unsent < MAX_UNREAD_BYTES:
                     process.connection.tell(message)
                 else:
                     self._node.metrics.events_missed_elsewhere(1)
@@ -563,7 +564,7 @@ class ServiceServer(Actor[_Received | _Closed | Retire | Leaving | Event]):
         Any thread may call this. Returns False if there is none, or if it reads nothing.
         """
         process = self._informed
-        if process is None or process.connection.backlog > MAX_UNREAD:
+        if process is None or process.connection.backlog > MAX_UNREAD or process.connection.unsent > MAX_UNREAD_BYTES:
             return False
         process.connection.tell(message)
         return True

@@ -17,8 +17,10 @@ from opentelemetry.trace import Link, SpanContext, SpanKind, Status, StatusCode
 
 from coterie.actors.tracing import TRACING
 from coterie.transport import logs
+from coterie.transport.quota import Quota
 
 MAX_WAITING: Final = 1000  # log records that wait for a process
+MAX_WAITING_BYTES: Final = 8 << 20
 _SIMPLE: Final = (str, int, float, bool, type(None))
 _FORMATTER: Final = logging.Formatter()
 
@@ -85,7 +87,8 @@ class LogForwarder(logging.Handler):
         super().__init__()
         self._otherwise = otherwise
         self._forward: Callable[[Any], bool] | None = None
-        self._waiting: collections.deque[tuple[Logged, logging.LogRecord]] = collections.deque(maxlen=MAX_WAITING)
+        self._waiting: collections.deque[tuple[Logged, logging.LogRecord, int]] = collections.deque()  # with the bytes of each
+        self._quota = Quota(MAX_WAITING, MAX_WAITING_BYTES)
 
     def start(self, forward: Callable[[Any], bool]) -> None:
         """Forward records with `forward` from now on.
@@ -99,17 +102,21 @@ class LogForwarder(logging.Handler):
         fields |= {"msg": record.getMessage(), "args": None, "exc_info": None}
         if record.exc_info:
             fields["exc_text"] = _FORMATTER.formatException(record.exc_info)
-        self._waiting.append((Logged(fields), record))
+        size = logs.RECORD_BYTES + sum(len(value) for value in fields.values() if isinstance(value, str))
+        while not self._quota.take(size):  # keep the latest records
+            self._quota.release(self._waiting.popleft()[2])
+        self._waiting.append((Logged(fields), record, size))
         if self._forward is None:
             self._otherwise.emit(record)
             return
         while self._waiting and self._forward(self._waiting[0][0]):
-            self._waiting.popleft()
+            self._quota.release(self._waiting.popleft()[2])
 
     def close(self) -> None:
-        for _, record in self._waiting:
+        while self._waiting:
+            _, record, size = self._waiting.popleft()
+            self._quota.release(size)
             self._otherwise.emit(record)
-        self._waiting.clear()
         super().close()
 
 
@@ -170,7 +177,7 @@ class _RecordedSpan:
     """A span that another process has recorded, for `Tracing.finished`."""
 
     def __init__(self, message: Spanned) -> None:
-        self._message = message
+        self._message, self.name, self.attributes = message, message.name, message.attributes
 
     def is_recording(self) -> bool:
         return True

@@ -11,7 +11,7 @@ import threading
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Final
 
 from coterie.actors.buffer.contract import BufferState, ReplicationBuffer, StoredBatch
 from coterie.actors.buffer.messages import Stored
@@ -20,8 +20,12 @@ from coterie.actors.replication.messages import LinkClosed, StreamedBatches, Top
 from coterie.actors.runtime import Actor, Crash
 from coterie.proto.command import STATE_TOPIC
 
+MAX_UNSTORED: Final = 64 << 20  # bytes of batches that a member has received, but not stored
+BATCH_BYTES: Final = 1024  # memory that a batch takes besides its data
+STORE_PAUSE: Final = 0.05  # seconds between two checks whether the buffer has stored them
+
 # open(leader_id, {topic: next seq}, on_batches, on_closed) returns the stream, or None if the leader can't be reached now.
-# It must not block. Any thread may call the callbacks.
+# It must not block. The stream's own thread calls the callbacks, and `on_batches` may block it.
 OpenStream = Callable[[str, dict[str, int], Callable[[list[StoredBatch]], None], Callable[[Exception | None], None]], Any]
 
 
@@ -138,6 +142,35 @@ class FollowStream:
         return found
 
 
+class _Unstored:
+    """The batches of one stream that the buffer has not stored yet.
+
+    Args:
+        ends: Returns the next seq of each topic in the buffer.
+    """
+
+    def __init__(self, ends: Callable[[], dict[str, int]]) -> None:
+        self.closed = threading.Event()
+        self._ends = ends
+        self._batches: list[tuple[str, int, int]] = []  # (topic, first seq, bytes)
+        self._size = 0
+
+    def add(self, batches: list[StoredBatch]) -> None:
+        """Count batches, and block while there are too many.
+
+        The stream then reads no further, so a slow or full disk slows down the leader's sending.
+        """
+        sizes = [(batch.topic, batch.first_seq, len(batch.data) + BATCH_BYTES) for batch in batches]
+        self._batches += sizes
+        self._size += sum(size for _, _, size in sizes)
+        while self._size > MAX_UNSTORED:
+            ends = self._ends()
+            self._batches = [batch for batch in self._batches if batch[1] >= ends.get(batch[0], 1)]
+            self._size = sum(size for _, _, size in self._batches)
+            if self._size > MAX_UNSTORED and self.closed.wait(STORE_PAUSE):
+                return
+
+
 class StreamFollower(Actor[Topology | LinkClosed]):
     """Keeps a stream from the leader open while this node is outside the quorum.
 
@@ -161,6 +194,7 @@ class StreamFollower(Actor[Topology | LinkClosed]):
         self._leader = ""
         self._stream: Any = None
         self._stream_id = 0
+        self._unstored = _Unstored(cursors)
 
     def on_receive(self, message: Any) -> Any:
         if isinstance(message, Topology):
@@ -182,9 +216,11 @@ class StreamFollower(Actor[Topology | LinkClosed]):
             return
         self._stream_id += 1
         me, stream_id = self.ref, self._stream_id
+        unstored = self._unstored = _Unstored(self._cursors)  # a new stream repeats what the last one has left unstored
 
         def on_batches(batches: list[StoredBatch]) -> None:
             self._to_publisher(StreamedBatches(batches))
+            unstored.add(batches)
 
         def on_closed(error: Exception | None) -> None:
             me.send(LinkClosed(stream_id, error))
@@ -198,5 +234,6 @@ class StreamFollower(Actor[Topology | LinkClosed]):
 
     def _close(self) -> None:
         stream, self._stream = self._stream, None
+        self._unstored.closed.set()
         if stream is not None:
             stream.close()

@@ -649,9 +649,12 @@ def _with_timeout(message: Any, timeout: float) -> Any:
 
 def _memory(message: Any) -> int:
     """Estimate the bytes of a request, which the node has not checked yet."""
-    data = getattr(_untraced(message), "data", b"")
-    parts = data if isinstance(data, list) else [data]
-    return MESSAGE_BYTES + sum(len(part) for part in parts if isinstance(part, (bytes, bytearray, memoryview)))
+    request = _untraced(message)
+    data, headers = getattr(request, "data", b""), getattr(request, "headers", None)
+    parts = [*(data if isinstance(data, list) else [data]), *(getattr(request, name, "") for name in ("topic", "op", "message_id"))]
+    if isinstance(headers, dict):
+        parts += [*headers, *headers.values()]
+    return MESSAGE_BYTES + sum(len(part) for part in parts if isinstance(part, (str, bytes, bytearray, memoryview)))
 
 
 def _too_many(message: Any, node: str) -> Overloaded:

@@ -310,7 +310,7 @@ def test_blocked_span_processor_blocks_no_caller(traces: Traces, node: TracedNod
     blocked.add_span_processor(SimpleSpanProcessor(exporter))
     monkeypatch.setattr(exporter, "export", lambda spans: free.wait())
     traces.provider = blocked
-    TRACING.finished._queue._most = 5
+    TRACING.finished._queue._quota.most = 5
     TRACING.refresh()
     try:
         for n in range(20):
