@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import argparse
 import shutil
+import signal
 import sys
 import tempfile
 import time
@@ -35,6 +36,7 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=int(time.time()), help="of the faults")
     parser.add_argument("--faults", default=",".join(GROUPS), help="groups of faults (%(default)s)")
     given = parser.parse_args()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that no process or network namespace is left
     sizes = [int(size) for size in given.nodes.split(",")]
     first = given.rounds if len(sizes) == 1 else given.rounds * 3 // 5
     shares = [first, *((given.rounds - first) // (len(sizes) - 1) for _ in sizes[1:])]

@@ -37,9 +37,10 @@ class Resource:
 
         class Writes(socketserver.StreamRequestHandler):
             def handle(self) -> None:
-                for line in self.rfile:
-                    token, holder = line.decode().split()
-                    self.wfile.write(b"accepted\n" if resource.write(int(token), holder) else b"refused\n")
+                with contextlib.suppress(ConnectionError):  # the holder was killed
+                    for line in self.rfile:
+                        token, holder = line.decode().split()
+                        self.wfile.write(b"accepted\n" if resource.write(int(token), holder) else b"refused\n")
 
         self._server = socketserver.ThreadingUnixStreamServer(str(path), Writes)
         self._server.daemon_threads = True

@@ -78,6 +78,16 @@ class ChaosWorker(Worker):
         maps = [self.service.map(name, str) for name in (MAP, "registers")]
         return {source: [dict(one.items() if source == "read" else one.view.items()) for one in maps] for source in ("read", "view")}
 
+    def do_lock(self, name: str, patience: float) -> Any:
+        """Take a lock and keep it. Return its token."""
+        assert self.service is not None
+        self.held = self.service.lock(name, wait=patience, ttl=600).__enter__()
+        return self.held.token
+
+    def do_check_lock(self) -> Any:
+        self.held.check()
+        return self.held.token
+
     def do_registers(self) -> Any:
         return self.recorder.digest()
 

@@ -201,6 +201,25 @@ def test_a_rolling_upgrade_keeps_maps_locks_and_jobs(tmp_path: Path, released: P
     assert campaign.figures.keys["ok"] > 50
 
 
+def finish_deploy(cluster: ChaosCluster, host: Host) -> None:
+    """Replace the old worker and the old node. The new worker keeps a lock that the old node has granted."""
+    old, new = host.workers
+    token = new.ask("lock", name="deploy", patience=20)
+    old.stop(30)
+    host.kill_node()
+    old.source = Node.source
+    old.start()
+    cluster.begin_clients(host.workers)
+    assert runs_from(host, Node.source)
+    with pytest.raises(CommandFailed, match="LockTimeout"):
+        old.ask("lock", name="deploy", patience=1)
+    assert new.ask("check-lock") == token
+    new.kill()
+    assert old.ask("lock", name="deploy", patience=20) > token
+    new.start()
+    cluster.begin_clients([new])
+
+
 @pytest.mark.long
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("old_node", [True, False], ids=["new worker on an old node", "old worker on a new node"])
@@ -223,6 +242,9 @@ def test_a_worker_shares_the_node_of_another_version(tmp_path: Path, released: P
         cluster.runs.wait_holders(2, guest.label)
         campaign.check()
         assert host.node_pid() == node
+        if old_node:
+            finish_deploy(cluster, host)
+            campaign.check()
     finally:
         cluster.close()
     outcomes = Counter((operation.kind, operation.outcome) for operation in read_operations([guest.history_path]))
