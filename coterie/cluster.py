@@ -469,4 +469,7 @@ def all_to_bytes(values: Any) -> list[bytes]:
     one = isinstance(values, (bytes, bytearray, memoryview, str, Mapping)) or not isinstance(values, Iterable)
     if one or hasattr(values, "model_dump_json"):  # a pydantic model, which iterates over its fields
         raise InvalidRequest(f"data={values!r:.80}: give a list of records, or use publish for a single one")
-    return [to_bytes(value) for value in values]
+    records = list(values)
+    if {bytes}.issuperset(map(type, records)):  # then msgspec is never imported
+        return records
+    return list(map(_encoder(), records))
