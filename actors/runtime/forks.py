@@ -6,9 +6,11 @@ Register the work for a child with `reset_after_fork` and `start_after_fork`, an
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 import threading
+import weakref
 from collections.abc import Callable
 from os import getpid
 from typing import Any, Final
@@ -21,7 +23,8 @@ LOG: Final = logs.Log("coterie.process")
 count = 0  # forks since this module was imported. An actor belongs to the process that had the same count at its start
 pid = getpid()  # differs from `getpid()` in a child, until its resets have run
 
-_resets: Final[list[Callable[[], object]]] = [logs.forget_parent]
+_real_threads: Final[weakref.WeakSet[threading.Thread]] = weakref.WeakSet()  # our threads from before monkey-patching
+_resets: Final[list[Callable[[], object]]] = [logs.forget_parent, _real_threads.clear]
 _starts: Final[list[Callable[[], object]]] = []
 _noticing: Final[dict[int, threading.RLock]] = {}  # by process id, because a child may inherit a lock that is held
 _resetting = 0  # the id of the process that has begun its resets
@@ -103,7 +106,17 @@ def own_thread(name: str, work: Callable[[], object], daemon: bool = True) -> th
             # A fork empties this table, and the end of a thread that is missing there prints a KeyError.
             threading._active.setdefault(threading.get_ident(), thread)  # type: ignore[attr-defined]
 
-    return threading.Thread(target=run if green.library() else work, name=name, daemon=daemon)
+    if not (library := green.library()):
+        _real_threads.add(real := threading.Thread(target=work, name=name, daemon=daemon))
+        return real
+    if any(real.is_alive() for real in tuple(_real_threads)):
+        logging.getLogger("coterie.process").error(  # not `LOG`, whose thread may never run
+            "%s has patched this process after the cluster started, so maps, locks and jobs may hang; "
+            "start the cluster after patching, and under gunicorn in post_worker_init instead of post_fork",
+            library,
+        )
+    _real_threads.clear()
+    return threading.Thread(target=run, name=name, daemon=daemon)
 
 
 def _end_greenlets() -> None:
