@@ -6,6 +6,7 @@
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import itertools
 import logging
@@ -28,7 +29,7 @@ from coterie import __version__
 from coterie.actors.config import Config
 from coterie.actors.disk.data_dir import storage_errors
 from coterie.actors.errors import ConfigError, HandlerFailed, Indeterminate, InvalidRequest
-from coterie.actors.event_bus import CurrentState
+from coterie.actors.event_bus import MOST_PAST, CurrentState
 from coterie.actors.handler import (
     NAMED,
     OF_PROCESS,
@@ -42,8 +43,8 @@ from coterie.actors.handler import (
     SnapshotCommands,
     StateFile,
 )
-from coterie.actors.messages import Event, Publish, Subscribe
-from coterie.actors.node.messages import SetProblem
+from coterie.actors.messages import ElectionEnd, ElectionStart, Event, Publish, Subscribe
+from coterie.actors.node.messages import CheckTracer, SetProblem
 from coterie.actors.node.reference import ClusterRef
 from coterie.actors.process.connection import Connection, Unanswered
 from coterie.actors.process.launch import SOCKET, listen, node_settings, same_user, with_absolute_paths
@@ -78,14 +79,14 @@ ACCEPT_PAUSE: Final = 0.1  # seconds before the next attempt to accept a process
 DETACH_PATIENCE: Final = 2.0  # seconds for a handler to finish its records before its process detaches
 CHECK_INTERVAL: Final = 0.02  # seconds between checks whether it has
 RETIRE_PATIENCE: Final = 60.0  # seconds; systemd kills a service 90 s after SIGTERM
-_FOR_SERVER: Final = frozenset({Hello, OfferHandler, StartTracing, Restart, Detach})
+_FOR_SERVER: Final = frozenset({Hello, OfferHandler, Restart, Detach})
 
 
 class _Received(NamedTuple):
     """A message of a process that the server answers itself."""
 
     process: ServiceProcess
-    message: Hello | OfferHandler | StartTracing | Restart | Detach
+    message: Hello | OfferHandler | Restart | Detach
 
 
 class _Closed(NamedTuple):
@@ -150,6 +151,8 @@ class ServiceProcess:
             for reason, count in message.publishes.items():
                 self._node.metrics.dropped(reason, count)
             self._node.metrics.events_missed_elsewhere(message.events)
+        elif kind is StartTracing:
+            return self._start_tracing()
         elif kind in _FOR_SERVER:
             self._server.ask_for(_Received(self, message), reply)
         elif kind is Traced:
@@ -158,6 +161,13 @@ class ServiceProcess:
         else:
             self._node.ask(message, block=False).pass_to(reply)
         return LATER
+
+    def _start_tracing(self) -> bool:
+        """Trace the node before this thread reads the next request of the process."""
+        if (server := self._server.actor) is not None:
+            forward_spans(server.forward)
+            self._node.ask(CheckTracer())
+        return True
 
 
 class _Watcher:
@@ -280,6 +290,8 @@ class ServiceServer(Actor[_Received | _Closed | Retire | Leaving | Event]):
         self._config, self._node, self._linger, self._end = with_absolute_paths(config), node, linger, end
         self._directory = Path(self._config.data_dir)
         self._state = CurrentState()
+        # For the callbacks of the first process, which could not attach before the node had started. None once it has them.
+        self._first_elections: collections.deque[Event] | None = collections.deque(maxlen=MOST_PAST)
         self._processes: dict[ServiceProcess, Hello] = {}
         self._refused: dict[ServiceProcess, str] = {}  # why no node can start with the settings of a process
         self._informed: ServiceProcess | None = None  # gets the log records and spans
@@ -300,7 +312,7 @@ class ServiceServer(Actor[_Received | _Closed | Retire | Leaving | Event]):
             self._file = (self._directory / SOCKET).stat().st_ino
 
     def on_start(self) -> None:
-        self._node.ask(Subscribe(self.ref, MAX_EVENTS))
+        self._node.ask(Subscribe(self.ref, MAX_EVENTS, past=True))
         self._addresses = self._node.addresses()
         threading.Thread(target=self._accept, name=f"{self.node}/processes-accept", daemon=True).start()
         self._wait_for_processes(FIRST_LINGER)
@@ -347,6 +359,8 @@ class ServiceServer(Actor[_Received | _Closed | Retire | Leaving | Event]):
     def on_receive(self, message: Any) -> Any:
         if isinstance(message, Event):
             self._state.update(message)
+            if self._first_elections is not None and isinstance(message, (ElectionStart, ElectionEnd)):
+                self._first_elections.append(message)
             for process in self._processes:
                 if process.connection.backlog < MAX_EVENTS and process.connection.unsent < MAX_UNREAD_BYTES:
                     process.connection.tell(message)
@@ -364,8 +378,6 @@ class ServiceServer(Actor[_Received | _Closed | Retire | Leaving | Event]):
             return LATER if self._leaving else self._attach(process, request)
         if isinstance(request, Detach):
             return self._detach(process)
-        if isinstance(request, StartTracing):
-            return forward_spans(self.forward)
         if isinstance(request, Restart):
             return self._restart("as requested")
         name = request.handler.name or ""
@@ -401,7 +413,10 @@ class ServiceServer(Actor[_Received | _Closed | Retire | Leaving | Event]):
         self._end_at = None
         self._inform()
         self.log.info("process %d uses this node", hello.pid)
-        for event in self._state.events():
+        missed: tuple[Event, ...] = ()
+        if self._linger is not None:
+            missed, self._first_elections = tuple(self._first_elections or ()), None
+        for event in (*missed, *self._state.events()):
             process.connection.tell(event)
         differing, reply = self._differing(hello), self.reply_to
         settings = node_settings(self._config) if differing else None

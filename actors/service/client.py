@@ -172,7 +172,7 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
         self._check_at = self._age_at = 0.0  # when to check requests that wait here, and those that the node has
         self._ages: dict[int, float] = {}  # seconds since the node got a request, by its number
         self.own_actors: list[Ref[Any]] = []
-        self.handlers = Handlers(lambda: self._latest, self.ref, inherited or {})
+        self.handlers = Handlers(lambda: self._latest, self.ref, inherited or {}, os.path.realpath(config.data_dir))
         self._watches = Watches(lambda: self._latest)
 
     def on_start(self) -> None:

@@ -7,6 +7,7 @@ The `call` methods run in the connection's thread, and the others in the thread 
 from __future__ import annotations
 
 import time
+import weakref
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -27,7 +28,9 @@ from coterie.actors.process.messages import (
 )
 from coterie.actors.runtime import LATER, LightFuture, Ref
 from coterie.actors.state.messages import MapChanges, StopWatch, WatchMap, WatchOwned
+from coterie.transport.logs import Log
 
+LOG: Final = Log("coterie.cluster")
 CONFIRM_TIMEOUT: Final = 10.0  # seconds; the node itself waits less
 
 Positions = dict[str | None, dict[str, int]]  # {name of a handler: {topic: next record}}
@@ -43,16 +46,21 @@ class HandlerEnded(NamedTuple):
     number: int
 
 
+_all: Final[list[weakref.ref[Handlers]]] = []  # a list, because other threads may change it while one copies it
+
+
 class Handlers:
     """The handlers that this process offers to the node.
 
     Args:
         owner: The actor that calls `withdraw` for a handler that has stopped.
         inherited: The `positions` of the parent process.
+        directory: The real path of the node's data directory.
     """
 
-    def __init__(self, connection: CurrentConnection, owner: Ref[HandlerEnded], inherited: Positions) -> None:
-        self._connection, self._owner = connection, owner
+    def __init__(self, connection: CurrentConnection, owner: Ref[HandlerEnded], inherited: Positions, directory: str) -> None:
+        self._connection, self._owner, self._directory = connection, owner, directory
+        _all.append(weakref.ref(self, _all.remove))
         self._handlers: dict[int, RegisterHandler] = {}  # by the number that the node uses
         self._last = 0
         self._seen: dict[int, dict[str, int]] = {}  # {number: {topic: next record}} of handlers for each process
@@ -62,6 +70,7 @@ class Handlers:
     def register(self, message: RegisterHandler, answer: LightFuture) -> None:
         """Add a handler, which replaces one with the same name. Raises InvalidRequest."""
         message = complete(message)
+        self._warn_if_shadowed(message)
         for number in [number for number, before in self._handlers.items() if before.name == message.name]:
             del self._handlers[number]
             self._seen.pop(number, None)
@@ -75,6 +84,24 @@ class Handlers:
             self._offer(connection, self._last, answer)
         else:
             answer.set(True)
+
+    def _warn_if_shadowed(self, new: RegisterHandler) -> None:
+        """Warn if another cluster object of this process has a handler of this name.
+
+        The node takes the two objects for two processes, and keeps using the first. That happens when a notebook runs a cell again.
+        """
+        for other in (found() for found in tuple(_all)):
+            if other is None or other is self or other._directory != self._directory or new.each == "process":
+                continue
+            running = other._owner.is_alive() and not other._owner.started_before_fork
+            if running and any(
+                old.name == new.name and old.each == "node" and old.ref.is_alive() for old in tuple(other._handlers.values())
+            ):
+                LOG.warning(
+                    "another cluster object of this process already has %s, so the new one gets no records; stop() the earlier object",
+                    f"the handler {new.name!r}" if new.name else "a main handler",
+                )
+                return
 
     def withdraw(self, number: int) -> RegisterHandler | None:
         """Let another process take over.

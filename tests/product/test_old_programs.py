@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import pkgutil
+import queue
 import subprocess
 import sys
 from pathlib import Path
@@ -152,3 +153,70 @@ os.wait()
 def test_a_cluster_with_work_that_nobody_starts_warns_once(program: str, warned: list[str]) -> None:
     done = subprocess.run([sys.executable, "-c", PROGRAM.format(program)], capture_output=True, text=True, timeout=120, check=True)
     assert [line.partition(":")[0] for line in done.stdout.splitlines() if "has not started it" in line] == warned
+
+
+def test_a_second_cluster_object_warns_about_the_functions_of_the_first(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    def cell() -> Cluster:
+        cluster = Cluster(config(data_dir=tmp_path))
+        cluster.on("orders", name="book")(lambda data: None)
+        cluster.on("orders", name="cache", each="process")(lambda data: None)
+        cluster.job(every="1h", name="report")(lambda: None)
+        return cluster
+
+    def warnings() -> list[str]:
+        return [message for message in caplog.messages if "another cluster object" in message]
+
+    with cell():
+        assert warnings() == []
+        with cell():
+            handler, job = warnings()
+            assert "the handler 'book'" in handler and "the job report" in job
+    caplog.clear()
+    with cell():
+        assert warnings() == []
+
+
+def test_callbacks_get_the_first_election_of_a_node_in_its_own_process(tmp_path: Path) -> None:
+    def calls(**more: Any) -> list[str]:
+        seen: queue.SimpleQueue[str] = queue.SimpleQueue()
+        callbacks = {
+            "on_election_start": lambda: seen.put("start"),
+            "on_election_end": lambda leader: seen.put(f"end {leader.id}"),
+            "on_leader_change": lambda leader: seen.put(f"leader {leader.id}"),
+        }
+        with Cluster(config(**callbacks, **more)):
+            first = [seen.get(timeout=WAIT) for _ in range(3)]
+        assert seen.empty()
+        return first
+
+    expected = calls()
+    assert sorted(expected) == ["end n1", "leader n1", "start"]
+    assert calls(data_dir=tmp_path) == expected
+
+
+TRACED = """
+import queue, sys
+from opentelemetry import trace
+from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
+from coterie import Cluster, HandlerActor
+
+ended, ANY = queue.SimpleQueue(), "127.0.0.1:0"
+processor, provider = SpanProcessor(), TracerProvider()
+processor.on_end = ended.put
+provider.add_span_processor(processor)
+trace.set_tracer_provider(provider)
+with Cluster(handler=HandlerActor, node_id="n1", bootstrap=True, raft_addr=ANY, mem_bind=ANY, mgmt_addr=ANY, data_dir=sys.argv[1]) as cluster:
+    with trace.get_tracer("shop").start_as_current_span("mine") as mine:
+        cluster.publish("t", b"1", acks="all", timeout=60)
+    missing = {"publish", "propose", "commit", "apply", "deliver"}
+    while missing:
+        print(missing)
+        if (span := ended.get(timeout=30)).context.trace_id == mine.context.trace_id:
+            missing.discard(span.name.split()[0])
+print("complete")
+"""
+
+
+def test_the_first_publish_has_all_its_spans(tmp_path: Path) -> None:
+    done = subprocess.run([sys.executable, "-c", TRACED, str(tmp_path)], capture_output=True, text=True, timeout=120, check=False)
+    assert done.stdout.splitlines()[-1:] == ["complete"], done.stdout + done.stderr

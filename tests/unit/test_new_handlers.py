@@ -71,7 +71,7 @@ def test_a_registration_that_arrives_late_gets_the_records_since_it_was_made(reg
 
 def test_a_process_tells_a_node_when_it_registered_a_handler_that_no_node_has_seen():
     offers, ref, before = [], Notes.start(), time.time()
-    handlers = Handlers(lambda: None, None, {})
+    handlers = Handlers(lambda: None, None, {}, "data")
     handlers.register(RegisterHandler(ref, "new"), LightFuture())
     after = time.time()
     handlers.offer_all(SimpleNamespace(ask=lambda offer, answer: offers.append(offer)))
