@@ -9,6 +9,7 @@ It is 1 if another attempt may succeed, for example if a port was in use or a di
 from __future__ import annotations
 
 import contextlib
+import difflib
 import importlib
 import logging
 import os
@@ -85,6 +86,26 @@ def flag_of(field: str) -> str:
     return "--" + FLAGS.get(field, field).replace("_", "-")
 
 
+def ignored_variables(environ: Mapping[str, str]) -> list[str]:
+    """Return warnings about variables that look like settings, but are none.
+
+    With `COTERIE_DATA_DIR` instead of `COTERIE_DATA`, the node would keep its state in memory.
+    """
+    from coterie.cli import commands
+
+    known = {str(each.envvar) for command in commands.commands.values() for each in command.params if each.envvar}
+    warnings = []
+    for name in sorted(name for name in environ if name.startswith("COTERIE_") and name not in known):
+        field = name.removeprefix("COTERIE_").lower()
+        of_field = f"COTERIE_{FLAGS.get(field, field).upper()}"
+        near = difflib.get_close_matches(field.upper(), [each.removeprefix("COTERIE_") for each in known], 1, 0.8)
+        if field in attrs.fields_dict(Config) and of_field not in known:
+            warnings.append(f"{name} is ignored: only `Config` in Python has the setting {field}")
+        elif (meant := of_field if of_field in known else f"COTERIE_{near[0]}" if near else "") and meant not in environ:
+            warnings.append(f"{name} is ignored: use {meant}")
+    return warnings
+
+
 # -- the process ----------------------------------------------------------------------------------------------------------------------
 
 
@@ -109,7 +130,10 @@ def run_node(given: Mapping[str, Any], log_level: str = "info", log_format: str 
         end_tracing = start_tracing(config.node_id, console=bool(given.get("trace")))
         try:
             raise_file_limit()
-            _run(config, ServiceManager(), Log(f"coterie.{config.node_id}.node", config.node_id, "node"))
+            log = Log(f"coterie.{config.node_id}.node", config.node_id, "node")
+            for warning in ignored_variables(os.environ):
+                log.warning("%s", warning)
+            _run(config, ServiceManager(), log)
         except CommandError:
             raise
         except Exception as error:

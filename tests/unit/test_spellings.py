@@ -17,6 +17,7 @@ from coterie.actors.messages import Retention
 from coterie.actors.runtime.arguments import warn_once
 from coterie.actors.state.schedules import cron
 from coterie.cli.client import Target
+from coterie.cli.run import ignored_variables
 from coterie.cli.tls import make_files
 from coterie.transport import logs
 from coterie.transport.tokens import Role, TokenFile, line_of
@@ -100,6 +101,15 @@ def test_a_directory_that_has_the_literal_name_stays_in_use(tmp_path, monkeypatc
     (tmp_path / "~" / "data").mkdir(parents=True)
     assert Config(node_id="n1", data_dir="~/data").data_dir == "~/data"
     assert "'~/data' exists exactly as written" in warnings()
+
+
+def test_a_variable_that_sets_nothing_gets_a_warning():
+    names = ("COTERIE_DATA_DIR", "COTERIE_BOOTSRAP", "COTERIE_MAX_PAYLOAD", "COTERIE_ID", "COTERIE_ADDR", "COTERIE_SERVICE_HOST", "HOME")
+    assert ignored_variables(dict.fromkeys(names, "1")) == [
+        "COTERIE_BOOTSRAP is ignored: use COTERIE_BOOTSTRAP",
+        "COTERIE_DATA_DIR is ignored: use COTERIE_DATA",
+        "COTERIE_MAX_PAYLOAD is ignored: only `Config` in Python has the setting max_payload",
+    ]
 
 
 def test_spaces_stay_in_an_id_that_a_directory_may_have_stored(warnings):
