@@ -14,7 +14,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterator
-from datetime import timedelta
+from datetime import timedelta, tzinfo
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -28,6 +28,7 @@ from coterie.actors.runtime import LightFuture, Ref, forks, gather
 from coterie.actors.runtime.databases import close_old_async_connections
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service import reminders
+from coterie.actors.service.signatures import is_redefinition
 from coterie.transport.logs import Log
 
 if TYPE_CHECKING:
@@ -176,6 +177,19 @@ class Functions:
         if registered.error is not None:
             LOG.error("%s gets no records: %s", function, describe(registered.error))
 
+    def add_schedule(self, job: Any) -> None:
+        """Add a job named after its function, and keep that one's other schedules.
+
+        The last schedule has the plain name, as in version 0.1.0, which ran only that one.
+        """
+        before, further = self.jobs.get(job.name), job.named_by_schedule()
+        if further.name in self.jobs:
+            job = further
+        elif before is not None and before.defined == job.defined and before.schedule != job.schedule:
+            self.add_job(before.named_by_schedule())
+            del self.jobs[job.name]
+        self.add_job(job)
+
     def add_job(self, job: Any) -> None:
         forks.notice()
         _check_name(self.jobs.get(job.name), job)
@@ -201,6 +215,11 @@ class Functions:
         """
         reminders.cancel(config.node_id)
         self.loop.use_running()
+        callbacks = {name: getattr(config, name) for name in ("on_leader_change", "on_election_start", "on_election_end")}
+        awaited: dict[str, Any] = {
+            name: partial(self.loop.call, call) for name, call in callbacks.items() if inspect.iscoroutinefunction(call)
+        }
+        config = attrs.evolve(config, **awaited) if awaited else config
         given = config.app_handlers
         self._given = list(given) if isinstance(given, (list, tuple)) else [] if given is None else [given]
         self._configured = list(self.topics.values())
@@ -294,26 +313,20 @@ class Functions:
             handler.stop(block=False)
 
 
-def _refuse_generator(function: Any) -> None:
-    """Raise InvalidRequest for a generator function.
-
-    A call would not run its body, so records and runs would wrongly count as handled.
-    """
-    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-        raise InvalidRequest(f"{getattr(function, '__qualname__', function)} must not be a generator; remove `yield`")
-
-
 def _check_name(before: Any, new: Any) -> None:
-    """Refuse two different functions with the same name.
+    """Refuse two different functions with the same name, or warn about them.
 
     Redefining the same function is allowed, because notebooks do that.
     """
-    if before is not None and _place(before.function) != _place(new.function):
-        raise InvalidRequest(f"{new} and {before} have the same name; pass name=… to the decorator of one of them")
-    if before is None or before.function == new.function:
+    if before is None:
         return
-    code = getattr(new.function, "__code__", None)
-    if code is not None and getattr(before.function, "__code__", None) is code:  # a notebook would have compiled it again
+    if _place(before.defined) != _place(new.defined):
+        raise InvalidRequest(f"{new} and {before} have the same name; pass name=… to the decorator of one of them")
+    if before.defined == new.defined:
+        replaced = any(getattr(before, what, None) != getattr(new, what, None) for what in ("schedule", "handler_topics", "each"))
+    else:
+        replaced = not is_redefinition(before.defined, new.defined)
+    if replaced:
         LOG.warning("%s replaces an earlier function with the same name; to keep both, pass name=… to the decorator of one of them", new)
 
 
@@ -358,7 +371,6 @@ class Decorators:
             from coterie.actors.service.topics import TopicFunction
 
         def register(function: F) -> F:
-            _refuse_generator(function)
             names = sys._getframe(1).f_locals  # annotations may use a class that is defined beside the function
             self._functions.add_topic(TopicFunction(function, topic, name, each, start, self._functions.loop, names))
             return function
@@ -372,7 +384,7 @@ class Decorators:
         *,
         every: str | float | timedelta | None = None,
         cron: str | None = None,
-        tz: str = "UTC",
+        tz: str | tzinfo = "UTC",
         name: str | None = None,
         repeat: bool = True,
         grace: str | float | timedelta = 10.0,
@@ -388,12 +400,13 @@ class Decorators:
         Without `every` and `cron`, the function runs continuously, in one process.
         When it returns or raises, it starts again after a growing pause.
 
-        A plain function runs in a thread, an `async` function on the application's event loop. If it has a parameter, it gets a `Run`.
+        A plain function runs in a thread, an `async` function on the application's event loop. A required parameter gets a `Run`.
+        One with a default keeps it, unless it has the type `Run` or the name `run`. Repeat the decorator for several schedules.
 
         Args:
-            every: An interval on the clock, such as `15m` or `1h`. `1h` is on the hour, no matter when the processes started.
-            cron: Minute, hour, day of month, month and day of week.
-            tz: The time zone of `cron`.
+            every: An interval on the clock, such as `15m`, `1h` or `1d`. `1h` is on the hour, no matter when the processes started.
+            cron: Minute, hour, day of month, month and day of week, or for example `@daily`.
+            tz: The time zone of `cron`, as a name or a `ZoneInfo`.
             name: The name of the job in the cluster. By default, the name of the function.
             repeat: Whether another process repeats a run whose process has stopped or died. After a death, this happens only once.
             grace: Time for a run to finish when its process stops gracefully.
@@ -405,8 +418,8 @@ class Decorators:
             from coterie.actors.service.job import Job
 
         def register(function: F) -> F:
-            _refuse_generator(function)
-            self._functions.add_job(Job.of(function, every, cron, tz, name, repeat, grace, ttl))
+            add = self._functions.add_job if name else self._functions.add_schedule
+            add(Job.of(function, every, cron, tz, name, repeat, grace, ttl))
             return function
 
         return register
