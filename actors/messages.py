@@ -83,6 +83,8 @@ def _headers(value: Any) -> Any:
 
 def _names(value: Iterable[str]) -> Sequence[str]:
     names = _listed(value)
+    if isinstance(names, list) and len(names) == 1 and isinstance(names[0], (list, tuple, set)):  # `delete_topics(["a", "b"])`
+        names = list(names[0])
     return tuple(map(plain, names)) if isinstance(names, list) else names
 
 

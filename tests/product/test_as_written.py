@@ -70,7 +70,8 @@ def check_names(cluster):
         assert [each["lock"] for each in json.loads(fetch(f"http://{cluster.ref.addresses()['http']}/locks")[1])["locks"]] == ["audit"]
     cluster.job(cron="@yearly", tz=ZoneInfo("Asia/Tokyo"), name=Name.AUDIT)(lambda: None)
     eventually(lambda: ("audit", "cron 0 0 1 1 * Asia/Tokyo") in [(job.name, job.schedule) for job in cluster.status().jobs])
-    cluster.delete_topics(Name.AUDIT)
+    cluster.delete_topics([Name.AUDIT])
+    eventually(lambda: not any(each.size for each in cluster.status().topics if each.topic == "audit"))
 
 
 def test_an_enum_means_its_text(cluster):
