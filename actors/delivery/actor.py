@@ -371,16 +371,14 @@ class Delivery(Actor[DeliveryMessage]):
                 rows = other.failing()
                 failing += rows
                 warnings += map(other.letters.warning, rows)
-                if other.abandoned():
-                    remedy = "register it again, or restart the node if you have removed it"
-                    warnings.append(f"the handler {other.name!r} has ended on {self.node}, and its records wait; {remedy}")
-        if main.abandoned():
-            warnings.append(f"the handler actor is dead on {self.node}; records are kept until a new handler is registered")
+        ended = [text for consumer in (*self._others.values(), main) if (text := consumer.end_warning())]
+        warnings += ended
         if self._acks.others and main.handler is None and not main.handler_died:  # only functions get records
             delivered = {name: self._acks.by_all(name, acked.get(name, 0)) for name in wanted}
         else:
             delivered = {name: topic.cursor - 1 if (topic := main.topics.get(name)) else acked.get(name, 0) for name in wanted}
         counters = Counter({**main.counters, "gaps": self._context.gaps})
+        counters.update({"handlers_forgotten": self._context.forgotten, "ended handlers now": len(ended)})
         for channel, commands in self._commands.items():
             delivered[channel] = commands.delivered
             counters.update(commands.counters)

@@ -20,6 +20,7 @@ import pykka
 
 from coterie.actors.buffer.contract import Gap, ReplicationBuffer
 from coterie.actors.buffer.messages import CursorsMoved, HandlerPresent, NewBatch
+from coterie.actors.buffer.writer import HANDLER_PATIENCE
 from coterie.actors.delivery.ack_sender import Acks
 from coterie.actors.delivery.dead_letters import Letters, read_letter
 from coterie.actors.delivery.settings import DeliverySettings
@@ -51,6 +52,7 @@ class DeliveryContext:
     term: int = 0
     held: int = 0  # bytes of records in the memory of all consumers
     gaps: int = 0  # of all consumers
+    forgotten: int = 0  # named handlers that have ended, and have not returned in time
     # The consumers that need a `flush`. The actor visits no others, so idle handlers cost nothing.
     due: dict[Consumer, None] = attrs.field(factory=dict)
 
@@ -98,6 +100,8 @@ class Consumer:
         self._unknown: list[tuple[int, int]] = []  # ranges (first, last) of log entries whose records are lost, not reported yet
         self.handler: Any = None
         self.handler_died = False  # a dead handler needs a warning, unlike a node that never had one
+        self._end_logged = False
+        self._expire_at: float | None = None  # when the node stops keeping records for a named handler that has ended
         self._handler_since = 0.0  # when the handler was registered, in monotonic seconds
         self._give_up_at: float | None = None  # when the new handler gets the batches that the replaced one has not finished
 
@@ -111,7 +115,7 @@ class Consumer:
 
     def next_time(self) -> float | None:
         """Return when to call `on_wake`."""
-        times = (*self._retries.values(), self.letters.next_time(), self._give_up_at)
+        times = (*self._retries.values(), self.letters.next_time(), self._give_up_at, self._expire_at)
         return min((when for when in times if when is not None), default=None)
 
     def on_wake(self, now: float) -> None:
@@ -125,6 +129,8 @@ class Consumer:
                     topic.outstanding = None
                     topic.attempt += 1
                     self._ready[topic.topic] = None
+        if self._expire_at is not None and self._expire_at <= now:
+            self._expire()
         self.letters.resend(now)
         self._context.due[self] = None
 
@@ -255,6 +261,8 @@ class Consumer:
         """Deliver to `ref` from now on. None: keep the records for the next handler."""
         self._context.due[self] = None
         self.handler, self.handler_died, self._handler_since = ref, died, time.monotonic()
+        # A new version of the service may have removed a named handler. Without its main handler, a node is never complete.
+        self._expire_at, self._end_logged = self._handler_since + HANDLER_PATIENCE if died and self.name else None, False
         self.letters.withdraw()
         self._keep_records(ref is not None)
         for topic in self.topics.values():
@@ -277,6 +285,21 @@ class Consumer:
         self._acks.troubles_changed = True
         if ref is not None and any(topic.outstanding is not None for topic in self.topics.values()):
             self._give_up_at = self._handler_since + self._settings.retry
+
+    def _expire(self) -> None:
+        """Stop warning of a handler whose records the buffer no longer keeps for it.
+
+        Its positions stay, so it continues with the retained records if it returns.
+        """
+        self._expire_at, self.handler_died = None, False
+        self._context.forgotten += 1
+        for name in self._acks.acked.keys() | self.topics.keys():
+            self._metrics.position(name, None)
+        self.log.warning(
+            "the handler %r has not returned for %g s; the node no longer keeps records for it beyond the retention",
+            self.name,
+            HANDLER_PATIENCE,
+        )
 
     def _keep_records(self, present: bool) -> None:
         self._context.writer.send(HandlerPresent(present, self.name, self.pattern))
@@ -473,6 +496,19 @@ class Consumer:
         """Return the failing records, each of which blocks its topic."""
         return self.letters.failing(self.topics.values())
 
-    def abandoned(self) -> bool:
-        """Return whether records wait for a handler that has ended."""
-        return self.handler_died and any(topic.cursor <= topic.last for topic in self.topics.values())
+    def end_warning(self) -> str:
+        """Return a warning if records wait for a handler that has ended, else "".
+
+        Logs it once. The end itself is no warning, because it is part of each normal stop.
+        """
+        if not self.handler_died or all(topic.cursor > topic.last for topic in self.topics.values()):
+            return ""
+        if self.name:
+            remedy = f"register it again; if you have removed it, the node forgets it after {HANDLER_PATIENCE:g} s"
+            text = f"the handler {self.name!r} has ended on {self.node}, and its records wait; {remedy}"
+        else:
+            text = f"the handler actor is dead on {self.node}; records are kept until a new handler is registered"
+        if not self._end_logged:
+            self._end_logged = True
+            self.log.warning("%s", text)
+        return text

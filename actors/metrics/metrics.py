@@ -163,6 +163,7 @@ class Metrics(ReplicationSeries):
     def replication(self, view: ReplicationView) -> None:
         self._views.applied_index, self._views.waiting = view.applied_index, view.waiting
         self.component_counters("replication", view.counters)
+        self.problem("handler_ended", bool(view.counters.get("ended handlers now")))
 
     def component_counters(self, component: str, counters: Mapping[str, int]) -> None:
         """Set the counters of a component, which have the names used in the status."""

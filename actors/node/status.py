@@ -65,6 +65,7 @@ ORDINARY: Final = {
         "forgotten",
         "health",
     },
+    "replication": {"ended handlers now"},
     "management": {"tls: reloads", "foreign records", "records sent again"},
 }
 

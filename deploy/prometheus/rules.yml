@@ -255,6 +255,19 @@ groups:
           description: "A message has waited that long for the application's handler. The node keeps its records."
           runbook: docs/monitoring.md#coteriehandlerstalled
 
+      # The node forgets a named handler after a minute. The second part keeps the alert for somebody to see.
+      - alert: CoterieHandlerEnded
+        expr: >-
+          group by (job, instance) (coterie_problem{kind="handler_ended"} == 1
+          or increase(coterie_room_events_total{room="replication", what="handlers_forgotten"}[1h]) > 0)
+        for: 30s
+        labels:
+          severity: warning
+        annotations:
+          summary: "A handler of {{ $labels.instance }} has ended"
+          description: "No process handles its records. The log of the node names the handler."
+          runbook: docs/monitoring.md#coteriehandlerended
+
       - alert: CoterieTopicBlocked
         expr: max by (job, node, topic) (coterie_slow_member) > 0
         for: 30s

@@ -990,6 +990,30 @@ tests:
         eval_time: 8m
         exp_samples: []
 
+  - name: the handler of n1 returns after a reload, and n2 forgets one that does not
+    interval: 15s
+    input_series:
+      - series: 'coterie_problem{job="orders", instance="n1:17946", kind="handler_ended"}'
+        values: "0x4 1 0x300"
+      - series: 'coterie_problem{job="orders", instance="n2:17946", kind="handler_ended"}'
+        values: "0x4 1x3 0x300"
+      - series: 'coterie_room_events_total{job="orders", instance="n2:17946", room="replication", what="handlers_forgotten"}'
+        values: "0x8 1x300"
+    promql_expr_test:
+      - expr: count by (alertname, instance) (count_over_time(ALERTS{alertstate="firing", alertname="CoterieHandlerEnded"}[2m]))
+        eval_time: 2m
+        exp_samples:
+          - labels: '{alertname="CoterieHandlerEnded", instance="n2:17946"}'
+            value: 1
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing", alertname="CoterieHandlerEnded"})
+        eval_time: 50m
+        exp_samples:
+          - labels: '{alertname="CoterieHandlerEnded", instance="n2:17946"}'
+            value: 1
+      - expr: ALERTS{alertname="CoterieHandlerEnded"}
+        eval_time: 70m
+        exp_samples: []
+
   - name: the texts that an operator reads
     interval: 15s
     input_series:

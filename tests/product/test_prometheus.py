@@ -22,7 +22,7 @@ from typing import Any
 
 import pytest
 
-from coterie import Cluster
+from coterie import Cluster, HandlerActor
 from tests.authority import HOUR, Authority
 from tests.http import fetch
 from tests.metrics_contract import CONTRACT, OURS, PROCESS, RARE, full
@@ -345,6 +345,15 @@ def test_alert_for_a_worker_with_wrong_settings(watched: Watched) -> Iterator[No
     with Cluster(**watched.settings, tls_enable=True, tls_cert="missing.pem", tls_key="missing.pem"):
         yield
     watched.prometheus.wait_quiet("service", "CoterieSettingsRefused")
+
+
+@fires("service", "CoterieHandlerEnded")
+def test_alert_for_a_handler_that_has_ended(watched: Watched) -> Iterator[None]:
+    handler = HandlerActor.start()
+    watched.worker.register(handler, name="billing")
+    handler.stop()
+    watched.worker.publish("orders", b"1")
+    yield
 
 
 @fires("service", "CoterieNodeRestarted")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import signal
 import socket
@@ -13,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from coterie import Cluster, StorageError
+from coterie import Cluster, HandlerActor, StorageError
 from coterie.actors.node import status as status_module
 from coterie.cli.cluster import topics_document
 from coterie.cli.output import OK, status_code
@@ -27,7 +28,7 @@ from tests.waiting import eventually
 
 def metric(address: str, series: str) -> float:
     text = fetch(f"http://{address}/metrics")[1]
-    return next(float(line.split()[-1]) for line in text.splitlines() if line.startswith(f"{series} "))
+    return float(dict(line.rsplit(" ", 1) for line in text.splitlines())[series])
 
 
 def problem(cluster: Cluster, kind: str) -> float:
@@ -139,6 +140,68 @@ def test_a_member_whose_directory_was_emptied_leaves_it_empty_and_catches_up_aft
         cluster.restart(other.name)
         assert cluster.restart(lost.name).map("flags").get("before") == 1
         eventually(lambda: not warned(cluster.leader, "has failed"))
+
+
+# -- a handler that has ended ------------------------------------------------------------------------------------------------------
+
+
+class Billing(HandlerActor):
+    handler_name = "billing"
+
+    def __init__(self, billed: list[bytes]) -> None:
+        super().__init__()
+        self.billed = billed
+
+    def handle_sync(self, topic: str, data: bytes) -> None:
+        self.billed.append(data)
+
+
+def end_billing(node: Cluster) -> None:
+    billing = Billing.start([])
+    node.register(billing)
+    billing.stop()
+    node.publish("orders", b"1")
+
+
+@pytest.fixture
+def frequent_checks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(status_module, "REPEAT", 0.05)
+    monkeypatch.setattr("coterie.actors.node.metrics.REFRESH", 0.05)
+
+
+@pytest.mark.usefixtures("frequent_checks")
+def test_every_node_shows_once_that_a_handler_has_ended_on_a_follower(caplog: pytest.LogCaptureFixture) -> None:
+    with LocalCluster(3) as cluster:
+        follower, other = cluster.followers
+        words = f"the handler 'billing' has ended on {follower.name}"
+        end_billing(follower)
+        for node in (cluster.leader, follower, other):
+            assert len(eventually(lambda node=node: warned(node, words))) == 1
+        eventually(lambda: problem(follower, "handler_ended") == 1 and logged(caplog, words))
+        cluster.leader.transfer(other.name)
+        eventually(lambda: other.status(local=True).role == "leader" and warned(other, f"{follower.name} reports: {words}"))
+        follower.register(billing := Billing.start([]))
+        eventually(lambda: not warned(other, words) and problem(follower, "handler_ended") == 0)
+    billing.stop()
+
+
+@pytest.mark.usefixtures("frequent_checks")
+def test_a_handler_that_stays_away_is_forgotten_and_continues_if_it_returns(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("coterie.actors.delivery.consumer.HANDLER_PATIENCE", 0.1)
+    with Cluster(**ALONE) as cluster:
+        end_billing(cluster)
+        eventually(lambda: logged(caplog, "the handler 'billing' has not returned"))
+        cluster.publish("orders", b"2")
+        assert cluster.status().warnings == ()
+        address = cluster.ref.addresses()["http"]
+        eventually(lambda: 'what="handlers_forgotten"} 1.0' in fetch(f"http://{address}/metrics")[1])
+        assert not re.search(r"^coterie_delivery_lag\S* [1-9]", fetch(f"http://{address}/metrics")[1], re.MULTILINE)
+        billed: list[bytes] = []
+        cluster.register(billing := Billing.start(billed))
+        eventually(lambda: billed == [b"1", b"2"])
+    billing.stop()
 
 
 # -- a slow node -------------------------------------------------------------------------------------------------------------------
