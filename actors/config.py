@@ -111,8 +111,8 @@ class Config:
         repl_attempts: Number of failures after which a record becomes a dead letter. 0: retry forever.
         deliver_from: Where delivery starts on a node with an empty data directory. `resume`: after the last record that the handler of this
             node id has handled, or at the oldest retained record if the cluster doesn't know the node. `end`: like `resume`, but an unknown
-            node gets only new records. `start`: always at the oldest retained record, for a handler that has lost its own state too.
-            Without `data_dir`, `resume` means `start`.
+            node gets only the records that are published after it has found the leader. `start`: always at the oldest retained record,
+            for a handler that has lost its own state too. Without `data_dir`, `resume` means `start`.
         dead_letter_topic: Topic of the dead letters. Must be the same on every node.
         command_snapshot_every: Number of replicated commands after which the node asks the handler for a snapshot of its state, if it has
             `handle_snapshot`.

@@ -96,7 +96,7 @@ class CurrentState:
 
 
 def _size(event: Event) -> int:
-    """Estimate the bytes of an event. A dead letter's reason can be as large as a record."""
+    """Estimate the bytes of an event. A dead letter's reason can be very large."""
     return EVENT_BYTES + sum(len(value) for value in attrs.astuple(event, recurse=False) if isinstance(value, str))
 
 

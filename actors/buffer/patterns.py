@@ -20,7 +20,7 @@ def is_literal(pattern: str) -> bool:
 
 
 class PatternIndex(Generic[T]):
-    """Items that each have a pattern of topics, with the wildcards `*`, `?` and `[…]`.
+    """Items with a topic pattern, which may have the wildcards `*`, `?` and `[…]`.
 
     The index groups the patterns by their literal start and end. A lookup tries only the groups that fit the topic.
     """

@@ -1,4 +1,4 @@
-"""Delivers records to a handler besides the main one, and decides where a new one begins.
+"""Delivers records to an additional handler, and decides where a new one begins.
 
 A handler that begins `now` must get every record that is published after its registration. While the node catches up, older records still
 arrive. The handler skips one only if the node can show that it is older: see `OldRecords`.
