@@ -18,7 +18,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, ObjectIdentifier, PublicK
 
 from coterie.transport.certificate_ids import is_dns_name, node_ids, node_uri
 from coterie.transport.errors import TlsFileError
-from coterie.transport.tls import Role, TlsSettings
+from coterie.transport.tls_settings import TlsRole, TlsSettings
 
 # gRPC brings BoringSSL, which supports less than OpenSSL, and reports no reason.
 _GRPC_VERIFIES: Final = frozenset({"RSA", "secp256r1", "secp384r1"})  # in a handshake
@@ -63,7 +63,7 @@ def check_time(setting: str, path: str, certificate: x509.Certificate, now: date
         )
 
 
-def check_purpose(settings: TlsSettings, leaf: x509.Certificate, role: Role) -> None:
+def check_purpose(settings: TlsSettings, leaf: x509.Certificate, role: TlsRole) -> None:
     try:
         uses = set(leaf.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value)
     except x509.ExtensionNotFound:

@@ -14,7 +14,7 @@ import ssl
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Final, Literal
+from typing import Final
 
 import attrs
 
@@ -24,6 +24,8 @@ from coterie.transport.certificate_ids import is_client_only, node_ids
 from coterie.transport.errors import TlsError, TlsFileError
 from coterie.transport.limits import LOG, Complaints, Counters
 from coterie.transport.text_files import usual_pem
+from coterie.transport.tls_settings import TlsRole
+from coterie.transport.tls_settings import TlsSettings as TlsSettings
 
 HANDSHAKE_TIMEOUT: Final = 5.0
 EVERY: Final = 1.0  # seconds between checks for changed files
@@ -34,36 +36,6 @@ JOIN_TIMEOUT: Final = 2.0
 WARN_BEFORE: Final = datetime.timedelta(days=14)
 WARN_SHARE: Final = 0.2
 MAX_FILE_BYTES: Final = 4 << 20
-
-
-Role = Literal["node", "client"]
-
-
-@attrs.define(frozen=True)
-class TlsSettings:
-    """Which files a node or client uses for TLS, and how it verifies its peers.
-
-    Attributes:
-        ca: File with the CA certificates that verify peers. If empty, clients use the CAs of the operating system, and servers require no
-            certificates.
-        cert: File with our own certificate. A client may have none.
-        key: File with the private key of `cert`.
-        server_name: The name that a server's certificate must contain, instead of the host to which we connect.
-        skip_verify: Whether to accept any certificate of a server.
-        node_id: The id that this node's certificate must contain. Other nodes' certificates must then contain their ids too. If empty, we
-            don't check ids.
-    """
-
-    ca: str = ""
-    cert: str = ""
-    key: str = ""
-    server_name: str = ""
-    skip_verify: bool = False
-    node_id: str = ""
-
-    @property
-    def paths(self) -> tuple[str, ...]:
-        return tuple(filter(None, (self.ca, self.cert, self.key)))
 
 
 @attrs.define(frozen=True)
@@ -124,7 +96,7 @@ class Tls:
         self,
         settings: TlsSettings,
         name: str = "",
-        role: Role = "node",
+        role: TlsRole = "node",
         watch: bool = True,
         every: float = EVERY,
         clock: Callable[[], datetime.datetime] = lambda: datetime.datetime.now(datetime.UTC),
@@ -327,7 +299,7 @@ def _file_versions(settings: TlsSettings) -> list[tuple[int, int, int] | None]:
     return versions
 
 
-def read_files(settings: TlsSettings, now: datetime.datetime, role: Role = "node") -> TlsFiles:
+def read_files(settings: TlsSettings, now: datetime.datetime, role: TlsRole = "node") -> TlsFiles:
     """Read and check all files. Raises TlsFileError.
 
     Args:

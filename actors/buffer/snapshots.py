@@ -37,7 +37,7 @@ from coterie.actors.buffer.snapshot_check import Content as Content
 from coterie.actors.disk.data_dir import room_in
 from coterie.actors.disk.lmdb_env import Damaged
 from coterie.actors.errors import CoterieError, InvalidRequest, Overloaded, StorageError
-from coterie.actors.raft.messages import Committed, InstallRoster, InstallSnapshot, Snapshot
+from coterie.actors.raft.messages import Committed, InstallRoster, InstallSnapshot, RaftSnapshot
 from coterie.actors.runtime import LightFuture, Ref
 from coterie.proto import snapshot
 from coterie.proto.command import CHANNELS
@@ -512,7 +512,7 @@ class StateTransfer:
         self._content: IO[bytes] | None = None  # of the snapshot that is being installed
 
     def take(self, foreign: bool, reply: LightFuture) -> None:
-        """Answer with a `Snapshot`. A `foreign` (go-cluster) node gets only the roster."""
+        """Answer with a `RaftSnapshot`. A `foreign` (go-cluster) node gets only the roster."""
         threading.Thread(target=self._take, args=(foreign, reply), name=f"{self._node}/snapshot", daemon=True).start()
 
     def _take(self, foreign: bool, reply: LightFuture) -> None:
@@ -521,7 +521,7 @@ class StateTransfer:
         except Exception as error:  # noqa: BLE001 - any failure is the answer
             reply.fail(error)
 
-    def _taken(self, foreign: bool) -> Snapshot:
+    def _taken(self, foreign: bool) -> RaftSnapshot:
         """Create a snapshot file, so that a slow receiver does not pin old buffer pages.
 
         If the disk has no room for the file, the receiver reads from the buffer directly.
@@ -536,9 +536,9 @@ class StateTransfer:
             if foreign or not isinstance(error, OSError) or error.errno != errno.ENOSPC:
                 raise
         else:
-            return Snapshot(index, term, content, size, foreign)
+            return RaftSnapshot(index, term, content, size, foreign)
         streamed = Streamed(self._buffer, self._lacks_room)
-        return Snapshot(*streamed.applied, cast(IO[bytes], streamed), streamed.size, foreign)
+        return RaftSnapshot(*streamed.applied, cast(IO[bytes], streamed), streamed.size, foreign)
 
     def make_durable(self, reply: LightFuture) -> None:
         """Sync the buffer, and answer with the last applied entry that is durable."""

@@ -284,10 +284,10 @@ class DeadLetterService(Actor[DeadLetters | Requeue]):
         # Requests for letters that are not stored yet, with their deadlines.
         self._waiting: list[tuple[Requeue, LightFuture | None, float]] = []
 
-    def on_receive(self, message: Any) -> Any:
+    def on_receive(self, message: DeadLetters | Requeue) -> Any:
         if isinstance(message, DeadLetters):
             return self._page(message)
-        if isinstance(message, Requeue):
+        if type(message) is Requeue:
             return self._requeue(message, self.reply_to)
         self.log.warning("unexpected message: a %s", type(message).__name__)
         return None

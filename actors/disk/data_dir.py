@@ -26,6 +26,7 @@ from typing import Final
 
 from coterie.actors.disk.flush import flush
 from coterie.actors.disk.lmdb_env import Identity, sync_directory
+from coterie.actors.disk.os_errors import storage_errors as storage_errors
 from coterie.actors.errors import StorageError
 from coterie.actors.runtime.forks import reset_after_fork
 from coterie.transport.logs import Log
@@ -351,18 +352,3 @@ def write_durably(path: Path, content: bytes) -> None:
         flush(file.fileno())
     temporary.replace(path)
     sync_directory(path.parent)
-
-
-@contextlib.contextmanager
-def storage_errors(directory: Path) -> Iterator[None]:
-    """Convert OSErrors to StorageErrors that say what to do."""
-    try:
-        yield
-    except OSError as error:
-        if error.errno in (errno.ENOTDIR, errno.EEXIST):
-            text = "is not a directory. Name an existing or a new directory"
-        elif error.errno in (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOENT):
-            text = f"is not writable ({error.strerror}). Run this as the user of the directory, or name one that this user can create and write"
-        else:
-            text = f"{error.strerror or error}. Check that file system, or name another directory"
-        raise StorageError(f"data_dir={str(directory)!r}: {text}") from error

@@ -9,7 +9,7 @@ from typing import IO, NamedTuple
 
 import attrs
 
-from coterie.actors.raft.messages import Snapshot
+from coterie.actors.raft.messages import RaftSnapshot
 from coterie.proto.backup import BackupHeader
 
 
@@ -47,7 +47,7 @@ class WholeState:
         configuration_index: The index of the log entry with the configuration.
     """
 
-    snapshot: Snapshot
+    snapshot: RaftSnapshot
     configuration_index: int
     configuration: bytes
 

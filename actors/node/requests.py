@@ -52,9 +52,9 @@ from coterie.actors.raft.messages import (
     Leadership,
     MakeDurable,
     RaftReport,
+    RaftSnapshot,
     ReadIndex,
     ReadPoint,
-    Snapshot,
     TakeSnapshot,
 )
 from coterie.actors.replication.messages import GetReplicationView, ReplicationView, Topology
@@ -391,7 +391,7 @@ class Requests:
 
         def answered(asked: LightFuture) -> None:
             if asked.error is not None:
-                if answers and isinstance(answers[-1], Snapshot):
+                if answers and isinstance(answers[-1], RaftSnapshot):
                     answers[-1].content.close()
                 reply.fail(asked.error)
                 return
@@ -409,7 +409,7 @@ def _check_id(server: Any, what: str) -> None:
         raise InvalidRequest(f"id={server!r}: give the node_id of {what}")
 
 
-def _backup(me: str, replication: ReplicationView, raft: RaftReport, snapshot: Snapshot, handlers: Handlers) -> TakenBackup:
+def _backup(me: str, replication: ReplicationView, raft: RaftReport, snapshot: RaftSnapshot, handlers: Handlers) -> TakenBackup:
     servers = tuple(Server(s.id, s.address, _SUFFRAGE[s.suffrage]) for s in raft.servers if s.suffrage in _SUFFRAGE)
     end = (snapshot.index, snapshot.term)
     cursors = {topic.topic: max(1, topic.delivered + 1) for topic in replication.topics}

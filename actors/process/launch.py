@@ -23,6 +23,7 @@ from typing import IO, Any, Final
 import attrs
 
 from coterie.actors.config import Config
+from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.disk.presence import RunningFile, describe_exit
 from coterie.actors.errors import ConfigError, StorageError, Unreachable
 from coterie.actors.process.codec import decode, encode
@@ -101,8 +102,6 @@ def connect_or_start(config: Config, may_start: bool = True) -> socket.socket:
             finally:
                 unlock(lock)
     except OSError:
-        from coterie.actors.disk.data_dir import storage_errors
-
         with storage_errors(directory):
             raise
     if sock is None:

@@ -246,7 +246,7 @@ class TakeSnapshot:
 
 
 @attrs.define(frozen=True)
-class Snapshot:
+class RaftSnapshot:
     """The state machine after it applied the entry (index, term).
 
     Attributes:

@@ -24,7 +24,7 @@ import attrs
 from coterie.actors.disk.data_dir import room_in
 from coterie.actors.errors import CoterieError
 from coterie.actors.raft.log import RaftLog
-from coterie.actors.raft.messages import Snapshot, TakeSnapshot
+from coterie.actors.raft.messages import RaftSnapshot, TakeSnapshot
 from coterie.actors.raft.ready import SendSnapshot, SnapshotToken
 from coterie.actors.runtime import LightFuture
 from coterie.proto.raft_codec import encode_configuration
@@ -367,7 +367,7 @@ class Outgoing:
         asked = self._take(TakeSnapshot(request.peer, other_form))
         if asked is None:
             return 0, None
-        taken: Snapshot = asked.get(timeout=TAKE_PATIENCE)
+        taken: RaftSnapshot = asked.get(timeout=TAKE_PATIENCE)
         with taken.content:
             at, configuration = self._log.configuration_before(taken.index + 1)
             message = SnapshotRequest(

@@ -196,7 +196,7 @@ class StreamFollower(Actor[Topology | LinkClosed]):
         self._stream_id = 0
         self._unstored = _Unstored(cursors)
 
-    def on_receive(self, message: Any) -> Any:
+    def on_receive(self, message: Topology | LinkClosed) -> Any:
         if isinstance(message, Topology):
             follows = not message.in_quorum and not message.foreign_leader and message.leader_id != self.node
             leader = message.leader_id if follows else ""
@@ -204,7 +204,7 @@ class StreamFollower(Actor[Topology | LinkClosed]):
                 self._leader = leader
                 self._close()
                 self.wake_at(time.monotonic() if leader else None)
-        elif isinstance(message, LinkClosed):
+        elif type(message) is LinkClosed:
             if message.link_id == self._stream_id:
                 self._close()
                 self.wake_at(time.monotonic() + self.PAUSE if self._leader else None)

@@ -50,7 +50,12 @@ def run_command(log_level: str, log_format: str, **settings: Any) -> None:
     """
     from coterie.cli.run import run_node
 
-    run_node({name: value for name, value in settings.items() if value is not None}, log_level, log_format)
+    run_node({name: value for name, value in settings.items() if value is not None}, log_level, log_format, variables())
+
+
+def variables() -> set[str]:
+    """Return the environment variables of all commands."""
+    return {str(each.envvar) for command in commands.commands.values() for each in command.params if each.envvar}
 
 
 @command("restart", "--data /var/lib/orders")

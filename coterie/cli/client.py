@@ -321,7 +321,8 @@ def _tls(flags: Mapping[str, Any]) -> Tls | None:
     if ("tls_cert" in given) != ("tls_key" in given):
         raise CommandError("--tls-cert and --tls-key belong together: give both, or neither")
     from coterie.transport.errors import TlsFileError
-    from coterie.transport.tls import Tls, TlsSettings
+    from coterie.transport.tls import Tls
+    from coterie.transport.tls_settings import TlsSettings
 
     settings = TlsSettings(**{name.removeprefix("tls_"): value for name, value in given.items() if name != "tls_enable"})
     try:

@@ -19,7 +19,7 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -86,14 +86,14 @@ def flag_of(field: str) -> str:
     return "--" + FLAGS.get(field, field).replace("_", "-")
 
 
-def ignored_variables(environ: Mapping[str, str]) -> list[str]:
+def ignored_variables(environ: Mapping[str, str], known: Collection[str]) -> list[str]:
     """Return warnings about variables that look like settings, but are none.
 
     With `COTERIE_DATA_DIR` instead of `COTERIE_DATA`, the node would keep its state in memory.
-    """
-    from coterie.cli import commands
 
-    known = {str(each.envvar) for command in commands.commands.values() for each in command.params if each.envvar}
+    Args:
+        known: The variables of all commands.
+    """
     warnings = []
     for name in sorted(name for name in environ if name.startswith("COTERIE_") and name not in known):
         field = name.removeprefix("COTERIE_").lower()
@@ -109,7 +109,7 @@ def ignored_variables(environ: Mapping[str, str]) -> list[str]:
 # -- the process ----------------------------------------------------------------------------------------------------------------------
 
 
-def run_node(given: Mapping[str, Any], log_level: str = "info", log_format: str = "text") -> None:
+def run_node(given: Mapping[str, Any], log_level: str = "info", log_format: str = "text", variables: Collection[str] = ()) -> None:
     """Run a node until a signal arrives or the node fails.
 
     Args:
@@ -131,7 +131,7 @@ def run_node(given: Mapping[str, Any], log_level: str = "info", log_format: str 
         try:
             raise_file_limit()
             log = Log(f"coterie.{config.node_id}.node", config.node_id, "node")
-            for warning in ignored_variables(os.environ):
+            for warning in ignored_variables(os.environ, variables):
                 log.warning("%s", warning)
             _run(config, ServiceManager(), log)
         except CommandError:

@@ -15,7 +15,8 @@ from coterie.proto.generated import cluster_pb2
 from coterie.transport.certificate_ids import node_ids, node_uri
 from coterie.transport.grpc_client import Answer, ChannelPool
 from coterie.transport.grpc_server import GrpcServer, Method
-from coterie.transport.tls import Tls, TlsSettings
+from coterie.transport.tls import Tls
+from coterie.transport.tls_settings import TlsSettings
 from tests.authority import CLIENT, Authority, Files, Pair
 
 TIMEOUT = 10.0

@@ -43,7 +43,7 @@ from coterie.actors.management.server import grpc_services
 from coterie.actors.management.standard_services import NOT_SERVING, SERVING, HealthBoard
 from coterie.actors.management.subscriptions import ReplicationPorts
 from coterie.actors.messages import Join, Joined, Leave, Left, Publish, Published, Read, Status, Write
-from coterie.actors.raft.messages import Snapshot
+from coterie.actors.raft.messages import RaftSnapshot
 from coterie.actors.replication.messages import HandlerTrouble
 from coterie.actors.runtime import LightFuture
 from coterie.proto.generated import cluster_pb2
@@ -423,7 +423,7 @@ def test_the_handler_state_is_streamed_in_parts_but_not_if_it_is_older_than_requ
 
     def whole() -> LightFuture:
         asked.append(True)
-        return resolved(WholeState(Snapshot(45, 4, io.BytesIO(content), len(content), False), 7, b"servers"))
+        return resolved(WholeState(RaftSnapshot(45, 4, io.BytesIO(content), len(content), False), 7, b"servers"))
 
     def state(at_least: int) -> tuple[list[Any], Exception | None]:
         parts: list[Any] = []

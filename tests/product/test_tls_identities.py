@@ -31,7 +31,8 @@ from coterie.transport.grpc_client import Answer, ChannelPool
 from coterie.transport.raft_client import RaftPeer
 from coterie.transport.raft_server import RaftServer
 from coterie.transport.stream import OutStream, dial
-from coterie.transport.tls import Tls, TlsSettings
+from coterie.transport.tls import Tls
+from coterie.transport.tls_settings import TlsSettings
 from coterie.transport.tls_stream import TlsReader, dial_tls
 from tests.authority import Authority, Files
 from tests.product.nodes import Node, NodeFailed, ProcessCluster

@@ -12,7 +12,8 @@ import pytest
 
 from coterie.actors.config_fields import parse_keys
 from coterie.cli.tls import make_files
-from coterie.transport.tls import Tls, TlsSettings
+from coterie.transport.tls import Tls
+from coterie.transport.tls_settings import TlsSettings
 from tests.wire.transport_support import tls_pair
 
 

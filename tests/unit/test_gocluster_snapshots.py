@@ -35,7 +35,7 @@ from coterie.actors.management.messages import StateEnd, StateReach
 from coterie.actors.node.peers import StateForOthers
 from coterie.actors.raft.log import MemoryLog, SnapshotMark
 from coterie.actors.raft.log_format import unpack_mark
-from coterie.actors.raft.messages import InstallRoster, InstallSnapshot, MakeDurable, Snapshot, TakeSnapshot
+from coterie.actors.raft.messages import InstallRoster, InstallSnapshot, MakeDurable, RaftSnapshot, TakeSnapshot
 from coterie.actors.raft.snapshot_manager import ForeignSnapshots
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
@@ -312,7 +312,7 @@ def giver(applied: int) -> Iterator[tuple[StateForOthers, MemoryLog, MemoryBuffe
 
     def ask(question: Any) -> LightFuture:
         reply = LightFuture()
-        reply.set(applied if isinstance(question, MakeDurable) else Snapshot(applied, 3, io.BytesIO(b"state"), 5, False))
+        reply.set(applied if isinstance(question, MakeDurable) else RaftSnapshot(applied, 3, io.BytesIO(b"state"), 5, False))
         assert isinstance(question, MakeDurable | TakeSnapshot)
         return reply
 

@@ -17,7 +17,7 @@ import pytest
 
 from coterie.actors.raft import snapshot_transfer
 from coterie.actors.raft.log import MemoryLog
-from coterie.actors.raft.messages import Snapshot, TakeSnapshot
+from coterie.actors.raft.messages import RaftSnapshot, TakeSnapshot
 from coterie.actors.raft.ready import SendSnapshot, SnapshotToken
 from coterie.actors.raft.snapshot_transfer import Incoming, Outgoing
 from coterie.actors.runtime import LightFuture
@@ -259,7 +259,7 @@ class Sender:
         foreign = self.foreign is not question.other
         self.taken.append(io.BytesIO(b"{}" if foreign else b"frames"))
         future = LightFuture()
-        future.set(Snapshot(7, 1, self.taken[-1], 2 if foreign else 6, foreign))
+        future.set(RaftSnapshot(7, 1, self.taken[-1], 2 if foreign else 6, foreign))
         return future
 
     def _tell(self, *what: Any) -> None:

@@ -16,6 +16,7 @@ from coterie.actors.membership.discovery import FileSeeds
 from coterie.actors.messages import Retention
 from coterie.actors.runtime.arguments import warn_once
 from coterie.actors.state.schedules import cron
+from coterie.cli import variables
 from coterie.cli.client import Target
 from coterie.cli.run import ignored_variables
 from coterie.cli.tls import make_files
@@ -105,7 +106,7 @@ def test_a_directory_that_has_the_literal_name_stays_in_use(tmp_path, monkeypatc
 
 def test_a_variable_that_sets_nothing_gets_a_warning():
     names = ("COTERIE_DATA_DIR", "COTERIE_BOOTSRAP", "COTERIE_MAX_PAYLOAD", "COTERIE_ID", "COTERIE_ADDR", "COTERIE_SERVICE_HOST", "HOME")
-    assert ignored_variables(dict.fromkeys(names, "1")) == [
+    assert ignored_variables(dict.fromkeys(names, "1"), variables()) == [
         "COTERIE_BOOTSRAP is ignored: use COTERIE_BOOTSTRAP",
         "COTERIE_DATA_DIR is ignored: use COTERIE_DATA",
         "COTERIE_MAX_PAYLOAD is ignored: only `Config` in Python has the setting max_payload",

@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 from coterie.transport.errors import TlsFileError
-from coterie.transport.tls import Tls, TlsSettings, read_files
+from coterie.transport.tls import Tls, read_files
+from coterie.transport.tls_settings import TlsSettings
 from tests.authority import CLIENT, HOUR, SERVER, Authority, Files, Pair, key_pem, now
 from tests.waiting import eventually
 
