@@ -512,7 +512,7 @@ class StateTransfer:
         self._content: IO[bytes] | None = None  # of the snapshot that is being installed
 
     def take(self, foreign: bool, reply: LightFuture) -> None:
-        """Answer with a `RaftSnapshot`. A `foreign` (go-cluster) node gets only the roster."""
+        """Answer with a `RaftSnapshot`. A `foreign` node gets only the roster."""
         threading.Thread(target=self._take, args=(foreign, reply), name=f"{self._node}/snapshot", daemon=True).start()
 
     def _take(self, foreign: bool, reply: LightFuture) -> None:

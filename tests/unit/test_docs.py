@@ -162,6 +162,7 @@ def test_errors_and_messages_exist(page: Path) -> None:
         "ActorDeadError",
         "CronTrigger",
         "IntervalTrigger",
+        "ZoneInfo",
     } | (OF_GO_CLUSTER if page.name == "migration.md" else frozenset())
     defined = set(dir(builtins)) | set(coterie.__all__)
     defined |= set(
