@@ -15,7 +15,7 @@ import secrets
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import attrs
 import pykka
@@ -83,10 +83,9 @@ from coterie.actors.quorum.topology import Observed, own_meta
 from coterie.actors.raft.doubt import Outgrown
 from coterie.actors.raft.messages import GetRaftReport, GetRaftView, PeerSeen, RaftView
 from coterie.actors.raft.ready import ElectionStarted
-from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref
+from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref, presence
 from coterie.actors.state.messages import ProcessEnded, ProcessStarted, StateBatch, StateCommand, StateRead, StopWatch, WatchMap, WatchOwned
 from coterie.actors.tracing import TRACING, Traced, TracedPublisher
-from coterie.proto.command import STATE_TOPIC
 from coterie.transport.background import NodeThread
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 
@@ -212,8 +211,10 @@ class Supervisor(Actor[SupervisorMessage]):
         self._status = StatusReporter(components, observed, self._notes, self._disks.warnings, self._recent, self.when_done)
         self._metrics = MetricsUpdater(components, observed, ref, self.when_done)
         ref.commands, ref.reads = components.commands, components.reads
-        ref.state_commands, ref.state_reads = components.replication.commands_of[STATE_TOPIC], components.replication.state_reads
+        ref.state = components.replication.state
         ref.process = f"{os.getpid()}-{secrets.token_hex(6)}"
+        if components.data_path is not None:
+            presence.announce(components.data_path, ref.process)
         components.replication.state.send(ProcessStarted(ref.process))
         ref.node, ref.patience, ref.refused_connections = config.node_id, config.request_timeout, components.metrics.refused_connections
         ref.metrics = components.metrics
@@ -270,6 +271,7 @@ class Supervisor(Actor[SupervisorMessage]):
         if self.started.error is None and self._fatal is None and self.takes_leave:
             self._components.leave_gracefully(self._observed.raft, self.returns)
         self._components.close()
+        presence.withdraw(cast(ClusterRef, self.ref).process)
         TRACING.finished.drain(TRACING_PATIENCE)
         if not self.failed.done:
             self.failed.set(None)
@@ -581,7 +583,7 @@ class Supervisor(Actor[SupervisorMessage]):
         components.health.failed()
         ref = self._ref
         # From now on, the supervisor answers these requests with the reason.
-        ref.publisher = ref.commands = ref.reads = ref.state_commands = ref.state_reads = None
+        ref.publisher = ref.commands = ref.reads = ref.state = None
         components.raft.stop(block=False)
         components.publisher.stop(block=False)
         self._router.close()
@@ -615,8 +617,7 @@ _INTERNAL: Final[dict[type, Callable[[Supervisor, Any], Any]]] = {
 # Each function resolves the reply itself, immediately or later.
 _REQUESTS: Final[dict[type, Callable[[Supervisor, Any, LightFuture], object]]] = {
     Apply: _ask(lambda components: components.commands),
-    **dict.fromkeys((StateCommand, StateBatch), _ask(lambda components: components.replication.commands_of[STATE_TOPIC])),
-    StateRead: _ask(lambda components: components.replication.state_reads),
+    **dict.fromkeys((StateCommand, StateBatch, StateRead), _ask(lambda components: components.replication.state)),
     **dict.fromkeys((WatchMap, WatchOwned, StopWatch, ProcessStarted, ProcessEnded), _ask(lambda components: components.replication.state)),
     Publish: _ask(lambda components: components.publisher),
     PublishMany: _ask(lambda components: components.publisher),

@@ -1,6 +1,7 @@
 """Jobs: functions that run in one process of the whole cluster for each due time."""
 
+from coterie.actors.service.holder import Flag
 from coterie.actors.service.job import Job
-from coterie.actors.service.job_runner import Flag, Run
+from coterie.actors.service.job_runner import Run
 
 __all__ = ["Flag", "Job", "Run"]

@@ -21,7 +21,7 @@ from coterie.actors.runtime import LightFuture, Ref
 from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.durations import LONGEST, seconds
 from coterie.actors.service.futures import resolved
-from coterie.actors.service.keeper import Claim, Confirm, Leave, Locks, Take, taken_here
+from coterie.actors.service.keeper import Confirm, Leave, Locks, Take, TaskLock, taken_here
 from coterie.actors.state.commands import Acquire, check
 
 __all__ = ["AsyncHeld", "AsyncLock", "Held", "Lock", "Locks"]
@@ -30,13 +30,13 @@ __all__ = ["AsyncHeld", "AsyncLock", "Held", "Lock", "Locks"]
 class _Held:
     """The base class of `Held` and `AsyncHeld`."""
 
-    def __init__(self, claim: Claim) -> None:
-        self._claim = claim
+    def __init__(self, item: TaskLock) -> None:
+        self._item = item
 
     @property
     def name(self) -> str:
         """The name of the lock."""
-        return self._claim.name
+        return self._item.name
 
     @property
     def token(self) -> int:
@@ -44,7 +44,7 @@ class _Held:
 
         Pass it to the resource, which must refuse a lower token than it has seen.
         """
-        return self._claim.token
+        return self._item.token
 
     @property
     def lost(self) -> threading.Event:
@@ -52,14 +52,14 @@ class _Held:
 
         It is set before another process can get the lock.
         """
-        return self._claim.lost
+        return self._item.lost
 
     def on_loss(self, call: Callable[[], object]) -> None:
         """Call `call()` when the lock is lost.
 
         Another thread calls it, so it must not block.
         """
-        self._claim.gone.on_done(call)
+        self._item.gone.on_done(call)
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.name!r}, token={self.token}{', lost' if self.lost.is_set() else ''})"
@@ -73,23 +73,23 @@ class Held(_Held):
 
         Costs no I/O, unless this process was paused for a long time.
         """
-        claim = self._claim
-        if not claim.valid and (claim.lost.is_set() or not _ask(claim.keeper, Confirm(claim))):
-            raise claim.error()
+        item = self._item
+        if not item.valid and (item.lost.is_set() or not _ask(item.keeper, Confirm(item))):
+            raise item.error()
 
 
 class AsyncHeld(_Held):
     """A lock that this process holds. Losing it cancels the `async with` block."""
 
-    def __init__(self, claim: Claim, canceller: _Canceller) -> None:
-        super().__init__(claim)
+    def __init__(self, item: TaskLock, canceller: _Canceller) -> None:
+        super().__init__(item)
         self._canceller = canceller
 
     async def check(self) -> None:
         """Raise LockLost if this process may have lost the lock. See `Held.check`."""
-        claim = self._claim
-        if not claim.valid and (claim.lost.is_set() or not await resolved(claim.keeper.ask(Confirm(claim), block=False))):
-            raise claim.error()
+        item = self._item
+        if not item.valid and (item.lost.is_set() or not await resolved(item.keeper.ask(Confirm(item), block=False))):
+            raise item.error()
 
 
 def _ask(keeper: Ref[Any], message: Any) -> Any:
@@ -124,7 +124,7 @@ class _Lock(Generic[H]):
         lock, because only one of them can still be held.
         """
         here = taken_here.get()
-        found = next((held for held in self._inside if held._claim in here), None)
+        found = next((held for held in self._inside if held._item in here), None)
         found = found or min(self._inside, key=lambda held: not held.lost.is_set())
         self._inside.remove(found)
         return found
@@ -146,41 +146,41 @@ class Lock(_Lock[Held]):
             LockTimeout: The lock was not free in time.
             RuntimeError: This thread already holds the lock.
         """
-        claim = self._locks.claim(self.name, self._wait, self._ttl, threading.get_ident())
+        item = self._locks.request(self.name, self._wait, self._ttl, threading.get_ident())
         try:
-            _ask(claim.keeper, Take(claim))
+            _ask(item.keeper, Take(item))
         except BaseException:
-            claim.over = True
-            claim.keeper.send(Leave(claim))
+            item.over = True
+            item.keeper.send(Leave(item))
             raise
-        held = Held(claim)
+        held = Held(item)
         self._inside.append(held)
         return held
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         """Release the lock. Raises LockLost if it was lost during the block."""
-        claim = self._left()._claim
-        left = _leave(claim)
-        if claim.lost.is_set() or not left.get():
-            _raise_lost(claim, error)
+        item = self._left()._item
+        left = _leave(item)
+        if item.lost.is_set() or not left.get():
+            _raise_lost(item, error)
 
 
-def _leave(claim: Claim) -> LightFuture:
+def _leave(item: TaskLock) -> LightFuture:
     """Begin to release a lock. The keeper completes that by itself."""
-    claim.over, left = True, LightFuture()
-    if claim.keeper.started_before_fork:
+    item.over, left = True, LightFuture()
+    if item.keeper.started_before_fork:
         left.set(False)
         return left
-    claim.keeper.ask_for(Leave(claim), left)
+    item.keeper.ask_for(Leave(item), left)
     return left
 
 
-def _raise_lost(claim: Claim, error: BaseException | None) -> None:
+def _raise_lost(item: TaskLock, error: BaseException | None) -> None:
     """Raise LockLost, unless the block has raised another error, which gets a note."""
     if error is None:
-        raise claim.error()
+        raise item.error()
     if not isinstance(error, LockLost):
-        error.add_note(str(claim.error()))
+        error.add_note(str(item.error()))
 
 
 class AsyncLock(_Lock[AsyncHeld]):
@@ -198,14 +198,14 @@ class AsyncLock(_Lock[AsyncHeld]):
         """
         task = asyncio.current_task()
         assert task is not None
-        claim = self._locks.claim(self.name, self._wait, self._ttl, task)
+        item = self._locks.request(self.name, self._wait, self._ttl, task)
         try:
-            await resolved(claim.keeper.ask(Take(claim), block=False))
+            await resolved(item.keeper.ask(Take(item), block=False))
         except BaseException:
-            claim.over = True
-            claim.keeper.send(Leave(claim))
+            item.over = True
+            item.keeper.send(Leave(item))
             raise
-        held = AsyncHeld(claim, _Canceller(claim, task))
+        held = AsyncHeld(item, _Canceller(item, task))
         self._inside.append(held)
         return held
 
@@ -215,19 +215,19 @@ class AsyncLock(_Lock[AsyncHeld]):
         Raises LockLost if the lock was lost during the block.
         """
         held = self._left()
-        claim, left = held._claim, _leave(held._claim)
+        item, left = held._item, _leave(held._item)
         only_ours = await held._canceller.end(error)
-        if not claim.lost.is_set() and await resolved(left):
+        if not item.lost.is_set() and await resolved(left):
             return
         if only_ours and isinstance(error, asyncio.CancelledError):
-            raise claim.error() from error
-        _raise_lost(claim, error)
+            raise item.error() from error
+        _raise_lost(item, error)
 
 
 class _Canceller:
     """Cancels the task when the lock is lost, like `asyncio.timeout` at its deadline."""
 
-    def __init__(self, claim: Claim, task: asyncio.Task[Any]) -> None:
+    def __init__(self, item: TaskLock, task: asyncio.Task[Any]) -> None:
         self._task, self._before = task, task.cancelling()
         self._inside, self._cancelled = True, False
         loop = asyncio.get_running_loop()
@@ -236,7 +236,7 @@ class _Canceller:
             if not loop.is_closed():
                 loop.call_soon_threadsafe(self._cancel)
 
-        claim.gone.on_done(from_any_thread)
+        item.gone.on_done(from_any_thread)
 
     def _cancel(self) -> None:
         if self._inside:

@@ -41,7 +41,7 @@ class _Requests(Generic[T]):
         self.name = name
         self._node, self._kind, self._same = node, kind, same
         self._decode = decoder(kind)
-        self._view: View[T] = View(self._load, lambda: self._node().ask(StateRead("age", pack(()), consistency="local"), block=False))
+        self._view: View[T] = View(self._load)
         self._copy: Ref[Any] | None = None
         self._starting = threading.Lock()
         _maps.add(self)

@@ -5,7 +5,8 @@ A forward is a header of 10 bytes (big-endian), followed by a record batch (`rec
     format (1) | flags (1) | epoch (4) | wait (4, milliseconds)
 
     format: 1, or 3 for commands of the shared state, so that a leader of an earlier version refuses them.
-    flags: Bit 0 tells the leader to answer as soon as it has appended the records.
+    flags: Bit 0 tells the leader to answer as soon as it has appended the records. Bit 1 lets commands of the shared state use the disk
+        reserve. A leader of version 0.1.0 refuses it.
     epoch: After the leader has refused a batch, it refuses all later batches of that topic until the follower increases the epoch. This
         keeps records in order.
     wait: How long the leader may hold the batch if too many records of the topic are unacknowledged.
@@ -31,6 +32,7 @@ MAX_WAIT: Final = 0xFFFF_FFFF  # milliseconds
 
 _HEAD: Final = struct.Struct(">BBII")
 _EARLY: Final = 1
+_FORCED: Final = 2
 _QUESTION: Final = b"\x02"  # the format byte of a question
 
 Duplicates = dict[int, tuple[int, int]]  # {position in the batch: (seq, index) of the earlier record with the same message id}
@@ -41,6 +43,7 @@ class Forward(NamedTuple):
     early: bool
     epoch: int
     wait: float  # seconds
+    forced: bool = False
 
 
 class ForwardAnswer(NamedTuple):
@@ -74,9 +77,9 @@ class Question(NamedTuple):
     wait: float  # seconds
 
 
-def encode_forward(batch: bytes, early: bool, epoch: int, wait: float, shared: bool = False) -> bytes:
+def encode_forward(batch: bytes, early: bool, epoch: int, wait: float, shared: bool = False, forced: bool = False) -> bytes:
     milliseconds = min(MAX_WAIT, max(0, int(wait * 1000)))
-    return _HEAD.pack(SHARED if shared else FORMAT, _EARLY if early else 0, epoch & 0xFFFF_FFFF, milliseconds) + batch
+    return _HEAD.pack(SHARED if shared else FORMAT, _EARLY * early | _FORCED * forced, epoch & 0xFFFF_FFFF, milliseconds) + batch
 
 
 def decode_forward(data: bytes) -> Forward:
@@ -84,11 +87,11 @@ def decode_forward(data: bytes) -> Forward:
     if len(data) <= _HEAD.size:
         raise WireError(f"forward: {len(data)} bytes are too few for a batch")
     form, flags, epoch, wait = _HEAD.unpack_from(data)
-    if form not in (FORMAT, SHARED) or flags > _EARLY:
+    if form not in (FORMAT, SHARED) or flags > _EARLY | _FORCED * (form == SHARED):
         raise WireError(
             f"forward: format {form}, flags {flags}; this version supports only the formats {FORMAT} and {SHARED}, and flag {_EARLY}"
         )
-    return Forward(decode_batch(data[_HEAD.size :], MAX_HEADERS), bool(flags & _EARLY), epoch, wait / 1000)
+    return Forward(decode_batch(data[_HEAD.size :], MAX_HEADERS), bool(flags & _EARLY), epoch, wait / 1000, bool(flags & _FORCED))
 
 
 def encode_answer(index: int, first_seq: int, duplicates: Duplicates | None) -> bytes:

@@ -2,8 +2,7 @@
 
     Apply ──► Commands ──ProposeCommands──► publisher ──► the log ──NewBatches──► Commands ──► handler ──► Commands ──► reply
 
-A command is a record in a reserved topic, its *channel*. One channel is for the application's handler, and one for the node's own, which
-holds the maps, locks and jobs. Every node's handler applies all commands, in the order of the log.
+A command is a record in the reserved topic `coterie.commands`. Every node's handler applies all commands, in the order of the log.
 """
 
 from __future__ import annotations
@@ -11,18 +10,16 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Generator, Iterator
-from functools import partial
-from itertools import chain
 from typing import Any, ClassVar, Final
 
 import pykka
 
 from coterie.actors.buffer.contract import BufferState, Gap, NewState, ReplicationBuffer, StateHead
 from coterie.actors.delivery.actor import CommandsMoved, DeliverySettings
+from coterie.actors.delivery.command_log import CommandLog
 from coterie.actors.delivery.proposals import PendingCommand, Proposals
-from coterie.actors.delivery.sessions import CommandLog, Row, Sessions, StateSessions
 from coterie.actors.delivery.topic_queue import TopicQueue
-from coterie.actors.errors import CoterieError, DiskFull, HandlerFailed, Indeterminate, InvalidRequest, StorageError, describe
+from coterie.actors.errors import CoterieError, HandlerFailed, Indeterminate, InvalidRequest, describe
 from coterie.actors.handler import (
     ApplyCommands,
     AwaitCommands,
@@ -34,27 +31,20 @@ from coterie.actors.handler import (
     StateFile,
 )
 from coterie.actors.messages import Apply, ReplicationGap
+from coterie.actors.replication.command_snapshots import FETCH_PAUSE, FetchState, Replaced, Snapshots
 from coterie.actors.replication.messages import CommandsDone, KeepState, NewBatches, ProposeCommands, Restored, Stored, Topology
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.replication.publish_queue import PublishStatistics
+from coterie.actors.replication.sessions import Sessions
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref
-from coterie.actors.state.messages import StateCommand
 from coterie.actors.tracing import Traced, headers_of
 from coterie.proto.command import COMMANDS_TOPIC, ORIGIN_BYTES, UnknownCommand
-from coterie.proto.command_state import ROWS, decode_block
-from coterie.proto.errors import WireError
 
 MAX_COMMANDS: Final = 1024  # commands in one message to the handler
-FEW: Final = 256  # commands that the thread of `Commands` may apply to the shared state itself
 REPORT_PAUSE: Final = 0.01  # seconds between reports of the position
-COMMAND_BYTES: Final = 16  # the next snapshot of the shared state waits for one command per this many bytes of the last one
-LONGEST_WAIT: Final = 10  # for such a snapshot, as a multiple of `snapshot_every`
 STOP_TIMEOUT: Final = 2.0  # seconds to wait for the handler when the node stops
-FETCH_PAUSE: Final = 5.0  # seconds before the node asks the other nodes again for a snapshot
 
 Script = Generator[LightFuture | float | None, None, None]  # see `Commands._serve`
-# (lowest acceptable index of the last command) -> a future with (StateHead, StateFile), or None if no node has such a snapshot
-FetchState = Callable[[int], LightFuture]
 
 
 CommandsMessage = Apply | Traced | AwaitCommands | PendingCommand | NewBatches | Stored | Restored | SetHandler | Topology
@@ -71,9 +61,6 @@ class Commands(Actor[CommandsMessage]):
         writer: The buffer writer's reference.
         publisher, delivery: Send a message to that actor. Return False if the actor has stopped.
         fetch_state: Asks the other nodes for a snapshot of the handler's state. None: there is no way to ask them.
-        channel: The topic of the commands.
-        catch_up: Takes a timeout, and returns a future that is resolved when the handler has applied all committed commands. None: retry
-            commands without catching up.
     """
 
     concern: ClassVar[str] = "commands"
@@ -90,30 +77,25 @@ class Commands(Actor[CommandsMessage]):
         settings: DeliverySettings,
         fetch_state: FetchState | None,
         *,
-        channel: str = COMMANDS_TOPIC,
-        catch_up: Callable[[float], LightFuture] | None = None,
         metrics: ReplicationMetrics,
         on_crash: Callable[[Crash], None] | None = None,
     ) -> None:
         super().__init__(node, on_crash)
-        self._channel, self._buffer, self._writer, self._delivery, self._emit = channel, buffer, writer, delivery, emit
-        self._settings, self._fetch_state, self._catch_up, self._metrics = settings, fetch_state, catch_up, metrics
+        self._buffer, self._writer, self._delivery, self._emit = buffer, writer, delivery, emit
+        self._settings, self._fetch_state, self._metrics = settings, fetch_state, metrics
         self._statistics = PublishStatistics(self._metrics, self.log)
         origin = os.urandom(ORIGIN_BYTES)  # marks the commands that this node proposes until it stops
-        self._proposals = Proposals(channel, origin, settings.limits, publisher, self.ref.send)
+        self._proposals = Proposals(origin, settings.limits, publisher, self.ref.send)
         self._term = 0
         # The log, and the handler's position in the log.
-        stored = state.topics.get(channel)
-        self._queue = TopicQueue(channel, 1, stored.next_seq - 1 if stored is not None and stored.next_seq else 0)
+        stored = state.topics.get(COMMANDS_TOPIC)
+        self._queue = TopicQueue(COMMANDS_TOPIC, 1, stored.next_seq - 1 if stored is not None and stored.next_seq else 0)
         self._log = CommandLog(origin)
         self._log_index = 0  # Raft index of the last decided command
         self._trace: Any = None  # the trace context of that command
-        self._snapshots = Snapshots(buffer, settings, channel)
+        self._snapshots = Snapshots(buffer, COMMANDS_TOPIC, settings.snapshot_every, settings.snapshot_bytes)
         position = max(0, stored.cursor - 1) if stored is not None else 0
-        # Only the application's handler may store its state itself, so the buffer has sessions only for its channel.
-        # The other channel's sessions are in its snapshots.
-        self._stores_sessions = channel == COMMANDS_TOPIC
-        sessions = Sessions.load(buffer.results(), position) if self._stores_sessions else None
+        sessions = Sessions.load(buffer.results(), position)
         self._knows_sessions = sessions is not None  # whether the sessions are known at the position of `_log`
         if sessions is not None:
             self._log.begin(position, sessions, position)
@@ -128,8 +110,7 @@ class Commands(Actor[CommandsMessage]):
         self._error: CoterieError | None = None  # why the handler gets no more commands
         # Reports to other actors.
         self._waiters: list[tuple[int, LightFuture]] = []  # (commands, reply) of each `AwaitCommands`
-        # The position and `hold` that were last sent to the buffer writer. It always keeps the commands for the node's own handler.
-        self._stored_position = (-1, -1) if self._stores_sessions else (0, 1)
+        self._stored_position = (-1, -1)  # the position and `hold` that were last sent to the buffer writer
         self._new_sessions = False  # whether the buffer must replace all rows of the sessions
         self._report_at: float | None = 0.0 if self._queue.last else None
 
@@ -152,7 +133,7 @@ class Commands(Actor[CommandsMessage]):
         elif kind is Stored:
             pass  # `flush` reads the newly stored records
         elif kind is Restored:
-            self._queue.last = max(self._queue.last, message.next_seqs.get(self._channel, 1) - 1)
+            self._queue.last = max(self._queue.last, message.next_seqs.get(COMMANDS_TOPIC, 1) - 1)
             self._refresh_snapshot()
         elif kind is SetHandler:
             self._support = message.commands if message.ref is not None else None
@@ -207,9 +188,6 @@ class Commands(Actor[CommandsMessage]):
     def _apply(self, message: Apply, headers: dict[str, str] | None = None) -> Any:
         """Propose a command, with trace `headers` for its record if tracing is on."""
         try:
-            if isinstance(message, StateCommand) and message.again:  # the errors below would wrongly say that it was not applied
-                self._proposals.add(message, headers, self.reply_to, message.after, again=True)
-                return LATER
             op = message.op
             if self._support is None:
                 raise InvalidRequest(f"op={op!r}: no handler is registered on this node, so the command would have no result; register one")
@@ -217,7 +195,7 @@ class Commands(Actor[CommandsMessage]):
                 raise HandlerFailed(f"op={op!r}: the handler on this node does not override handle_apply; the command was not applied")
             if self._error is not None:
                 raise HandlerFailed(f"op={op!r}: the command was not applied, because this node's handler takes no commands: {self._error}")
-            self._proposals.add(message, headers, self.reply_to, self._queue.last, again=False)
+            self._proposals.add(message, headers, self.reply_to)
         except CoterieError as error:
             if self.reply_to is not None:
                 raise
@@ -225,16 +203,8 @@ class Commands(Actor[CommandsMessage]):
         return LATER
 
     def _refused(self, pending: PendingCommand) -> None:
-        if not self._proposals.refused(pending):
-            return
-        if self._catch_up is None:
+        if self._proposals.refused(pending):
             self._proposals.retry(pending)
-        elif (left := pending.deadline - time.monotonic()) > 0:
-            self.when_done(self._catch_up(left), partial(self._caught_up, pending))
-
-    def _caught_up(self, pending: PendingCommand, read: LightFuture) -> None:
-        if read.error is None:  # otherwise the caller gets Indeterminate at its deadline
-            self._proposals.retry_if_absent(pending, self._log)
 
     def _answer(self) -> None:
         """Answer the callers of the commands that the handler has applied."""
@@ -265,11 +235,7 @@ class Commands(Actor[CommandsMessage]):
 
     def _ask(self, message: Any) -> Generator[LightFuture, None, LightFuture]:
         """Send a message to the handler, and wait for the answer. Raises ActorDeadError."""
-        if self._channel != COMMANDS_TOPIC and isinstance(message, ApplyCommands) and len(message.commands) <= FEW:
-            answer = LightFuture()
-            self._handler.run_for(message, answer)  # the node's own handler needs less time for these than a thread switch takes
-        else:
-            answer = self._handler.ask(message, block=False)
+        answer: LightFuture = self._handler.ask(message, block=False)
         if not answer.done:
             yield answer
         if isinstance(answer.error, pykka.ActorDeadError):
@@ -332,9 +298,8 @@ class Commands(Actor[CommandsMessage]):
             yield from self._restore()
             return
         if log.idle:
-            due = snapshots.due(log) if support.snapshots else None
-            if due is not None:
-                self._snapshot_taken((yield from self._ask(due)))
+            if support.snapshots and snapshots.due(log.position):
+                self._snapshot_taken((yield from self._ask(SnapshotCommands(self._settings.directory, log.sessions.blocks()))))
                 return
             missing = self._refill()
             if missing is not None:
@@ -384,7 +349,7 @@ class Commands(Actor[CommandsMessage]):
         count = self._log.position + 1 - self._queue.cursor
         if count:
             self._queue.advance(count)
-            self._metrics.delivered(self._channel, count)
+            self._metrics.delivered(COMMANDS_TOPIC, count)
             self._report_soon()
 
     def _stop_handler(self, error: CoterieError) -> None:
@@ -405,7 +370,7 @@ class Commands(Actor[CommandsMessage]):
 
     def _store(self, head: StateHead, file: StateFile) -> LightFuture:
         self._snapshots.storing = True
-        stored: LightFuture = self._writer.ask(KeepState(NewState(head, file), self._channel), block=False)
+        stored: LightFuture = self._writer.ask(KeepState(NewState(head, file), COMMANDS_TOPIC), block=False)
         stored.on_done(file.close)
         self.when_done(stored, self._snapshot_stored)  # not in the script, because this must run even if another handler is registered
         return stored
@@ -450,10 +415,9 @@ class Commands(Actor[CommandsMessage]):
                 if self._snapshots.index >= last:
                     break
             if self._error is None:
-                self._emit(ReplicationGap(time=time.time(), term=self._term, topic=self._channel, first_missing=first, last_missing=last))
+                self._emit(ReplicationGap(time=time.time(), term=self._term, topic=COMMANDS_TOPIC, first_missing=first, last_missing=last))
                 text = f"commands {first} to {last} were removed before this node's handler applied them, and no node has a snapshot that replaces them"
-                advice = "; implement handle_snapshot and handle_restore in your handler" if self._channel == COMMANDS_TOPIC else ""
-                self._stop_handler(HandlerFailed(f"{text}{advice}"))
+                self._stop_handler(HandlerFailed(f"{text}; implement handle_snapshot and handle_restore in your handler"))
             yield time.monotonic() + FETCH_PAUSE
         self._missing, self._error = 0, None
         yield from self._restore()
@@ -490,20 +454,19 @@ class Commands(Actor[CommandsMessage]):
         position, present = self._log.position, self._handler is not None
         if present and self._running:
             self._report_to_writer(position)
-        self._metrics.position(self._channel, position if present else None)
+        self._metrics.position(COMMANDS_TOPIC, position if present else None)
         # If no handler applies commands, the node acknowledges the commands that it stores, so that it does not block publishers.
         acked = position if present and self._error is None else self._queue.last
-        handler = "the handler" if self._channel == COMMANDS_TOPIC else "the handler of maps, locks and jobs"
-        warnings = (f"{handler} takes no commands: {self._error}" if self._error is not None else "", self._snapshots.error)
+        warnings = (f"the handler takes no commands: {self._error}" if self._error is not None else "", self._snapshots.error)
         counters = {**self._log.counters, **self._statistics.counters}
-        self._delivery(CommandsMoved(self._channel, acked, position, tuple(filter(None, warnings)), counters))
+        self._delivery(CommandsMoved(COMMANDS_TOPIC, acked, position, tuple(filter(None, warnings)), counters))
 
     def _report_to_writer(self, position: int) -> None:
         log, support = self._log, self._support
         assert support is not None
         settled, log.settled = log.settled, []
         hold = min(self._snapshots.index, position) + 1 if support.snapshots else position + 1
-        anew, self._new_sessions = self._new_sessions and self._stores_sessions, False
+        anew, self._new_sessions = self._new_sessions, False
         rows: dict[int, bytes | None] = {}
         if support.keeps:
             rows = log.sessions.everything() if anew else log.sessions.changes(settled)
@@ -511,105 +474,4 @@ class Commands(Actor[CommandsMessage]):
             log.sessions.forget_changes()
         if anew or rows or (position, hold) != self._stored_position:
             self._stored_position = (position, hold)
-            self._writer.send(CommandsDone(self._channel, position + 1, hold, rows, anew))
-
-
-class Replaced(Exception):
-    """A newer snapshot has replaced the one that is being read."""
-
-
-class Snapshots:
-    """Tracks the handler's snapshot in the buffer, and when the next one is due.
-
-    The handler writes its state into a file, in its own thread. Then the buffer writer replaces the old snapshot in one transaction. After
-    that it may remove the commands that the new snapshot contains.
-
-    Attributes:
-        error: Why the latest attempt failed.
-    """
-
-    def __init__(self, buffer: ReplicationBuffer, settings: DeliverySettings, channel: str) -> None:
-        self._buffer, self._settings, self._channel = buffer, settings, channel
-        self.sessions: type[Sessions] = Sessions if channel == COMMANDS_TOPIC else StateSessions
-        self._head = buffer.state_head(channel)
-        self.error = ""
-        self.storing = False
-        self._tried = 0  # the last command at the latest attempt
-        self._bytes = 0  # bytes of commands since the latest attempt
-
-    @property
-    def index(self) -> int:
-        """Index of the last command in the snapshot. 0 if there is no snapshot."""
-        return self._head.index if self._head is not None else 0
-
-    def refresh(self) -> None:
-        head = self._buffer.state_head(self._channel)
-        if head is not None and head.index >= self.index:
-            self._head = head
-
-    def applied(self, size: int) -> None:
-        """Count the bytes of commands that were sent to the handler."""
-        self._bytes += size
-
-    def due(self, log: CommandLog) -> SnapshotCommands | None:
-        """Return the request for a new snapshot if one is due, else None."""
-        commands, every = log.position - max(self.index, self._tried), self._settings.snapshot_every
-        if self._channel != COMMANDS_TOPIC and self._head is not None:  # a large state takes longer to write than the commands to apply
-            every = min(max(every, self._head.size // COMMAND_BYTES), LONGEST_WAIT * every)
-        if self.storing or commands <= 0 or (commands < every and self._bytes < self._settings.snapshot_bytes):
-            return None
-        self._tried, self._bytes = log.position, 0
-        return SnapshotCommands(self._settings.directory, log.sessions.blocks())
-
-    def saves_commands(self, position: int) -> bool:
-        """Return whether restoring is cheaper than applying commands after `position`."""
-        return self.index - position >= self._settings.snapshot_every
-
-    def failed(self, method: str, error: BaseException) -> str:
-        """Record an error of the handler, and return the warning for the status.
-
-        `management.access` recognizes the warning by its first words.
-        """
-        self.error = f"{method} fails, so all commands after number {self.index} are kept: {describe(error)}"
-        return self.error
-
-    def stored(self, error: BaseException | None) -> None:
-        self.storing = False
-        if error is None:
-            self.error = ""
-        elif isinstance(error, DiskFull):
-            self.error = f"the disk has no space for the handler's snapshot, so all commands after number {self.index} are kept"
-
-    def read(self) -> tuple[int, Sessions, Iterator[bytes]]:
-        """Read the snapshot in the buffer.
-
-        Returns:
-            The index of its last command, the sessions at that point, and the chunks of `handle_snapshot`. The iterator reads the chunks
-                one by one, and raises `Replaced` if a newer snapshot has replaced them.
-
-        Raises:
-            StorageError: The snapshot is damaged.
-        """
-        while True:
-            index, blocks = self.index, self._blocks(self._head)
-            rows: list[Row] = []
-            try:
-                for kind, items in blocks:
-                    if kind != ROWS:
-                        return index, self.sessions(rows, index), chain(items, (chunk for _, chunks in blocks for chunk in chunks))
-                    rows += map(Row.unpack, items)
-            except Replaced:  # the writer has already stored a newer snapshot, but its answer has not arrived yet
-                self.refresh()
-            else:
-                return index, self.sessions(rows, index), iter(())
-
-    def _blocks(self, head: StateHead | None) -> Iterator[tuple[int, list[Any]]]:
-        for number in range(head.blocks if head is not None else 0):
-            assert head is not None
-            block = self._buffer.block(head.index, number, self._channel)
-            if block is None:
-                raise Replaced(f"the snapshot as of command {head.index} was replaced while it was read")
-            try:
-                yield decode_block(block)
-            except WireError as error:  # the block was valid when it was stored
-                raise StorageError(f"block {number} of the handler's state in the buffer is damaged: {error}") from None
+            self._writer.send(CommandsDone(COMMANDS_TOPIC, position + 1, hold, rows, anew))

@@ -126,8 +126,8 @@ class NodeClient:
         request = node.ReadIndexRequest(lease=lease, topic=topic)
         return self._call(address, _NODE + "ReadIndex", request, timeout, node.ReadIndexReply, result, repeatable=True)
 
-    def renew_lease(self, address: str, timeout: float) -> LightFuture:
-        """Renew this node's lease at the leader.
+    def renew_lease(self, address: str, processes: Sequence[str], timeout: float) -> LightFuture:
+        """Renew the leases of this node's processes at the leader.
 
         Returns the number of shared-state commands that this node must have applied before the renewal counts.
         """
@@ -137,7 +137,7 @@ class NodeClient:
                 raise NotLeader  # an earlier version
             return reply.commands
 
-        request = node.ReadIndexRequest(topic=STATE_TOPIC, renews=self._node_id)
+        request = node.ReadIndexRequest(topic=STATE_TOPIC, renews=self._node_id, processes=processes)
         return self._call(address, _NODE + "ReadIndex", request, timeout, node.ReadIndexReply, result, repeatable=True)
 
     def join(self, address: str, member_id: str, raft_addr: str, timeout: float) -> LightFuture:

@@ -99,7 +99,7 @@ class NodePorts:
         follow(node_id, {topic: next seq}): Returns the batches for that member. Raises a CoterieError if this node cannot serve the member.
         read_from(lease, channel): Returns a future of ReadFrom, which tells another node when its handler for a command channel may answer
             a read.
-        renew(node_id): Renews that member's lease. Returns a future of the number of commands that the member must have applied before the
+        renew(node_id, processes): Renews those leases. Returns a future of the number of commands that the member must have applied before the
             renewal counts.
         state(at_least, channel): Returns the stored snapshot of a handler's state, or None if it does not contain the command `at_least`.
             The blocks end early if a newer snapshot replaces the stored one.
@@ -117,7 +117,7 @@ class NodePorts:
     acks: Callable[[str, dict[str, int], bool, int, list[HandlerTrouble] | None], object] = lambda *acks: None
     follow: Callable[[str, dict[str, int]], FollowSource] = refuse
     read_from: Callable[[bool, str], LightFuture] = lambda lease, channel: refused(NotLeader())
-    renew: Callable[[str], LightFuture] = lambda node_id: refused(NotLeader())
+    renew: Callable[[str, tuple[str, ...]], LightFuture] = lambda node_id, processes: refused(NotLeader())
     state: Callable[[int, str], State | None] = lambda at_least, channel: None
     reach: Callable[[], LightFuture] = lambda: refused(NotLeader())
     whole: Callable[[], LightFuture] = lambda: refused(NotLeader())
@@ -239,7 +239,9 @@ class _Node:
         patience = READ_PATIENCE if remaining is None else remaining
         if request.renews:
             self._check_caller(call, request.renews)
-            return node.ReadIndexReply(commands=wait_for(self._ports.renew(request.renews), call, patience), topic=request.topic)
+            return node.ReadIndexReply(
+                commands=wait_for(self._ports.renew(request.renews, tuple(request.processes)), call, patience), topic=request.topic
+            )
         point = wait_for(self._ports.read_from(request.lease, request.topic or COMMANDS_TOPIC), call, patience)
         return node.ReadIndexReply(commands=point.commands, by_lease=point.by_lease, topic=request.topic)
 

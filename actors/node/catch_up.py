@@ -17,8 +17,8 @@ from coterie.actors.node.old_records import OldRecordsFinder
 from coterie.actors.node.start import Components
 from coterie.actors.quorum.topology import Observed
 from coterie.actors.replication.messages import CommandsUpTo
-from coterie.actors.runtime import LightFuture, WhenDone, gather
-from coterie.proto.command import CHANNELS
+from coterie.actors.runtime import LightFuture, Ref, WhenDone, gather
+from coterie.proto.command import CHANNELS, COMMANDS_TOPIC, STATE_TOPIC
 
 CHECK_EVERY: Final = 0.25  # seconds between two checks on a node outside the quorum
 PATIENCE: Final = 2.0  # seconds to wait for the leader's answer
@@ -98,7 +98,8 @@ class CatchUp:
     def _applied(self, goal: int, counted: dict[str, LightFuture]) -> None:
         if goal == self._goal and all(asked.error is None for asked in counted.values()):
             self._awaits_handler = True
-            commands = self._components.replication.commands_of
+            replication = self._components.replication
+            commands: dict[str, Ref[AwaitCommands]] = {COMMANDS_TOPIC: replication.commands, STATE_TOPIC: replication.state}
             handled = [commands[channel].ask(AwaitCommands(asked.get()), block=False) for channel, asked in counted.items()]
             self._when_done(gather(handled), lambda _: self._handled(goal))
 

@@ -105,9 +105,9 @@ class Peers:
         address = self.topology.grpc_addr.get(leader_id, "")
         return self._client.read_index(address, lease, timeout, channel) if address else refused(NotLeader())
 
-    def _renew(self, leader_id: str, timeout: float) -> LightFuture:
+    def _renew(self, leader_id: str, processes: tuple[str, ...], timeout: float) -> LightFuture:
         address = self.topology.grpc_addr.get(leader_id, "")
-        return self._client.renew_lease(address, timeout) if address else refused(NotLeader())
+        return self._client.renew_lease(address, processes, timeout) if address else refused(NotLeader())
 
     def _send_acks(self, leader_id: str, acks: dict[str, int], announce: bool, troubles: Sequence[HandlerTrouble] | None) -> bool:
         """Send acknowledgements to a leader.
@@ -236,8 +236,8 @@ class Peers:
         # A go-cluster voter has its own election timeout, so a lease proves nothing.
         return self.replication.read_from(lease and not self.topology.foreign, channel)
 
-    def _renew_lease(self, node_id: str) -> LightFuture:
-        return refused(NotLeader()) if self.replication is None else self.replication.state.ask(RenewLease(node_id), block=False)
+    def _renew_lease(self, node_id: str, processes: tuple[str, ...]) -> LightFuture:
+        return refused(NotLeader()) if self.replication is None else self.replication.state.ask(RenewLease(node_id, processes), block=False)
 
     def _handler_state(self, at_least: int, channel: str) -> State | None:
         return self.replication.handler_state(at_least, channel) if self.replication is not None else None

@@ -19,6 +19,7 @@ from coterie.actors.node.messages import SupervisorMessage
 from coterie.actors.replication.publisher import PublisherMessage
 from coterie.actors.runtime import LightFuture, Ref, forks
 from coterie.actors.runtime.durations import LONGEST
+from coterie.actors.state.actor import StateMessage
 from coterie.actors.state.messages import StateBatch, StateCommand, StateRead
 from coterie.actors.tracing import TRACING, Traced, TracedPublisher, ask_traced, tell_traced
 
@@ -37,8 +38,7 @@ class ClusterRef(Ref[SupervisorMessage]):
     publisher: Ref[PublisherMessage] | TracedPublisher | None = None
     commands: Ref[CommandsMessage] | None = None
     reads: Ref[Read | Traced] | None = None
-    state_commands: Ref[CommandsMessage] | None = None
-    state_reads: Ref[Read | Traced] | None = None
+    state: Ref[StateMessage] | None = None
     refused_connections: Counter
     metrics: Metrics
     patience: float = 10.0
@@ -110,10 +110,8 @@ class ClusterRef(Ref[SupervisorMessage]):
             actor = self.commands
         elif kind is Read and message.consistency is not None:
             actor = self.reads
-        elif kind is StateCommand or kind is StateBatch:
-            actor = self.state_commands
-        elif kind is StateRead:
-            actor = self.state_reads
+        elif kind is StateCommand or kind is StateBatch or kind is StateRead:
+            actor = self.state
         return actor if actor is not None and not actor.actor_stopped.happened else None
 
     def addresses(self) -> dict[str, str]:

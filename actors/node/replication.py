@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import takewhile
 from pathlib import Path
@@ -12,12 +12,12 @@ from typing import Any, Final
 import attrs
 import pykka
 
-from coterie.actors.buffer.contract import Kept, ReplicationBuffer, RetentionPolicy, StateHead
+from coterie.actors.buffer.contract import BufferState, Kept, ReplicationBuffer, RetentionPolicy, StateHead
 from coterie.actors.buffer.snapshots import StateTransfer
 from coterie.actors.buffer.writer import BufferWriter, BufferWriterMessage
 from coterie.actors.config import Config
 from coterie.actors.delivery.ack_sender import SendAcks
-from coterie.actors.delivery.actor import Delivery, DeliveryMessage, DeliverySettings, HandlerPositions, OldRecords
+from coterie.actors.delivery.actor import CommandsMoved, Delivery, DeliveryMessage, DeliverySettings, HandlerPositions, OldRecords
 from coterie.actors.delivery.additional import AdditionalDelivery
 from coterie.actors.delivery.commands import Commands, CommandsMessage
 from coterie.actors.delivery.dead_letters import DeadLetterService
@@ -40,12 +40,11 @@ from coterie.actors.replication.publisher import Collaborators, Publisher, Publi
 from coterie.actors.replication.state_machine import Past, recovered
 from coterie.actors.replication.subscriber import Subscribers
 from coterie.actors.runtime import Crash, LightFuture, Ref
-from coterie.actors.state.handler import StateHandler, StateMessage
-from coterie.actors.state.messages import StateRead
+from coterie.actors.state.actor import Neighbours, StateActor, StateMessage, StateSettings
+from coterie.actors.state.commands import skip_command
 from coterie.actors.tracing import Traced
 from coterie.proto.command import COMMANDS_TOPIC, STATE_TOPIC
 
-STATE_PAYLOAD: Final = 2 << 20  # bytes of a command for the shared state
 STOP_PATIENCE: Final = 6.0  # seconds for each actor to stop; long enough for delivery, which waits for the handler
 
 
@@ -95,16 +94,16 @@ class PeerLinks:
         send_acks: Sends acknowledgements to a leader.
         follow: Receives committed records from a leader. None: this node is always in the quorum.
         read_index(leader, lease, timeout, channel): Asks a leader which commands of a channel a read must see. See `delivery.reads.There`.
-        renew(leader, timeout): Renews this node's lease at a leader. See `state.handler`.
+        renew(leader, processes, timeout): Renews the leases of this node's processes at a leader. See `state.processes`.
         positions: Stores the position of this node's handler on other nodes.
-        fetch_state(channel, at_least): Fetches a snapshot of a handler's state. See `delivery.commands.FetchState`.
+        fetch_state(channel, at_least): Fetches a snapshot of a handler's state. See `replication.command_snapshots.FetchState`.
     """
 
     leader: LeaderLink
     send_acks: SendAcks
     follow: OpenStream | None = None
     read_index: Callable[[str, bool, float, str], LightFuture] = lambda leader, lease, timeout, channel: LightFuture()
-    renew: Callable[[str, float], LightFuture] = lambda leader, timeout: LightFuture()
+    renew: Callable[[str, tuple[str, ...], float], LightFuture] = lambda leader, processes, timeout: LightFuture()
     positions: HandlerPositions | None = None
     fetch_state: Callable[[str, int], LightFuture] | None = None
 
@@ -117,13 +116,13 @@ class Replication:
         emit: Receives events for the application.
         past: Returns the entries of the Raft log up to an index. Needed for a buffer that an older version wrote.
         lacks_room: Returns whether the buffer's disk has less free space than the reserve.
+        can_store: Returns False while a disk is too full for the log.
     """
 
     publisher: Ref[PublisherMessage]
     delivery: Ref[DeliveryMessage]
-    commands_of: Mapping[str, Ref[CommandsMessage]]  # by command channel
+    commands: Ref[CommandsMessage]
     state: Ref[StateMessage]
-    state_reads: Ref[Read | Traced | Topology | SetHandler]
     dead_letters: Ref[DeadLetters | Requeue]
     reads: Ref[Read | Traced | Topology | SetHandler]
     writer: Ref[BufferWriterMessage]
@@ -139,12 +138,14 @@ class Replication:
         *,
         past: Past = lambda index: (),
         lacks_room: Callable[[], bool] = lambda: False,
+        can_store: Callable[[], bool] = lambda: True,
         metrics: ReplicationMetrics | None = None,
         on_crash: Callable[[Crash], None] | None = None,
     ) -> None:
         self._node, self._buffer, self._links, self._emit = node, buffer, links, emit
         self._settings = settings = settings or ReplicationSettings()
         self._lacks_room, self._metrics, self._on_crash = lacks_room, metrics or ReplicationMetrics(), on_crash
+        self._can_store, self._state_position = can_store, 0
         self._actors: dict[str, Ref[Any]] = {}  # {concern: actor}, in the order in which the actors stop
         self._additional: dict[tuple[str, str], tuple[Ref[Any], RegisterHandler]] = {}  # {(name, each): (actor, registration)}
         self._old_records: OldRecords | None = None
@@ -203,29 +204,16 @@ class Replication:
             links.positions,
             **common,
         )
-        # A value in a map may have 1 MiB, whatever `max_payload` is.
-        for_state = attrs.evolve(delivery, limits=attrs.evolve(delivery.limits, max_payload=STATE_PAYLOAD))
-        self.commands_of = {
-            channel: Commands.start(
-                node,
-                buffer,
-                state,
-                self.writer,
-                self._to_publisher,
-                self.delivery.send,
-                self._emit,
-                settings,
-                partial(links.fetch_state, channel) if links.fetch_state is not None else None,
-                channel=channel,
-                catch_up=self._catch_up_state if channel == STATE_TOPIC else None,
-                **common,
-            )
-            for channel, settings in ((COMMANDS_TOPIC, delivery), (STATE_TOPIC, for_state))
-        }
+        fetch = partial(links.fetch_state, COMMANDS_TOPIC) if links.fetch_state is not None else None
+        self.commands = Commands.start(
+            node, buffer, state, self.writer, self._to_publisher, self.delivery.send, self._emit, delivery, fetch, **common
+        )
+        self.state = self._start_state(state)
+        channels: dict[str, Any] = {COMMANDS_TOPIC: self.commands, STATE_TOPIC: self.state}
         self.publisher = Publisher.start(
             node,
             self._machine,
-            Collaborators(raft, self.writer, self.delivery, self.commands_of, self.subscribers, links.leader),
+            Collaborators(raft, self.writer, self.delivery, channels, self.subscribers, links.leader, skip_command),
             StateTransfer(node, buffer, self.writer, delivery.directory, self._lacks_room),
             Report(self._machine, buffer, retention, self.delivery),
             known={topic: stored.next_seq for topic, stored in state.topics.items() if stored.next_seq},
@@ -234,26 +222,22 @@ class Replication:
             **common,
         )
         self.dead_letters = DeadLetterService.start(node, buffer, delivery.dead_letter_topic, self._publish, self._on_crash)
-        self.reads, self.state_reads = (self._start_reads(channel) for channel in (COMMANDS_TOPIC, STATE_TOPIC))
-        self.state = StateHandler.start(
+        self.reads = Reads.start(
             node,
-            lambda command: self.commands_of[STATE_TOPIC].ask(command, block=False),
-            lambda: raft.ask(ReadIndex(), block=False),
-            links.renew,
+            self.read_from,
+            lambda leader, lease, timeout: links.read_index(leader, lease, timeout, COMMANDS_TOPIC),
+            lambda count: self.commands.ask(AwaitCommands(count), block=False),
+            timeout=delivery.limits.request_timeout,
             on_crash=self._on_crash,
         )
-        for ref in (self.commands_of[STATE_TOPIC], self.state_reads):
-            ref.send(SetHandler(self.state, CommandSupport(applies=True, snapshots=True, restores=True)))
         if links.follow is not None:
             self.follower = StreamFollower.start(node, links.follow, self.hub.ends, self.publisher.send, self._on_crash)
             self._actors["following"] = self.follower
         self._actors |= {
             "reads": self.reads,
-            "state-reads": self.state_reads,
             "publisher": self.publisher,
             "letters": self.dead_letters,
             "commands": self.commands,
-            "state-commands": self.commands_of[STATE_TOPIC],
             "state": self.state,
             "delivery": self.delivery,
             "buffer": self.writer,
@@ -263,25 +247,38 @@ class Replication:
             self.writer.send(HandlerPresent(False, name))
         return self.publisher
 
-    def _catch_up_state(self, timeout: float) -> LightFuture:
-        read: LightFuture = self.state_reads.ask(StateRead("age", b"", timeout), block=False)  # any linearizable read will do
-        return read
-
-    def _start_reads(self, channel: str) -> Ref[Read | Traced | Topology | SetHandler]:
-        read_index, commands = self._links.read_index, self.commands_of[channel]
-        return Reads.start(
-            self._node,
-            lambda lease: self.read_from(lease, channel),
-            lambda leader, lease, timeout: read_index(leader, lease, timeout, channel),
-            lambda count: commands.ask(AwaitCommands(count), block=False),
-            timeout=self._settings.delivery.limits.request_timeout,
-            on_crash=self._on_crash,
+    def _start_state(self, state: BufferState) -> Ref[StateMessage]:
+        links, delivery, stored = self._links, self._settings.delivery, state.topics.get(STATE_TOPIC)
+        settings = StateSettings(
+            timeout=delivery.limits.request_timeout,
+            directory=delivery.directory,
+            snapshot_every=delivery.snapshot_every,
+            snapshot_bytes=delivery.snapshot_bytes,
+            report_every=max(1, delivery.limits.window // 4),
         )
+        others = Neighbours(
+            buffer=self._buffer,
+            writer=self.writer,
+            propose=self._to_publisher,
+            read_index=self._last_state_command,
+            confirm=lambda: self._raft.ask(ReadIndex(), block=False),
+            renew=links.renew,
+            all_read=lambda form: (publisher := self.publisher.actor) is not None and publisher.all_read(form),
+            can_store=self._can_store,
+            fetch_state=partial(links.fetch_state, STATE_TOPIC) if links.fetch_state is not None else None,
+            report=self._state_moved,
+        )
+        return StateActor.start(self._node, max(0, stored.next_seq - 1) if stored is not None else 0, settings, others, self._on_crash)
 
-    @property
-    def commands(self) -> Ref[CommandsMessage]:
-        """The actor for the commands of the application."""
-        return self.commands_of[COMMANDS_TOPIC]
+    def _last_state_command(self, leader: str, timeout: float) -> LightFuture:
+        return self.read_from(False, STATE_TOPIC) if leader == self._node else self._links.read_index(leader, False, timeout, STATE_TOPIC)
+
+    def _state_moved(self, applied: int, acknowledged: int, warnings: tuple[str, ...], counters: dict[str, int]) -> None:
+        """Report the position of the shared state to the status and to the leader."""
+        self._metrics.delivered(STATE_TOPIC, max(0, applied - self._state_position))
+        self._metrics.position(STATE_TOPIC, applied)
+        self._state_position = applied
+        self.delivery.send(CommandsMoved(STATE_TOPIC, acknowledged, applied, warnings, counters))
 
     def actors(self) -> Iterator[tuple[str, Ref[Any]]]:
         """Yield each actor with its concern, including a leader's subscriber actors."""
@@ -292,8 +289,7 @@ class Replication:
     def set_topology(self, topology: Topology) -> None:
         self.publisher.send(topology)
         self.subscriptions.set_topology(topology)
-        for ref in (self.reads, self.state_reads, self.state):
-            ref.send(topology)
+        self.reads.send(topology)
         if self.follower is not None:
             self.follower.send(topology)
 
@@ -426,8 +422,9 @@ class Replication:
         """
         self.publisher.run(message)
         self.delivery.run(message)
-        for channel, commands in self.commands_of.items():
-            if channel in message.topics:
-                commands.send(message)
+        if COMMANDS_TOPIC in message.topics:
+            self.commands.send(message)
+        if STATE_TOPIC in message.topics and (state := self.state.actor) is not None and state.waits_for_buffer:
+            self.state.send(message)
         self.hub.stored(message)
         self.subscriptions.stored(message)

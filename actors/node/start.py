@@ -58,6 +58,7 @@ from coterie.actors.runtime import Actor, Crash, Message, Ref
 from coterie.actors.state.messages import ReleaseEnded
 from coterie.actors.tracing import Traced
 from coterie.commit import commit
+from coterie.proto.raft_messages import FULL
 from coterie.transport.addresses import host_of, is_loopback, leaves_machine, local_ipv4, parse_address
 from coterie.transport.errors import AddressError, BindError
 from coterie.transport.gossip import check_bind
@@ -264,6 +265,7 @@ class Components:
             ReplicationSettings.of(config, self.data_path),
             past=lambda last: read_entries(log, log.first_index, last),
             lacks_room=lambda: self.reserve.lacks_room("buffer"),
+            can_store=lambda: all(room.level != FULL for room in tuple(self.reserve.rooms.values())),
             metrics=self.metrics,
             on_crash=self.on_crash,
         )

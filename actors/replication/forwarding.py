@@ -157,7 +157,7 @@ class Forwarding:
             topic = self._topics.get(backlog.topic)
             if topic is None:
                 topic = self._topics[backlog.topic] = _Topic()
-            window = self._limits.window
+            window = self._limits.window if backlog.topic != STATE_TOPIC else MAX_RECORDS
             while backlog.chunks and self._may_send(topic, backlog.chunks[0], now):
                 chunks, size = self._queue.take(backlog, min(window, MAX_RECORDS), window, self._limits.entry_bytes, one_level=True)
                 if not self._send(backlog.topic, topic, chunks, size, now):
@@ -195,7 +195,7 @@ class Forwarding:
             topic.refusal = error
         elif error is not None:
             failure = error if isinstance(error, CoterieError) else Indeterminate(f"the leader {self._linked_to} failed: {error}")
-            if sent.topic == STATE_TOPIC and "forward: format" in str(error):
+            if sent.topic == STATE_TOPIC and "forward: format" in str(error) and not sent.chunks[0].forced:
                 failure = too_old([self._linked_to])
             for chunk in sent.chunks:
                 chunk.fail(failure)
@@ -260,7 +260,9 @@ class Forwarding:
         return chunks
 
     def _may_send(self, topic: _Topic, first: Chunk, now: float) -> bool:
-        if topic.returned or topic.out >= MOST_BATCHES or now < topic.wait_until or self._out_bytes >= MOST_BYTES:
+        if topic.returned or topic.out >= MOST_BATCHES or now < topic.wait_until:
+            return False
+        if self._out_bytes >= MOST_BYTES and first.topic != STATE_TOPIC:  # the leader may hold those bytes for a stuck topic
             return False
         return not (first.refused and isinstance(topic.refusal, Overloaded) and first.deadline - now < LAST_TRY)
 
@@ -268,7 +270,7 @@ class Forwarding:
         records = chunks[0].records if len(chunks) == 1 else [record for chunk in chunks for record in chunk.records]
         wait = HOLD * (min(chunk.deadline for chunk in chunks) - now)
         batch = encode_batch(name, int(time.time() * 1000), records).data
-        data = encode_forward(batch, chunks[0].acks == "leader", topic.epoch, wait, shared=name == STATE_TOPIC)
+        data = encode_forward(batch, chunks[0].acks == "leader", topic.epoch, wait, name == STATE_TOPIC, chunks[0].forced)
         self._next_id += 1
         span = spans.forward(self._node, self._linked_to, name, chunks) if TRACING.on else None
         if self._link is None or not self._link.send(self._next_id, data, spans.text_of(span)):
@@ -358,7 +360,7 @@ class Reception:
             refusal = earlier
         if refusal is None:
             try:
-                self._queue.add_forwarded(topic, forward.batch.records, now + forward.wait, forward.early, ticket)
+                self._queue.add_forwarded(topic, forward.batch.records, now + forward.wait, forward.early, ticket, forward.forced)
             except Overloaded as error:
                 refusal = error
         if refusal is not None:

@@ -188,6 +188,20 @@ class ProposeCommands:
         self.channel, self.commands = channel, commands
 
 
+class ProposeState:
+    """From the actor of the shared state to the publisher: propose these requests.
+
+    Attributes:
+        requests: [(records, timeout in seconds, forced, reply)]. The records of a request stay in one batch, and share the reply.
+            forced: The request frees or maintains something, and may use the disk reserve.
+    """
+
+    __slots__ = ("requests",)
+
+    def __init__(self, requests: list[tuple[list[bytes], float, bool, Any]]) -> None:
+        self.requests = requests
+
+
 class OwnPublish:
     """The publish of a dead letter, whose headers may exceed the usual limits."""
 

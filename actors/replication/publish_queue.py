@@ -29,7 +29,7 @@ from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.replication.publish_run import PublishRun, RunReply
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.durations import LONGEST
-from coterie.proto.command import CHANNELS, MAX_NUMBER
+from coterie.proto.command import CHANNELS, MAX_NUMBER, STATE_TOPIC
 from coterie.proto.errors import brief
 from coterie.proto.forwarding import Duplicates, encode_answer
 from coterie.proto.record_batch import MAX_NAME, MAX_RECORDS, Record
@@ -41,6 +41,7 @@ OWN_HEADERS: Final = 8  # headers that a dead letter has in addition to those of
 OWN_BYTES: Final = 8 << 10  # the most bytes of these headers
 LETTER_RECORDS: Final = 1024  # dead letters that are accepted although the queue is full
 LETTER_BYTES: Final = 64 << 20
+STATE_BYTES: Final = 256 << 20  # of forwarded commands for the shared state; each node admits far fewer
 SPARE_IDS: Final = 1 << 20  # message ids that forwarded batches may add beyond the limit, since the follower has already accepted them
 LOG_EVERY: Final = 5.0  # seconds between log lines about failures that no caller waits for
 REASONS: Final = {InvalidRequest: "invalid_request", PayloadTooLarge: "payload_too_large", NotLeader: "no_leader", DiskFull: "disk_full"}
@@ -165,6 +166,7 @@ class Chunk:
         size: The bytes of data, message ids and headers.
         sent_at: When the chunk was first sent to a leader on another node, 0.0 before that.
         refused: Whether a leader has refused the chunk.
+        forced: See `ProposeState`. Such chunks get a log entry of their own.
         in_doubt: The chunk is sent again, although it may already be in the log.
         settled: The callers have their answer. The records may still enter the log.
     """
@@ -172,6 +174,7 @@ class Chunk:
     __slots__ = (
         "acks",
         "deadline",
+        "forced",
         "in_doubt",
         "order",
         "queued_at",
@@ -199,7 +202,7 @@ class Chunk:
         self.queued_at = time.monotonic()
         self.sent_at = 0.0
         self.timeout: float | None = None
-        self.refused = self.in_doubt = self.settled = False
+        self.refused = self.in_doubt = self.settled = self.forced = False
 
     @property
     def repeatable(self) -> bool:
@@ -405,7 +408,7 @@ class PublishQueue:
 
     Attributes:
         active: The topics with waiting publishes. The first topic is served next.
-        records, bytes: The size of the queue for all topics together.
+        records, bytes: The size of the queue for all topics together. Commands of the shared state don't count, so neither starves the other.
     """
 
     def __init__(
@@ -423,7 +426,7 @@ class PublishQueue:
         self._filling: list[Backlog] = []
         self._numbers = counter()
         self.records = 0
-        self.bytes = 0
+        self.bytes = self._state_bytes = 0
 
     def add(self, message: Publish, reply: LightFuture | None) -> None:
         """Queue one publish. Raises InvalidRequest, PayloadTooLarge, Overloaded."""
@@ -479,6 +482,19 @@ class PublishQueue:
         """Queue a command. `reply` has the methods of a future. Raises Overloaded."""
         self._add_one(channel, record, record_size(record), timeout, "quorum", reply)
 
+    def add_state(self, records: list[Record], timeout: float, forced: bool, reply: Any, first: bool = False) -> None:
+        """Queue commands that the actor of the shared state has admitted.
+
+        Args:
+            first: Put them before all waiting ones.
+        """
+        chunk = ManyChunk(STATE_TOPIC, time.monotonic() + timeout, "quorum")
+        chunk.replies, chunk.forced = [reply], forced
+        backlog = self._append(chunk, records, sum(map(len, records)))
+        if first:
+            chunk.order = -1, 0
+            backlog.chunks.rotate()
+
     def add_many(self, message: PublishMany, reply: LightFuture | None) -> None:
         """Queue the records of one call, which stay in one batch. Raises like `add`."""
         topic = check_topic(message.topic)
@@ -490,7 +506,7 @@ class PublishQueue:
         chunk.replies = [reply]
         self._append(chunk, records, size)
 
-    def add_forwarded(self, topic: str, records: list[Record], deadline: float, early: bool, ticket: Ticket) -> None:
+    def add_forwarded(self, topic: str, records: list[Record], deadline: float, early: bool, ticket: Ticket, forced: bool = False) -> None:
         """Queue a batch that a follower forwarded. Raises Overloaded.
 
         Args:
@@ -501,7 +517,7 @@ class PublishQueue:
             self._check_ids(SPARE_IDS)
         self._check_room(topic, len(records), size)
         chunk = ForwardedChunk(topic, deadline, "leader" if early else "quorum")
-        chunk.ticket = ticket
+        chunk.ticket, chunk.forced = ticket, forced
         self._append(chunk, records, size)
 
     def end_burst(self) -> None:
@@ -529,6 +545,8 @@ class PublishQueue:
             count, cost = len(chunk.records), chunk.size + OVERHEAD * len(chunk.records)
             if one_level and taken and (chunk.acks == "leader") != (taken[0].acks == "leader"):
                 break
+            if taken and chunk.forced != taken[0].forced:
+                break
             if chunk.whole:
                 if (taken and size + cost > budget) or room < min(count, window):
                     break
@@ -544,8 +562,7 @@ class PublishQueue:
             taken.append(chunk)
             size += cost
             room -= count
-            self.records -= count
-            self.bytes -= chunk.size
+            self._count(chunk, -1)
         del self.active[backlog.topic]
         if chunks:
             self.active[backlog.topic] = backlog
@@ -560,8 +577,7 @@ class PublishQueue:
         for chunk in chunks:
             if not chunk.settled:
                 returned.setdefault(chunk.topic, []).append(chunk)
-                self.records += len(chunk.records)
-                self.bytes += chunk.size
+                self._count(chunk, 1)
         for topic, found in returned.items():
             backlog = self.active.setdefault(topic, Backlog(topic))
             backlog.chunks = deque(sorted([*found, *backlog.chunks], key=lambda chunk: chunk.order))
@@ -577,8 +593,8 @@ class PublishQueue:
                 backlog.chunks = deque(chunk for chunk in backlog.chunks if chunk not in found)
                 if not backlog.chunks:
                     del self.active[backlog.topic]
-        self.records -= sum(len(chunk.records) for chunk in removed)
-        self.bytes -= sum(chunk.size for chunk in removed)
+        for chunk in removed:
+            self._count(chunk, -1)
         return removed
 
     def _add_one(self, topic: str, record: Record, size: int, timeout: float | None, acks: Acks, reply: Any) -> None:
@@ -608,9 +624,15 @@ class PublishQueue:
             backlog = self.active[chunk.topic] = Backlog(chunk.topic)
         backlog.chunks.append(chunk)
         backlog.filling = None
-        self.records += len(records)
-        self.bytes += size
+        self._count(chunk, 1)
         return backlog
+
+    def _count(self, chunk: Chunk, sign: int) -> None:
+        if chunk.topic == STATE_TOPIC:
+            self._state_bytes += sign * chunk.size
+        else:
+            self.records += sign * len(chunk.records)
+            self.bytes += sign * chunk.size
 
     def _terms(self, timeout: Any, acks: Any) -> tuple[float, Acks]:
         """Check and return the deadline and the acknowledgement level."""
@@ -620,6 +642,10 @@ class PublishQueue:
         return deadline, level
 
     def _check_room(self, topic: str, records: int, size: int) -> None:
+        if topic == STATE_TOPIC:
+            if self._state_bytes + size > STATE_BYTES:
+                raise Overloaded(f"{self._state_bytes} bytes of changes of maps, locks and jobs wait on the leader", reason="queue_full")
+            return
         more_records, more_bytes = (LETTER_RECORDS, LETTER_BYTES) if topic == self._dead_letters else (0, 0)
         if self.records + records > self._most_records + more_records or self.bytes + size > self._most_bytes + more_bytes:
             raise self._full()

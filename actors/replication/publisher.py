@@ -20,6 +20,7 @@ from coterie.actors.buffer.snapshots import Content, Installed, StateTransfer
 from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, NoQuorum, NotLeader, Overloaded
 from coterie.actors.messages import DeleteTopics, Publish, PublishMany, SetRetention
 from coterie.actors.raft.actor import SMALL
+from coterie.actors.raft.log import FORCED_TERMS
 from coterie.actors.raft.messages import (
     Appended,
     Committed,
@@ -49,6 +50,7 @@ from coterie.actors.replication.messages import (
     OwnPublish,
     PeerAcks,
     ProposeCommands,
+    ProposeState,
     Restore,
     Restored,
     RestoreRoster,
@@ -66,10 +68,10 @@ from coterie.actors.replication.state_machine import Changes, EntryReader, Forma
 from coterie.actors.replication.subscriber import Subscribers
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref
 from coterie.actors.tracing import TRACING
-from coterie.proto.command import STATE_TOPIC
+from coterie.proto.command import COMMANDS_TOPIC, STATE_TOPIC
 from coterie.proto.forwarding import is_question
 from coterie.proto.raft_messages import Entry
-from coterie.proto.record_batch import MAX_RECORDS, Batch, encode_batch, encode_entry
+from coterie.proto.record_batch import BULK, MAX_RECORDS, Batch, encode_batch, encode_entry
 
 TICK: Final = 0.05  # seconds between two checks of deadlines, metrics and everything else that no caller waits for
 FORWARD_PATIENCE: Final = 30.0  # extra seconds for the commit of a forwarded batch, since its follower watches the callers' deadlines
@@ -93,6 +95,7 @@ class Collaborators(NamedTuple):
     commands: Mapping[str, Ref[NewBatches | Restored | Topology]]  # by the topic of their commands
     subscribers: Subscribers
     leaders: LeaderLink
+    skip: Callable[[int, float], bytes] | None = None  # `state.commands.skip_command`
 
 
 class Proposal:
@@ -148,6 +151,7 @@ PublisherMessage = (
     | PublishMany
     | PublishRun
     | ProposeCommands
+    | ProposeState
     | OwnPublish
     | StateMachineMessage
     | PeerAcks
@@ -193,7 +197,7 @@ class Publisher(Actor[PublisherMessage]):
     ) -> None:
         super().__init__(node, on_crash)
         self._machine, self._limits = machine, limits or Limits()
-        self._raft, self._writer, self._delivery, self._commands, self._subscribers, leaders = neighbours
+        self._raft, self._writer, self._delivery, self._commands, self._subscribers, leaders, self._skip = neighbours
         self._receivers: list[Ref[Restored | Topology]] = [self._delivery, *self._commands.values()]
         self._metrics = metrics or ReplicationMetrics()
         self._topology = Topology()
@@ -207,6 +211,7 @@ class Publisher(Actor[PublisherMessage]):
         self._proposals: dict[Proposal, None] = {}  # without an outcome
         self._in_flight: dict[str, int] = {}  # number of records in `_proposals`, by topic
         self._term = 0  # the term in which `_proposals` were proposed
+        self._skipped_in = 0  # the last term in which this node has begun with a `SkipTo`
         self._forwarding = Forwarding(node, self._queue, self._limits, leaders, self.ref.run, self._all_acks)
         self._reception = Reception(self._queue)
         self._reports = AckReports(self._window.acked)
@@ -240,6 +245,7 @@ class Publisher(Actor[PublisherMessage]):
             Topology: self._set_topology,
             StreamedBatches: self._streamed,
             ProposeCommands: self._propose_commands,
+            ProposeState: self._propose_state,
             Installed: self._installed,
         }
         self._requests: dict[type, Callable[[Any, LightFuture], object]] = {  # these get the caller's future, and resolve it later
@@ -349,7 +355,7 @@ class Publisher(Actor[PublisherMessage]):
                 proposal.spans = spans.entry(self.node, proposal.batches, proposal.chunks, term)
                 if proposal.spans is not None:
                     wants_append, extensions = True, proposal.spans.extensions
-            entry = Propose(data, proposal, wants_append, term, extensions, needs_room=True)
+            entry = Propose(data, proposal, wants_append, term, extensions, needs_room=not proposal.chunks[0][0].forced)
             # If nothing else is on its way, this thread sends the entry to the followers, and Raft's own thread writes it to the disk.
             # Under load, this would divide the publishes into more requests and transactions.
             alone = len(self._proposals) == 1 and not self.actor_inbox.qsize()  # type: ignore[attr-defined]
@@ -361,15 +367,18 @@ class Publisher(Actor[PublisherMessage]):
     def _packed(self) -> Proposal:
         """Create the next entry, with one batch for each topic whose window has room."""
         proposal, budget, milliseconds = Proposal(time.monotonic()), self._limits.entry_bytes, int(time.time() * 1000)
-        for backlog in list(self._queue.active.values()):
+        backlogs = list(self._queue.active.values())
+        if (state := self._queue.active.get(STATE_TOPIC)) is not None:  # first, so that many busy topics don't delay it
+            backlogs.remove(state)
+            backlogs[:0] = [state] if self._shares_state() else []
+        for backlog in backlogs:
             topic = backlog.topic
-            if topic == STATE_TOPIC and not self._shares_state():
-                continue
             in_flight = self._in_flight.get(topic, 0)
-            room = min(self._window.room(topic, in_flight), MAX_RECORDS)
+            # The shared state waits for no member. One that falls behind reads the buffer, or gets a snapshot.
+            room = MAX_RECORDS if backlog is state else min(self._window.room(topic, in_flight), MAX_RECORDS)
             if room == 0:
                 continue
-            chunks, size = self._queue.take(backlog, room, self._limits.window, budget)
+            chunks, size = self._queue.take(backlog, room, room if backlog is state else self._limits.window, budget)
             if not chunks:
                 continue
             records = chunks[0].records if len(chunks) == 1 else [record for chunk in chunks for record in chunk.records]
@@ -377,7 +386,7 @@ class Publisher(Actor[PublisherMessage]):
             proposal.batches.append(encode_batch(topic, milliseconds, records))
             self._in_flight[topic] = in_flight + len(records)
             budget -= size
-            if budget <= 0 or len(proposal.batches) == MOST_BATCHES:
+            if budget <= 0 or len(proposal.batches) == MOST_BATCHES or chunks[0].forced:
                 break
         return proposal
 
@@ -390,6 +399,14 @@ class Publisher(Actor[PublisherMessage]):
         if isinstance(refusal, InvalidRequest):
             for chunk in self._queue.remove(lambda chunk: chunk.topic == STATE_TOPIC):
                 chunk.fail(refusal)
+        term = self._topology.term
+        if refusal is None and self._skip is not None and term >= FORCED_TERMS and term != self._skipped_in:
+            # This cluster was restored or recovered, so its tokens must first pass those of its predecessors.
+            if not self._formats.heard_all():
+                return False
+            self._skipped_in = term
+            if self._formats.all_read(BULK, also_absent=False):
+                self._queue.add_state([self._skip(term // FORCED_TERMS, time.time())], self._limits.request_timeout, True, None, first=True)
         return refusal is None
 
     # -- from Raft to the caller ----------------------------------------------------------------------------------------------
@@ -419,7 +436,7 @@ class Publisher(Actor[PublisherMessage]):
             if entry.extensions is not None and TRACING.on and (span := spans.apply(self.node, entry)) is not None:
                 applied.spans[entry.index] = span
             if own:  # the batches need no decoding
-                applied.answered = True
+                applied.answered |= context.batches[-1].topic != STATE_TOPIC  # its callers wait until it is passed on
                 placed = machine.apply(entry.index, entry.term, context.batches, None, context.log_time)
                 self._ended(context)
                 for batch, chunks, (first_seq, duplicates) in zip(context.batches, context.chunks, placed, strict=True):
@@ -458,7 +475,10 @@ class Publisher(Actor[PublisherMessage]):
             else:
                 records.append(batch)
         for channel, found in commands.items():
-            receivers[channel].send(NewBatches(found))
+            if channel == COMMANDS_TOPIC:
+                receivers[channel].send(NewBatches(found))
+            else:
+                receivers[channel].run(NewBatches(found), may_block=False)
         if records:
             self._delivery.run(NewBatches(records), may_block=False)
 
@@ -552,6 +572,10 @@ class Publisher(Actor[PublisherMessage]):
     def reads_log(self, node: str) -> bool:
         """See `Formats.reads_log`. Any thread may call this."""
         return self._formats.reads_log(node)
+
+    def all_read(self, form: int) -> bool:
+        """See `Formats.all_read`. Any thread may call this."""
+        return self._formats.all_read(form)
 
     # -- other nodes ----------------------------------------------------------------------------------------------------------
 
@@ -663,7 +687,7 @@ class Publisher(Actor[PublisherMessage]):
         if self._topology.leads:
             if topic == STATE_TOPIC and (unknown := self._formats.refusal_to_share()) is not None:
                 return unknown
-            if self._window.room(topic, self._in_flight.get(topic, 0)) > 0:
+            if topic == STATE_TOPIC or self._window.room(topic, self._in_flight.get(topic, 0)) > 0:
                 return NoQuorum(
                     "no quorum confirmed this leader's entries within the deadline; the publish was not carried out", reason="no_commit"
                 )
@@ -720,6 +744,10 @@ class Publisher(Actor[PublisherMessage]):
                     reply.fail(error)
                 else:
                     self._statistics.unheard(1, error)
+
+    def _propose_state(self, message: ProposeState) -> None:
+        for records, timeout, forced, reply in message.requests:
+            self._queue.add_state(records, timeout, forced, reply)
 
     def _count_commands(self, message: CommandsUpTo, reply: LightFuture) -> None:
         if message.index <= self._machine.applied[0]:

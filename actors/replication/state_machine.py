@@ -371,11 +371,27 @@ class Formats:
         """
         if self._written >= SHARED:
             return None
-        topology = self._topology
-        members = {*self._servers(), *(topology.live - topology.foreign - {self._node})} - topology.silent
+        members = self._running()
         if others := sorted(node for node in members if self._reads.get(node, SHARED) < SHARED):
             return too_old(others)
         return None if members <= self._reads.keys() else self._unheard(members)
+
+    def heard_all(self) -> bool:
+        """Return whether all running members have reported their format."""
+        return self._running() <= self._reads.keys()
+
+    def all_read(self, form: int, also_absent: bool = True) -> bool:
+        """Return whether all members have reported this format. Any thread may call this.
+
+        Args:
+            also_absent: Whether members that are down count. They may return with an earlier version.
+        """
+        known = [*self._servers(), *(node for node, ours in self._topology.makes.items() if ours and node != self._node)]
+        return all(self._reads.get(node, 1) >= form for node in (*self._running(), *(known if also_absent else ())))
+
+    def _running(self) -> set[str]:
+        topology = self._topology
+        return {*self._servers(), *(topology.live - topology.foreign - {self._node})} - topology.silent
 
     def _unheard(self, members: Iterable[str]) -> NoQuorum:
         unheard = ", ".join(sorted(node for node in members if node not in self._reads)) or self._node

@@ -17,7 +17,7 @@ import attrs
 from coterie.actors.errors import SessionExpired, VersionMismatch
 from coterie.actors.runtime import LightFuture
 from coterie.actors.state.commands import Command, encode
-from coterie.actors.state.messages import MAX_BATCH, request_encoded
+from coterie.actors.state.messages import MAX_BATCH, outcomes_of, request_encoded
 
 MAX_BYTES: Final = 1 << 18  # a batch ends with the command that exceeds this
 
@@ -78,10 +78,7 @@ class Batcher:
 
     def _answer(self, batch: _Batch, answer: LightFuture) -> None:
         alone = len(batch.commands) == 1
-        if answer.error is not None:
-            outcomes: list[bytes | BaseException] = [answer.error] * len(batch.commands)
-        else:
-            outcomes = [answer.get().result] if alone else answer.get().outcomes
+        outcomes = outcomes_of(answer, len(batch.commands))
         for command, result, outcome in zip(batch.commands, batch.results, outcomes, strict=True):
             if result.done():  # its caller was cancelled
                 continue

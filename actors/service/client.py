@@ -72,7 +72,7 @@ from coterie.actors.process.messages import (
     StartTracing,
     Welcome,
 )
-from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, gather, green, run_in_thread
+from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, gather, green, presence, run_in_thread
 from coterie.actors.runtime.durations import LONGEST
 from coterie.actors.service.receivers import HandlerEnded, Handlers, Positions, Watches
 from coterie.actors.state.messages import StateCommand, StopWatch, WatchMap, WatchOwned
@@ -86,7 +86,7 @@ MAX_EVENTS: Final = 1 << 20  # events that may wait for the callbacks
 MAX_UNSENT: Final = 256 << 20  # bytes of requests that the node has not taken yet
 RETRY_PAUSE: Final = 0.05  # seconds before the next attempt after a node has ended
 FIRST_PAUSE: Final = 0.1  # seconds between two attempts to reach the node; doubles up to `LAST_PAUSE`
-LAST_PAUSE: Final = 2.0  # much less than `RECONNECT_PATIENCE` of `state.handler`, after which a new node releases the locks of this process
+LAST_PAUSE: Final = 2.0
 STABLE: Final = 10.0  # seconds that a node must have run for the next pause to be short again
 EXPIRE_INTERVAL: Final = 0.2  # seconds between checks for requests that have waited too long for a node
 AGE_INTERVAL: Final = 1.0  # seconds between checks for requests that the node does not answer
@@ -202,6 +202,7 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
             self._direct.close()
         for request in waiting:
             request.answer.fail(_unknown_outcome(request.message, self.node) if request.sent else self._stopped(request.message))
+        presence.withdraw(self.process)
         self._events.stop()
         until = time.monotonic() + HANDLER_TIMEOUT
         for actor in self.own_actors:
@@ -502,6 +503,7 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
         self._latest, self._direct, self._traced, self._ages = connection, direct, False, {}
         self._tracer_at = 0.0
         self._traces()  # also for a process that sends no requests
+        presence.announce(Path(self.config.data_dir), self.process)
         self._watches.open_all(connection)
         registered = self.handlers.offer_all(connection)
         if self._forked and not self.started.done:  # a child sends requests before its handlers have started

@@ -17,14 +17,15 @@ import weakref
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import attrs
 import msgpack
 import pykka
 
-from coterie.actors.errors import CoterieError, DiskFull, NoQuorum, Overloaded, RunLost, describe
-from coterie.actors.runtime import LATER, Actor, LightFuture
+from coterie.actors.errors import DiskFull, NoQuorum, Overloaded, RunLost, describe
+from coterie.actors.runtime import LATER, Actor, LightFuture, clock
+from coterie.actors.service.holder import Flag, Holder, HolderPorts, Item
 from coterie.actors.service.job import Job
 from coterie.actors.state import commands, schedules
 from coterie.actors.state.commands import (
@@ -39,28 +40,20 @@ from coterie.actors.state.commands import (
     RegisterJob,
     UnregisterJob,
 )
-from coterie.actors.state.leases import ASK, LOST, HolderLease
+from coterie.actors.state.jobs import RUNNING, JobRecord, RunRecord
 from coterie.actors.state.messages import OwnedChanges, StateRead, WatchOwned, request
-from coterie.actors.state.state import RUNNING
-from coterie.actors.state.state import Run as RunRow
+from coterie.actors.state.ownership import Owned
+from coterie.actors.state.queries import job_document
 
 SPREAD: Final = 0.05  # seconds over which the processes spread their claims, so that most of them see that another one was faster
 CLOCK_CHECK: Final = 10.0  # seconds between checks of the wall clock, which may jump
 CLOCK_ERROR: Final = 0.5  # seconds by which the clock may jump between two checks without an effect on due times
 RETRY: Final = 1.0  # seconds before an unanswered request is retried
 NOT_CARRIED_OUT: Final = (NoQuorum, Overloaded, DiskFull)
-LEASE_TIMEOUT: Final = 1.0  # seconds to wait for the node's answer about the lease
 LEAVE_TIMEOUT: Final = 3.0  # seconds to report the end of runs when the process stops, in addition to their grace period
 FIRST_PAUSE: Final = 1000  # milliseconds before a job that always runs starts again; doubles with each run that was short
 LAST_PAUSE: Final = 60_000
 SHORT_RUN: Final = 60_000
-
-
-class Flag(threading.Event):
-    """An event that is true once it is set: `while not run.stopping: …`."""
-
-    def __bool__(self) -> bool:
-        return self.is_set()
 
 
 class Run:
@@ -79,17 +72,14 @@ class Run:
             `run.stopping.wait(10)` sleeps until then, for at most ten seconds.
     """
 
-    def __init__(self, job: Job, claim: Claim, granted: Granted, asked: float, renew: Callable[[Run], None]) -> None:
+    def __init__(self, job: Job, claim: Claim, granted: Granted, item: Item, confirm: Callable[[Item], bool]) -> None:
         moment = datetime.fromtimestamp(claim.due // 1000, UTC).replace(microsecond=claim.due % 1000 * 1000)
         text = moment.isoformat(timespec="milliseconds" if moment.microsecond else "seconds")
         self.id = f"{job.name}@{text.removesuffix('+00:00')}Z"
         self.due = moment.astimezone(job.tz)
         self.attempt, self.token = granted.attempt, granted.token
-        self.lost, self.stopping = Flag(), Flag()
-        self._job, self._claim, self._renew = job, claim, renew
-        self._lease = HolderLease(job.ttl, asked)
-        self._checking: LightFuture | None = None  # the answer to the latest question about the lease, until it arrives
-        self._began = False
+        self.lost, self.stopping = cast(Flag, item.lost), Flag()
+        self._job, self._claim, self._item, self._confirm = job, claim, item, confirm
         self._end: Finish | None = None  # reported, and maybe not answered
         self._retry_at = math.inf
         self._grace_until = math.inf  # set when the process stops
@@ -104,17 +94,10 @@ class Run:
 
         Call this before each step that must not happen twice.
         """
-        if time.monotonic() >= self._lease.until and not self.lost:
-            self._renew(self)
-        if self.lost:
+        if not self._item.valid and (self.lost or not self._confirm(self._item)):
             raise RunLost(
                 f"{self.id}: this host has lost contact with the cluster, so another process may repeat the run; return from the job's function now"
             )
-
-    @property
-    def _check_at(self) -> float:
-        """When to check the lease. A run that has not begun can wait for the answer."""
-        return math.inf if self.lost or (self._checking is not None and not self._began) else self._lease.wake_at
 
     def _began_async(self, cancel: Callable[[], object]) -> None:
         self._cancel_function = cancel
@@ -146,7 +129,7 @@ class _Entry:
     due: int | None = None  # a due time to claim, in milliseconds since the epoch
     claim_at: float = math.inf
     claim: Claim | None = None  # without a final answer yet
-    claimed_at: float = 0.0  # when it was first sent
+    item: Item | None = None  # for that claim; its lease counts from the first attempt
     doubtful: bool = False  # whether the cluster may have granted it
 
 
@@ -158,11 +141,18 @@ class _Ended:
     error: BaseException | None
 
 
+@attrs.define(eq=False)
+class _Confirm:
+    """Ask the node whether this process still has a run. Returns a bool."""
+
+    item: Item
+
+
 class _Leave:
     """The process is stopping. Returns True when all its runs have ended."""
 
 
-class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
+class JobRunner(Actor[Job | OwnedChanges | _Ended | _Confirm | _Leave]):
     """Runs the jobs of this process.
 
     Args:
@@ -180,6 +170,8 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
         self._runs: list[Run] = []
         self._numbers = itertools.count(1)
         self._changed: set[str] = set()  # jobs whose state must be read again
+        self._records: dict[str, JobRecord] | None = None  # as the node has sent them; None: it runs version 0.1.0, so ask it
+        self._holder = Holder(HolderPorts(clock.now, partial(ref.ask, block=False), self.when_done))
         self._reading = False
         self._skipped = 0  # see `OwnedChanges`
         self._clock = math.inf  # the wall clock minus the monotonic one
@@ -190,7 +182,7 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
         return [entry.job for entry in self._entries.values()]
 
     def on_start(self) -> None:
-        self.node_ref.ask(WatchOwned(self._process, self.ref), block=False)
+        self.node_ref.ask(WatchOwned(self._process, self.ref, "job"), block=False)
         self.flush()
 
     def on_restart(self) -> None:
@@ -202,9 +194,10 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
 
     def on_receive(self, message: Any) -> Any:
         if isinstance(message, OwnedChanges):
-            if message.snapshot:
-                self._skipped = message.skipped
-            self._changed |= self._entries.keys() & (self._entries.keys() if message.snapshot else set(message.jobs))
+            self._jobs_changed(message)
+        elif isinstance(message, _Confirm):
+            self._holder.confirm(message.item, self.reply_to or LightFuture())
+            return LATER
         elif isinstance(message, _Ended):
             self._ended(message.run, message.error)
         elif isinstance(message, Job):
@@ -212,6 +205,15 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
         elif isinstance(message, _Leave):
             return self._leave()
         return None
+
+    def _jobs_changed(self, message: OwnedChanges) -> None:
+        if message.snapshot:
+            self._skipped, self._records = message.skipped, None if message.rows is None else {}
+        if self._records is not None and message.rows is not None:
+            self._records.update(
+                {name: JobRecord.load(msgpack.unpackb(row)) for name, row in message.rows.items() if name in self._entries}
+            )
+        self._changed |= self._entries.keys() & (self._entries.keys() if message.snapshot else set(message.jobs))
 
     # -- time -----------------------------------------------------------------------------------------------------------------
 
@@ -231,8 +233,8 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
             if self._left is None and not entry.revision and not entry.registering:
                 times.append(entry.register_at)
             times += (entry.claim_at, now + entry.next - wall)
-        for run in self._runs:
-            times.append(run._retry_at if run._end is not None else run._check_at)
+        times += (run._retry_at for run in self._runs)
+        times.append(now + self._holder.wake_at - clock.now())
         self.wake_at(min(times))
 
     def on_wake(self, now: float) -> None:
@@ -248,11 +250,9 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
                 entry.claim_at = math.inf
                 self._claim(entry)
         for run in tuple(self._runs):
-            if run._end is not None:
-                if run._retry_at <= now:
-                    self._report(run)
-            elif run._check_at <= now:
-                self._check_lease(run, now)
+            if run._retry_at <= now:
+                self._report(run)
+        self._holder.wake()
 
     # -- requests to the node -------------------------------------------------------------------------------------------------
 
@@ -288,7 +288,12 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
             )
 
     def _read_jobs(self) -> None:
-        names, self._changed, self._reading = list(self._changed), set(), True
+        names, self._changed = list(self._changed), set()
+        if self._records is not None and all(name in self._records for name in names):
+            for name in names:
+                self._look_at(self._entries[name], job_document(self._records[name], _milliseconds()))
+            return
+        self._reading = True
         answer = self.node_ref.ask(StateRead("jobs", msgpack.packb([_milliseconds(), names]), consistency="local"), block=False)
         self.when_done(answer, partial(self._jobs_read, names))
 
@@ -308,12 +313,16 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
     def _look_at(self, entry: _Entry, row: dict[str, Any]) -> None:
         """Update a job from the shared state: detect lost runs, and schedule a claim."""
         known = max(row["revision"], self._skipped)  # after a restore, the cluster will never know more from the time before
-        if entry.revision and known >= entry.revision and [self.node, self._process] not in [each[:2] for each in row["registrations"]]:
+        if (
+            entry.revision
+            and known >= entry.revision
+            and (self.node, self._process) not in [tuple(each[:2]) for each in row["registrations"]]
+        ):
             entry.revision = 0
         running = {run.token for run in map(_run_row, row["runs"]) if run.outcome == RUNNING}
-        for run in self._runs:
+        for run in tuple(self._runs):
             if run._job is entry.job and run._end is None and not run.lost and known >= run.token and run.token not in running:
-                self._lost(run)
+                self._holder.lose(run._item, "another process may have the run")
         entry.next = row["next"] / 1000 if row["next"] is not None else math.inf
         due, now = row["due"], time.monotonic()
         if due is None:
@@ -333,13 +342,13 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
                 return
             job, now = entry.job, _milliseconds()
             entry.claim = Claim(job.name, entry.due, self.node, self._process, next(self._numbers), job.ttl, now)
-            entry.claimed_at, entry.doubtful = time.monotonic(), False
+            entry.item, entry.doubtful = Item(Owned("run", job.name, self._process, entry.due), job.ttl, clock.now, Flag()), False
         # The time becomes the start of the run. With that of the first attempt, runs that were missed since would count as overlapping.
         self._ask(entry.claim._replace(time=_milliseconds()), partial(self._claimed, entry))
 
     def _claimed(self, entry: _Entry, result: Any) -> None:
-        claim = entry.claim
-        assert claim is not None
+        claim, item = entry.claim, entry.item
+        assert claim is not None and item is not None
         if isinstance(result, Exception) and self._left is None:
             entry.doubtful = entry.doubtful or not isinstance(result, NOT_CARRIED_OUT)
             if entry.doubtful:
@@ -348,11 +357,15 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
                 entry.claim, entry.due, entry.next = None, None, min(entry.next, time.time() + RETRY)
             return
         entry.claim, entry.due = None, None
-        self._changed.add(claim.job)
+        record = (self._records or {}).get(claim.job)
+        if not (
+            isinstance(result, Granted) and record is not None and record.revision < result.token
+        ):  # otherwise the change is on its way
+            self._changed.add(claim.job)
         if isinstance(result, Refused):
             entry.revision = 0
         elif isinstance(result, Granted):
-            run = Run(entry.job, claim, result, entry.claimed_at, self._renew_now)
+            run = Run(entry.job, claim, result, item, self._confirm)
             self._runs.append(run)
             if self._left is not None:
                 if entry.job.repeat or entry.job.schedule == schedules.ALWAYS:
@@ -360,13 +373,14 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
                     return
                 run.stopping.set()  # no other process may get this run, so it begins here and has its grace period
                 run._grace_until = time.monotonic() + entry.job.grace
-            if time.monotonic() < run._lease.until:
-                self._begin(run)
-            else:  # the answer came late, so first make sure that the lease is still valid
-                self._check_lease(run, time.monotonic())
+            item.gone.on_done(partial(self._lost, run))
+            self._holder.hold(item, result.token, partial(self._begin, run))
 
-    def _begin(self, run: Run) -> None:
-        run._began = True
+    def _begin(self, run: Run, held: bool) -> None:
+        if not held:
+            self._lost(run)
+            self._runs.remove(run)
+            return
         threading.Thread(target=self._run, args=(run,), name=f"{self.node}/job-{run._job.name}", daemon=True).start()
 
     def _run(self, run: Run) -> None:
@@ -392,6 +406,7 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
             self._finish(run, SUCCEEDED, "")
 
     def _finish(self, run: Run, outcome: str, text: str) -> None:
+        self._holder.drop(run._item)
         run._end = Finish(run._job.name, run._claim.due, run.token, outcome, text, _milliseconds())
         self._report(run)
 
@@ -409,45 +424,15 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Leave]):
 
     # -- leases ---------------------------------------------------------------------------------------------------------------
 
-    def _lease(self, run: Run) -> LightFuture:
-        future: LightFuture = self.node_ref.ask(
-            StateRead("lease", msgpack.packb([run._job.ttl]), timeout=LEASE_TIMEOUT, consistency="local"), block=False
-        )
-        return future
-
-    def _check_lease(self, run: Run, now: float) -> None:
-        step = run._lease.step(now)
-        if step == ASK:
-            run._checking = self._lease(run)
-            self.when_done(run._checking, partial(self._lease_checked, run))
-        elif step == LOST:  # the node does not answer
-            self._lost(run)
-
-    def _lease_checked(self, run: Run, answer: LightFuture) -> None:
-        if run.lost or answer is not run._checking:  # an answer from before a pause of this process is stale
-            return
-        run._checking = None
-        if run._lease.answered(_seconds_left(answer), time.monotonic()):
-            if not run._began:
-                self._begin(run)
-        elif run._began:
-            self._lost(run)
-
-    def _renew_now(self, run: Run) -> None:
-        """Ask the node for the lease, or lose the run. Runs in the function's thread."""
-        asked, answer = time.monotonic(), self._lease(run)
-        with contextlib.suppress(CoterieError, pykka.Timeout, pykka.ActorDeadError):
-            answer.get(timeout=LEASE_TIMEOUT)
-        if answer.done and (left := _seconds_left(answer)) is not None:
-            run._lease.until = max(run._lease.until, asked + left)
-        if time.monotonic() >= run._lease.until and not run.lost:
-            self._lost(run)  # before the function ends with RunLost, which would otherwise count as its own failure
+    def _confirm(self, item: Item) -> bool:
+        """Ask whether this process still has a run. Runs in the function's thread."""
+        with contextlib.suppress(pykka.ActorDeadError):
+            return bool(self.ref.ask(_Confirm(item)))
+        return False
 
     def _lost(self, run: Run) -> None:
         self.log.warning("%s is lost: this host had no contact with the cluster, so another process may repeat the run", run.id)
         run._lose()
-        if not run._began:
-            self._runs.remove(run)
 
     # -- the end of the process -----------------------------------------------------------------------------------------------
 
@@ -486,7 +471,7 @@ def leave(runner: Any) -> None:
     runner.stop(block=False)
 
 
-def pause_before(runs: Sequence[RunRow], now: int) -> int:
+def pause_before(runs: Sequence[RunRecord], now: int) -> int:
     """Return the milliseconds to wait before a job that always runs starts again.
 
     Args:
@@ -504,13 +489,9 @@ def pause_before(runs: Sequence[RunRow], now: int) -> int:
     return min(pause, max(0, runs[-1].ended + pause - now))  # the clock of another host may be ahead
 
 
-def _seconds_left(answer: LightFuture) -> float | None:
-    left: float | None = msgpack.unpackb(answer.get()) if answer.error is None else None
-    return left
-
-
-def _run_row(values: list[Any]) -> RunRow:
-    return RunRow(*values[: len(RunRow._fields)])
+def _run_row(values: list[Any]) -> RunRecord:
+    run: RunRecord = commands.of_row(RunRecord, values)
+    return run
 
 
 def _milliseconds() -> int:

@@ -8,10 +8,11 @@ from collections.abc import Callable
 from typing import Any, Final
 
 import attrs
+import msgpack
 import pykka
 
 from coterie.actors.errors import CoterieError, DeadlineExceeded, UndecodablePayload
-from coterie.actors.runtime import LATER, Actor, LightFuture, Ref
+from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, clock
 from coterie.actors.service.views import Change, Deleted, Expired, Follow, Put, Snapshot, Values, View, Watch
 from coterie.actors.state.messages import MapChanges, StateRead, WatchMap
 from coterie.proto.packing import pack
@@ -39,6 +40,7 @@ class Reach:
 class _Received:
     stream: _Stream
     changes: MapChanges
+    time: float
 
 
 class _Stream:
@@ -56,7 +58,7 @@ class _Stream:
         if self._ended:  # so that the node stops sending
             reply.fail(pykka.ActorDeadError(f"{self._copy} has opened another stream"))
         else:
-            self._copy.ask_for(_Received(self, message), reply)
+            self._copy.ask_for(_Received(self, message, clock.now()), reply)
 
     def is_alive(self) -> bool:
         return not self._ended and self._copy.is_alive()
@@ -85,6 +87,8 @@ class MapCopy(Actor[Load | Reach | Follow | _Received]):
         self._loading: list[LightFuture] = []
         self._reaching: list[tuple[Reach, LightFuture]] = []
         self._repeats = Repeats(FAILURES_EVERY)
+        self._parts: dict[str, Any] = {}  # the values of a snapshot that is arriving
+        self._answered_at = 0.0  # not after the node got the last answer, or opened the stream
 
     def on_start(self) -> None:
         self._catch_up()
@@ -117,8 +121,8 @@ class MapCopy(Actor[Load | Reach | Follow | _Received]):
             return
         self._confirmed = caught_up.error is None
         if self._confirmed or not self._view._loaded:
-            self._stream = _Stream(self.ref)
-            self.when_done(self._node.ask(WatchMap(self._name, self._stream), block=False), self._opened)
+            self._stream, self._answered_at = _Stream(self.ref), clock.now()
+            self.when_done(self._node.ask(WatchMap(self._name, self._stream, sliced=True), block=False), self._opened)
         else:
             self._retry_at = time.monotonic() + RETRY_PAUSE
 
@@ -132,6 +136,7 @@ class MapCopy(Actor[Load | Reach | Follow | _Received]):
         if isinstance(message, _Received):
             if message.stream is self._stream:
                 self._receive(message.changes)
+                self._answered_at = message.time
             return None
         if isinstance(message, Follow):
             self._follow(message.watch)
@@ -168,9 +173,12 @@ class MapCopy(Actor[Load | Reach | Follow | _Received]):
 
     def _receive(self, message: MapChanges) -> None:
         view = self._view
+        if message.rows:
+            self._receive_part(message)
+            return
         if not message.live:
             self._confirmed = False  # the node may have ended, and the next one may not have caught up
-            view._stale_since = view._stale_since or time.monotonic()
+            view._live, view._confirmed_at = False, min(view._confirmed_at, clock.now())
         if message.snapshot:
             if message.revision < view._revision and not self._confirmed:
                 self._catch_up()  # the node has restarted, and lacks the latest changes
@@ -179,17 +187,14 @@ class MapCopy(Actor[Load | Reach | Follow | _Received]):
                 self._end_stream()  # the node is new, and may have no data yet
                 self._retry_at = time.monotonic() + RETRY_PAUSE
                 return
-        if message.live:  # only now, because the copy gets no changes after it has refused a snapshot
-            view._stale_since = None
         if message.snapshot:
             self._confirmed = False
-            view._values = {key: self._value(key, value) for key, value, _, _ in message.changes}
-            view._revision = message.revision
-            self._tell(self._snapshot())
+            self._replace(message)
         else:
             for key, value, revision, expired in message.changes:
                 self._change(key, value, revision, expired)
             view._revision = max(view._revision, message.revision)
+        self._note_age(message)  # only now, because the copy gets no changes after it has refused a snapshot
         if message.snapshot and not view._loaded:
             view._loaded = True
             self._answer(self._loading)
@@ -198,13 +203,38 @@ class MapCopy(Actor[Load | Reach | Follow | _Received]):
         self._reaching = [each for each in self._reaching if each[0].revision > view._revision]
         self._answer(reached)
 
+    def _receive_part(self, message: MapChanges) -> None:
+        if message.part == 1:
+            self._parts = {}
+        self._parts.update({key: self._value(key, value) for key, value, _, _ in msgpack.unpackb(message.rows)})
+
+    def _replace(self, snapshot: MapChanges) -> None:
+        values, self._parts = self._parts if snapshot.part else {}, {}
+        for key, value, _, _ in snapshot.changes:
+            if value is None:
+                values.pop(key, None)
+            else:
+                values[key] = self._value(key, value)
+        self._view._values, self._view._revision = values, snapshot.revision
+        if self._watches:
+            self._tell(self._snapshot())
+
+    def _note_age(self, message: MapChanges) -> None:
+        view = self._view
+        if message.confirmed is not None:
+            # A restarted node may know nothing, but the copy is no older than before.
+            view._confirmed_at = max(min(view._confirmed_at, clock.now()), self._answered_at + message.confirmed)
+        elif message.live:  # a node of version 0.1.0 says only that it follows a leader
+            view._confirmed_at = math.inf
+        view._live = message.live
+
     def _change(self, key: str, data: bytes | None, revision: int, expired: bool) -> None:
         if data is None:
             self._view._values.pop(key, None)
             self._tell(Expired(key, revision) if expired else Deleted(key, revision))
         else:
             value = self._view._values[key] = self._value(key, data)
-            self._tell(Put(key, value, revision))
+            self._tell(Put(key, value, revision), len(data))
 
     def _value(self, key: str, data: bytes | None) -> Any:
         try:
@@ -224,8 +254,8 @@ class MapCopy(Actor[Load | Reach | Follow | _Received]):
         if self._view._loaded:
             watch.offer(self._snapshot())
 
-    def _tell(self, change: Change[Any]) -> None:
-        self._watches = [watch for watch in self._watches if watch.offer(change)]
+    def _tell(self, change: Change[Any], size: int = 0) -> None:
+        self._watches = [watch for watch in self._watches if watch.offer(change, size)]
 
     @staticmethod
     def _answer(waiting: list[LightFuture]) -> None:

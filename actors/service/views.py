@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import math
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
 from typing import Any, Final, Generic, Self, TypeVar
@@ -11,13 +11,13 @@ from typing import Any, Final, Generic, Self, TypeVar
 import attrs
 
 from coterie.actors.errors import UndecodablePayload
-from coterie.actors.runtime import LightFuture, Ref
+from coterie.actors.runtime import Ref, clock
 
 T = TypeVar("T")
 
-ASK_INTERVAL: Final = 1.0  # minimum seconds between the probes that `View.age` sends to the node
-SILENCE: Final = 0.5  # seconds without an answer to a probe after which the view counts as stale
+RESOLUTION: Final = 1.0  # seconds below which `View.age` is 0; the node confirms its copy twice in this time
 MAX_WAITING: Final = 10_000  # changes that may wait for the reader of a watch, before it gets a Snapshot instead
+MAX_WAITING_BYTES: Final = 64 << 20  # of their encoded values
 
 
 class Values(Mapping[str, T]):
@@ -144,22 +144,13 @@ class View(Values[T]):
     `get` returns the default, `items` and `values` leave it out, and `view[key]` raises UndecodablePayload.
     """
 
-    __slots__ = ("_ask", "_ask_at", "_asked", "_load", "_loaded", "_revision", "_stale_since")
+    __slots__ = ("_confirmed_at", "_live", "_load", "_loaded", "_revision")
 
-    def __init__(self, load: Callable[[], object], ask: Callable[[], LightFuture]) -> None:
-        """Create an empty view.
-
-        Args:
-            load: Blocks until the copy is loaded.
-            ask: Sends a probe to the node, and returns the future of its answer.
-        """
+    def __init__(self, load: Callable[[], object]) -> None:
+        """Create an empty view. `load` blocks until the copy is loaded."""
         super().__init__({})
-        self._load, self._ask = load, ask
-        self._ask_at = 0.0  # when to probe the node again
-        self._asked: float | None = None  # when the first unanswered probe was sent
-        self._loaded = False
-        self._stale_since: float | None = None
-        self._revision = 0
+        self._load = load
+        self._forget()
 
     @property
     def revision(self) -> int:
@@ -169,27 +160,13 @@ class View(Values[T]):
 
     @property
     def age(self) -> float:
-        """Seconds for which this process has had no contact with a quorum.
+        """Seconds since this copy was last known to have all that a quorum had committed.
 
-        The copy may be stale by that long. 0.0 means that it is up to date.
-
-        The node needs about `heartbeat_timeout` to notice that it has lost contact.
-        If the node itself hangs, the first read of `age` only probes it, and later reads show the delay.
+        It is infinite if that was never so. It is 0.0 while it is below one second and the node follows a leader.
         """
         self._current()
-        since, now = self._stale_since, time.monotonic()
-        if since is None:
-            if now >= self._ask_at:
-                self._ask_at, self._asked = now + ASK_INTERVAL, self._asked or now
-                answer = self._ask()
-                answer.on_done(lambda: self._answered(answer))
-            if self._asked is not None and now - self._asked > SILENCE:
-                since = self._asked
-        return 0.0 if since is None else now - since
-
-    def _answered(self, answer: LightFuture) -> None:
-        if answer.error is None:
-            self._asked = None
+        age = clock.now() - self._confirmed_at
+        return 0.0 if age < RESOLUTION and self._live else age
 
     def __getitem__(self, key: str) -> T:
         try:
@@ -228,7 +205,8 @@ class View(Values[T]):
 
     def _forget(self) -> None:
         """Discard the copy after a fork or a stop, so that the next use loads it again."""
-        self._loaded, self._values, self._stale_since, self._revision, self._asked = False, {}, None, 0, None
+        self._loaded, self._values, self._revision = False, {}, 0
+        self._confirmed_at, self._live = -math.inf, False
 
 
 class Watch(Iterator[Change[T]], Generic[T]):
@@ -243,7 +221,8 @@ class Watch(Iterator[Change[T]], Generic[T]):
     def __init__(self, copy: Ref[Any]) -> None:
         self._copy = copy
         self._changed = threading.Condition()
-        self._waiting: deque[Change[T]] = deque()
+        self._waiting: deque[tuple[Change[T], int]] = deque()  # with the bytes of their values
+        self._size = 0
         self._behind = self._closed = False
         self._wake: Callable[[], object] = lambda: None
         self._follow()
@@ -284,18 +263,23 @@ class Watch(Iterator[Change[T]], Generic[T]):
                 self._behind = False
                 self._follow()
             self._changed.wait_for(lambda: self._waiting or self._closed, timeout)
-            return self._waiting.popleft() if self._waiting else None
+            if not self._waiting:
+                return None
+            change, size = self._waiting.popleft()
+            self._size -= size
+            return change
 
-    def offer(self, change: Change[T]) -> bool:
+    def offer(self, change: Change[T], size: int = 0) -> bool:
         """Add a change. Returns False if the watch is full or closed.
 
         The copy calls this, so it must not block.
         """
         with self._changed:
-            self._behind = len(self._waiting) >= MAX_WAITING
+            self._behind = len(self._waiting) >= MAX_WAITING or self._size >= MAX_WAITING_BYTES
             if self._behind or self._closed:
                 return False
-            self._waiting.append(change)
+            self._waiting.append((change, size))
+            self._size += size
             self._changed.notify()
         self._wake()
         return True

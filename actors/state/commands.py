@@ -19,7 +19,7 @@ import msgspec
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime.durations import LONGEST
-from coterie.proto.command import UnknownCommand
+from coterie.proto.command import ORIGIN_BYTES, UnknownCommand, encode_command
 from coterie.proto.packing import pack
 from coterie.proto.record_batch import MAX_NAME
 
@@ -35,6 +35,8 @@ MAX_PLACES: Final = 100_000  # processes that hold a lock or wait for one
 MAX_JOBS: Final = 1000
 MAX_TEXT: Final = 1000  # characters of the text about a run
 REVISION_GAP: Final = 1_000_000_000  # revisions that `SkipRevisions` skips
+
+RETRY: Final = 1.0  # seconds until a node proposes its own command again if that has had no effect
 
 SUCCEEDED, FAILED, STOPPED = OUTCOMES = ("succeeded", "failed", "stopped")  # of `Finish`
 
@@ -84,6 +86,15 @@ class Expire(NamedTuple):
     map: str
     key: str
     revision: int
+
+
+class ExpireMany(NamedTuple):
+    """Expire several keys, each given as the fields of an `Expire`.
+
+    The leader proposes this only if all members read format 5.
+    """
+
+    keys: list[tuple[str, str, int]]
 
 
 class Acquire(NamedTuple):
@@ -213,9 +224,15 @@ class BeginTerm(NamedTuple):
     """Record that a new leader times the leases.
 
     From then on, `ExpireLeases` from earlier leaders has no effect.
+    While keys wait for their expiry, the leader repeats the command to record elapsed time (see `expiry.Elapsed`).
+
+    Attributes:
+        since, elapsed: At least `elapsed` milliseconds have passed since the command with the revision `since` was committed.
     """
 
     term: int
+    since: int = 0
+    elapsed: int = 0
 
 
 class ExpireLeases(NamedTuple):
@@ -241,10 +258,23 @@ class SkipRevisions(NamedTuple):
     """
 
 
+class SkipTo(NamedTuple):
+    """Advance revisions and tokens to `revision`, once in each epoch. Returns Done.
+
+    Each `restore` and `recover` begins an epoch. Two of them may continue the same log, and `SkipRevisions` then gives both the same
+    numbers. So the leader of a restored cluster puts this before its first command, with the microseconds since 1970 as `revision`.
+    No cluster applies a million commands a second, so no earlier one has reached that number.
+    """
+
+    epoch: int
+    revision: int
+
+
 Command = (
     Put
     | Delete
     | Expire
+    | ExpireMany
     | Acquire
     | Release
     | BreakLock
@@ -256,11 +286,13 @@ Command = (
     | BeginTerm
     | ExpireLeases
     | SkipRevisions
+    | SkipTo
 )
 OPS: Final[dict[str, type[Any]]] = {
     "put": Put,
     "delete": Delete,
     "expire": Expire,
+    "expire_many": ExpireMany,
     "acquire": Acquire,
     "release": Release,
     "break_lock": BreakLock,
@@ -272,8 +304,12 @@ OPS: Final[dict[str, type[Any]]] = {
     "begin_term": BeginTerm,
     "expire_leases": ExpireLeases,
     "skip_revisions": SkipRevisions,
+    "skip_to": SkipTo,
 }
 _NAMES: Final = {kind: op for op, kind in OPS.items()}
+ACQUIRING: Final = frozenset({"acquire", "register_job", "claim"})  # a node that can't apply the log refuses these
+GROWING: Final = ACQUIRING | {"put"}  # all other commands free or maintain, and get into the log despite full queues and disks
+OF_MAPS: Final = frozenset({"put", "delete"})  # these stay in order, and wait if many are under way
 
 
 class _Result(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -340,6 +376,7 @@ class Registered(_Result, frozen=True, tag=6):
 
 
 Result = Done | Conflict | Refused | Granted | Queued | Taken | Registered
+NOTHING: Final = Done(0)
 _RESULT: Final[msgspec.msgpack.Decoder[Result]] = msgspec.msgpack.Decoder(Result)
 
 
@@ -373,7 +410,7 @@ def decode(op: str, data: bytes) -> Command:
             if isinstance(version, int) and version > FORMAT:
                 raise UnknownCommand(f"shared state: format {version} of {op!r}; this version knows {FORMAT}")
             raise ValueError(f"it has the format {version!r:.40}")
-        command: Command = kind(*values[: len(kind._fields)])
+        command: Command = of_row(kind, values)
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise InvalidRequest(f"{op}: the data is not a command: {error}") from None
     check(command)
@@ -387,6 +424,16 @@ def encode_result(result: Result) -> bytes:
 def decode_result(data: bytes) -> Result:
     """Decode a result. The data must come from `SharedState.apply`."""
     return _RESULT.decode(data)
+
+
+def of_row(kind: type[Any], values: list[Any]) -> Any:
+    """Create a named tuple from a row, ignoring values that a later version appended."""
+    return kind(*values[: len(kind._fields)])
+
+
+def skip_command(epoch: int, now: float) -> bytes:
+    """Return the record of a `SkipTo`. `now` is in seconds since 1970."""
+    return encode_command(*encode(SkipTo(epoch, int(now * 1_000_000))), origin=bytes(ORIGIN_BYTES), ticket=0)
 
 
 # -- checks ---------------------------------------------------------------------------------------------------------------------
@@ -428,12 +475,17 @@ def check(command: Command) -> None:
             assert isinstance(value, (int, float))
             if not 0 < value <= LONGEST or math.isnan(value):
                 raise InvalidRequest(f"ttl must be more than 0 seconds and at most 30 years, got {value}")
-        elif name == "leases":
-            assert isinstance(value, dict)
-            if not all(isinstance(node, str) and isinstance(ttl, int | float) for node, ttl in value.items()):
-                raise InvalidRequest(f"leases must be {{node: seconds}}, got {value!r:.80}")
-        elif name == "outcome" and value not in OUTCOMES:
-            raise InvalidRequest(f"outcome must be one of {', '.join(OUTCOMES)}, got {value!r:.80}")
+        elif name in ("leases", "keys", "outcome"):
+            _check_content(name, value)
+
+
+def _check_content(name: str, value: Any) -> None:
+    if name == "leases" and not all(isinstance(node, str) and isinstance(ttl, int | float) for node, ttl in value.items()):
+        raise InvalidRequest(f"leases must be {{node: seconds}}, got {value!r:.80}")
+    if name == "keys" and not all(isinstance(each, list | tuple) and [*map(type, each)] == [str, str, int] for each in value):
+        raise InvalidRequest(f"keys must be [[map, key, revision], …], got {value!r:.80}")
+    if name == "outcome" and value not in OUTCOMES:
+        raise InvalidRequest(f"outcome must be one of {', '.join(OUTCOMES)}, got {value!r:.80}")
 
 
 def _is_usual(put: Put) -> bool:

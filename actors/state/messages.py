@@ -17,6 +17,7 @@ import attrs
 
 from coterie.actors.errors import CoterieError
 from coterie.actors.messages import Apply, Consistency, Read
+from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.proto.packing import pack
 
@@ -89,6 +90,15 @@ def request_encoded(commands: Sequence[tuple[str, bytes]], timeout: float | None
     return StateBatch("batch", pack(commands), session=session, number=1, timeout=timeout)
 
 
+def outcomes_of(answer: LightFuture, count: int) -> Sequence[bytes | BaseException]:
+    """Return each command's result or error, from the answer to `request_encoded`."""
+    if answer.error is not None:
+        return [answer.error] * count
+    applied = answer.get()
+    outcomes: Sequence[bytes | BaseException] = [applied.result] if count == 1 else applied.outcomes
+    return outcomes
+
+
 @attrs.define(frozen=True)
 class StateRead(Read):
     """Query this node's copy of the shared state. Returns msgpack bytes.
@@ -108,11 +118,15 @@ class WatchMap:
     The first message has the whole map. The actor gets the next message after it has handled the previous one.
     If too much has changed by then, the next message has the whole map again.
 
-    A node that has just started may first send an older state, and then the missing changes.
+    A node that has just started sends nothing until it has replayed its log.
+
+    Attributes:
+        sliced: The receiver accepts a snapshot in parts, and messages that only lower the age of its copy.
     """
 
     map: str
     ref: Any
+    sliced: bool = False
 
 
 @attrs.define(eq=False)
@@ -120,10 +134,14 @@ class WatchOwned:
     """Send the `OwnedChanges` of a process to the actor `ref`. Returns True.
 
     Works like `WatchMap`. `process` is `ClusterRef.process`.
+
+    Attributes:
+        kind: "lock" or "job" for only these changes. A stream of locks repeats its snapshot after each renewal of the lease.
     """
 
     process: str
     ref: Any
+    kind: str = ""
 
 
 @attrs.define(eq=False)
@@ -131,6 +149,9 @@ class StopWatch:
     """End the stream of changes to this actor. Returns True."""
 
     ref: Any
+
+
+KeyRow = tuple[str, bytes | None, int, bool]  # key, value, revision, expired
 
 
 @attrs.define(eq=False)
@@ -142,13 +163,20 @@ class MapChanges:
         revision: The stream has reached this revision.
         snapshot: `changes` has all keys of the map, sorted. Other keys no longer exist.
         live: The node follows a leader. Otherwise the map may have changed elsewhere.
+        confirmed: With these changes, the copy has all that was committed this many seconds after the receiver's previous answer.
+            Relative times hold even if a message is delayed. May be negative. None from a node of version 0.1.0.
+        part, rows: The number of a part of a large snapshot, from 1 on, and the msgpack of its changes.
+            The message with `snapshot` follows. It has the number of the last part, and the changes to apply to the parts.
     """
 
     map: str
-    changes: tuple[tuple[str, bytes | None, int, bool], ...]
+    changes: tuple[KeyRow, ...]
     revision: int
     snapshot: bool = False
     live: bool = True
+    confirmed: float | None = None
+    part: int = 0
+    rows: bytes = b""
 
 
 @attrs.define(eq=False)
@@ -156,7 +184,7 @@ class OwnedChanges:
     """A process has acquired a lock, or lost something that it didn't release itself.
 
     Attributes:
-        owned: (kind, name, number, token) of the locks that it acquired, at once or after waiting. See `leases.Owned` for the first three.
+        owned: (kind, name, number, token) of the locks that it got, except by the answer to an `Acquire`. See `ownership.Owned`.
         lost: (kind, name, number) of everything that it lost, because its lease ended or an operator broke a lock.
             An item that is also in `owned` was lost first, and then acquired again.
         jobs: The names of jobs whose schedule or runs have changed.
@@ -164,6 +192,7 @@ class OwnedChanges:
         snapshot: `owned` has everything that the process owns, and `jobs` has all jobs.
             The token is 0 for registrations of jobs, and while the process waits for a lock.
         skipped: Changes when the cluster is restored from a backup.
+        rows: The msgpack of `JobRecord.row` for each of `jobs`, in a stream of jobs. None from a node of version 0.1.0.
     """
 
     owned: tuple[tuple[str, str, int, int], ...]
@@ -172,6 +201,7 @@ class OwnedChanges:
     revision: int
     snapshot: bool = False
     skipped: int = 0
+    rows: dict[str, bytes] | None = None
 
 
 # -- messages of the node ---------------------------------------------------------------------------------------------------------
@@ -212,9 +242,13 @@ class ReleaseEnded:
 
 @attrs.define(frozen=True)
 class RenewLease:
-    """Ask the leader to renew the lease of a node.
+    """Ask the leader to renew the leases of a node's processes.
 
     Returns the revision that the node must have applied before the renewal counts. Raises NotLeader.
+
+    Attributes:
+        processes: Empty from a node of version 0.1.0, which means all.
     """
 
     node: str
+    processes: tuple[str, ...] = ()

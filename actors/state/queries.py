@@ -6,31 +6,46 @@
     keys    [map, prefix]   [key, …], sorted
     maps    []              {map: number of keys}
     locks   []              {lock: [place, …]}; the first place is the holder's
-    jobs    [now, names]    {job: {…}}, see `_job`; now: milliseconds since the epoch; names: nil for all jobs
-    age     []              seconds for which this node has had no leader, so that its copy may be that old
-    lease   [ttl]           seconds until this node must consider its locks and runs with this time to live lost;
-                            nil if it has not renewed its lease yet
+    jobs    [now, names]    {job: {…}}, see `job_document`; now: milliseconds since the epoch; names: nil for all jobs
+    held    [kind, name, process, number, token, ttl]
+                            seconds for which a holder can rely on this item; false if it is lost; nil if the node can't say now
+    lease   [ttl]           the same for any item of the node; processes of version 0.1.0 ask this
+    age     []              seconds since the node's copy was last known to be current
 
-Data and answers are msgpack. A named tuple, such as `state.Entry` or `state.Place`, becomes an array of its values.
+Data and answers are msgpack. A named tuple, such as `maps.StoredValue` or `locks.LockRequest`, becomes an array of its values.
 """
 
 from __future__ import annotations
 
-import math
-import time
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgpack
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.messages import JobRun, JobStatus
-from coterie.actors.state.leases import NodeLease
-from coterie.actors.state.state import Job, SharedState
+from coterie.actors.state.jobs import JobRecord
+from coterie.actors.state.maps import sorted_keys
+from coterie.actors.state.ownership import Owned
+from coterie.actors.state.processes import Processes
+from coterie.actors.state.state import SharedState
 from coterie.proto.packing import pack
 
+SHOWN_RUNS: Final = 5  # runs of each job in the status
+FEW: Final = 1000  # keys or lock requests; another thread answers a read of more
+FEW_BYTES: Final = 1 << 20
 
-def _job(job: Job, now: int) -> dict[str, Any]:
+
+class Sources(NamedTuple):
+    """The parts of a node that answer queries. `age` is in seconds."""
+
+    state: SharedState
+    processes: Processes
+    age: float
+
+
+def job_document(job: JobRecord, now: int) -> dict[str, Any]:
+    """Return what a process must know about a job. `now` is in Unix milliseconds."""
     return {
         "schedule": job.schedule,
         "repeat": job.repeat,
@@ -49,7 +64,7 @@ def jobs_status(state: SharedState, now: int) -> tuple[JobStatus, ...]:
     return tuple(_job_status(job, now) for _, job in sorted(state.jobs.items()))
 
 
-def _job_status(job: Job, now: int) -> JobStatus:
+def _job_status(job: JobRecord, now: int) -> JobStatus:
     next_due, success = job.next_due(now), job.success
     latest = sorted([*job.recent[-SHOWN_RUNS:], *job.runs.values()], key=lambda run: (run.started, run.token), reverse=True)[:SHOWN_RUNS]
     if (running := job.running) is not None and running not in latest:  # later ones were skipped because of it
@@ -78,40 +93,67 @@ def _job_status(job: Job, now: int) -> JobStatus:
     )
 
 
-def _left(lease: NodeLease, ttl: float) -> float | None:
-    end = lease.end(ttl)
-    return end - time.monotonic() if end > -math.inf else None
-
-
-SHOWN_RUNS: Final = 5  # runs of each job in the status
-
-
 def _packed(items: list[Any]) -> bytes:
     """Encode a list item by item, because msgpack holds the GIL during each call."""
     packer = msgpack.Packer()
     return b"".join([packer.pack_array_header(len(items)), *[packer.pack(item) for item in items]])
 
 
+def _listing(state: SharedState, name: str, prefix: str, values: bool) -> Callable[[], bytes]:
+    if not isinstance(prefix, str):
+        raise TypeError("the prefix must be a string")
+    entries = dict(state.maps.get(name, {}))
+    return lambda: _packed([(key, entries[key]) if values else key for key in sorted_keys(entries, prefix)])
+
+
+def _locks(state: SharedState) -> Callable[[], bytes]:
+    locks = [(name, list(requests.values())) for name, requests in state.locks.items()]
+    return lambda: b"".join([msgpack.Packer().pack_map_header(len(locks)), *(pack(name) + _packed(each) for name, each in locks)])
+
+
+def _held(node: Sources, kind: str, name: str, process: str, number: int, token: int, ttl: float) -> float | bool | None:
+    return node.processes.seconds_left(Owned(kind, name, process, number), token, ttl)
+
+
 QUERIES: Final[dict[str, Callable[..., Any]]] = {
-    "get": lambda state, lease, name, key: state.get(name, key),
-    "items": lambda state, lease, name, prefix="": state.items(name, prefix),
-    "keys": lambda state, lease, name, prefix="": state.keys(name, prefix),
-    "maps": lambda state, lease: {name: len(entries) for name, entries in state.maps.items()},
-    "locks": lambda state, lease: {name: list(places.values()) for name, places in state.locks.items()},
-    "jobs": lambda state, lease, now, names=None: {
-        name: _job(state.jobs[name], now) for name in (state.jobs if names is None else names) if name in state.jobs
+    "get": lambda node, name, key: node.state.maps.entry(name, key),
+    "items": lambda node, name, prefix="": _listing(node.state, name, prefix, values=True),
+    "keys": lambda node, name, prefix="": _listing(node.state, name, prefix, values=False),
+    "maps": lambda node: {name: len(entries) for name, entries in node.state.maps.items()},
+    "locks": lambda node: _locks(node.state),
+    "jobs": lambda node, now, names=None: {
+        name: job_document(job, now) for name, job in node.state.jobs.items() if names is None or name in names
     },
-    "lease": lambda state, lease, ttl: _left(lease, ttl),
+    "held": _held,
+    "lease": lambda node, ttl: node.processes.seconds_left_for_all(ttl),
+    "age": lambda node: node.age,
 }
 
 
-def answer(state: SharedState, lease: NodeLease, op: str, data: bytes) -> bytes:
-    """Answer a read. Raises InvalidRequest."""
-    query = QUERIES.get(op)
+def is_bulk(state: SharedState, op: str, data: bytes) -> bool:
+    """Return whether the answer to a read takes long."""
+    if op == "locks":
+        return sum(map(len, state.locks.values())) > FEW
+    if op not in ("items", "keys"):
+        return False
+    try:
+        entries = state.maps.get(msgpack.unpackb(data)[0], {})
+    except (ValueError, TypeError, LookupError, msgpack.UnpackException):
+        return False  # `answer` explains it
+    return len(entries) > FEW or sum(len(entry.value) for entry in entries.values()) > FEW_BYTES
+
+
+def answer(node: Sources, op: str, data: bytes) -> bytes | Callable[[], bytes]:
+    """Answer a read. Raises InvalidRequest.
+
+    Returns:
+        The answer, or a function that builds it from a copy. Any thread may call that.
+    """
+    query = QUERIES.get(op) if isinstance(op, str) else None
     if query is None:
         raise InvalidRequest(f"op={op!r:.80}: the shared state has no such query; use {', '.join(QUERIES)}")
     try:
-        found = query(state, lease, *msgpack.unpackb(data))
-        return _packed(found) if found.__class__ is list else pack(found)
+        found = query(node, *msgpack.unpackb(data))
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise InvalidRequest(f"{op}: the data is not valid: {error}") from None
+    return found if callable(found) else pack(found)

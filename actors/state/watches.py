@@ -1,41 +1,89 @@
-"""Decides which message a watch sends next. Pure code: `handler` does the I/O."""
+"""Sends the changes of the shared state to the processes that watch it.
+
+A receiver gets its next message when it has answered the last one. Another thread builds the snapshot of a large map, once for all.
+"""
 
 from __future__ import annotations
 
 import abc
-from collections.abc import Iterable
+import math
+from collections.abc import Iterable, Mapping
+from functools import partial
 from typing import Any, Final
 
+import pykka
+
+from coterie.actors.errors import describe
 from coterie.actors.runtime import LightFuture
-from coterie.actors.state.commands import Owner
-from coterie.actors.state.leases import Owned
-from coterie.actors.state.messages import MapChanges, OwnedChanges, WatchMap, WatchOwned
-from coterie.actors.state.state import Change, JobChanged, KeyChanged, LockGranted, Lost, SharedState
+from coterie.actors.state.commands import RETRY
+from coterie.actors.state.jobs import JobChanged
+from coterie.actors.state.locks import LockGranted
+from coterie.actors.state.maps import KeyChanged, StoredValue, sorted_keys
+from coterie.actors.state.messages import KeyRow, MapChanges, OwnedChanges, WatchMap, WatchOwned
+from coterie.actors.state.ownership import Lost, Owned
+from coterie.actors.state.ports import Ports
+from coterie.actors.state.progress import Progress
+from coterie.actors.state.state import Change, SharedState
+from coterie.proto.packing import pack
 
 MAX_WAITING: Final = 10_000  # changes that may wait for a receiver, before it gets the whole content again
 MAX_WAITING_BYTES: Final = 16 << 20
+PART_KEYS: Final = 2000  # in one message of a snapshot
+PART_BYTES: Final = 1 << 20
+IMAGE_TIME: Final = 5.0  # seconds after its last use for which a snapshot stays for further watchers
+AGE_STEP: Final = 0.25  # seconds by which a copy must have become younger for a message without changes
+REPLAY_CHECK: Final = 0.1  # seconds between checks whether the node has finished replaying
+
+Subject = tuple[str, ...]
+
+
+class _Image:
+    """The snapshot of a large map, for all watchers that begin close together.
+
+    Attributes:
+        parts: The future of its slices, each as rows and as their msgpack.
+        later: The changes of the map since.
+    """
+
+    def __init__(self, entries: Mapping[str, StoredValue], ports: Ports) -> None:
+        self.parts = ports.in_background(partial(_slices, dict(entries)))
+        self.later: list[KeyRow] = []
+        self.later_bytes = 0
+        self.used_at = ports.now()
+        ports.when_done(self.parts, lambda _: None)  # the actor then serves the watches
+
+
+def _slices(entries: Mapping[str, StoredValue]) -> list[tuple[list[KeyRow], bytes]]:
+    parts, rows, size = [], list[KeyRow](), 0
+    for key in sorted_keys(entries):
+        value, revision, _ = entries[key]
+        rows.append((key, value, revision, False))
+        size += len(value)
+        if len(rows) == PART_KEYS or size >= PART_BYTES:
+            parts.append((rows, pack(rows)))
+            rows, size = [], 0
+    return [*parts, (rows, pack(rows))]
+
+
+def _row(change: KeyChanged) -> KeyRow:
+    return change.key, change.value, change.revision, change.expired
 
 
 class Watch(abc.ABC):
     """The changes that wait for one receiver.
 
     Attributes:
-        sent: The answer to the message that the receiver is handling. None if it is ready for the next one.
-        retry_at: When to send the next message after the receiver has failed, in monotonic seconds.
-        live: Whether this node follows a leader.
+        subjects: See `_subject`.
+        busy: Whether the receiver is handling a message.
+        answered_at: When the receiver last answered, or opened the watch.
+        retry_at: When to send the next message after the receiver has failed.
     """
 
-    live = True
+    subjects: tuple[Subject, ...]
 
-    def __init__(self, ref: Any) -> None:
-        self.ref = ref
-        self.sent: LightFuture | None = None
-        self.retry_at = 0.0
+    def __init__(self, ref: Any, now: float) -> None:
+        self.ref, self.busy, self.answered_at, self.retry_at = ref, False, now, -math.inf
         self.begin()
-
-    @property
-    def alive(self) -> bool:
-        return bool(self.ref.is_alive())
 
     def begin(self) -> None:
         """Send the whole content next."""
@@ -43,97 +91,258 @@ class Watch(abc.ABC):
         self._waiting: list[Any] = []
         self._size = 0
 
-    def take(self, changes: Iterable[Change]) -> None:
-        """Add the changes that concern this watch."""
-        if self._whole:
-            return
-        for change in changes:
-            if self._concerns(change):
-                self._waiting.append(change)
-                self._size += len(change.value or b"") if isinstance(change, KeyChanged) else 0
-        if len(self._waiting) > MAX_WAITING or self._size > MAX_WAITING_BYTES:
-            self.begin()
+    def take(self, changes: list[Any], size: int) -> None:
+        """Add changes of its subjects, whose values have `size` bytes."""
+        if not self._whole:
+            self._waiting += changes
+            self._size += size
+            if len(self._waiting) > MAX_WAITING or self._size > MAX_WAITING_BYTES:
+                self.begin()
 
-    def message(self, state: SharedState) -> MapChanges | OwnedChanges | None:
-        """Return the next message, or None if nothing has changed.
-
-        `state` must include all changes so far.
-        """
-        whole, waiting = self._whole, self._waiting
-        if not whole and not waiting and not self._other_news():
-            return None
-        self._whole, self._waiting, self._size = False, [], 0
-        return self._all(state) if whole else self._some(waiting, state)
-
-    def _other_news(self) -> bool:
-        """Return whether there is something to send besides changes."""
+    @property
+    def building(self) -> bool:
+        """Whether the next message waits for another thread."""
         return False
 
-    @abc.abstractmethod
-    def _concerns(self, change: Change) -> bool: ...
+    def failed(self) -> None:
+        """Process an error of the receiver."""
+        self.begin()
+
+    def _taken(self) -> list[Any]:
+        waiting, self._whole, self._waiting, self._size = self._waiting, False, [], 0
+        return waiting
 
     @abc.abstractmethod
-    def _all(self, state: SharedState) -> MapChanges | OwnedChanges: ...
-
-    @abc.abstractmethod
-    def _some(self, changes: list[Any], state: SharedState) -> MapChanges | OwnedChanges: ...
+    def message(self, watches: Watches) -> MapChanges | OwnedChanges | None:
+        """Return the next message, or None if there is nothing to send now."""
 
 
 class MapWatch(Watch):
-    def __init__(self, request: WatchMap) -> None:
-        super().__init__(request.ref)
-        self._map = request.map
-        self._told = True  # the last `live` that was sent
+    def __init__(self, request: WatchMap, now: float) -> None:
+        super().__init__(request.ref, now)
+        self._map, self._sliced, self.subjects = request.map, request.sliced, (("map", request.map),)
+        self._live, self._confirmed_at = True, -math.inf  # as last sent
+        # While a snapshot is under way: its image, the parts sent, and the changes and the revision that complete it.
+        self._image: _Image | None = None
+        self._parts = 0
+        self._later: tuple[KeyRow, ...] = ()
+        self._revision = 0
 
-    def _other_news(self) -> bool:
-        return self.live != self._told
+    def message(self, watches: Watches) -> MapChanges | None:
+        state, confirmed_at = watches.state, watches.confirmed_at
+        if self._image is not None:
+            return self._of_image(self._image, watches)
+        whole, younger = self._whole, self._sliced and confirmed_at > self._confirmed_at + AGE_STEP
+        if not (whole or self._waiting or younger or watches.live != self._live):
+            return None
+        rows, self._confirmed_at, self._revision = tuple(map(_row, self._taken())), confirmed_at, state.revision
+        if not whole:
+            return self._changes(rows, watches)
+        entries = state.maps.get(self._map, {})
+        if len(entries) <= PART_KEYS and sum(len(entry.value) for entry in entries.values()) <= PART_BYTES:
+            rows = tuple((key, entry.value, entry.revision, False) for key, entry in state.items(self._map))
+            return self._changes(rows, watches, snapshot=True)
+        self._image, self._parts = watches.image(self._map, exact=not self._sliced), 0
+        self._later = tuple(self._image.later)
+        return self._of_image(self._image, watches)
 
-    def _concerns(self, change: Change) -> bool:
-        return change.__class__ is KeyChanged and change.map == self._map
+    def _of_image(self, image: _Image, watches: Watches) -> MapChanges | None:
+        if not image.parts.done:
+            return None
+        parts = image.parts.get()
+        if self._sliced and self._parts < len(parts):
+            self._parts += 1
+            return MapChanges(self._map, (), 0, part=self._parts, rows=parts[self._parts - 1][1])
+        self._image = None
+        rows = self._later if self._sliced else tuple(row for some, _ in parts for row in some)
+        return self._changes(rows, watches, snapshot=True, part=self._parts)
 
-    def _all(self, state: SharedState) -> MapChanges:
-        keys = tuple((key, entry.value, entry.revision, False) for key, entry in state.items(self._map))
-        self._told = self.live
-        return MapChanges(self._map, keys, state.revision, snapshot=True, live=self.live)
+    def _changes(self, rows: tuple[KeyRow, ...], watches: Watches, snapshot: bool = False, part: int = 0) -> MapChanges:
+        self._live = watches.live
+        return MapChanges(self._map, rows, self._revision, snapshot, watches.live, self._confirmed_at - self.answered_at, part)
 
-    def _some(self, changes: list[KeyChanged], state: SharedState) -> MapChanges:
-        self._told = self.live
-        return MapChanges(
-            self._map, tuple((each.key, each.value, each.revision, each.expired) for each in changes), state.revision, live=self.live
-        )
+    @property
+    def building(self) -> bool:
+        return self._image is not None
+
+    def failed(self) -> None:
+        self._image = None
+        super().failed()
 
 
 class OwnedWatch(Watch):
-    def __init__(self, request: WatchOwned, node: str) -> None:
-        super().__init__(request.ref)
-        self._node, self._process = node, request.process
+    def __init__(self, request: WatchOwned, node: str, now: float) -> None:
+        super().__init__(request.ref, now)
+        self._node, self.process, self.kind = node, request.process, request.kind
+        self.subjects = (("owner", node, request.process),) + (() if self.kind == "lock" else (("jobs",),))
 
-    def _concerns(self, change: Change) -> bool:
-        if isinstance(change, LockGranted):
-            return change.owner[:2] == (self._node, self._process)
-        if isinstance(change, Lost):
-            return (change.node, change.owned.process) == (self._node, self._process)
-        return isinstance(change, JobChanged)
-
-    def _all(self, state: SharedState) -> OwnedChanges:
-        owned = []
-        for kind, name, process, number in state.ownership.of_process(self._node, self._process):
-            token = 0
-            if kind == "lock":
-                token = state.locks[name][Owner(self._node, process, number)].token
-            elif kind == "run":
-                token = state.jobs[name].runs[number].token
-            owned.append((kind, name, number, token))
-        return OwnedChanges(tuple(owned), (), tuple(state.jobs), state.index, snapshot=True, skipped=state.skipped)
-
-    def _some(self, changes: list[Change], state: SharedState) -> OwnedChanges:
+    def message(self, watches: Watches) -> OwnedChanges | None:
+        if not self._whole and not self._waiting:
+            return None
+        state, whole, changes = watches.state, self._whole, self._taken()
         granted: dict[Owned, int] = {}
+        if whole:
+            granted = {each: state.token(self._node, each) for each in state.ownership.of_process(self._node, self.process)}
         for change in changes:
             if isinstance(change, LockGranted):
-                granted[Owned("lock", change.lock, self._process, change.owner.number)] = change.token
+                granted[Owned("lock", change.lock, self.process, change.owner.number)] = change.token
             elif isinstance(change, Lost):
                 granted.pop(change.owned, None)  # it was lost again before the process could hear of the grant
         owned = tuple((kind, name, number, token) for (kind, name, _, number), token in granted.items())
         lost = tuple((each.owned.kind, each.owned.name, each.owned.number) for each in changes if isinstance(each, Lost))
-        jobs = dict.fromkeys(each.job for each in changes if isinstance(each, JobChanged))
-        return OwnedChanges(owned, lost, tuple(jobs), state.index)
+        jobs = tuple(state.jobs if whole and self.kind != "lock" else {each.job: 0 for each in changes if isinstance(each, JobChanged)})
+        if self.kind == "job" and not (whole or jobs):
+            return None
+        rows = {name: watches.job_row(name) for name in jobs if name in state.jobs} if self.kind == "job" else None
+        return OwnedChanges(owned, lost, jobs, state.index, whole, state.skipped, rows)
+
+
+def _subject(change: Change) -> Subject:
+    """Return the key under which watches wait for a change."""
+    if isinstance(change, KeyChanged):
+        return "map", change.map
+    if isinstance(change, LockGranted):
+        return "owner", change.owner.node, change.owner.process
+    return ("owner", change.node, change.owned.process) if isinstance(change, Lost) else ("jobs",)
+
+
+class Watches:
+    """The watches of one node.
+
+    Attributes:
+        live: Whether this node follows a leader.
+        confirmed_at: See `Progress`.
+        wake_at: When to call `flush`, if nothing happens before.
+    """
+
+    def __init__(self, node: str, state: SharedState, ports: Ports, progress: Progress) -> None:
+        self._node, self.state, self._ports, self._progress = node, state, ports, progress
+        self._all: dict[Watch, None] = {}
+        self._by_subject: dict[Subject, list[Watch]] = {}
+        self._due: dict[Watch, None] = {}  # that may have something to send
+        self._images: dict[str, _Image] = {}
+        self._job_rows: dict[str, bytes] = {}
+        self._skipped = 0
+        self.live, self.confirmed_at = False, -math.inf
+        self.of_maps = False  # whether any map is watched
+        self.wake_at = math.inf
+
+    def __bool__(self) -> bool:
+        return bool(self._all)
+
+    def open(self, request: WatchMap | WatchOwned) -> None:
+        now = self._ports.now()
+        watch = MapWatch(request, now) if isinstance(request, WatchMap) else OwnedWatch(request, self._node, now)
+        self._keep([*(other for other in self._all if other.ref.is_alive()), watch])
+        self._due[watch] = None
+
+    def close(self, ref: Any) -> None:
+        self._keep(watch for watch in self._all if watch.ref is not ref)
+
+    def _keep(self, watches: Iterable[Watch]) -> None:
+        self._all, self._by_subject = dict.fromkeys(watches), {}
+        for watch in self._all:
+            for subject in watch.subjects:
+                self._by_subject.setdefault(subject, []).append(watch)
+        self._due = {watch: None for watch in self._due if watch in self._all}
+        self.of_maps = any(isinstance(watch, MapWatch) for watch in self._all)
+
+    def set_live(self, live: bool) -> None:
+        if live != self.live:
+            self.live = live
+            self._due.update(self._all)
+
+    def restored(self, state: SharedState) -> None:
+        """Send the whole content of this state next."""
+        self.state, self._skipped, self._images, self._job_rows = state, state.skipped, {}, {}
+        for watch in self._all:
+            watch.begin()
+        self._due.update(self._all)
+
+    def list_locks(self) -> None:
+        """Let each process compare its locks with those that it has in the state.
+
+        A request may take effect after its caller has given up. The process would hold that lock for as long as it lives.
+        """
+        for watch in self._all:
+            if isinstance(watch, OwnedWatch) and watch.kind == "lock" and self.state.ownership.items(self._node, watch.process):
+                watch.begin()
+                self._due[watch] = None
+
+    def take(self, changes: list[Change]) -> None:
+        """Queue the changes of newly applied commands."""
+        if self.state.skipped != self._skipped:  # the cluster was restored, so what the processes know may be wrong
+            self.restored(self.state)
+            return
+        if not (self._all or self._images or self._job_rows):
+            return
+        grouped: dict[Subject, list[Any]] = {}
+        for change in changes:
+            grouped.setdefault(_subject(change), []).append(change)
+        for subject, same in grouped.items():
+            size = sum(len(each.value or b"") for each in same) if isinstance(same[0], KeyChanged) else 0
+            if isinstance(same[0], JobChanged):
+                for each in same:
+                    self._job_rows.pop(each.job, None)
+            elif isinstance(same[0], KeyChanged) and (image := self._images.get(subject[1])) is not None:
+                image.later += map(_row, same)
+                image.later_bytes += size
+                if len(image.later) > PART_KEYS or image.later_bytes > PART_BYTES:
+                    del self._images[subject[1]]
+            for watch in self._by_subject.get(subject, ()):
+                watch.take(same, size)
+                self._due[watch] = None
+
+    def image(self, name: str, exact: bool) -> _Image:
+        """Return a recent snapshot of a map. If `exact`, it has no later changes."""
+        image = self._images.get(name)
+        if image is None or (exact and image.later):
+            image = self._images[name] = _Image(self.state.maps[name], self._ports)
+        image.used_at = self._ports.now()
+        return image
+
+    def job_row(self, name: str) -> bytes:
+        if name not in self._job_rows:
+            self._job_rows[name] = pack(self.state.jobs[name].row())
+        return self._job_rows[name]
+
+    def flush(self, now: float, may_send: bool) -> None:
+        """Send to each idle receiver what waits for it."""
+        self.wake_at = math.inf
+        if self.confirmed_at != self._progress.confirmed_at:
+            self.confirmed_at = self._progress.confirmed_at
+            self._due.update(self._all)
+        if self._due and self._progress.replaying(now):
+            self.wake_at = now + REPLAY_CHECK
+        elif self._due and not may_send:
+            self.wake_at = now
+        elif self._due:
+            due, self._due = self._due, {}
+            for watch in due:
+                self._serve(watch, now)
+        if self._images:
+            self._images = {name: image for name, image in self._images.items() if now < image.used_at + IMAGE_TIME}
+            self.wake_at = min([self.wake_at, *(image.used_at + IMAGE_TIME for image in self._images.values())])
+
+    def _serve(self, watch: Watch, now: float) -> None:
+        if watch.busy:
+            return
+        if now < watch.retry_at:
+            self._due[watch], self.wake_at = None, min(self.wake_at, watch.retry_at)
+        elif (message := watch.message(self)) is not None:
+            watch.busy = True
+            self._ports.when_done(watch.ref.ask(message, block=False), partial(self._served, watch))
+        elif watch.building:
+            self._due[watch] = None
+
+    def _served(self, watch: Watch, sent: LightFuture) -> None:
+        watch.busy, watch.answered_at = False, self._ports.now()
+        if watch not in self._all:
+            return
+        self._due[watch] = None
+        if isinstance(sent.error, pykka.ActorDeadError):
+            self._keep(other for other in self._all if other is not watch)
+        elif sent.error is not None:
+            self._ports.log.warning("the receiver of a watch failed, and gets everything again: %s", describe(sent.error))
+            watch.retry_at = watch.answered_at + RETRY
+            watch.failed()

@@ -47,14 +47,16 @@ class ReadReply(_message.Message):
     def __init__(self, data: _Optional[bytes] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ...) -> None: ...
 
 class ReadIndexRequest(_message.Message):
-    __slots__ = ("lease", "topic", "renews")
+    __slots__ = ("lease", "topic", "renews", "processes")
     LEASE_FIELD_NUMBER: _ClassVar[int]
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     RENEWS_FIELD_NUMBER: _ClassVar[int]
+    PROCESSES_FIELD_NUMBER: _ClassVar[int]
     lease: bool
     topic: str
     renews: str
-    def __init__(self, lease: bool = ..., topic: _Optional[str] = ..., renews: _Optional[str] = ...) -> None: ...
+    processes: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, lease: bool = ..., topic: _Optional[str] = ..., renews: _Optional[str] = ..., processes: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ReadIndexReply(_message.Message):
     __slots__ = ("commands", "by_lease", "failure", "topic")

@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 
 from coterie import Cluster, InvalidRequest, JobStatus, Run, RunLost
-from coterie import jobs as jobs_module
+from coterie.actors.service import job_runner as jobs_module
 from coterie.testing import LocalCluster, in_memory
 from tests.waiting import eventually
 

@@ -6,17 +6,19 @@ import asyncio
 import contextlib
 import threading
 import time
+import types
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import attrs
 import msgpack
 import pytest
 
 from coterie import AsyncCluster, Cluster, Config, InvalidRequest, LockLost, LockTimeout
-from coterie.actors.runtime import LightFuture
+from coterie.actors.runtime import LightFuture, run_in_thread
 from coterie.actors.state.commands import BreakLock
-from coterie.actors.state.messages import ProcessEnded, ProcessStarted, StateRead, WatchMap, request
+from coterie.actors.state.messages import ProcessEnded, ProcessStarted, StateRead, WatchMap, WatchOwned, request
 from coterie.locks import Lock, Locks
 from coterie.testing import FREE_PORT, LocalCluster
 from tests.waiting import eventually
@@ -158,13 +160,22 @@ class LateAnswers:
     def __init__(self, ref: Any) -> None:
         self._ref, self.process = ref, ref.process
         self.late: list[tuple[LightFuture, LightFuture]] = []
+        self.lost: list[Any] = []  # the losses that the process has handled
 
     def ask(self, message: Any, **more: Any) -> Any:
+        if isinstance(message, WatchOwned):
+            self._keeper = message.ref
+            message = attrs.evolve(message, ref=types.SimpleNamespace(ask=self._changed, is_alive=message.ref.is_alive))
         answer = self._ref.ask(message, **more)
         if getattr(message, "op", "") != "acquire":
             return answer
         self.late.append((answer, LightFuture()))
         return self.late[-1][1]
+
+    def _changed(self, changes: Any, block: bool) -> LightFuture:
+        handled = self._keeper.ask(changes, block=False)
+        handled.on_done(lambda: self.lost.extend(changes.lost))
+        return handled
 
     def arrive(self) -> None:
         for answer, late in self.late:
@@ -172,18 +183,19 @@ class LateAnswers:
 
 
 def test_a_lock_that_is_lost_before_the_answer_to_its_request_arrives(three: LocalCluster, name: str) -> None:
-    """The watch reports the grant first, so the block runs already. For example, the node restarts before it can answer."""
+    """The process must not rely on that answer, although its deadline has not passed."""
     node, other = LateAnswers(three["n1"].ref), three["n2"]
     locks = Locks(lambda: node, "n1")
-    with pytest.raises(LockLost), Lock(locks, name, 20, LONG) as held:
-        other.ref.ask(request(BreakLock(name)))
-        with other.lock(name, wait=20, ttl=LONG) as there:
-            assert held.lost.wait(5)
-            node.arrive()
-            with pytest.raises(LockLost):
-                held.check()
-            assert there.token > held.token
-            assert len(places(other, name)) == len(node.late) == 1, "the first holder does not ask again"
+    entered = run_in_thread("waiter", Lock(locks, name, 60, LONG).__enter__)
+    eventually(lambda: places(other, name))
+    other.ref.ask(request(BreakLock(name)))
+    with other.lock(name, wait=20, ttl=LONG) as there:
+        eventually(lambda: node.lost)
+        node.arrive()
+        eventually(lambda: len(places(other, name)) == 2)
+        assert not entered.done
+    eventually(lambda: node.arrive() or entered.done)
+    assert entered.get().token > there.token
     locks.close()
 
 
@@ -287,7 +299,7 @@ def test_a_holder_without_a_quorum_learns_of_the_loss_before_its_lease_ends() ->
 
 
 def test_a_lock_whose_release_found_no_quorum_is_free_once_there_is_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.actors.service.keeper.RELEASE_TIMEOUT", 0.2)
+    monkeypatch.setattr("coterie.actors.service.lock_requests.RELEASE_TIMEOUT", 0.2)
     with LocalCluster(directory=tmp_path) as cluster:
         holder, others = cluster.followers[0], [cluster.followers[1].name, cluster.leader.name]
         with holder.lock("l", ttl=600):

@@ -15,10 +15,10 @@ from unittest import mock
 import pytest
 from opentelemetry.trace import NonRecordingSpan, SpanContext, TraceFlags, use_span
 
-from coterie import AsyncCluster, InvalidRequest, Overloaded, RevisionConflict
-from coterie.actors.delivery.sessions import PER_SESSION
+from coterie import AsyncCluster, DiskFull, InvalidRequest, RevisionConflict
 from coterie.actors.replication.forwarding import Reception
 from coterie.actors.replication.publish_queue import ForwardedChunk, PublishQueue
+from coterie.actors.replication.sessions import PER_SESSION
 from coterie.actors.state.messages import MAX_BATCH, StateBatch, StateCommand
 from coterie.actors.tracing import TRACING
 from coterie.maps import AsyncMap
@@ -127,22 +127,25 @@ async def test_changes_before_the_start_say_what_to_do(tmp_path: Path) -> None:
 
 
 @in_event_loop
-async def test_the_others_take_effect_in_their_time_when_the_first_change_is_refused(tmp_path: Path) -> None:
-    add, timeouts = PublishQueue.add_command, []
+async def test_deletes_take_effect_in_their_time_when_their_batch_is_refused(tmp_path: Path) -> None:
+    add, timeouts = PublishQueue.add_state, []
 
-    def refuse_first(queue: PublishQueue, channel: str, record: Any, timeout: float, reply: Any) -> None:
+    def refuse_first(queue: PublishQueue, records: Any, timeout: float, forced: bool, reply: Any) -> None:
         timeouts.append(timeout)
         if len(timeouts) == 1:
-            raise Overloaded("the queue is full", reason="queue_full")
-        add(queue, channel, record, timeout, reply)
+            reply.fail(DiskFull("the disks are below their reserve"))
+        else:
+            add(queue, records, timeout, forced, reply)
 
     async with alone(tmp_path) as cluster:
         numbers = cluster.map("numbers", int)
-        with mock.patch.object(PublishQueue, "add_command", refuse_first):
-            outcomes = await asyncio.gather(*(numbers.put(str(key), key, timeout=60) for key in range(3)), return_exceptions=True)
-        assert list(map(type, outcomes)) == [Overloaded, int, int]
-        assert [timeout < 60 for timeout in timeouts] == [False] * 3 + [True] * 2
-        assert await numbers.keys() == ["1", "2"]
+        await asyncio.gather(*create(numbers, 3))
+        with mock.patch.object(PublishQueue, "add_state", refuse_first):
+            changes = numbers.put("new", 0, timeout=60), numbers.delete("0", timeout=60), numbers.delete("1", timeout=60)
+            refused, *deleted = await asyncio.gather(*changes, return_exceptions=True)
+        assert (type(refused), deleted) == (DiskFull, [True, True])
+        assert len(timeouts) == 3 and max(timeouts[1:]) < timeouts[0]
+        assert await numbers.keys() == ["2"]
 
 
 @pytest.mark.parametrize("traced", [False, True])

@@ -14,9 +14,9 @@ from unittest import mock
 import pytest
 
 from coterie import Cluster, Indeterminate
-from coterie.actors.delivery.sessions import STATE_ROWS
 from coterie.actors.replication.forwarding import Reception
 from coterie.actors.replication.publish_queue import ForwardedChunk
+from coterie.actors.replication.sessions import STATE_ROWS
 from coterie.actors.state.commands import Put
 from coterie.actors.state.messages import request
 from coterie.testing import FREE_PORT, LocalCluster, LocalNode

@@ -439,9 +439,9 @@ def test_a_view_without_a_quorum_answers_and_says_how_old_it_is() -> None:
     with LocalCluster() as cluster:
         node = cluster["n1"]
         numbers = node.map("numbers", int)
+        before = time.monotonic()
         numbers.put("a", 1)
         assert numbers.view["a"] == 1
-        before = time.monotonic()
         eventually(lambda: numbers.view.age == 0.0)
         cluster.kill("n2")
         cluster.kill("n3")

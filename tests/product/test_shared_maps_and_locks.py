@@ -25,10 +25,9 @@ from coterie.actors.process.launch import connect
 from coterie.actors.process.messages import Hello, Restart
 from coterie.actors.process.server import ServiceServer
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.client import LAST_PAUSE, ask_node
+from coterie.actors.service.client import ask_node
 from coterie.actors.service.reference import SharedRef
 from coterie.actors.state.commands import Acquire
-from coterie.actors.state.handler import RECONNECT_PATIENCE
 from coterie.actors.state.messages import ProcessStarted, StateRead, request
 from coterie.locks import Lock, Locks
 from coterie.maps import Map, Maps
@@ -272,9 +271,8 @@ def test_a_lock_passes_on_when_its_process_dies_but_not_when_the_node_does(direc
 
 
 @pytest.fixture
-def impatient(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ClusterRef]:
-    """A shared node in this process, which at once releases what unknown processes own."""
-    monkeypatch.setattr("coterie.actors.state.handler.RECONNECT_PATIENCE", 0.0)
+def served(directory: Path) -> Iterator[ClusterRef]:
+    """A shared node in this process."""
     free = dict.fromkeys(("raft_addr", "mem_bind", "mgmt_addr"), "127.0.0.1:0")
     config = Config(node_id="n1", bootstrap=True, data_dir=str(directory), **free)
     node = supervisor.Supervisor.start(config)
@@ -284,7 +282,7 @@ def impatient(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Clus
     node.stop()
 
 
-def test_a_node_knows_a_process_before_it_accepts_it(directory: Path, impatient: ClusterRef, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_node_knows_a_process_before_it_accepts_it(directory: Path, served: ClusterRef, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise, it would take the first lock away, as from a process that has ended."""
     inform = supervisor._REQUESTS[ProcessStarted]
     busy: Any = lambda *arguments: threading.Timer(0.5, inform, arguments).start()  # noqa: E731
@@ -293,12 +291,12 @@ def test_a_node_knows_a_process_before_it_accepts_it(directory: Path, impatient:
     locks = Locks(lambda: process, "n1")
     with Lock(locks, "l", 20, 60) as held:
         assert not held.lost.wait(1.0)
-        assert msgpack.unpackb(impatient.ask(StateRead("locks", msgpack.packb(()))))["l"]
+        assert msgpack.unpackb(served.ask(StateRead("locks", msgpack.packb(()))))["l"]
     locks.close()
     process.stop()
 
 
-def test_a_process_keeps_its_locks_if_its_old_connection_ends_after_it_has_connected_again(directory: Path, impatient: ClusterRef) -> None:
+def test_a_process_keeps_its_locks_if_its_old_connection_ends_after_it_has_connected_again(directory: Path, served: ClusterRef) -> None:
     def greet() -> Connection:
         sock, welcome = connect(directory), LightFuture()
         assert sock is not None
@@ -309,8 +307,8 @@ def test_a_process_keeps_its_locks_if_its_old_connection_ends_after_it_has_conne
         return connection
 
     old, new = greet(), greet()
-    impatient.ask(request(Acquire("l", "n1", "p", 1, 60.0)))
-    locks = Locks(lambda: impatient, "n1")
+    served.ask(request(Acquire("l", "n1", "p", 1, 60.0)))
+    locks = Locks(lambda: served, "n1")
     for connection, wait, free in ((old, 1.0, False), (new, 20.0, True)):
         connection.close()
         with contextlib.suppress(LockTimeout), Lock(locks, "l", wait, 60):
@@ -346,10 +344,6 @@ def test_a_process_that_outlives_a_restore_learns_what_it_has_lost(directory: Pa
             assert held.lost.wait(20)
             assert other.token > held.token
             eventually(lambda: flags.view["a"] == 0)
-
-
-def test_processes_connect_again_before_a_new_node_takes_their_locks() -> None:
-    assert 2 * LAST_PAUSE <= RECONNECT_PATIENCE
 
 
 @pytest.mark.long

@@ -12,7 +12,17 @@ from coterie.actors.delivery.settings import DeliverySettings
 from coterie.actors.errors import NotLeader
 from coterie.actors.handler import HandlerActor
 from coterie.actors.node.replication import PeerLinks, Replication, ReplicationSettings
-from coterie.actors.raft.messages import Appended, Committed, EntriesApplied, ProposalsFailed, Propose, TakeOver
+from coterie.actors.raft.messages import (
+    Appended,
+    Committed,
+    EntriesApplied,
+    Leadership,
+    ProposalsFailed,
+    Propose,
+    ReadIndex,
+    ReadPoint,
+    TakeOver,
+)
 from coterie.actors.replication.messages import AcksArrived, ForwardedBatch, GetDeliveryView, GetReplicationView, SessionClosed, Topology
 from coterie.actors.replication.publish_queue import Limits
 from coterie.actors.runtime import LATER, Actor, LightFuture
@@ -52,6 +62,8 @@ class FakeRaft(Actor):
             return LATER
         elif isinstance(message, EntriesApplied):
             self.applied.append(message.index)
+        elif isinstance(message, ReadIndex):
+            return ReadPoint(len(self.log) - len(self.held), False, Leadership(1))
         elif isinstance(message, TakeOver):
             self.take_overs.append(message.leader_id)
         return None

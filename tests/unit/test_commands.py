@@ -7,10 +7,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.actors.delivery import sessions as bounds
-from coterie.actors.delivery.sessions import CommandLog, Sessions
+from coterie.actors.delivery.command_log import CommandLog
 from coterie.actors.errors import AlreadyApplied, HandlerFailed, SessionExpired
 from coterie.actors.messages import Applied
+from coterie.actors.replication import sessions as bounds
+from coterie.actors.replication.sessions import Sessions
 from coterie.proto.command import Command, UnknownCommand, decode_command, encode_command
 from coterie.proto.errors import WireError
 

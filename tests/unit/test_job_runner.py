@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import threading
 import time
 import types
@@ -15,9 +14,8 @@ import msgpack
 import pytest
 
 from coterie.actors.errors import Indeterminate, NoQuorum
-from coterie.actors.handler import ApplyCommands, HandleReads, RestoreCommands
-from coterie.actors.messages import Applied
-from coterie.actors.runtime import LightFuture, run_in_thread
+from coterie.actors.replication.sessions import StateSessions
+from coterie.actors.runtime import LightFuture, clock, run_in_thread
 from coterie.actors.service import job_runner as jobs
 from coterie.actors.service.functions import EventLoop
 from coterie.actors.service.job_runner import JobRunner
@@ -32,10 +30,10 @@ from coterie.actors.state.commands import (
     decode,
     encode,
 )
-from coterie.actors.state.handler import StateHandler
 from coterie.actors.state.messages import ProcessStarted, StateCommand, StateRead
 from coterie.actors.state.state import SharedState
 from coterie.jobs import Job, Run
+from tests.unit.replicas import Driven
 from tests.waiting import eventually
 
 
@@ -51,43 +49,46 @@ class Node:
         self.has_quorum, self.refused, self.applied = True, list[Command](), list[Command]()
         self.error: type[Exception] = NoQuorum  # of the commands in `refused`
         self.slow, self.late = set[str](), defaultdict[str, list[tuple[LightFuture, Any]]](list)
-        self._indexes = itertools.count(100)
-        self._state = StateHandler.start("n1", lambda command: LightFuture(), LightFuture, lambda leader, timeout: LightFuture())
-        self._state.ask(ProcessStarted(self.process))
+        self.requests = list[str]()
+        self._driven = Driven(clock=clock.now)
+        self._driven.ask(ProcessStarted(self.process))
+        self._over = threading.Event()
+        self._timers = run_in_thread("timers", self._run_timers)
+
+    def _run_timers(self) -> None:
+        while not self._over.wait(0.01):
+            self._driven.settle()
 
     def ask(self, message: Any, block: bool = False) -> LightFuture:
-        answer = LightFuture()
         if not isinstance(message, (StateCommand, StateRead)):
-            self._state.ask(message, block=False).pass_to(answer)
-            return answer
-        if isinstance(message, StateRead):
-            result = self._state.ask(HandleReads([(message.op, message.data, None)], "n1"))[0]
-        elif self.has_quorum:
-            result = self.apply(decode(message.op, message.data))
-        else:
+            return self._driven.ask(message)
+        self.requests.append(message.op)
+        answer = LightFuture()
+        if isinstance(message, StateCommand) and not self.has_quorum:
             self.refused.append(decode(message.op, message.data))
             answer.fail(self.error("no leader"))
             return answer
+        result = self._driven.ask(message).get(timeout=0)
+        if message.__class__ is StateCommand:
+            self.applied.append(decode(message.op, message.data))
         if message.op in self.slow:
             self.late[message.op].append((answer, result))
         else:
             answer.set(result)
         return answer
 
-    def apply(self, command: Command) -> Applied:
-        index = next(self._indexes)
-        ((_, result),) = self._state.ask(ApplyCommands("n1", [(index, *encode(command))]))
-        self.applied.append(command)
-        return Applied(index, result)
+    def apply(self, command: Command) -> None:
+        self._driven.apply(command)
 
     def restore(self, backup: SharedState) -> None:
         """Replace the state, as `clusterctl restore` does."""
-        self._state.ask(RestoreCommands("n1", backup.index, backup.snapshot()))
-        self._indexes = itertools.count(backup.index + 1)
-        self.apply(SkipRevisions())
+        with self._driven._lock:
+            self._driven.replica.restore(backup.index, backup, StateSessions())
+            self.apply(SkipRevisions())
 
     def stop(self) -> None:
-        self._state.stop()
+        self._over.set()
+        self._timers.get(timeout=10)
 
 
 @pytest.fixture
@@ -129,13 +130,13 @@ def test_after_a_time_without_a_quorum_only_the_latest_missed_run_is_made_up(
     node: Node, start: Callable[..., None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(jobs, "RETRY", 0.05)
-    clock, runs = Clock(monkeypatch), list[Run]()
-    clock.set(3, 30)
+    wall, runs = Clock(monkeypatch), list[Run]()
+    wall.set(3, 30)
     start(runs.append, "1h")
     eventually(lambda: node.applied)
     node.has_quorum = False
     for hour in (4, 6):
-        clock.set(hour)
+        wall.set(hour)
         eventually(lambda hour=hour: [each for each in node.refused if isinstance(each, Claim) and each.due / 3_600_000 % 24 == hour])  # type: ignore[misc]
     node.has_quorum = True
     assert eventually(lambda: runs)[0].due.hour == 6
@@ -146,19 +147,19 @@ def test_a_claim_without_an_answer_does_not_cost_the_latest_missed_run(
 ) -> None:
     """The process must retry that claim, because the cluster may have granted it."""
     monkeypatch.setattr(jobs, "RETRY", 0.05)
-    clock, runs = Clock(monkeypatch), list[Run]()
+    wall, runs = Clock(monkeypatch), list[Run]()
 
     def work(run: Run) -> None:
         runs.append(run)
         time.sleep(0.3)  # long enough to overlap with a claim of the next run
 
-    clock.set(3, 30)
+    wall.set(3, 30)
     start(work, "1h")
     eventually(lambda: node.applied)
     node.has_quorum, node.error = False, Indeterminate
-    clock.set(4)
+    wall.set(4)
     eventually(lambda: node.refused)
-    clock.set(6, 30)
+    wall.set(6, 30)
     refused = len(node.refused)
     eventually(lambda: len(node.refused) > refused)
     node.has_quorum = True
@@ -190,12 +191,12 @@ def test_a_run_that_is_lost_before_it_can_begin_never_begins(
 ) -> None:
     """The answer to its claim comes so late that the process must first ask its node for the lease."""
     began, ttl = threading.Event(), 0.1
-    node.slow = {"claim", "lease"}
+    node.slow = {"claim", "held"}
     start(began.set, "1s", ttl)
     ((claimed, granted),) = eventually(lambda: node.late["claim"])
     time.sleep(ttl)
     claimed.set(granted)
-    ((lease, _),) = eventually(lambda: node.late["lease"])
+    ((lease, _),) = eventually(lambda: node.late["held"])
     node.apply(EndProcess("n1", node.process))
     eventually(lambda: "is lost" in caplog.text)
     lease.set(msgpack.packb(60.0))
@@ -210,14 +211,14 @@ def test_the_runner_is_idle_while_a_stopping_process_waits_for_a_run(node: Node)
         may_end.wait()
 
     runner = JobRunner.start("n1", node, EventLoop(), [Job.of(work, "1s", None, "UTC", "job", True, 30.0, 60.0)])
-    clock = time.pthread_getcpuclockid(runner.actor._thread.ident)
+    used = time.pthread_getcpuclockid(runner.actor._thread.ident)
     assert began.wait(10)
     leaving = run_in_thread("leave", lambda: jobs.leave(runner))
     try:
         eventually(lambda: any(isinstance(command, UnregisterJob) for command in node.applied))
-        before = time.clock_gettime(clock)
+        before = time.clock_gettime(used)
         time.sleep(0.5)  # the time in which we measure
-        assert time.clock_gettime(clock) - before < 0.05
+        assert time.clock_gettime(used) - before < 0.05
     finally:
         may_end.set()
         leaving.get(timeout=10)
@@ -258,26 +259,34 @@ def test_a_run_is_lost_although_its_node_never_answers(node: Node, start: Callab
         runs.append(run)
         run.stopping.wait()
 
-    node.slow = {"lease"}
+    node.slow = {"held"}
     start(work, "1s", 2.0)
     assert eventually(lambda: runs)[0].lost.wait(10)
 
 
-def test_a_run_that_notices_its_loss_first_is_repeated(start: Callable[..., None], monkeypatch: pytest.MonkeyPatch) -> None:
-    """`run.check()` raises before the timer of the runner fires."""
-    runs, paused = list[Run](), threading.local()
-    clock = types.SimpleNamespace(time=time.time, monotonic=lambda: time.monotonic() + getattr(paused, "seconds", 0))
-    monkeypatch.setattr(jobs, "time", clock)
+def test_a_run_that_notices_its_loss_first_is_repeated(node: Node, start: Callable[..., None], monkeypatch: pytest.MonkeyPatch) -> None:
+    """The machine was suspended, so `run.check()` raises before the timer of the runner fires."""
+    runs, suspended, now = list[Run](), [0.0], clock.now
+    monkeypatch.setattr(clock, "now", lambda: now() + suspended[0])
 
     def work(run: Run) -> None:
         runs.append(run)
         if len(runs) == 1:
-            paused.seconds = 60
+            node.slow, suspended[0] = {"held"}, 60
             run.check()
 
     start(work, "1s", 60.0)
+    ((question, _),) = eventually(lambda: node.late["held"])
+    question.set(msgpack.packb(None))
     eventually(lambda: len(runs) > 1)
     assert (runs[1].id, runs[1].attempt, runs[0].lost.is_set()) == (runs[0].id, 2, True)
+
+
+def test_a_run_takes_two_requests(node: Node, start: Callable[..., None]) -> None:
+    start(lambda: None, "1s")
+    eventually(lambda: node.requests.count("finish") >= 2)
+    first = node.requests.index("claim")
+    assert node.requests[first : first + 4] == ["claim", "finish"] * 2
 
 
 def test_a_run_without_repeat_begins_if_it_is_granted_while_its_process_stops(node: Node) -> None:

@@ -20,22 +20,20 @@ __all__ = ["node"]
 
 
 class Clock:
-    """A monotonic clock that the test can set. It counts how often it is read."""
-
-    time = staticmethod(time.time)
+    """The clock of leases, which the test can set. It counts how often it is read."""
 
     def __init__(self) -> None:
         self.ahead, self.reads = 0.0, 0
 
-    def monotonic(self) -> float:
+    def now(self) -> float:
         self.reads += 1
-        return time.monotonic() + self.ahead
+        return time.clock_gettime(time.CLOCK_BOOTTIME) + self.ahead
 
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
-    monkeypatch.setattr("coterie.actors.service.keeper.time", clock)
+    monkeypatch.setattr("coterie.actors.runtime.clock.now", clock.now)
     return clock
 
 
@@ -46,14 +44,14 @@ def locks(node: Node) -> Iterator[Locks]:
 
 
 def test_an_answer_from_before_a_pause_does_not_extend_the_lease(node: Node, locks: Locks, clock: Clock) -> None:
-    node.slow = {"lease"}
+    node.slow = {"held"}
     held = Lock(locks, "l", None, 600).__enter__()
     clock.ahead = 400
     with Lock(locks, "wakes the keeper", None, 600):
-        ((before_pause, _),) = eventually(lambda: node.late["lease"])
+        ((before_pause, _),) = eventually(lambda: node.late["held"])
     clock.ahead = 1000
     checked = run_in_thread("check", held.check)
-    after_pause, _ = eventually(lambda: node.late["lease"][1])
+    after_pause, _ = eventually(lambda: node.late["held"][1])
     before_pause.set(msgpack.packb(500.0))  # both answers say that the lease ends at 900
     after_pause.set(msgpack.packb(-100.0))
     with pytest.raises(LockLost):
@@ -62,12 +60,12 @@ def test_an_answer_from_before_a_pause_does_not_extend_the_lease(node: Node, loc
 
 def test_a_waiter_is_idle_while_its_node_does_not_confirm_the_lease(node: Node, locks: Locks, clock: Clock) -> None:
     """It has waited for longer than `ttl`, and the node freezes just after the grant."""
-    node.slow, clock.ahead = {"lease"}, -100
+    node.slow, clock.ahead = {"held"}, -100
     with Lock(locks, "l", None, 600):
         entered = run_in_thread("waiter", Lock(locks, "l", None, 1).__enter__)
         eventually(lambda: sum(isinstance(command, Acquire) for command in node.applied) == 2)
         clock.ahead = 0
-    ((lease, _),) = eventually(lambda: node.late["lease"])
+    ((lease, _),) = eventually(lambda: node.late["held"])
     before = clock.reads
     time.sleep(0.5)  # the time in which we measure
     assert clock.reads - before < 20 and not entered.done

@@ -11,21 +11,27 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coterie.actors.state.commands import Acquire, BeginTerm, Command, Delete, EndProcess, Expire, ExpireLeases, Owner, Put, Release, encode
-from coterie.actors.state.leases import (
-    ASK,
-    LOST,
-    MARGIN,
-    MAX_EXPIRIES,
-    RENEWALS,
+from coterie.actors.service.holder import ASK, LOST, HolderLease
+from coterie.actors.state.commands import (
     RETRY,
-    HolderLease,
-    KeyTimers,
-    LeaderLeases,
-    NodeLease,
-    Owned,
+    Acquire,
+    BeginTerm,
+    Command,
+    Delete,
+    EndProcess,
+    Expire,
+    ExpireLeases,
+    Owner,
+    Put,
+    Release,
+    encode,
 )
-from coterie.actors.state.state import KeyChanged, LockGranted, Lost, SharedState
+from coterie.actors.state.expiry import EXPIRY_PAUSE, MAX_EXPIRIES, MAX_MARKS, SLICE, Elapsed, KeyTimers
+from coterie.actors.state.leases import LeaderLeases, NodeLease
+from coterie.actors.state.locks import LockGranted
+from coterie.actors.state.maps import KeyChanged
+from coterie.actors.state.ownership import MARGIN, RENEWALS, Lost, Owned
+from coterie.actors.state.state import SharedState
 from tests.campaigns import share
 
 
@@ -107,25 +113,45 @@ def test_a_leader_that_was_paused_waits_for_renewals(state: SharedState) -> None
     assert leases.check(61.1) is not None
 
 
-def test_what_a_node_acquires_renews_its_lease_at_the_leader(state: SharedState) -> None:
+def test_acquiring_an_item_renews_no_other(state: SharedState) -> None:
     leases = LeaderLeases(state, 1)
     leases.check(0)
     do(state, Acquire("other", "n1", "p", 2, ttl=10))
     leases.check(8)
-    assert next(checks(leases, 8, 100))[0] == 18
+    when, command = next(checks(leases, 8, 100))
+    do(state, command)
+    assert (when, list(state.locks)) == (10, ["other"])
+    assert next(checks(leases, when, 100))[0] == 18
+
+
+def test_a_renewal_covers_only_the_processes_that_it_names(state: SharedState) -> None:
+    leases = LeaderLeases(state, 1)
+    leases.check(0)
+    do(state, Acquire("other", "n1", "next", 1, ttl=10))
+    leases.renew("n1", 8, ["next"])
+    when, command = next(checks(leases, 8, 100))
+    do(state, command)
+    assert (when, list(state.locks)) == (10, ["other"])
+
+
+def test_the_end_of_one_lease_never_releases_an_older_item_of_another_process(state: SharedState) -> None:
+    do(state, Acquire("other", "n1", "absent", 1, ttl=10))
+    leases = LeaderLeases(state, 1)
+    for now in range(0, 60, 3):
+        assert leases.renew("n1", now, ["p"]) == state.revision
+        assert list(checks(leases, now, now + 3)) == []
 
 
 def test_a_node_counts_from_before_it_asked() -> None:
     lease = NodeLease()
-    assert lease.end(10) == -math.inf
-    assert lease.end(10, asked=100) == pytest.approx(109)
-    lease.applied(5)
-    lease.answered(103, 7)
-    assert lease.end(10, asked=100) == pytest.approx(109)  # the state here may be older than the leader's answer
+    lease.answered(103, 7, ["p"])
+    assert not lease.applied(5) and lease.waits
+    assert lease.end("p", 10) == -math.inf  # the state here may be older than the leader's answer
+    assert lease.applied(7) and not lease.waits
+    assert (lease.end("p", 10), lease.end("absent", 10)) == (pytest.approx(112), -math.inf)
+    lease.answered(102, 7, ["p"])  # late
     lease.applied(7)
-    assert lease.end(10, asked=100) == pytest.approx(112)
-    lease.answered(102, 7)  # late
-    assert lease.end(10) == pytest.approx(112)
+    assert lease.end("p", 10) == pytest.approx(112)
 
 
 # -- a simulated cluster ------------------------------------------------------------------------------------------------------------
@@ -153,7 +179,7 @@ class Machine:
         return self.offset + self.rate * now
 
     def relies_on_lock(self, now: float) -> bool:
-        return self.token > 0 and self.clock(now) < self.lease.end(TTL, self.asked)
+        return self.token > 0 and self.clock(now) < max(self.lease.end("p", TTL), self.asked + TTL * (1 - MARGIN))
 
 
 class Simulation:
@@ -205,7 +231,7 @@ class Simulation:
             self.check()
 
     def check(self) -> None:
-        holder = self.truth.holder("billing")
+        holder = self.truth.locks.holder("billing")
         for machine in self.machines:
             if machine.relies_on_lock(self.now):
                 assert holder is not None
@@ -254,7 +280,7 @@ class Simulation:
 
             def confirm() -> None:
                 if term == self.term and index is not None:
-                    self.later(machine, lambda: machine.lease.answered(sent, index))
+                    self.later(machine, lambda: machine.lease.answered(sent, index, ["p"]))
 
             self.later(to, confirm)
 
@@ -280,7 +306,7 @@ def test_the_simulation_ends_leases_and_grants_the_lock_again() -> None:
 def test_keys_expire_after_their_last_put() -> None:
     state = SharedState()
     do(state, Put("cache", "a", b"", ttl=5))
-    timers = KeyTimers(state, 100)
+    timers = KeyTimers(state.maps, state.elapsed, 100, 100)
     for now, command in ((101, Put("cache", "b", b"", ttl=1)), (102, Put("cache", "a", b"", ttl=5)), (103, Put("cache", "c", b"", ttl=60))):
         state.changes.clear()
         do(state, command)
@@ -289,6 +315,7 @@ def test_keys_expire_after_their_last_put() -> None:
             timers.changed(change, now)
     assert timers.wake_at == 102
     assert timers.check(102) == [Expire("cache", "b", 2)]
+    assert timers.check(102 + RETRY / 2) == []
     assert timers.check(102 + RETRY) == [Expire("cache", "b", 2)]  # the first one was lost
     do(state, Expire("cache", "b", 2))
     assert timers.check(106) == []
@@ -301,7 +328,7 @@ def test_keys_expire_after_their_last_put() -> None:
 
 def test_a_key_that_is_written_often_needs_one_timer() -> None:
     state = SharedState()
-    timers = KeyTimers(state, 0)
+    timers = KeyTimers(state.maps, state.elapsed, 0, 0)
     for number in range(1000):
         do(state, Put("cache", "a", b"", ttl=(5, 50)[number % 2]))
         change = state.changes.pop()
@@ -318,7 +345,7 @@ def test_a_key_that_is_written_often_needs_one_timer() -> None:
 
 def test_keys_that_are_deleted_long_before_they_expire_need_no_timers() -> None:
     state = SharedState()
-    timers = KeyTimers(state, 0)
+    timers = KeyTimers(state.maps, state.elapsed, 0, 0)
     for number in range(10_000):
         for command in (Put("sessions", f"{number}", b"", ttl=86_400), Delete("sessions", f"{number}")):
             if number % 100 or isinstance(command, Put):
@@ -335,10 +362,48 @@ def test_many_keys_that_expire_together_leave_room_for_other_commands() -> None:
     state = SharedState()
     for number in range(2 * MAX_EXPIRIES):
         do(state, Put("cache", str(number), b"", ttl=5))
-    timers = KeyTimers(state, 0)
+    timers = KeyTimers(state.maps, state.elapsed, 0, 0)
     assert len(timers.check(5)) == MAX_EXPIRIES
-    assert timers.check(5) == []
+    assert timers.check(5) == timers.check(5 + RETRY / 2) == [], "the next ones wait until these are applied"
+    for number in sorted(range(2 * MAX_EXPIRIES), key=str)[:MAX_EXPIRIES]:
+        do(state, Expire("cache", str(number), number + 1))
     assert len(timers.check(timers.wake_at)) == MAX_EXPIRIES
+
+
+def test_a_new_leader_continues_the_recorded_time() -> None:
+    state = SharedState()
+    do(state, Put("cache", "old", b"", ttl=100))
+    do(state, BeginTerm(1, since=0, elapsed=5000))  # the key may be younger than these 5 s
+    do(state, BeginTerm(1, since=2, elapsed=60_000))
+    do(state, BeginTerm(1, since=2, elapsed=61_000))  # sent before the previous one was applied, so it covers the same time
+    do(state, Put("cache", "new", b"", ttl=100))
+    state = SharedState.restored(state.snapshot())
+    timers = KeyTimers(state.maps, state.elapsed, marked_at=990, now=1000)
+    assert timers.wake_at == 1030
+    assert timers.check(1030) == [Expire("cache", "old", 1)]
+    do(state, Expire("cache", "old", 1))
+    assert (timers.check(1031), timers.wake_at) == ([], 1100)
+
+
+def test_the_recorded_time_stays_small_and_never_overstates_an_age() -> None:
+    elapsed, count = Elapsed(), 3 * MAX_MARKS
+    for revision in range(1, count + 1):
+        elapsed.add(2 * revision, elapsed.revision, 60_000)
+    assert len(elapsed.marks) == MAX_MARKS
+    for revision in range(1, count):
+        assert 0.95 * 60 * (count - revision) <= elapsed.age(2 * revision - 1) <= 60 * (count - revision)
+
+
+def test_a_new_leader_examines_many_keys_in_slices() -> None:
+    state = SharedState()
+    for number in range(2 * SLICE + 1):
+        do(state, Put("cache", str(number), b"", ttl=5))
+    timers = KeyTimers(state.maps, state.elapsed, 0, 0)
+    sizes = [len(timers)]
+    while timers.wake_at < 5:
+        timers.check(len(sizes) * 2 * EXPIRY_PAUSE)
+        sizes.append(len(timers))
+    assert sizes == [SLICE, 2 * SLICE, 2 * SLICE + 1]
 
 
 def test_the_margin_covers_clocks_of_different_speed() -> None:

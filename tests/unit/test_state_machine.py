@@ -44,22 +44,12 @@ from coterie.actors.state.commands import (
     decode_result,
     encode,
 )
-from coterie.actors.state.leases import Owned
+from coterie.actors.state.jobs import ABANDONED, INTERRUPTED, MAX_RANGES, RECENT_RUNS, SKIPPED, DueTimes, JobChanged, JobRecord
+from coterie.actors.state.locks import LockGranted
+from coterie.actors.state.maps import KeyChanged, sorted_keys
+from coterie.actors.state.ownership import Lost, Owned
 from coterie.actors.state.queries import jobs_status
-from coterie.actors.state.state import (
-    ABANDONED,
-    INTERRUPTED,
-    MAX_RANGES,
-    RECENT_RUNS,
-    SKIPPED,
-    DueTimes,
-    Job,
-    JobChanged,
-    KeyChanged,
-    LockGranted,
-    Lost,
-    SharedState,
-)
+from coterie.actors.state.state import SharedState
 from coterie.proto.command import UnknownCommand
 from coterie.proto.packing import pack
 
@@ -68,7 +58,7 @@ MINUTE, HOUR, DAY = 60_000, 3_600_000, 86_400_000
 N1, N2, N3 = Owner("n1", "p", 1), Owner("n2", "p", 1), Owner("n3", "p", 1)
 
 
-class Replica(SharedState):
+class Numbered(SharedState):
     """A shared state that numbers its commands."""
 
     def do(self, command: commands.Command) -> Any:
@@ -95,21 +85,19 @@ class Replica(SharedState):
         self.changes.clear()
         return changes
 
-    def restored(self) -> Replica:
-        other = Replica()
-        other.restore(self.snapshot())
-        return other
+    def copy(self) -> Numbered:
+        return self.restored(self.snapshot())
 
 
 @pytest.fixture
-def state() -> Replica:
-    return Replica()
+def state() -> Numbered:
+    return Numbered()
 
 
 # -- maps -------------------------------------------------------------------------------------------------------------------------
 
 
-def test_put_returns_a_revision_and_compares_it(state: Replica) -> None:
+def test_put_returns_a_revision_and_compares_it(state: Numbered) -> None:
     assert state.do(Put("flags", "a", b"1", if_revision=0)) == Done(1)
     assert state.do(Put("flags", "a", b"2", if_revision=0)) == Conflict(1)
     assert state.do(Put("flags", "a", b"2", if_revision=1)) == Done(3)
@@ -118,7 +106,7 @@ def test_put_returns_a_revision_and_compares_it(state: Replica) -> None:
     assert [(key, entry.value, entry.revision) for key, entry in state.items("flags")] == [("a", b"2", 3)]
 
 
-def test_delete_says_whether_the_key_existed(state: Replica) -> None:
+def test_delete_says_whether_the_key_existed(state: Numbered) -> None:
     state.do(Put("flags", "a", b"1"))
     assert state.do(Delete("flags", "a", if_revision=7)) == Conflict(1)
     assert state.do(Delete("flags", "a", if_revision=1)) == Done(3)
@@ -127,7 +115,7 @@ def test_delete_says_whether_the_key_existed(state: Replica) -> None:
     assert state.do(Put("flags", "a", b"1", if_revision=0)) == Done(6)
 
 
-def test_a_map_lists_its_keys_with_a_prefix(state: Replica) -> None:
+def test_a_map_lists_its_keys_with_a_prefix(state: Numbered) -> None:
     for key in ("b/2", "a/1", "b/1"):
         state.do(Put("flags", key, b""))
     state.do(Put("other", "b/3", b""))
@@ -136,7 +124,7 @@ def test_a_map_lists_its_keys_with_a_prefix(state: Replica) -> None:
     assert state.items("absent") == []
 
 
-def test_an_expiry_deletes_only_the_revision_that_has_expired(state: Replica) -> None:
+def test_an_expiry_deletes_only_the_revision_that_has_expired(state: Numbered) -> None:
     state.do(Put("cache", "a", b"1", ttl=5))
     state.do(Put("cache", "a", b"2", ttl=5))
     assert state.do(Expire("cache", "a", 1)) == Done(0)
@@ -149,7 +137,7 @@ def test_an_expiry_deletes_only_the_revision_that_has_expired(state: Replica) ->
     ]
 
 
-def test_commands_without_effect_cause_no_changes(state: Replica) -> None:
+def test_commands_without_effect_cause_no_changes(state: Numbered) -> None:
     state.do(Put("flags", "a", b"1"))
     state.taken()
     state.do(Put("flags", "a", b"2", if_revision=0))
@@ -158,7 +146,7 @@ def test_commands_without_effect_cause_no_changes(state: Replica) -> None:
     assert state.taken() == []
 
 
-def test_a_full_map_refuses_to_grow_but_can_be_emptied(state: Replica) -> None:
+def test_a_full_map_refuses_to_grow_but_can_be_emptied(state: Numbered) -> None:
     keys = [f"key {number}" for number in range(MAX_TOTAL // MAX_VALUE)]
     results = [state.do(Put("files", key, bytes(MAX_VALUE))) for key in keys]
     assert isinstance(results.pop(), Refused)
@@ -172,17 +160,17 @@ def test_a_full_map_refuses_to_grow_but_can_be_emptied(state: Replica) -> None:
     assert isinstance(state.do(Put("files", keys[0], b"")), Done)
     for key, _ in state.items("files"):
         assert isinstance(state.do(Delete("files", key)), Done)
-    assert (state.size, state.maps) == (0, {})
+    assert (state.maps.size, state.maps) == (0, {})
 
 
-def test_one_key_written_often_keeps_the_size(state: Replica) -> None:
+def test_one_key_written_often_keeps_the_size(state: Numbered) -> None:
     state.do(Put("flags", "a", b"old"))
-    size, snapshot = state.size, len(b"".join(state.snapshot()))
+    size, snapshot = state.maps.size, len(b"".join(state.snapshot()))
     op, data = encode(Put("flags", "a", b"new"))
     for index in range(100_000, 150_000):
         state.apply(index, op, data)
         state.changes.clear()
-    assert state.size == size
+    assert state.maps.size == size
     assert len(b"".join(state.snapshot())) <= snapshot + 8  # the revisions have more digits
 
 
@@ -200,7 +188,7 @@ def test_one_key_written_often_keeps_the_size(state: Replica) -> None:
         (Finish("report", 0, 1, "fine"), "outcome must be one of succeeded, failed, stopped"),
     ],
 )
-def test_a_command_beyond_a_limit_is_refused_before_and_in_the_log(state: Replica, command: commands.Command, text: str) -> None:
+def test_a_command_beyond_a_limit_is_refused_before_and_in_the_log(state: Numbered, command: commands.Command, text: str) -> None:
     with pytest.raises(InvalidRequest, match=text):
         encode(command)
     if "surrogates" in text:
@@ -213,7 +201,7 @@ def test_a_command_beyond_a_limit_is_refused_before_and_in_the_log(state: Replic
 
 
 @pytest.mark.parametrize("data", [b"", b"\xc1", pack(7), pack([]), pack([1]), pack([1, "flags", 2, b""]), pack(["1", "flags", "a", b""])])
-def test_invalid_data_is_refused(state: Replica, data: bytes) -> None:
+def test_invalid_data_is_refused(state: Numbered, data: bytes) -> None:
     assert isinstance(decode_result(state.apply(1, "put", data)), Refused)
 
 
@@ -231,10 +219,10 @@ def test_invalid_data_is_refused(state: Replica, data: bytes) -> None:
     )
 )
 def test_no_data_stops_a_node(log: list[tuple[str, list[Any]]]) -> None:
-    state = Replica()
+    state = Numbered()
     for index, (op, values) in enumerate(log, 1):
         decode_result(state.apply(index, op, pack([commands.FORMAT, *values])))
-    assert list(state.restored().snapshot()) == list(state.snapshot())
+    assert list(state.copy().snapshot()) == list(state.snapshot())
 
 
 @given(
@@ -249,7 +237,7 @@ def test_a_put_is_valid_whether_or_not_it_is_decoded_the_fast_way(
     version: Any, name: Any, key: Any, value: Any, revision: Any, trailing: bytes
 ) -> None:
     """Only a put without further fields takes the fast way. Earlier versions have none."""
-    fast, slow = (Replica().apply(1, "put", pack([version, name, key, value, revision, None, *more]) + trailing) for more in ([], [0]))
+    fast, slow = (Numbered().apply(1, "put", pack([version, name, key, value, revision, None, *more]) + trailing) for more in ([], [0]))
     assert fast == slow
 
 
@@ -270,29 +258,29 @@ def test_results_keep_the_encoding_of_earlier_versions(result: commands.Result, 
     assert decode_result(pack(values)) == result
 
 
-def test_a_node_never_skips_a_command_of_a_later_version(state: Replica) -> None:
+def test_a_node_never_skips_a_command_of_a_later_version(state: Numbered) -> None:
     with pytest.raises(UnknownCommand, match="put_many"):
         state.apply(1, "put_many", pack([1]))
     with pytest.raises(UnknownCommand, match="format 2"):
         state.apply(1, "put", pack([2, "flags", "a", b""]))
     assert state.revision == 0
     with pytest.raises(UnknownCommand):
-        state.restore([pack(["state", 2, 0, 0])])
+        state.restored([pack(["state", 2, 0, 0])])
     with pytest.raises(UnknownCommand):
-        state.restore([pack(["queue", 1])])
+        state.restored([pack(["queue", 1])])
 
 
-def test_later_versions_can_append_fields(state: Replica) -> None:
+def test_later_versions_can_append_fields(state: Numbered) -> None:
     assert decode_result(state.apply(1, "put", pack([1, "flags", "a", b"1", None, None, "new"]))) == Done(1)
     assert decode_result(pack([0, 5, "new"])) == Done(5)
-    state.restore([pack(["state", 1, 5, 2, "new"]) + pack(["key", "flags", "a", b"1", 5, None, "new"])])
-    assert (state.revision, state.term, state.get("flags", "a")) == (5, 2, (b"1", 5, None))
+    state = state.restored([pack(["state", 1, 5, 2, 0, [], "new"]) + pack(["key", "flags", "a", b"1", 5, None, "new"])])
+    assert (state.revision, state.term, state.maps.entry("flags", "a")) == (5, 2, (b"1", 5, None))
 
 
 # -- locks ------------------------------------------------------------------------------------------------------------------------
 
 
-def test_first_come_first_served_with_rising_tokens(state: Replica) -> None:
+def test_first_come_first_served_with_rising_tokens(state: Numbered) -> None:
     assert state.acquire(N1) == Granted(1)
     assert state.acquire(N2) == Queued()
     assert state.acquire(N3) == Queued()
@@ -307,7 +295,7 @@ def test_first_come_first_served_with_rising_tokens(state: Replica) -> None:
     assert state.acquire(N1) == Granted(8)
 
 
-def test_a_repeated_request_keeps_the_lock_or_the_place(state: Replica) -> None:
+def test_a_repeated_request_keeps_the_lock_or_the_place(state: Numbered) -> None:
     assert (state.acquire(N1), state.acquire(N2), state.acquire(N3)) == (Granted(1), Queued(), Queued())
     assert (state.acquire(N1), state.acquire(N2)) == (Granted(1), Queued())
     state.do(Release("billing", *N1))
@@ -315,7 +303,7 @@ def test_a_repeated_request_keeps_the_lock_or_the_place(state: Replica) -> None:
     assert state.do(Release("billing", *N1)) == Done(0)
 
 
-def test_a_cancelled_request_leaves_the_queue(state: Replica) -> None:
+def test_a_cancelled_request_leaves_the_queue(state: Numbered) -> None:
     for owner in (N1, N2, N3):
         state.acquire(owner)
     state.do(Release("billing", *N2))
@@ -324,7 +312,7 @@ def test_a_cancelled_request_leaves_the_queue(state: Replica) -> None:
     assert state.taken() == [LockGranted("billing", N3, 5)]
 
 
-def test_the_end_of_a_process_releases_its_locks_at_once(state: Replica) -> None:
+def test_the_end_of_a_process_releases_its_locks_at_once(state: Numbered) -> None:
     state.acquire(N1)
     state.acquire(Owner("n1", "p", 2), "other")
     state.acquire(Owner("n1", "p", 3))  # the process also waits for its own lock
@@ -338,7 +326,7 @@ def test_the_end_of_a_process_releases_its_locks_at_once(state: Replica) -> None
     assert state.do(EndProcess("n1", "p")) == Done(0)
 
 
-def test_a_waiter_whose_lease_has_ended_is_never_granted_the_lock(state: Replica) -> None:
+def test_a_waiter_whose_lease_has_ended_is_never_granted_the_lock(state: Numbered) -> None:
     for owner in (N1, N2, N3):
         state.acquire(owner)
     state.taken()
@@ -350,7 +338,7 @@ def test_a_waiter_whose_lease_has_ended_is_never_granted_the_lock(state: Replica
     ]
 
 
-def test_leases_with_a_longer_time_to_live_continue(state: Replica) -> None:
+def test_leases_with_a_longer_time_to_live_continue(state: Numbered) -> None:
     state.acquire(N1, "short", ttl=10)
     state.acquire(N1, "long", ttl=60)
     state.expire("n1", ttl=10)
@@ -359,14 +347,14 @@ def test_leases_with_a_longer_time_to_live_continue(state: Replica) -> None:
     assert state.locks == {}
 
 
-def test_an_expiry_spares_what_was_acquired_after_the_decision(state: Replica) -> None:
+def test_an_expiry_spares_what_was_acquired_after_the_decision(state: Numbered) -> None:
     state.acquire(N1, "old")
     state.acquire(N1, "new")
     state.expire("n1", through=1)
     assert list(state.locks) == ["new"]
 
 
-def test_an_earlier_leader_cannot_end_leases(state: Replica) -> None:
+def test_an_earlier_leader_cannot_end_leases(state: Numbered) -> None:
     state.acquire(N1)
     assert state.do(BeginTerm(2)) == Done(2)
     assert state.do(BeginTerm(2)) == state.do(BeginTerm(1)) == Done(0)
@@ -374,7 +362,7 @@ def test_an_earlier_leader_cannot_end_leases(state: Replica) -> None:
     assert state.do(ExpireLeases(2, 1, {"n1": 10})) == Done(6)
 
 
-def test_an_operator_breaks_a_lock(state: Replica) -> None:
+def test_an_operator_breaks_a_lock(state: Numbered) -> None:
     state.acquire(N1)
     state.acquire(N2)
     state.taken()
@@ -386,21 +374,21 @@ def test_an_operator_breaks_a_lock(state: Replica) -> None:
     assert state.do(BreakLock("billing")) == Done(0)
 
 
-def test_locks_are_limited(state: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_locks_are_limited(state: Numbered, monkeypatch: pytest.MonkeyPatch) -> None:
     for number in range(MAX_LOCKS):
         state.acquire(N1, f"lock {number}")
     assert isinstance(state.acquire(N1, "one more"), Refused)
     assert state.acquire(N2, "lock 0") == Queued()
     state.do(Release("lock 1", *N1))
     assert isinstance(state.acquire(N1, "one more"), Granted)
-    monkeypatch.setattr("coterie.actors.state.state.MAX_PLACES", MAX_LOCKS + 1)
+    monkeypatch.setattr("coterie.actors.state.locks.MAX_PLACES", MAX_LOCKS + 1)
     assert isinstance(state.acquire(N3, "lock 0"), Refused)
 
 
 # -- jobs -------------------------------------------------------------------------------------------------------------------------
 
 
-def test_each_due_time_is_granted_once(state: Replica) -> None:
+def test_each_due_time_is_granted_once(state: Numbered) -> None:
     state.register(N1)
     state.register(N2)
     job = state.jobs["report"]
@@ -416,7 +404,7 @@ def test_each_due_time_is_granted_once(state: Replica) -> None:
     assert (job.success.due, job.success.node, job.success.ended) == (NOW + HOUR, "n1", NOW + HOUR + 1)
 
 
-def test_a_due_time_claimed_too_early_never_blocks_earlier_ones(state: Replica) -> None:
+def test_a_due_time_claimed_too_early_never_blocks_earlier_ones(state: Numbered) -> None:
     state.register(N1)
     state.register(N2)
     ahead = NOW + 70 * 365 * DAY  # the clock of n1 is wrong for a month
@@ -437,7 +425,7 @@ def test_a_due_time_claimed_too_early_never_blocks_earlier_ones(state: Replica) 
     assert job.next_due(ahead) == ahead + 31 * 24 * HOUR
 
 
-def test_the_latest_missed_run_is_made_up_once(state: Replica) -> None:
+def test_the_latest_missed_run_is_made_up_once(state: Numbered) -> None:
     state.register(N1)
     state.do(EndProcess("n1", "p"))
     job = state.jobs["report"]
@@ -449,7 +437,7 @@ def test_the_latest_missed_run_is_made_up_once(state: Replica) -> None:
     assert job.due(NOW + 5 * HOUR + 2 * MINUTE) is None
 
 
-def test_a_missed_run_is_made_up_after_the_repeat_of_an_earlier_one(state: Replica) -> None:
+def test_a_missed_run_is_made_up_after_the_repeat_of_an_earlier_one(state: Numbered) -> None:
     """A claim during the repeat would skip it."""
     state.register(N1)
     first = state.claim(N1, NOW + HOUR)
@@ -464,13 +452,13 @@ def test_a_missed_run_is_made_up_after_the_repeat_of_an_earlier_one(state: Repli
     assert job.due(back + 2 * MINUTE) == NOW + 5 * HOUR
 
 
-def test_a_new_schedule_has_missed_nothing(state: Replica) -> None:
+def test_a_new_schedule_has_missed_nothing(state: Numbered) -> None:
     state.register(N1, "cron 0 3 * * * UTC")
     state.register(N1, "cron 0 4 * * * UTC", time=NOW + 10 * DAY)
     assert state.jobs["report"].due(NOW + 10 * DAY + MINUTE) is None
 
 
-def test_a_wrong_clock_at_the_registration_does_not_stop_the_job(state: Replica) -> None:
+def test_a_wrong_clock_at_the_registration_does_not_stop_the_job(state: Numbered) -> None:
     state.register(N1, time=NOW + 365 * DAY)
     job = state.jobs["report"]
     assert job.due(NOW + HOUR) == NOW + HOUR
@@ -479,7 +467,7 @@ def test_a_wrong_clock_at_the_registration_does_not_stop_the_job(state: Replica)
     assert job.due(NOW + HOUR + 30_000) is None  # the clock of another node is a little behind
 
 
-def test_an_overlapping_run_is_skipped_and_recorded(state: Replica) -> None:
+def test_an_overlapping_run_is_skipped_and_recorded(state: Numbered) -> None:
     state.register(N1)
     state.register(N2)
     granted = state.claim(N1, NOW + HOUR)
@@ -493,7 +481,7 @@ def test_an_overlapping_run_is_skipped_and_recorded(state: Replica) -> None:
     assert isinstance(state.claim(N2, NOW + 3 * HOUR), Granted)
 
 
-def test_the_status_shows_where_a_run_hangs_that_many_others_have_waited_for(state: Replica) -> None:
+def test_the_status_shows_where_a_run_hangs_that_many_others_have_waited_for(state: Numbered) -> None:
     state.register(N1)
     for hour in range(1, 12):
         state.claim(N1, NOW + hour * HOUR)
@@ -502,7 +490,7 @@ def test_the_status_shows_where_a_run_hangs_that_many_others_have_waited_for(sta
     assert [(run.outcome, run.node) for run in job.runs if run.outcome != SKIPPED] == [("running", "n1")]
 
 
-def test_the_run_of_a_dead_process_is_repeated_once(state: Replica) -> None:
+def test_the_run_of_a_dead_process_is_repeated_once(state: Numbered) -> None:
     for owner in (N1, N2, N3):
         state.register(owner)
     due, job = NOW + HOUR, state.jobs["report"]
@@ -519,7 +507,7 @@ def test_the_run_of_a_dead_process_is_repeated_once(state: Replica) -> None:
     assert [(run.due, run.attempt, run.outcome) for run in job.recent] == [(due, 2, ABANDONED)]
 
 
-def test_a_planned_stop_does_not_use_up_the_repeat(state: Replica) -> None:
+def test_a_planned_stop_does_not_use_up_the_repeat(state: Numbered) -> None:
     for owner in (N1, N2, N3):
         state.register(owner)
     due, job = NOW + HOUR, state.jobs["report"]
@@ -535,7 +523,7 @@ def test_a_planned_stop_does_not_use_up_the_repeat(state: Replica) -> None:
     assert job.due(due + MINUTE) is None
 
 
-def test_a_job_without_repeat_runs_at_most_once(state: Replica) -> None:
+def test_a_job_without_repeat_runs_at_most_once(state: Numbered) -> None:
     state.register(N1, repeat=False)
     state.register(N2, repeat=False)
     granted = state.claim(N1, NOW + HOUR)
@@ -547,7 +535,7 @@ def test_a_job_without_repeat_runs_at_most_once(state: Replica) -> None:
     assert [run.outcome for run in job.recent] == [STOPPED, ABANDONED]
 
 
-def test_a_failed_run_is_recorded_and_not_repeated(state: Replica) -> None:
+def test_a_failed_run_is_recorded_and_not_repeated(state: Numbered) -> None:
     state.register(N1)
     granted = state.claim(N1, NOW + HOUR)
     state.do(Finish("report", NOW + HOUR, granted.token, FAILED, "ValueError: " + "x" * 2000))
@@ -558,7 +546,7 @@ def test_a_failed_run_is_recorded_and_not_repeated(state: Replica) -> None:
     assert len(job.recent[-1].text) == commands.MAX_TEXT
 
 
-def test_a_run_that_succeeds_after_its_lease_ended_is_not_repeated(state: Replica) -> None:
+def test_a_run_that_succeeds_after_its_lease_ended_is_not_repeated(state: Numbered) -> None:
     state.register(N1)
     state.register(N2)
     first = state.claim(N1, NOW + HOUR)
@@ -570,7 +558,7 @@ def test_a_run_that_succeeds_after_its_lease_ended_is_not_repeated(state: Replic
     assert state.claim(N2, NOW + HOUR) == Taken()
 
 
-def test_a_late_end_does_not_touch_the_repeat(state: Replica) -> None:
+def test_a_late_end_does_not_touch_the_repeat(state: Numbered) -> None:
     state.register(N1)
     state.register(N2)
     first = state.claim(N1, NOW + HOUR)
@@ -580,7 +568,7 @@ def test_a_late_end_does_not_touch_the_repeat(state: Replica) -> None:
     assert isinstance(state.finish(NOW + HOUR, second.token), Done)
 
 
-def test_a_repeat_waits_for_a_run_that_began_in_between(state: Replica) -> None:
+def test_a_repeat_waits_for_a_run_that_began_in_between(state: Numbered) -> None:
     state.register(N1)
     state.register(N2)
     state.claim(N1, NOW + HOUR)
@@ -593,7 +581,7 @@ def test_a_repeat_waits_for_a_run_that_began_in_between(state: Replica) -> None:
     assert state.claim(N2, NOW + HOUR).attempt == 2
 
 
-def test_a_claim_that_arrives_after_the_process_died_is_refused(state: Replica) -> None:
+def test_a_claim_that_arrives_after_the_process_died_is_refused(state: Numbered) -> None:
     state.register(N1)
     state.register(N2)
     state.do(EndProcess("n1", "p"))
@@ -601,7 +589,7 @@ def test_a_claim_that_arrives_after_the_process_died_is_refused(state: Replica) 
     assert isinstance(state.claim(N1, NOW + HOUR, "unknown"), Refused)
 
 
-def test_a_job_without_a_schedule_always_runs_in_one_process(state: Replica) -> None:
+def test_a_job_without_a_schedule_always_runs_in_one_process(state: Numbered) -> None:
     state.register(N1, schedules.ALWAYS)
     state.register(N2, schedules.ALWAYS)
     job = state.jobs["report"]
@@ -616,7 +604,7 @@ def test_a_job_without_a_schedule_always_runs_in_one_process(state: Replica) -> 
     assert [run.outcome for run in job.recent] == [FAILED, ABANDONED]
 
 
-def test_a_job_that_always_runs_now_does_not_repeat_a_due_time_from_before(state: Replica) -> None:
+def test_a_job_that_always_runs_now_does_not_repeat_a_due_time_from_before(state: Numbered) -> None:
     """Otherwise all its later runs would be named after that time."""
     state.register(N1)
     state.finish(NOW + HOUR, state.claim(N1, NOW + HOUR).token, STOPPED)
@@ -624,7 +612,7 @@ def test_a_job_that_always_runs_now_does_not_repeat_a_due_time_from_before(state
     assert state.jobs["report"].due(NOW + 2 * HOUR) == NOW + 2 * HOUR
 
 
-def test_the_last_registration_decides_the_schedule(state: Replica) -> None:
+def test_the_last_registration_decides_the_schedule(state: Numbered) -> None:
     assert state.register(N1, "every 1h") == Registered(1, {})
     assert state.register(N2, "every 2h") == Registered(2, {"every 1h": "n1"})
     job = state.jobs["report"]
@@ -636,13 +624,13 @@ def test_the_last_registration_decides_the_schedule(state: Replica) -> None:
     assert job.next_due(NOW) is None
 
 
-def test_a_schedule_of_a_later_version_is_never_due_here(state: Replica) -> None:
+def test_a_schedule_of_a_later_version_is_never_due_here(state: Numbered) -> None:
     state.register(N1, "lunar full-moon")
     job = state.jobs["report"]
     assert job.due(NOW) is job.next_due(NOW) is None
 
 
-def test_old_jobs_make_room_for_new_ones(state: Replica) -> None:
+def test_old_jobs_make_room_for_new_ones(state: Numbered) -> None:
     for number in range(MAX_JOBS):
         state.register(N1, job=f"job {number}")
     assert isinstance(state.register(N1, job="one more"), Refused)
@@ -653,7 +641,7 @@ def test_old_jobs_make_room_for_new_ones(state: Replica) -> None:
     assert len(state.jobs) == MAX_JOBS
 
 
-def test_a_daily_job_runs_daily_though_everything_restarts_every_hour(state: Replica) -> None:
+def test_a_daily_job_runs_daily_though_everything_restarts_every_hour(state: Numbered) -> None:
     runs = list[int]()
     for minute in range(0, 30 * 24 * 60, 10):
         now = NOW + minute * MINUTE
@@ -675,7 +663,7 @@ def test_a_daily_job_runs_daily_though_everything_restarts_every_hour(state: Rep
 @given(st.lists(st.tuples(st.integers(0, 2), st.integers(-5 * HOUR, 5 * HOUR), st.integers(0, 90)), max_size=40))
 def test_clock_jumps_never_run_a_due_time_twice(steps: list[tuple[int, int, int]]) -> None:
     """n0 has the right time. The clocks of n1 and n2 jump."""
-    state, clocks, now, runs = Replica(), [0, 0, 0], NOW, list[int]()
+    state, clocks, now, runs = Numbered(), [0, 0, 0], NOW, list[int]()
     for node in range(3):
         state.register(Owner(f"n{node}", "p", 0))
     for jumper, jump, minutes in steps:
@@ -732,12 +720,12 @@ random_commands = st.one_of(
     ),
     st.builds(Finish, names, times, st.just(0), st.sampled_from(commands.OUTCOMES), st.text(max_size=3), times),  # `played` sets the token
     st.builds(EndProcess, nodes, names, times),
-    st.builds(BeginTerm, st.integers(1, 3)),
+    st.builds(BeginTerm, st.integers(1, 3), st.integers(0, 50), st.integers(0, 5000)),
     st.builds(ExpireLeases, st.integers(0, 3), st.integers(0, 40), st.dictionaries(nodes, ttls, max_size=3), times),
 )
 
 
-def played(state: Replica, command: commands.Command) -> commands.Command:
+def played(state: Numbered, command: commands.Command) -> commands.Command:
     """Return the command with the token of the run that it refers to."""
     if isinstance(command, Finish) and command.job in state.jobs and command.due in state.jobs[command.job].runs:
         return command._replace(token=state.jobs[command.job].runs[command.due].token)
@@ -746,18 +734,18 @@ def played(state: Replica, command: commands.Command) -> commands.Command:
 
 @given(st.lists(random_commands, max_size=40), st.integers(0, 40))
 def test_a_replica_restored_from_a_snapshot_stays_equal(log: list[commands.Command], place: int) -> None:
-    first, second = Replica(), Replica()
+    first, second = Numbered(), Numbered()
     for command in log[:place]:
         command = played(first, command)
         assert first.do(command) == second.do(command)
-    second = second.restored()
+    second = second.copy()
     first.taken()
     for command in log[place:]:
         command = played(first, command)
         assert first.do(command) == second.do(command)
         assert first.taken() == second.taken()
     assert list(first.snapshot()) == list(second.snapshot())
-    assert first.size == second.size
+    assert first.maps.size == second.maps.size
     assert [first.ownership.processes(node) for node in ("n1", "n2", "n3")] == [
         second.ownership.processes(node) for node in ("n1", "n2", "n3")
     ]
@@ -765,7 +753,7 @@ def test_a_replica_restored_from_a_snapshot_stays_equal(log: list[commands.Comma
 
 @given(st.lists(random_commands, max_size=60))
 def test_locks_and_runs_have_one_owner_and_rising_tokens(log: list[commands.Command]) -> None:
-    state = Replica()
+    state = Numbered()
     tokens: dict[str, int] = {}
     attempts: set[tuple[str, int, int]] = set()
     for command in log:
@@ -796,32 +784,34 @@ def owned(state: SharedState) -> set[tuple[str, Owned]]:
     places = {
         (place.node, Owned("lock", name, place.process, place.number)) for name, each in state.locks.items() for place in each.values()
     }
-    jobs: list[Job] = list(state.jobs.values())
+    jobs: list[JobRecord] = list(state.jobs.values())
     registered = {(each.node, Owned("job", job.name, each.process)) for job in jobs for each in job.registrations.values()}
     runs = {(run.node, Owned("run", job.name, run.process, run.due)) for job in jobs if (run := job.running)}
     return places | registered | runs
 
 
-def test_a_large_state_is_split_into_chunks(state: Replica) -> None:
+def test_a_large_state_is_split_into_chunks(state: Numbered) -> None:
     for number in range(40):
         state.do(Put("files", str(number), bytes(100_000)))
     chunks = list(state.snapshot())
     assert len(chunks) == 4
-    other = Replica()
-    other.restore(iter(chunks))
+    other = Numbered.restored(iter(chunks))
     assert other.items("files") == state.items("files")
 
 
-def test_the_keys_of_a_large_map_are_sorted(state: Replica) -> None:
+def test_the_keys_of_a_large_map_are_sorted(state: Numbered) -> None:
     for number in range(25_000):
         state.do(Put("large", f"{number * 7919 % 25_000:05}", b""))
-    assert state.keys("large") == [f"{number:05}" for number in range(25_000)]
+    assert sorted_keys(state.maps["large"]) == [f"{number:05}" for number in range(25_000)]
     assert [key for key, _ in state.items("large", "0123")] == [f"0123{digit}" for digit in range(10)]
 
 
-def test_a_failed_restore_changes_nothing(state: Replica) -> None:
+def test_a_snapshot_does_not_change_while_it_is_read(state: Numbered) -> None:
     state.do(Put("flags", "a", b"1"))
-    before = list(state.snapshot())
-    with pytest.raises(UnknownCommand):
-        state.restore([pack(["key", "flags", "b", b"1", 5, None]), pack(["queue", 1])])
-    assert list(state.snapshot()) == before
+    state.register(N1)
+    state.acquire(N1)
+    before, chunks = list(state.snapshot()), state.snapshot()
+    state.do(Put("flags", "b", b"1"))
+    state.claim(N1, NOW + HOUR)
+    state.acquire(N2)
+    assert list(chunks) == before

@@ -1,4 +1,4 @@
-"""Decides which commands the handler applies, so a retry takes effect only once.
+"""Remembers the commands of each session, so that a retry takes effect only once.
 
 All decisions depend only on the log and on the handler's results. Therefore all nodes remember the same sessions and make the same
 decisions.
@@ -13,14 +13,11 @@ from typing import ClassVar, Final
 
 import msgspec
 
-from coterie.actors.errors import AlreadyApplied, CoterieError, HandlerFailed, SessionExpired, StorageError
-from coterie.actors.messages import Applied
-from coterie.proto.command import Command, UnknownCommand, decode_command
+from coterie.actors.errors import StorageError
 from coterie.proto.command_state import Row as PackedRow
 from coterie.proto.command_state import row_blocks, unpack_row
 from coterie.proto.errors import WireError
 from coterie.proto.packing import pack
-from coterie.proto.record_batch import Record
 
 # These limits are part of the protocol, since nodes with other limits would make other decisions.
 # Rows are limited by their number, not by their total size.
@@ -244,136 +241,3 @@ class StateSessions(Sessions):
 
     max_rows = STATE_ROWS
     max_history = 0
-
-
-class Step(msgspec.Struct, eq=False, gc=False):
-    """A record in the log, and the decision about it."""
-
-    index: int  # of the command
-    command: Command | None  # None if the record is invalid
-    row: Row | None = None  # the command's row in its session
-    again: bool = False  # the command was applied before
-    given: bool = False  # whether the handler gets the command
-
-
-class CommandLog:
-    """Tracks the commands from the log until this node's handler has applied them.
-
-        decide(records) ──► to_apply() ──► the handler ──► settle(results) ──► answers
-
-    Every record counts as a command, even a retry or an invalid record. Therefore a command's index is the position of its record.
-
-    Attributes:
-        position: Index of the last finished command. All earlier commands are finished too.
-        answers: (ticket, outcome) of each finished command that was proposed with `origin`. The caller removes them.
-        settled: Rows that have received their results. The caller removes them.
-    """
-
-    def __init__(self, origin: bytes) -> None:
-        self._origin = origin
-        self.position = 0
-        self.sessions = Sessions()
-        self.answers: list[tuple[int, Applied | CoterieError]] = []
-        self.settled: list[Row] = []
-        self.counters = {"commands_failed": 0, "commands_repeated": 0, "commands_expired": 0, "commands_malformed": 0}
-        self._applied = 0
-        self._steps: deque[Step] = deque()
-
-    def begin(self, position: int, sessions: Sessions, applied: int) -> None:
-        """Continue after command `position`, with the sessions as of that command.
-
-        Args:
-            applied: Index of the last command in the handler's own state. The handler does not get commands up to this index, but later
-                decisions depend on them.
-        """
-        self.position, self.sessions, self._applied = position, sessions, applied
-        self._steps.clear()
-
-    @property
-    def idle(self) -> bool:
-        """Whether all decided records are finished."""
-        return not self._steps
-
-    def decide(self, first: int, records: Iterable[Record]) -> None:
-        """Decide the next records, numbered from `first`.
-
-        Stops before a record that needs a later version of coterie.
-
-        Raises:
-            UnknownCommand: Such a record is next, and no earlier record waits.
-        """
-        for index, record in enumerate(records, first):
-            try:
-                command = decode_command(record if record.__class__ is bytes else record[0])
-            except UnknownCommand:
-                if not self._steps:
-                    raise
-                return
-            except WireError:
-                self.counters["commands_malformed"] += 1
-                self._steps.append(Step(index, None))
-                continue
-            self._steps.append(self._decided(index, command))
-
-    def _decided(self, index: int, command: Command) -> Step:
-        new = index > self._applied
-        if command.session is None:
-            return Step(index, command, given=new)
-        verdict = self.sessions.decide(index, command.session, command.number)
-        row, again = verdict.row, verdict.again
-        if again or row is None:
-            self.counters["commands_repeated" if again else "commands_expired"] += 1
-            new = False
-        return Step(index, command, row, again, new)
-
-    def first_outcome(self, command: Command) -> Applied | CoterieError | None:
-        """Return the outcome of an earlier attempt, or None if no finished one is known."""
-        row = self.sessions.find(command.session or "", command.number)
-        if row is None or row.index > self.position:
-            return None
-        return _outcome(Step(row.index, command, row, again=True), command, None)
-
-    def to_apply(self) -> list[tuple[int, str, bytes]]:
-        """Return the decided commands that the handler must apply, as (index, op, data)."""
-        self._skip()
-        return [(step.index, step.command.op, step.command.data) for step in self._steps if step.given and step.command is not None]
-
-    def settle(self, results: Iterable[Result]) -> None:
-        """Process the handler's results, which may cover only a prefix of `to_apply`."""
-        for result in results:
-            if not self._steps[0].given:
-                self._skip()
-            self._finish(result)
-        self._skip()
-
-    def _skip(self) -> None:
-        """Finish the commands before the next one that the handler applies."""
-        while self._steps and not self._steps[0].given:
-            self._finish(None)
-
-    def _finish(self, result: Result | None) -> None:
-        step = self._steps.popleft()
-        self.position = step.index
-        if step.row is not None and not step.again:
-            step.row.settle(result)
-            self.settled.append(step.row)
-        if result is not None and not result[0]:
-            self.counters["commands_failed"] += 1
-        if step.command is not None and step.command.origin == self._origin:
-            self.answers.append((step.command.ticket, _outcome(step, step.command, result)))
-
-
-def _outcome(step: Step, command: Command, result: Result | None) -> Applied | CoterieError:
-    """Return the answer for the caller of a command."""
-    index, row = step.index, step.row
-    if command.session is not None and row is None:
-        place = f"number {command.number} of session {command.session!r}"
-        return SessionExpired(
-            f"the cluster no longer remembers {place}, and this attempt did not apply the command; start a new session, with number 1"
-        )
-    if step.again and row is not None:
-        index, result = row.index, row.result
-    if result is None:
-        return AlreadyApplied(f"the command {command.op!r} was applied before, as number {index}; this node does not know its result")
-    succeeded, data = result
-    return Applied(index, data) if succeeded else HandlerFailed(data.decode(errors="replace"))

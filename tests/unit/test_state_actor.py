@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import io
 import threading
-import time
-from unittest import mock
 
-import attrs
 import msgpack
 import pytest
 
@@ -16,29 +13,22 @@ from coterie.actors.buffer.memory_buffer import MemoryBuffer
 from coterie.actors.buffer.messages import MakeSafe
 from coterie.actors.buffer.snapshots import check, dump, restore, restore_arriving
 from coterie.actors.disk.data_dir import DataDir
-from coterie.actors.errors import HandlerFailed, NotLeader
-from coterie.actors.handler import ApplyCommands
+from coterie.actors.errors import HandlerFailed
 from coterie.actors.messages import Publish
-from coterie.actors.raft.messages import Leadership, ReadPoint
 from coterie.actors.replication.messages import Topology
-from coterie.actors.runtime import Actor, LightFuture
+from coterie.actors.runtime import Actor
 from coterie.actors.state.commands import (
     Acquire,
-    BeginTerm,
-    BreakLock,
     Delete,
     Done,
-    ExpireLeases,
     Granted,
     Put,
     Queued,
-    decode,
     decode_result,
     encode,
 )
-from coterie.actors.state.handler import StateHandler
-from coterie.actors.state.messages import ProcessEnded, ProcessStarted, RenewLease, StateCommand, StateRead, WatchMap, WatchOwned
-from coterie.actors.state.state import SharedState
+from coterie.actors.state.maps import MapTable
+from coterie.actors.state.messages import ProcessEnded, ProcessStarted, StateCommand, StateRead, WatchMap, WatchOwned
 from coterie.proto.command import CHANNELS, STATE_TOPIC
 from tests.unit.actors import actor_of
 from tests.unit.replication_support import cluster
@@ -47,12 +37,12 @@ from tests.waiting import eventually
 
 
 def apply(node, command, **more):
-    applied = node.replication.commands_of[STATE_TOPIC].ask(StateCommand(*encode(command), **more), timeout=10)
+    applied = node.replication.state.ask(StateCommand(*encode(command), **more), timeout=10)
     return decode_result(applied.result)
 
 
 def read(node, op, *values, consistency="local"):
-    return msgpack.unpackb(node.replication.state_reads.ask(StateRead(op, msgpack.packb(values), consistency=consistency), timeout=10))
+    return msgpack.unpackb(node.replication.state.ask(StateRead(op, msgpack.packb(values), consistency=consistency), timeout=10))
 
 
 def led_by_n1(*nodes, term=1):
@@ -167,9 +157,10 @@ def test_key_expires_on_every_node(watcher):
     with cluster("n1", "n2") as (n1, n2, _):
         led_by_n1(n1, n2)
         n2.replication.state.ask(WatchMap("flags", watcher.ref), timeout=5)
+        eventually(lambda: watcher.seen)
         apply(n1, Put("flags", "a", b"1", ttl=0.2))
         change = eventually(lambda: [c for m in watcher.seen for c in m.changes if c[1] is None])
-        assert change == [("a", None, 2, True)]
+        assert change == [("a", None, 3, True)]  # after the `BeginTerm` of the leader
         eventually(lambda: read(n1, "items", "flags") == [])  # n2 may apply the end before n1 does
 
 
@@ -202,7 +193,7 @@ def test_slow_receiver_gets_the_whole_map_instead_of_a_gap(monkeypatch):
 
 
 def test_receiver_that_fails_gets_everything_again(monkeypatch):
-    monkeypatch.setattr("coterie.actors.state.handler.RETRY", 0.05)
+    monkeypatch.setattr("coterie.actors.state.watches.RETRY", 0.05)
 
     class Failing(Watcher):
         def on_receive(self, message):
@@ -223,7 +214,7 @@ def test_command_of_a_later_version_stops_only_the_shared_state():
     with cluster("n1") as (n1, _):
         n1.handle()
         apply(n1, Put("flags", "a", b"1"))
-        commands = n1.replication.commands_of[STATE_TOPIC]
+        commands = n1.replication.state
         commands.tell(StateCommand("tomorrow", b"\x91\x01"))
         warning = eventually(lambda: [text for text in n1.view().warnings if "later version" in text])
         assert "maps, locks and jobs" in warning[0] and "upgrade this node" in warning[0]
@@ -238,7 +229,7 @@ def test_mistake_in_one_command_does_not_stop_the_others(monkeypatch):
 
     with cluster("n1") as (n1, _):
         with monkeypatch.context() as patched:
-            patched.setattr(SharedState, "get", broken)
+            patched.setattr(MapTable, "entry", broken)
             with pytest.raises(HandlerFailed, match="put failed: KeyError"):
                 apply(n1, Put("flags", "a", b"1"))
         assert apply(n1, Put("flags", "a", b"1")) == Done(2)
@@ -251,76 +242,8 @@ def test_what_an_ended_process_asked_for_last_is_released_too():
         assert apply(n1, Acquire("l", "n1", "p1", 1, 600.0)) == Granted(1)
         n1.replication.state.ask(ProcessEnded("p1"), timeout=5)
         eventually(lambda: read(n1, "locks") == {})
-        monotonic = time.monotonic
-        with mock.patch("coterie.actors.state.handler.time.monotonic", lambda: monotonic() + 10):  # the node runs for a while
-            apply(n1, Acquire("l", "n1", "p1", 2, 600.0))
-            eventually(lambda: read(n1, "locks") == {})
-
-
-def test_leader_that_seemed_lost_for_a_moment_still_knows_which_leases_it_ends():
-    """While its disk hangs, a leader counts as lost, and then leads on in the same term."""
-    proposed, confirmed = [], LightFuture()
-    confirmed.set(ReadPoint(0, False, Leadership(1)))
-    leads = Topology(term=1, leader_id="n1", leads=True)
-
-    def propose(command):
-        proposed.append(decode(command.op, command.data))
-        return LightFuture()
-
-    state = StateHandler.start("n1", propose, lambda: confirmed, lambda leader, timeout: LightFuture())
-    try:
-        state.ask(leads)
-        for index, command in enumerate((BeginTerm(1), Acquire("l", "n2", "p", 1, 0.2)), 1):
-            state.ask(ApplyCommands("n1", [(index, *encode(command))]))
-        assert state.ask(RenewLease("n2")) == 2
-        eventually(lambda: [command for command in proposed if isinstance(command, ExpireLeases)])
-        state.ask(attrs.evolve(leads, leader_id="", leads=False))
-        state.ask(leads)
-        with pytest.raises(NotLeader):
-            state.ask(RenewLease("n2"))
-    finally:
-        state.stop()
-
-
-def test_process_does_not_hear_of_a_grant_that_is_already_lost(watcher):
-    state = StateHandler.start("n1", lambda command: LightFuture(), LightFuture, lambda leader, timeout: LightFuture())
-    try:
-        state.ask(WatchOwned("p", watcher.ref))
-        eventually(lambda: watcher.seen)
-        mine, other = Acquire("l", "n1", "p", 7, 10.0), Acquire("l", "n2", "q", 1, 10.0)
-        log = [mine, other, BreakLock("l"), mine, BreakLock("l")]
-        state.ask(ApplyCommands("n1", [(index, *encode(command)) for index, command in enumerate(log[:3], 1)]))
-        last = eventually(lambda: watcher.seen[1:])[-1]
-        assert (last.owned, last.lost) == ((), (("lock", "l", 7),))
-        state.ask(ApplyCommands("n1", [(index, *encode(command)) for index, command in enumerate(log[3:], 4)]))
-        last = eventually(lambda: watcher.seen[2:])[-1]
-        assert (last.owned, last.lost) == ((("lock", "l", 7, 5),), ())
-    finally:
-        state.stop()
-
-
-def test_node_that_can_not_apply_commands_lets_its_leases_end():
-    """For example because it needs an upgrade. Its processes have lost their locks, so others must get them."""
-    renewals = []
-
-    def renew(leader, timeout):
-        renewals.append(time.monotonic())
-        ahead = LightFuture()
-        ahead.set(100)
-        return ahead
-
-    state = StateHandler.start("n1", lambda command: LightFuture(), LightFuture, renew)
-    try:
-        state.ask(Topology(term=1, leader_id="n2"))
-        acquire = (1, *encode(Acquire("l", "n1", "p", 1, 1.0)))
-        state.ask(ApplyCommands("n1", [acquire]))
-        eventually(lambda: len(renewals) > 2)
-        eventually(lambda: time.monotonic() - renewals[-1] > 0.9, within=5)
-        count = len(renewals)
-        state.ask(ApplyCommands("n1", [(100, *encode(Put("flags", "a", b"1")))]))
-        eventually(lambda: len(renewals) > count + 2)
-    finally:
-        state.stop()
+        apply(n1, Acquire("l", "n1", "p1", 2, 600.0))
+        eventually(lambda: read(n1, "locks") == {})
 
 
 def test_lock_is_released_when_its_process_ends(watcher):

@@ -1,0 +1,126 @@
+"""Tracks and reads the snapshot of a command channel in the buffer."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from itertools import chain
+from typing import Any, Final
+
+from coterie.actors.buffer.contract import ReplicationBuffer, StateHead
+from coterie.actors.errors import DiskFull, StorageError, describe
+from coterie.actors.replication.sessions import Row, Sessions, StateSessions
+from coterie.actors.runtime import LightFuture
+from coterie.proto.command import COMMANDS_TOPIC
+from coterie.proto.command_state import ROWS, decode_block
+from coterie.proto.errors import WireError
+
+COMMAND_BYTES: Final = 16  # the next snapshot of the shared state waits for one command per this many bytes of the last one
+LONGEST_WAIT: Final = 10  # for such a snapshot, as a multiple of `snapshot_every`
+FETCH_PAUSE: Final = 5.0  # seconds before the node asks the other nodes again for a snapshot
+
+# (lowest acceptable index of the last command) -> a future with (StateHead, StateFile), or None if no node has such a snapshot
+FetchState = Callable[[int], LightFuture]
+
+
+class Replaced(Exception):
+    """A newer snapshot has replaced the one that is being read."""
+
+
+class Snapshots:
+    """Tracks the handler's snapshot in the buffer, and when the next one is due.
+
+    The handler writes its state into a file, in its own thread. Then the buffer writer replaces the old snapshot in one transaction. After
+    that it may remove the commands that the new snapshot contains.
+
+    Args:
+        every, most_bytes: The commands, or their bytes, after which the next snapshot is due.
+
+    Attributes:
+        error: Why the latest attempt failed.
+    """
+
+    def __init__(self, buffer: ReplicationBuffer, channel: str, every: int, most_bytes: int) -> None:
+        self._buffer, self._channel, self._every, self._most_bytes = buffer, channel, every, most_bytes
+        self.sessions: type[Sessions] = Sessions if channel == COMMANDS_TOPIC else StateSessions
+        self._head = buffer.state_head(channel)
+        self.error = ""
+        self.storing = False
+        self._tried = 0  # the last command at the latest attempt
+        self._bytes = 0  # bytes of commands since the latest attempt
+
+    @property
+    def index(self) -> int:
+        """Index of the last command in the snapshot. 0 if there is no snapshot."""
+        return self._head.index if self._head is not None else 0
+
+    def refresh(self) -> None:
+        head = self._buffer.state_head(self._channel)
+        if head is not None and head.index >= self.index:
+            self._head = head
+
+    def applied(self, size: int) -> None:
+        """Count the bytes of commands that were sent to the handler."""
+        self._bytes += size
+
+    def due(self, position: int) -> bool:
+        """Return whether to take a snapshot as of the command `position` now."""
+        commands, every = position - max(self.index, self._tried), self._every
+        if self._channel != COMMANDS_TOPIC and self._head is not None:  # a large state takes longer to write than the commands to apply
+            every = min(max(every, self._head.size // COMMAND_BYTES), LONGEST_WAIT * every)
+        if self.storing or commands <= 0 or (commands < every and self._bytes < self._most_bytes):
+            return False
+        self._tried, self._bytes = position, 0
+        return True
+
+    def saves_commands(self, position: int) -> bool:
+        """Return whether restoring is cheaper than applying commands after `position`."""
+        return self.index - position >= self._every
+
+    def failed(self, method: str, error: BaseException) -> str:
+        """Record an error of the handler, and return the warning for the status.
+
+        `management.access` recognizes the warning by its first words.
+        """
+        self.error = f"{method} fails, so all commands after number {self.index} are kept: {describe(error)}"
+        return self.error
+
+    def stored(self, error: BaseException | None) -> None:
+        self.storing = False
+        if error is None:
+            self.error = ""
+        elif isinstance(error, DiskFull):
+            self.error = f"the disk has no space for the handler's snapshot, so all commands after number {self.index} are kept"
+
+    def read(self) -> tuple[int, Sessions, Iterator[bytes]]:
+        """Read the snapshot in the buffer.
+
+        Returns:
+            The index of its last command, the sessions at that point, and the chunks of `handle_snapshot`. The iterator reads the chunks
+                one by one, and raises `Replaced` if a newer snapshot has replaced them.
+
+        Raises:
+            StorageError: The snapshot is damaged.
+        """
+        while True:
+            index, blocks = self.index, self._blocks(self._head)
+            rows: list[Row] = []
+            try:
+                for kind, items in blocks:
+                    if kind != ROWS:
+                        return index, self.sessions(rows, index), chain(items, (chunk for _, chunks in blocks for chunk in chunks))
+                    rows += map(Row.unpack, items)
+            except Replaced:  # the writer has already stored a newer snapshot, but its answer has not arrived yet
+                self.refresh()
+            else:
+                return index, self.sessions(rows, index), iter(())
+
+    def _blocks(self, head: StateHead | None) -> Iterator[tuple[int, list[Any]]]:
+        for number in range(head.blocks if head is not None else 0):
+            assert head is not None
+            block = self._buffer.block(head.index, number, self._channel)
+            if block is None:
+                raise Replaced(f"the snapshot as of command {head.index} was replaced while it was read")
+            try:
+                yield decode_block(block)
+            except WireError as error:  # the block was valid when it was stored
+                raise StorageError(f"block {number} of the handler's state in the buffer is damaged: {error}") from None

@@ -1,0 +1,69 @@
+"""Lets a node prove that a process has died, even before the node's own start.
+
+Each process locks a file in the data directory, and the kernel frees that lock when the process ends.
+A missing file proves nothing: the process may run version 0.1.0, or may have found the disk full.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+from collections.abc import Container
+from pathlib import Path
+from typing import Final
+
+from coterie.actors.runtime.forks import reset_after_fork
+
+FOLDER: Final = "processes"
+
+_held: Final[dict[str, int]] = {}  # {process: the descriptor of its file}
+
+
+def announce(directory: Path, process: str) -> None:
+    """Lock the file of this process, until it ends or calls `withdraw`."""
+    path = directory / FOLDER / process
+    with contextlib.suppress(OSError):  # without the file, the items of this process end with their time to live
+        if process in _held and path.exists():
+            return
+        withdraw(process)
+        path.parent.mkdir(mode=0o700, exist_ok=True)
+        fresh = path.with_name(f".{process}")  # nobody may find the file before it is locked
+        _held[process] = os.open(fresh, os.O_CREAT | os.O_RDWR, 0o600)
+        fcntl.flock(_held[process], fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fresh.rename(path)
+
+
+def withdraw(process: str) -> None:
+    """Declare that this process relies on none of its items."""
+    if (descriptor := _held.pop(process, None)) is not None:
+        os.close(descriptor)
+
+
+def has_ended(directory: Path | None, process: str) -> bool:
+    """Return True if the file of a process exists, and nobody has locked it."""
+    if directory is None or Path(process).name != process:
+        return False
+    try:
+        with (directory / FOLDER / process).open("rb") as file:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except (OSError, ValueError):
+        return False
+    return True
+
+
+def tidy(directory: Path | None, keep: Container[str]) -> None:
+    """Remove the files of ended processes, except those in `keep`."""
+    if directory is not None:
+        with contextlib.suppress(OSError):
+            for path in (directory / FOLDER).iterdir():
+                if path.name not in keep and has_ended(directory, path.name):
+                    path.unlink()
+
+
+def _forget_parent() -> None:
+    for process in tuple(_held):  # a child's copy of the descriptor would keep the lock after its parent has died
+        withdraw(process)
+
+
+reset_after_fork(_forget_parent)

@@ -1,0 +1,236 @@
+"""Watches the leases of the items that this process holds: locks and runs alike.
+
+Pure code: it reaches the node and the time only through `HolderPorts`. docs/guarantees.md, "Leases", has the rules.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+import msgpack
+
+from coterie.actors.errors import InvalidRequest
+from coterie.actors.runtime import LightFuture, WhenDone
+from coterie.actors.state.messages import StateRead
+from coterie.actors.state.ownership import ASK_BEFORE, MARGIN, Owned
+from coterie.proto.packing import pack
+
+ASK, LOST = "ask", "lost"  # what a holder must do, see `HolderLease`
+TICK: Final = 0.005  # least seconds between two checks of all items
+
+
+class HolderPorts(NamedTuple):
+    """The surroundings of a holder.
+
+    Attributes:
+        now: See `runtime.clock`.
+        ask: Sends a request to the node. Returns the future of its answer.
+        when_done: Calls a function as part of the holder's actor, once a future is resolved.
+    """
+
+    now: Callable[[], float]
+    ask: Callable[[Any], LightFuture]
+    when_done: WhenDone
+
+
+class Flag(threading.Event):
+    """An event that is true once it is set: `while not run.stopping: …`."""
+
+    def __bool__(self) -> bool:
+        return self.is_set()
+
+
+class HolderLease:
+    """Tells the holder of a lock or a run until when it can rely on it.
+
+    The holder asks its node how long the lease lasts, and counts from before it asked.
+    It asks again in time to notice a loss before the leader can release anything.
+
+    Args:
+        sent: The time just before sending the command that acquired the lock, or a place in its queue. The command counts as a renewal.
+
+    Attributes:
+        until: The holder can rely on the lock until then.
+        wake_at: When to call `step` next.
+    """
+
+    def __init__(self, ttl: float, sent: float) -> None:
+        self._ttl = ttl
+        self._patience = min(1.0, ttl * MARGIN / 2)  # seconds to wait for an answer
+        self._asked: float | None = None  # when the open question was sent
+        self.until = sent + ttl * (1 - MARGIN)
+        self.wake_at = self.until - ttl * ASK_BEFORE
+
+    def fresh(self, now: float) -> bool:
+        """Return whether the lease lasts long enough to begin to work."""
+        return now < self.until - self._ttl * ASK_BEFORE
+
+    def ask_now(self, now: float) -> None:
+        """Ask the node in the next step."""
+        if self._asked is None:
+            self.wake_at = now
+
+    def step(self, now: float) -> str:
+        """Return what the holder must do now.
+
+        Returns:
+            ASK: Ask the node how many seconds are left.
+            LOST: Consider the lock lost.
+            "": Nothing.
+        """
+        if self._asked is not None:
+            late = now - max(self.until, self._asked) - self._patience
+            if late < 0:
+                return ""
+            if late <= self._patience or self._asked >= self.until:
+                return LOST
+            # This process was paused, and the answer may have arrived meanwhile. Ask only once more, since a busy machine is always late.
+        elif now < self.wake_at:
+            return ""
+        self._asked = now
+        self.wake_at = max(self.until, now) + self._patience
+        return ASK
+
+    def answered(self, left: float | None, now: float) -> bool:
+        """Process the node's answer. Returns whether the holder still has the lock.
+
+        Args:
+            left: Seconds that are left. None if the node did not answer, or has not renewed its lease yet.
+        """
+        asked, self._asked = self._asked, None
+        if asked is not None and left is not None:
+            self.until = max(self.until, asked + left)
+        soon, due = now + self._patience, self.until - self._ttl * ASK_BEFORE
+        self.wake_at = due if due > now else min(soon, self.until) if self.until > now else soon
+        return now < self.until
+
+
+class Item:
+    """A lock or a run, from the request for it to its end.
+
+    Attributes:
+        token: 0 until it is granted.
+        lost: Set when the application may have lost it, for the reason `why`.
+        gone: Resolved at the same moment, for callbacks.
+        starting: While the grant waits for a lease that lasts long enough: gets True to begin the work, or False if the item is lost.
+    """
+
+    def __init__(self, owned: Owned, ttl: float, now: Callable[[], float], lost: threading.Event | None = None) -> None:
+        self.owned, self.ttl, self._now = owned, ttl, now
+        self.lease = HolderLease(ttl, now())
+        self.token = 0
+        self.lost, self.gone, self.why = lost if lost is not None else threading.Event(), LightFuture(), ""
+        self.starting: Callable[[bool], object] | None = None
+        self.question: LightFuture | None = None  # the latest one to the node, until its answer arrives
+        self.confirming: list[LightFuture] = []
+
+    @property
+    def valid(self) -> bool:
+        """Whether this process certainly holds the item now. Costs no I/O."""
+        return not self.lost.is_set() and self._now() < self.lease.until
+
+
+class Holder:
+    """The granted items of one process. Call `wake` at `wake_at`."""
+
+    def __init__(self, ports: HolderPorts) -> None:
+        self._ports = ports
+        self._items: dict[Item, None] = {}
+        self.wake_at = math.inf
+
+    def hold(self, item: Item, token: int, starting: Callable[[bool], object]) -> None:
+        """Process a grant. See `Item.starting`."""
+        item.token, item.starting, self._items[item] = token, starting, None
+        if item.lease.fresh(self._ports.now()):
+            self._start(item, True)
+            self.wake_at = min(self.wake_at, item.lease.wake_at)
+        else:
+            self.verify(item)
+
+    def drop(self, item: Item) -> None:
+        """Stop watching an item that this process gives up."""
+        self._items.pop(item, None)
+        item.starting = item.question = None
+        self._answer(item, False)
+
+    def lose(self, item: Item, why: str) -> None:
+        """Tell the application that an item is lost, unless it has not begun to use it."""
+        starting = item.starting
+        if starting is None and not item.lost.is_set():
+            item.why = why
+            item.lost.set()
+            item.gone.set(None)
+        self.drop(item)
+        if starting is not None:
+            starting(False)
+
+    def verify(self, item: Item) -> None:
+        """Ask the node now whether this process still holds an item."""
+        if item in self._items:
+            item.lease.ask_now(self._ports.now())
+            self.wake_at = min(self.wake_at, self._step(item, self._ports.now()))
+
+    def confirm(self, item: Item, reply: LightFuture) -> None:
+        """Resolve `reply` with whether this process still holds an item."""
+        if item not in self._items or item.valid:
+            reply.set(item in self._items)
+        else:
+            item.confirming.append(reply)
+            self.verify(item)
+
+    def wake(self) -> None:
+        now = self._ports.now()
+        if now >= self.wake_at:
+            self.wake_at = math.inf  # a step may lower it
+            soonest = min((self._step(item, now) for item in tuple(self._items)), default=math.inf)
+            self.wake_at = max(now + TICK, min(soonest, self.wake_at))
+
+    def _step(self, item: Item, now: float) -> float:
+        """Ask the node in time how long the lease lasts. Returns when to check again."""
+        if item.starting is not None and item.question is not None:  # nobody relies on the item yet, so the answer may take long
+            return math.inf
+        step = item.lease.step(now)
+        if step == LOST:
+            self.lose(item, "the node does not answer")
+            return math.inf
+        if step == ASK:
+            self._ask(item, "held", (*item.owned, item.token, item.ttl))
+        return item.lease.wake_at
+
+    def _ask(self, item: Item, op: str, values: tuple[Any, ...]) -> None:
+        item.question = self._ports.ask(StateRead(op, pack(values), item.ttl, "local"))
+        self._ports.when_done(item.question, partial(self._answered, item, op))
+
+    def _answered(self, item: Item, op: str, question: LightFuture) -> None:
+        if question is not item.question:  # it is from before a pause of this process, and the lease would count it from a later question
+            return
+        if isinstance(question.error, InvalidRequest) and op == "held":  # a node of version 0.1.0
+            self._ask(item, "lease", (item.ttl,))
+            return
+        item.question, now = None, self._ports.now()
+        left = msgpack.unpackb(question.get()) if question.error is None else None
+        if left is False:
+            self.lose(item, "its lease has ended, or an operator broke it")
+        elif not item.lease.answered(left, now) and item.starting is None:
+            self.lose(item, "the node has no contact with the leader")
+        else:
+            if item.lease.fresh(now):
+                self._start(item, True)
+            self._answer(item, item.valid)
+            self.wake_at = min(self.wake_at, item.lease.wake_at)
+
+    @staticmethod
+    def _start(item: Item, held: bool) -> None:
+        starting, item.starting = item.starting, None
+        if starting is not None:
+            starting(held)
+
+    @staticmethod
+    def _answer(item: Item, held: bool) -> None:
+        waiting, item.confirming = item.confirming, []
+        for reply in waiting:
+            reply.set(held)

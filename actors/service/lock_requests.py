@@ -1,0 +1,271 @@
+"""Takes and releases the locks of one process. Pure code: `keeper` runs it.
+
+A free lock arrives with the answer to its `Acquire`. A lock for which the process has waited arrives in its stream of changes.
+Whenever the two leave a doubt, the process asks again: both a repeated `Acquire` and a question about the lease are harmless.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final, NamedTuple
+
+from coterie.actors.errors import (
+    CoterieError,
+    DiskFull,
+    Indeterminate,
+    LockLost,
+    LockTimeout,
+    NoQuorum,
+    NotLeader,
+    Overloaded,
+    SessionExpired,
+)
+from coterie.actors.runtime import LightFuture
+from coterie.actors.service.holder import Holder, HolderLease, HolderPorts, Item
+from coterie.actors.state.commands import NOTHING, Acquire, Command, Granted, Queued, Release, Taken, decode_result, encode
+from coterie.actors.state.messages import MAX_BATCH, OwnedChanges, outcomes_of, request_encoded
+from coterie.actors.state.ownership import Owned
+
+FIRST_ANSWER: Final = 2.0  # minimum seconds to wait for the first answer, so that `wait=0` gets one
+RETRY_PAUSE: Final = 0.2  # seconds before the next attempt after the cluster could not answer
+RELEASE_TIMEOUT: Final = 5.0  # seconds that the end of a block waits for the cluster; then the release continues in the background
+TICK: Final = 0.01  # least seconds between two checks of all waiting requests
+RETRYABLE: Final = (NoQuorum, NotLeader, Indeterminate, Overloaded, DiskFull, SessionExpired)
+
+Outcome = bytes | BaseException
+
+
+class LockItem(Item):
+    """One request for a lock, from the wait for it to its release.
+
+    Attributes:
+        wait: Seconds that the caller waits. None: without a limit.
+        over: The block has ended, or was never entered.
+    """
+
+    def __init__(self, name: str, process: str, number: int, wait: float | None, ttl: float, now: Callable[[], float]) -> None:
+        super().__init__(Owned("lock", name, process, number), ttl, now)
+        self.name, self.number, self.wait, self.began = name, number, wait, now()
+        self.over = False
+        # Only for `LockRequests`:
+        self.entered: LightFuture | None = None  # the caller's future, until it has the lock
+        self.asking = False  # whether an `Acquire` is under way
+        self.again = False  # whether its place in the queue may have been lost meanwhile
+        self.sent = False  # whether the log may contain an `Acquire`
+        self.answered = False  # whether the cluster has answered one
+        self.retry_at = math.inf
+
+    @property
+    def gives_up_at(self) -> float:
+        return math.inf if self.wait is None else self.began + max(self.wait, 0.0 if self.answered else FIRST_ANSWER)
+
+    def error(self) -> LockLost:
+        return LockLost(
+            f"the lock {self.name!r} was lost: {self.why or 'its lease has ended'}; "
+            "another process may have worked at the same time, so check the result"
+        )
+
+
+class _Unsent(NamedTuple):
+    command: Command
+    then: Callable[[Outcome], object]
+
+
+class LockRequests:
+    """The lock requests of one process.
+
+    Call `flush` after each batch of calls, and `wake` at `wake_at`.
+
+    Args:
+        wall: Returns the seconds since the epoch.
+    """
+
+    def __init__(self, node: str, process: str, ports: HolderPorts, wall: Callable[[], float]) -> None:
+        self._node, self._process, self._ports, self._wall = node, process, ports, wall
+        self.holder = Holder(ports)
+        self._items: dict[int, LockItem] = {}  # by number
+        self._releasing: set[int] = set()
+        self._retries: list[tuple[int, str]] = []  # (number, lock) of releases that have failed
+        self._acquires: list[_Unsent] = []
+        self._releases: list[_Unsent] = []
+        self._check_at = math.inf
+
+    @property
+    def wake_at(self) -> float:
+        return min(self._check_at, self.holder.wake_at)
+
+    def wake(self) -> None:
+        self.holder.wake()
+        now = self._ports.now()
+        if now < self._check_at:
+            return
+        retries, self._retries = self._retries, []
+        for number, name in retries:
+            self._release(number, name)
+        soonest = min((self._keep_waiting(item, now) for item in tuple(self._items.values()) if item.entered), default=math.inf)
+        self._check_at = max(now + TICK, soonest)
+
+    def flush(self) -> None:
+        """Send the commands in batches.
+
+        A full node refuses only `Acquire`, so the two kinds stay apart.
+        """
+        for unsent, timeout in ((self._releases, RELEASE_TIMEOUT), (self._acquires, None)):
+            for start in range(0, len(unsent), MAX_BATCH):
+                some = unsent[start : start + MAX_BATCH]
+                answer = self._ports.ask(request_encoded([encode(each.command) for each in some], timeout))
+                self._ports.when_done(answer, partial(_distribute, some))
+            unsent.clear()
+
+    def stop(self) -> None:
+        """Tell all holders. The node releases the locks itself."""
+        for item in tuple(self._items.values()):
+            item.starting = None
+            self.holder.lose(item, "the cluster was stopped")
+            self._enter(item, CoterieError(f"lock {item.name!r}: the cluster was stopped"))
+
+    # -- taking a lock ----------------------------------------------------------------------------------------------------------
+
+    def take(self, item: LockItem, reply: LightFuture) -> None:
+        """Get a lock. `reply` gets None, or LockTimeout."""
+        item.entered, self._items[item.number] = reply, item
+        self._check_at = min(self._check_at, item.gives_up_at)
+        self._ask(item)
+
+    def _ask(self, item: LockItem) -> None:
+        """Request the lock, or a place in its queue.
+
+        A retry has the same number, so it keeps either.
+        """
+        item.again = item.asking
+        if item.asking:
+            return
+        if not item.sent:  # only the command that creates the request counts as a renewal
+            item.lease = HolderLease(item.ttl, self._ports.now())
+        item.asking, item.retry_at = True, math.inf
+        command = Acquire(item.name, self._node, self._process, item.number, item.ttl, item.wait != 0, int(self._wall() * 1000))
+        self._acquires.append(_Unsent(command, partial(self._asked, item)))
+
+    def _asked(self, item: LockItem, outcome: Outcome) -> None:
+        result = decode_result(outcome) if isinstance(outcome, bytes) else None
+        item.asking = False
+        item.sent |= isinstance(result, Granted | Queued) or isinstance(outcome, Indeterminate)
+        item.answered |= result is not None
+        if item.over:
+            if item.sent:
+                self._release(item.number, item.name)
+        elif item.token:  # the stream has brought the lock already
+            return
+        elif isinstance(outcome, RETRYABLE):
+            item.why, item.retry_at = str(outcome), self._ports.now() + RETRY_PAUSE
+        elif isinstance(outcome, BaseException):
+            self._give_up(item, outcome)
+        elif item.again and isinstance(result, Queued):
+            self._ask(item)
+        elif isinstance(result, Granted):
+            self._granted(item, result.token)
+        elif isinstance(result, Taken):
+            self._give_up(item, LockTimeout(f"lock {item.name!r}: a process on {result.node!r} holds it; `clusterctl locks` shows which"))
+        elif not isinstance(result, Queued):
+            self._give_up(item, Overloaded(f"lock {item.name!r}: {getattr(result, 'text', result)}"))
+        if item.entered is not None:
+            self._check_at = min(self._check_at, item.gives_up_at, item.retry_at)
+
+    def _granted(self, item: LockItem, token: int) -> None:
+        item.why, item.retry_at, item.sent = "", math.inf, True
+        self.holder.hold(item, token, lambda held: self._enter(item) if held else self._ask_anew(item))
+
+    def _ask_anew(self, item: LockItem) -> None:
+        """Ask again for a request that was lost while its caller still waits."""
+        self.holder.drop(item)
+        item.token, item.lease = 0, HolderLease(item.ttl, -math.inf)  # so that the node must confirm the next grant
+        item.sent = True
+        self._ask(item)
+
+    def _enter(self, item: LockItem, error: BaseException | None = None) -> None:
+        entered, item.entered = item.entered, None
+        if entered is not None and error is None:
+            entered.set(None)
+        elif entered is not None and error is not None:
+            entered.fail(error)
+
+    def _give_up(self, item: LockItem, error: BaseException) -> None:
+        self._enter(item, error)
+        self.leave(item, LightFuture())
+
+    def _keep_waiting(self, item: LockItem, now: float) -> float:
+        """Retry or time out a waiting request. Returns when to check it again."""
+        if now >= item.gives_up_at:
+            why = item.why or ("" if item.answered else "the cluster has not answered; see `clusterctl status`")
+            self._give_up(item, LockTimeout(f"lock {item.name!r}: not free within {item.wait:g} s{why and f': {why}'}"))
+            return math.inf
+        if item.retry_at <= now:
+            self._ask(item)
+        return min(item.gives_up_at, item.retry_at)
+
+    # -- the stream of changes --------------------------------------------------------------------------------------------------
+
+    def changed(self, message: OwnedChanges) -> None:
+        """Process the locks that this process has acquired or lost."""
+        owned = {number: (name, token) for kind, name, number, token in message.owned if kind == "lock"}
+        for kind, _, number in message.lost:
+            if kind == "lock" and (item := self._items.get(number)) is not None:
+                if item.entered is None:
+                    self.holder.lose(item, "its lease has ended, or an operator broke the lock")
+                else:
+                    self._ask_anew(item)
+        for item in tuple(self._items.values()) if message.snapshot else ():  # the snapshot may be older than an answer
+            if item.token and owned.get(item.number, ("", 0))[1] != item.token:
+                self.holder.verify(item)
+            elif not item.token and item.number not in owned and item.retry_at == math.inf:
+                self._ask(item)
+        for number, (name, token) in owned.items():
+            if (item := self._items.get(number)) is None:
+                if number not in self._releasing:  # a request took effect after its caller had given up
+                    self._release(number, name)
+            elif token and not item.token:
+                self._granted(item, token)
+
+    # -- releasing a lock -------------------------------------------------------------------------------------------------------
+
+    def leave(self, item: LockItem, reply: LightFuture) -> None:
+        """Release a lock, or leave its queue.
+
+        `reply` gets whether the process held the lock until now.
+        """
+        item.over = True
+        if self._items.pop(item.number, None) is None:
+            reply.set(False)
+            return
+        self.holder.drop(item)
+        if item.entered is not None:
+            self._enter(item, LockTimeout(f"lock {item.name!r}: the caller no longer waits"))
+        if item.token or (item.sent and not item.asking):
+            self._release(item.number, item.name, reply)
+        else:  # `_asked` releases it, if there is anything to release
+            reply.set(False)
+
+    def _release(self, number: int, name: str, reply: LightFuture | None = None) -> None:
+        """Release a lock, and retry until the cluster has answered.
+
+        Without retries, the lock could stay taken for as long as this process lives.
+        """
+        self._releasing.add(number)
+        command = Release(name, self._node, self._process, number, int(self._wall() * 1000))
+        self._releases.append(_Unsent(command, partial(self._released, number, name, reply)))
+
+    def _released(self, number: int, name: str, reply: LightFuture | None, outcome: Outcome) -> None:
+        if isinstance(outcome, RETRYABLE):
+            self._retries.append((number, name))
+            self._check_at = min(self._check_at, self._ports.now() + RETRY_PAUSE)
+        else:
+            self._releasing.discard(number)
+        if reply is not None:
+            reply.set(not isinstance(outcome, bytes) or decode_result(outcome) != NOTHING)
+
+
+def _distribute(sent: Sequence[_Unsent], answer: LightFuture) -> None:
+    for each, outcome in zip(sent, outcomes_of(answer, len(sent)), strict=True):
+        each.then(outcome)

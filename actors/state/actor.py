@@ -1,0 +1,372 @@
+"""The actor of the shared state: feeds a `Replica`, and keeps its snapshots.
+
+New commands come from the publisher. Older ones come from the buffer, or from a snapshot if the buffer no longer has them.
+Other threads write and load snapshots, so that leases never wait for them.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import time
+from collections import deque
+from collections.abc import Callable, Iterable
+from functools import partial
+from itertools import chain
+from pathlib import Path
+from typing import ClassVar, Final
+
+import attrs
+
+from coterie.actors.buffer.contract import Gap, NewState, ReplicationBuffer, StateHead
+from coterie.actors.buffer.messages import CommandsDone, KeepState, NewBatch, Stored
+from coterie.actors.buffer.reader import Reader, refuse_gap
+from coterie.actors.errors import CoterieError, StorageError, describe
+from coterie.actors.handler import AwaitCommands, StateFile
+from coterie.actors.replication.command_snapshots import FETCH_PAUSE, FetchState, Replaced, Snapshots
+from coterie.actors.replication.messages import NewBatches, ProposeState, Restored
+from coterie.actors.replication.sessions import Sessions
+from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref, clock, presence, run_in_thread
+from coterie.actors.state.messages import ProcessEnded, RenewLease
+from coterie.actors.state.ports import Ports
+from coterie.actors.state.replica import Replica, ReplicaMessage
+from coterie.actors.state.state import SharedState
+from coterie.actors.tracing import Traced
+from coterie.proto.command import ORIGIN_BYTES, STATE_TOPIC, UnknownCommand
+from coterie.proto.command_state import chunk_blocks
+
+MAX_COMMANDS: Final = 512  # to apply before the actor handles its inbox again
+FEW: Final = 16  # commands that the publisher's thread may apply itself, since a thread switch takes longer
+MAX_HELD: Final = 16 << 20  # bytes of committed commands in memory; the buffer has the others
+BATCH_BYTES: Final = 512  # the memory of a batch besides its records
+REPORT_PAUSE: Final = 0.1  # seconds between reports of the position
+
+StateMessage = ReplicaMessage | NewBatches | Stored | Restored | AwaitCommands | Traced
+
+
+@attrs.frozen(kw_only=True)
+class StateSettings:
+    """Settings of the shared state.
+
+    Attributes:
+        timeout: Seconds for requests that set none.
+        directory: The data directory, if any.
+        report_every: Commands after which the node reports its position. A leader of version 0.1.0 waits for that, within its window.
+    """
+
+    timeout: float
+    directory: Path | None
+    snapshot_every: int
+    snapshot_bytes: int
+    report_every: int
+
+
+@attrs.frozen(kw_only=True)
+class Neighbours:
+    """The rest of the node. See `Ports` for the fields of the same names.
+
+    Attributes:
+        renew: Only for leaders on other nodes.
+        fetch_state: Asks the other nodes for a snapshot. None: there is no way to ask them.
+        report: Takes the last applied command, the last one that nobody should wait for, warnings and counters.
+    """
+
+    buffer: ReplicationBuffer
+    writer: Ref[KeepState | CommandsDone]
+    propose: Callable[[ProposeState], bool]
+    read_index: Callable[[str, float], LightFuture]
+    confirm: Callable[[], LightFuture]
+    renew: Callable[[str, tuple[str, ...], float], LightFuture]
+    all_read: Callable[[int], bool]
+    can_store: Callable[[], bool]
+    fetch_state: FetchState | None
+    report: Callable[[int, int, tuple[str, ...], dict[str, int]], object]
+
+
+class StateActor(Actor[StateMessage]):
+    """Owns the proposals, sessions, application and reads of the shared state.
+
+    Args:
+        stored: The last command in the buffer.
+    """
+
+    concern: ClassVar[str] = "state"
+
+    def __init__(
+        self, node: str, stored: int, settings: StateSettings, others: Neighbours, on_crash: Callable[[Crash], None] | None = None
+    ) -> None:
+        super().__init__(node, on_crash)
+        self._settings, self._others = settings, others
+        ports = Ports(
+            log=self.log,
+            now=clock.now,
+            wall=time.time,
+            when_done=self.when_done,
+            in_background=partial(run_in_thread, f"{node}/state-bulk"),
+            propose=others.propose,
+            read_index=others.read_index,
+            confirm=others.confirm,
+            renew=self._renew,
+            all_read=others.all_read,
+            can_store=others.can_store,
+            has_ended=partial(presence.has_ended, settings.directory),
+        )
+        self.replica = Replica(node, os.urandom(ORIGIN_BYTES), settings.timeout, ports)
+        self._progress = self.replica.progress
+        self._progress.stored = stored
+        self._snapshots = Snapshots(others.buffer, STATE_TOPIC, settings.snapshot_every, settings.snapshot_bytes)
+        self._batches: deque[NewBatch] = deque()  # in order, but there may be gaps between them
+        self._held = 0  # bytes in `_batches`
+        self._log_index = 0  # the Raft index of the last applied command
+        self._unstored = False  # whether the next command is neither in memory nor in the buffer yet
+        self._busy = False  # loading or fetching a snapshot
+        self._missing = 0  # the last command that the buffer has removed too early
+        self._awaited: list[tuple[int, LightFuture]] = []  # (command, reply) of each `AwaitCommands`
+        self._fetch_at = math.inf
+        self._report_at = clock.now() if stored else math.inf
+        self._reported = 0
+        self._kept = (0, 1)  # the position and the first needed command, as the buffer writer knows them
+
+    def on_start(self) -> None:
+        if self._snapshots.index:
+            self._load()
+        self.flush()
+
+    def on_restart(self) -> None:
+        raise RuntimeError("the actor of the shared state crashed and cannot resume safely; the node stops")
+
+    def on_stop(self) -> None:
+        self._apply_next()  # so that callers get the results of their committed commands
+        self.replica.stop()
+        self._answer_awaited()
+        self._report()
+
+    def on_receive(self, message: StateMessage) -> object:
+        if isinstance(message, NewBatches):
+            self._arrived(message.batches)
+        elif isinstance(message, Stored):
+            self._unstored = False
+        elif isinstance(message, Restored):
+            self._progress.stored = max(self._progress.stored, message.next_seqs.get(STATE_TOPIC, 1) - 1)
+            self._unstored = False
+            self._snapshots.refresh()
+            self._use_snapshot()
+        elif isinstance(message, AwaitCommands):
+            self._awaited.append((message.commands, self.reply_to or LightFuture()))
+            return LATER
+        elif isinstance(message, Traced):
+            return self.on_receive(message.message)
+        else:
+            self._request(message)
+            return LATER
+        return None
+
+    def _request(self, message: ReplicaMessage) -> None:
+        if isinstance(message, ProcessEnded) and not self._progress.replaying(clock.now()):
+            presence.tidy(self._settings.directory, keep=self.replica.state.ownership.processes(self.node))
+        reply = self.reply_to or LightFuture()
+        try:
+            self.replica.receive(message, reply)
+        except CoterieError as error:
+            reply.fail(error.with_traceback(None))
+
+    def _renew(self, leader: str, processes: tuple[str, ...], timeout: float) -> LightFuture:
+        if leader != self.node:
+            return self._others.renew(leader, processes, timeout)
+        renewal: LightFuture = self.ref.ask(RenewLease(self.node, processes), block=False)  # it too must confirm that it leads
+        return renewal
+
+    @property
+    def waits_for_buffer(self) -> bool:
+        """Whether a `Stored` may let this actor continue. Any thread may read this."""
+        return self._progress.applied < self._progress.stored
+
+    def flush(self) -> None:
+        if self._can_apply:
+            self._apply_next()
+        self.replica.flush(self.may_block)
+        if self._awaited:
+            self._answer_awaited()
+        if self._can_apply and not self.may_block:
+            self.finish_later()
+        when = -math.inf if self._can_apply else min(self.replica.wake_at, self._report_at, self._fetch_at)
+        self.wake_at(clock.for_timer(when))
+
+    def on_wake(self, now: float) -> None:
+        self.replica.wake()
+        if self._fetch_at <= clock.now():
+            self._fetch_at = math.inf
+            self._replace_missing(self._missing)
+        if self._report_at <= clock.now():
+            self._report()
+
+    # -- commands ---------------------------------------------------------------------------------------------------------------
+
+    def _arrived(self, batches: Iterable[NewBatch]) -> None:
+        for batch in batches:
+            if batch.last_seq > self._progress.stored:
+                self._progress.stored = batch.last_seq
+                if self._held < MAX_HELD:
+                    self._batches.append(batch)
+                    self._held += batch.size + BATCH_BYTES
+        self._report_soon()
+
+    @property
+    def _can_apply(self) -> bool:
+        progress = self._progress
+        return progress.applied < progress.stored and not (self._busy or self._unstored or self._missing) and progress.error is None
+
+    def _apply_next(self) -> None:
+        progress, batches = self._progress, self._batches
+        if not self.may_block and progress.stored - progress.applied > FEW:
+            return
+        until = progress.applied + MAX_COMMANDS
+        while self._can_apply and progress.applied < until:
+            if batches and batches[0].last_seq <= progress.applied:
+                self._held -= batches.popleft().size + BATCH_BYTES
+            elif batches and batches[0].first_seq <= progress.applied + 1:
+                batch = batches[0]
+                skip = progress.applied + 1 - batch.first_seq
+                self._snapshots.applied(0 if skip else batch.size)
+                self._log_index = batch.index
+                self.replica.apply(batch.records[skip : skip + MAX_COMMANDS])
+                self._report_soon()
+            elif self.may_block:
+                self._read_buffer()
+            else:
+                break
+        if progress.applied >= progress.stored:
+            batches.clear()
+            self._held = 0
+
+    def _read_buffer(self) -> None:
+        try:
+            found = Reader(self._others.buffer, STATE_TOPIC, self._progress.applied + 1, refuse_gap).batches()
+        except Gap as gap:
+            self._replace_missing(gap.first_retained - 1)
+            return
+        self._unstored = not found
+        if found and found[0].first_seq > self._progress.applied + 1:  # a member outside the quorum has missed them
+            self._replace_missing(found[0].first_seq - 1)
+            return
+        self._batches.extendleft(reversed(found))
+        self._held += sum(batch.size + BATCH_BYTES for batch in found)
+
+    def _answer_awaited(self) -> None:
+        awaited, self._awaited = self._awaited, []
+        for command, reply in awaited:
+            if command <= self._progress.applied:
+                reply.set(True)
+            elif self._progress.error is not None or self.actor_stopped.happened:
+                reply.fail(self._progress.error or CoterieError("the node is stopping"))
+            else:
+                self._awaited.append((command, reply))
+
+    def _report_soon(self) -> None:
+        if self._progress.applied - self._reported >= self._settings.report_every:
+            self._report_at = -math.inf
+        elif self._report_at == math.inf:
+            self._report_at = clock.now() + REPORT_PAUSE
+
+    def _report(self) -> None:
+        """Report the position to the status, and to the writer of the buffer."""
+        progress, self._report_at = self._progress, math.inf
+        applied = self._reported = progress.applied
+        kept = applied, min(self._snapshots.index, applied) + 1
+        if kept != self._kept and not self._busy:
+            self._kept = kept
+            self._others.writer.send(CommandsDone(STATE_TOPIC, applied + 1, kept[1], {}, False))
+        warnings = tuple(filter(None, (str(progress.error or ""), self._snapshots.error)))
+        self._others.report(applied, applied if progress.error is None else progress.stored, warnings, dict(self.replica.counters))
+        if not self._busy and progress.error is None and not self.actor_stopped.happened and self._snapshots.due(applied):
+            self._take_snapshot()
+
+    # -- snapshots --------------------------------------------------------------------------------------------------------------
+
+    def _take_snapshot(self) -> None:
+        self._snapshots.storing = True
+        blocks = chain(list(self.replica.sessions.blocks()), chunk_blocks(self.replica.state.snapshot()))
+        written = run_in_thread(f"{self.node}/state-bulk", partial(_write, self._settings.directory, blocks))
+        self.when_done(written, partial(self._snapshot_written, self._progress.applied, self._log_index))
+
+    def _snapshot_written(self, index: int, log_index: int, written: LightFuture) -> None:
+        if written.error is None:
+            file: StateFile = written.get()
+            self._store(StateHead(index, log_index, file.blocks, file.size), file)
+            return
+        self._snapshots.storing = False
+        self.log.error("%s", self._snapshots.failed("the snapshot of maps, locks and jobs", written.error))
+        self._report_soon()
+
+    def _store(self, head: StateHead, file: StateFile) -> None:
+        self._snapshots.storing = True
+        stored: LightFuture = self._others.writer.ask(KeepState(NewState(head, file), STATE_TOPIC), block=False)
+        stored.on_done(file.close)
+        self.when_done(stored, self._snapshot_stored)
+
+    def _snapshot_stored(self, stored: LightFuture) -> None:
+        self._snapshots.stored(stored.error)
+        self._snapshots.refresh()
+        self._use_snapshot()
+        self._report_soon()
+
+    def _use_snapshot(self) -> None:
+        """Load the stored snapshot if it replaces missing commands, or many that wait."""
+        snapshots = self._snapshots
+        if not self._busy and (0 < self._missing <= snapshots.index or snapshots.saves_commands(self._progress.applied)):
+            self._load()
+
+    def _load(self) -> None:
+        self._busy = True
+        self.when_done(run_in_thread(f"{self.node}/state-bulk", self._read_snapshot), self._loaded)
+
+    def _read_snapshot(self) -> tuple[int, SharedState, Sessions]:
+        index, sessions, chunks = self._snapshots.read()
+        return index, SharedState.restored(chunks), sessions
+
+    def _loaded(self, loaded: LightFuture) -> None:
+        self._busy = False
+        self._report_soon()
+        if loaded.error is None:
+            self._missing, self._fetch_at, self._unstored = 0, math.inf, False
+            self.replica.restore(*loaded.get())
+        elif isinstance(loaded.error, Replaced):
+            self._snapshots.refresh()
+            self._load()
+        elif isinstance(loaded.error, UnknownCommand):
+            self.replica.fail(f"{loaded.error}; upgrade this node")
+        else:
+            raise StorageError(f"the snapshot of maps, locks and jobs can't be loaded: {describe(loaded.error)}")
+
+    def _replace_missing(self, last: int) -> None:
+        """Get a snapshot that covers the commands up to `last`, from any node."""
+        self._missing = last
+        self._snapshots.refresh()
+        self._use_snapshot()
+        if not self._busy:
+            fetch, nothing = self._others.fetch_state, LightFuture()
+            nothing.set(None)
+            self.when_done(fetch(last) if fetch is not None else nothing, self._fetched)
+
+    def _fetched(self, fetched: LightFuture) -> None:
+        found: tuple[StateHead, StateFile] | None = fetched.get() if fetched.error is None else None
+        if found is not None:
+            self._store(*found)
+        if not self._missing:
+            return
+        self._fetch_at = clock.now() + FETCH_PAUSE
+        if found is None and self._progress.error is None and not self._busy:
+            first = self._progress.applied + 1
+            self.replica.fail(f"commands {first} to {self._missing} were removed before this node applied them, and no node has a snapshot")
+            self._report_soon()
+
+
+def _write(directory: Path | None, blocks: Iterable[bytes]) -> StateFile:
+    file = StateFile(directory)
+    try:
+        for block in blocks:
+            file.append(block)
+    except BaseException:
+        file.close()
+        raise
+    return file

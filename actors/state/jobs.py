@@ -1,0 +1,344 @@
+"""The jobs of the shared state: their registrations, due times and runs."""
+
+from __future__ import annotations
+
+from bisect import bisect_right, insort
+from collections.abc import Callable, Iterable
+from operator import attrgetter
+from typing import Any, Final, NamedTuple
+
+import attrs
+
+from coterie.actors.errors import InvalidRequest
+from coterie.actors.state import schedules
+from coterie.actors.state.commands import (
+    MAX_JOBS,
+    MAX_TEXT,
+    NOTHING,
+    STOPPED,
+    SUCCEEDED,
+    Claim,
+    Done,
+    Finish,
+    Granted,
+    Owner,
+    Refused,
+    Registered,
+    RegisterJob,
+    Result,
+    Taken,
+    UnregisterJob,
+    of_row,
+)
+from coterie.actors.state.ownership import Owned, Ownership
+
+CLAIM_TIME: Final = 1000  # milliseconds; a claim for a job that always runs is stale if a run ended this soon after it was sent
+RECENT_RUNS: Final = 20  # finished runs per job that the state keeps
+MAX_RANGES: Final = 64  # ranges of claimed due times per job
+CLOCK_ERROR: Final = 60_000  # milliseconds by which clocks may differ without an effect on missed runs
+
+# Outcomes of runs, beside those of `Finish`.
+RUNNING: Final = ""
+INTERRUPTED: Final = "interrupted"  # the process died or stopped, and another one may repeat the run
+ABANDONED: Final = "abandoned"  # the process died, and the run is not repeated
+SKIPPED: Final = "skipped"  # an earlier run was still running
+
+
+class RunRecord(NamedTuple):
+    """A run of a job. Times are in milliseconds since the epoch.
+
+    Attributes:
+        repeat: Whether another process may get the run if this one dies.
+        lost: How often a process died during the run.
+    """
+
+    due: int
+    token: int
+    attempt: int
+    node: str
+    process: str
+    number: int
+    ttl: float
+    started: int
+    repeat: bool
+    lost: int = 0
+    outcome: str = RUNNING
+    ended: int = 0
+    text: str = ""
+
+    @property
+    def owner(self) -> Owner:
+        return Owner(self.node, self.process, self.number)
+
+
+class Registration(NamedTuple):
+    """A process that runs a job when it is due."""
+
+    node: str
+    process: str
+    schedule: str
+    repeat: bool
+    ttl: float
+    revision: int
+    time: int
+
+
+class JobChanged(NamedTuple):
+    """The schedule or the runs of a job have changed. See `JobRecord.due`."""
+
+    job: str
+
+
+class DueTimes:
+    """Remembers which due times were claimed, as sorted ranges.
+
+    If there are too many ranges, the closest ones are merged.
+    A single high-water mark would not work: one claim from a clock far in the future would block all real due times.
+    """
+
+    def __init__(self, ranges: Iterable[list[int]] = ()) -> None:
+        self.ranges = [list(each) for each in ranges]  # [first, last]
+
+    def __contains__(self, due: int) -> bool:
+        return due <= self.end(due)
+
+    def end(self, due: int) -> int:
+        """Return the end of the last range that begins at or before `due`, or -1."""
+        place = bisect_right(self.ranges, due, key=lambda each: each[0])
+        return self.ranges[place - 1][1] if place else -1
+
+    def add(self, due: int) -> None:
+        """Add a due time that is not in any range."""
+        insort(self.ranges, [due, due])
+        if len(self.ranges) > MAX_RANGES:
+            place = min(range(1, len(self.ranges)), key=lambda place: self.ranges[place][0] - self.ranges[place - 1][1])
+            self.ranges[place - 1][1] = self.ranges.pop(place)[1]
+
+
+@attrs.define(eq=False)
+class JobRecord:
+    """A job with its runs.
+
+    Attributes:
+        schedule, repeat: Those of the latest registration. They remain after its process has ended.
+        since: When the schedule came into force. Earlier due times are not caught up.
+        revision: Index of the last command that changed the registrations or claimed a run.
+        registrations: {(node, process): registration}, the latest last.
+        runs: {due time: run} of those that run, or wait for their repeat.
+        recent: The last finished runs, the latest last.
+        success: The last run that succeeded.
+    """
+
+    name: str
+    schedule: str = ""
+    repeat: bool = True
+    since: int = 0
+    revision: int = 0
+    registrations: dict[tuple[str, str], Registration] = attrs.field(factory=dict)
+    runs: dict[int, RunRecord] = attrs.field(factory=dict)
+    recent: list[RunRecord] = attrs.field(factory=list)
+    success: RunRecord | None = None
+    claimed: DueTimes = attrs.field(factory=DueTimes)
+
+    @property
+    def running(self) -> RunRecord | None:
+        return next((run for run in self.runs.values() if run.outcome == RUNNING), None)
+
+    def due(self, now: int) -> int | None:
+        """Return the due time that a process can claim now, or None.
+
+        An interrupted run comes first. Otherwise it is the latest due time, whether new or missed, unless it is already claimed.
+
+        Args:
+            now: Milliseconds since the epoch.
+        """
+        if not self.registrations:
+            return None
+        running = self.running
+        if self.schedule == schedules.ALWAYS:
+            return now if running is None else None
+        if running is None and self.runs:
+            return min(self.runs)
+        schedule = self._times()
+        since = self.since if self.since <= now + CLOCK_ERROR else 0  # otherwise a process with a wrong clock could stop the job for years
+        latest = schedule.latest(now, since) if schedule is not None else None
+        if latest is None or latest in self.claimed:
+            return None
+        if running is not None and latest <= running.started:  # it was missed before, and a claim during this run would skip it
+            return None
+        return latest
+
+    def next_due(self, now: int) -> int | None:
+        """Return the next unclaimed due time after `now`.
+
+        Returns None if no process has registered the job, or if the job always runs.
+        """
+        schedule = self._times() if self.registrations else None
+        if schedule is None:
+            return None
+        due = schedule.after(now)
+        while due in self.claimed:  # by a process whose clock is ahead
+            due = schedule.after(self.claimed.end(due))
+        return due
+
+    def _times(self) -> schedules.Schedule | None:
+        """Return the parsed schedule, or None if it has no due times.
+
+        Also returns None if this node can't parse the schedule, because it runs an older version or lacks time zone data.
+        """
+        try:
+            return schedules.parse(self.schedule) if self.schedule != schedules.ALWAYS else None
+        except InvalidRequest:
+            return None
+
+    def choose(self) -> None:
+        """Use the schedule of the last registration."""
+        last = next(reversed(self.registrations.values()), None)
+        if last is not None:
+            self.since = last.time if last.schedule != self.schedule else min(self.since, last.time)
+            self.schedule, self.repeat = last.schedule, last.repeat
+
+    def end(self, run: RunRecord, outcome: str, time: int, text: str = "") -> None:
+        """Move a run to the finished ones."""
+        self.runs.pop(run.due, None)
+        run = run._replace(outcome=outcome, ended=time, text=text[:MAX_TEXT])
+        self.recent = [*self.recent, run][-RECENT_RUNS:]
+        if outcome == SUCCEEDED:
+            self.success = run
+
+    def row(self) -> list[Any]:
+        """Return the job for a snapshot. `load` reads it."""
+        registrations, runs = list(self.registrations.values()), list(self.runs.values())
+        return [
+            self.name,
+            self.schedule,
+            self.repeat,
+            self.since,
+            self.revision,
+            registrations,
+            runs,
+            self.recent,
+            self.success,
+            [list(each) for each in self.claimed.ranges],  # a copy, since `DueTimes` changes them
+        ]
+
+    @classmethod
+    def load(cls, row: list[Any]) -> JobRecord:
+        name, schedule, repeat, since, revision, registrations, runs, recent, success, ranges, *_ = row
+        return cls(
+            name,
+            schedule,
+            repeat,
+            since,
+            revision,
+            {(each.node, each.process): each for each in (of_row(Registration, values) for values in registrations)},
+            {each.due: each for each in (of_row(RunRecord, values) for values in runs)},
+            [of_row(RunRecord, values) for values in recent],
+            None if success is None else of_row(RunRecord, success),
+            DueTimes(ranges),
+        )
+
+
+class JobTable(dict[str, JobRecord]):
+    """The jobs, by name."""
+
+    def __init__(self, ownership: Ownership, changed: Callable[[JobChanged], object]) -> None:
+        super().__init__()
+        self._ownership, self._changed = ownership, changed
+
+    def register_job(self, command: RegisterJob, index: int) -> Result:
+        name, node, process, schedule, ttl, repeat, time = command
+        job = self.get(name)
+        if job is None:
+            if len(self) >= MAX_JOBS:
+                unused = min(
+                    (job for job in self.values() if not job.registrations and not job.running), key=attrgetter("revision"), default=None
+                )
+                if unused is None:
+                    return Refused(f"{MAX_JOBS} jobs are registered, which is the limit; combine some")
+                del self[unused.name]
+            job = self[name] = JobRecord(name)
+        self.unregister(job, node, process)
+        job.registrations[node, process] = Registration(node, process, schedule, repeat, ttl, index, time)
+        self._ownership.add(node, Owned("job", name, process), ttl, index)
+        self.touch(job, index)
+        return Registered(index, {each.schedule: each.node for each in job.registrations.values() if each.schedule != schedule})
+
+    def unregister_job(self, command: UnregisterJob, index: int) -> Result:
+        job = self.get(command.job)
+        if job is None or not self.unregister(job, command.node, command.process):
+            return NOTHING
+        self.touch(job, index)
+        return Done(index)
+
+    def unregister(self, job: JobRecord, node: str, process: str) -> bool:
+        registration = job.registrations.pop((node, process), None)
+        if registration is not None:
+            self._ownership.remove(node, Owned("job", job.name, process), registration.ttl)
+        return registration is not None
+
+    def touch(self, job: JobRecord, index: int) -> None:
+        job.choose()
+        job.revision = index
+        self._changed(JobChanged(job.name))
+
+    def claim(self, command: Claim, index: int) -> Result:
+        name, due, node, process, number, ttl, time = command
+        job = self.get(name)
+        registration = job.registrations.get((node, process)) if job is not None else None
+        if job is None or registration is None:  # the process may have died after it sent the command
+            return Refused(f"this process has not registered the job {name!r}; register it first")
+        always = job.schedule == schedules.ALWAYS
+        run, running = job.runs.get(due), job.running
+        if running is not None and running == run and run.owner == (node, process, number):
+            return Granted(run.token, run.attempt)
+        claimed = not always and due in job.claimed
+        if running is not None and (always or claimed):
+            return Taken(running.node)
+        if run is None and (claimed or (always and job.recent and 0 <= job.recent[-1].ended - due < CLAIM_TIME)):
+            return Taken()
+        if run is None:
+            run = RunRecord(due, index, 0, node, process, number, ttl, time, registration.repeat and not always)
+            if not always:
+                job.claimed.add(due)
+        if running is not None:
+            job.end(run._replace(token=0), SKIPPED, time)
+            self.touch(job, index)
+            return Taken()
+        run = run._replace(token=index, attempt=run.attempt + 1, node=node, process=process, number=number, ttl=ttl, started=time)
+        job.runs[due] = run._replace(outcome=RUNNING, ended=0, text="")
+        self._ownership.add(node, Owned("run", name, process, due), ttl, index)
+        self.touch(job, index)
+        return Granted(index, run.attempt)
+
+    def finish(self, command: Finish, index: int) -> Result:
+        name, due, token, outcome, text, time = command
+        job = self.get(name)
+        run = job.runs.get(due) if job is not None else None
+        if job is None or run is None or run.token != token:
+            return NOTHING
+        if run.outcome == RUNNING:
+            self._ownership.remove(run.node, Owned("run", name, run.process, due), run.ttl)
+        elif outcome != SUCCEEDED:  # its lease has ended, so another process will repeat the run, unless it has succeeded after all
+            return NOTHING
+        if outcome == STOPPED and run.repeat:
+            job.runs[due] = run._replace(outcome=INTERRUPTED, ended=time, text=text[:MAX_TEXT])
+        else:
+            job.end(run, outcome, time, text)
+        self.touch(job, index)
+        return Done(index)
+
+    def interrupt(self, job: JobRecord, run: RunRecord, time: int) -> None:
+        self._ownership.remove(run.node, Owned("run", job.name, run.process, run.due), run.ttl)
+        if run.repeat and not run.lost:
+            job.runs[run.due] = run._replace(outcome=INTERRUPTED, ended=time, lost=1)
+        else:
+            job.end(run, ABANDONED, time)
+
+    def load(self, job: JobRecord) -> None:
+        """Add a job of a snapshot."""
+        self[job.name] = job
+        for each in job.registrations.values():
+            self._ownership.add(each.node, Owned("job", job.name, each.process), each.ttl, each.revision)
+        if (run := job.running) is not None:
+            self._ownership.add(run.node, Owned("run", job.name, run.process, run.due), run.ttl, run.token)

@@ -1,0 +1,116 @@
+"""The leader's part: it times leases and keys, and proposes their ends."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from typing import Final
+
+from coterie.actors.errors import NotLeader
+from coterie.actors.raft.messages import ReadPoint
+from coterie.actors.replication.messages import Topology
+from coterie.actors.runtime import LightFuture
+from coterie.actors.state.commands import BeginTerm, Expire, ExpireLeases, ExpireMany
+from coterie.actors.state.expiry import KeyTimers
+from coterie.actors.state.leases import LeaderLeases
+from coterie.actors.state.maps import KeyChanged
+from coterie.actors.state.messages import RenewLease
+from coterie.actors.state.ports import Ports
+from coterie.actors.state.processes import Propose
+from coterie.actors.state.state import Change, SharedState
+from coterie.proto.record_batch import BULK
+
+DELAY: Final = 0.02  # seconds from a change of the state to the next check, so that one check serves many commands
+
+
+class Leading:
+    """Does nothing but follow the replicated time while this node doesn't lead.
+
+    Attributes:
+        wake_at: When to call `check`.
+    """
+
+    def __init__(self, state: SharedState, ports: Ports, propose: Propose) -> None:
+        self._state, self._ports, self._propose = state, ports, propose
+        self._topology = Topology()
+        self._leases: LeaderLeases | None = None  # of the last term in which this node led
+        self._keys: KeyTimers | None = None
+        self._mark = 0, ports.now()  # the revision of the last recorded time, and when this node applied it
+        self.wake_at = math.inf
+
+    def set_topology(self, topology: Topology) -> None:
+        before, self._topology = self._topology, topology
+        if (topology.leads, topology.term) == (before.leads, before.term):
+            return
+        self._keys, self.wake_at = None, -math.inf
+        if not topology.leads:
+            return
+        if self._leases is None or self._leases.term != topology.term:
+            self._leases = LeaderLeases(self._state, topology.term)
+        else:  # this node seemed not to lead while its disk did not answer
+            self._leases.start_afresh()
+
+    def restored(self, state: SharedState) -> None:
+        """Continue with the state of a snapshot."""
+        self._state, self._keys, self.wake_at = state, None, -math.inf
+        self._mark = state.elapsed.revision, self._ports.now()
+        if self._leases is not None:
+            self._leases.state = state
+
+    def applied(self, changes: Iterable[Change], now: float) -> None:
+        """Process the changes of newly applied commands."""
+        state = self._state
+        if state.elapsed.revision != self._mark[0]:
+            self._mark = state.elapsed.revision, now
+        if self._keys is not None:
+            for change in changes:
+                if change.__class__ is KeyChanged:
+                    self._keys.changed(change, now)
+        if self._topology.leads and (state.maps.expiring or state.ownership.nodes):
+            self.wake_at = min(self.wake_at, now + DELAY)
+
+    def check(self, now: float) -> None:
+        """Propose the ends that are due."""
+        self.wake_at = math.inf
+        leases, state = self._leases, self._state
+        if leases is None or not self._topology.leads:
+            return
+        if (command := leases.check(now)) is not None:
+            self._propose(command._replace(time=int(self._ports.wall() * 1000)) if isinstance(command, ExpireLeases) else command, None)
+        self.wake_at = leases.wake_at
+        if state.term != leases.term:  # this node may still be applying earlier terms, whose keys are older than they seem
+            return
+        if self._keys is None:
+            self._keys = KeyTimers(state.maps, state.elapsed, self._mark[1], now)
+        self._expire(self._keys.check(now))
+        if self._keys.records_time(now):
+            since, marked_at = self._mark
+            self._propose(BeginTerm(leases.term, since, int((now - marked_at) * 1000)), None)
+        self.wake_at = min(self.wake_at, self._keys.wake_at, self._keys.record_at)
+
+    def _expire(self, keys: list[Expire]) -> None:
+        if len(keys) > 1 and self._ports.all_read(BULK):
+            self._propose(ExpireMany(list(keys)), None)
+        else:
+            for key in keys:
+                self._propose(key, None)
+
+    def renew(self, message: RenewLease, reply: LightFuture) -> None:
+        """Renew leases, and then confirm that this node still leads. Raises NotLeader.
+
+        Without the confirmation, a new leader could already be timing the leases.
+        """
+        leases = self._leases if self._topology.leads else None
+        revision = leases.renew(message.node, self._ports.now(), message.processes) if leases is not None else None
+        if revision is None:
+            raise NotLeader
+        term, confirmed = self._topology.term, self._ports.confirm()
+
+        def answer() -> None:
+            point: ReadPoint | None = confirmed.get() if confirmed.error is None else None
+            if point is not None and point.leadership.term == term:
+                reply.set(revision)
+            else:
+                reply.fail(NotLeader())
+
+        confirmed.on_done(answer)

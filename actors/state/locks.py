@@ -1,0 +1,124 @@
+"""The locks of the shared state. Waiters get a lock in the order of asking."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import NamedTuple
+
+from coterie.actors.state.commands import (
+    MAX_LOCKS,
+    MAX_PLACES,
+    NOTHING,
+    Acquire,
+    Done,
+    Granted,
+    Owner,
+    Queued,
+    Refused,
+    Release,
+    Result,
+    Taken,
+)
+from coterie.actors.state.ownership import Owned, Ownership
+
+
+class LockRequest(NamedTuple):
+    """A process that holds a lock, or waits for it.
+
+    Attributes:
+        revision: The revision of the `Acquire`.
+        token: The fencing token, or 0 while the process waits.
+        since: When the process got the lock, in milliseconds since the epoch.
+    """
+
+    node: str
+    process: str
+    number: int
+    ttl: float
+    revision: int
+    token: int = 0
+    since: int = 0
+
+    @property
+    def owner(self) -> Owner:
+        return Owner(self.node, self.process, self.number)
+
+
+class LockGranted(NamedTuple):
+    """A process has acquired a lock.
+
+    If the process no longer waits for the lock, it must release it.
+    """
+
+    lock: str
+    owner: Owner
+    token: int
+
+
+class LockTable(dict[str, OrderedDict[Owner, LockRequest]]):
+    """{lock: {owner: request}}. The first request is the holder's.
+
+    A plain dict would find its first key more slowly after each handover.
+    """
+
+    def __init__(self, ownership: Ownership, changed: Callable[[LockGranted], object]) -> None:
+        super().__init__()
+        self._ownership, self._changed = ownership, changed
+        self._places = 0
+
+    def request(self, lock: str, owner: Owner) -> LockRequest | None:
+        return self[lock].get(owner) if lock in self else None
+
+    def holder(self, lock: str) -> LockRequest | None:
+        return next(iter(self[lock].values())) if self.get(lock) else None
+
+    def acquire(self, command: Acquire, index: int) -> Result:
+        name, node, process, number, ttl, wait, time = command
+        owner = Owner(node, process, number)
+        places = self.get(name) or OrderedDict()
+        if owner in places:
+            return Granted(token) if (token := places[owner].token) else Queued()
+        if places and not wait:
+            return Taken(next(iter(places)).node)
+        if self._places >= MAX_PLACES:
+            return Refused(f"{MAX_PLACES} requests already hold locks or wait for them; try again later")
+        if not places and len(self) >= MAX_LOCKS:
+            return Refused(f"{MAX_LOCKS} locks have a holder; release some, or use fewer names")
+        self._places += 1
+        self.setdefault(name, places)[owner] = LockRequest(node, process, number, ttl, index)
+        self._ownership.add(node, Owned("lock", name, process, number), ttl, index)
+        if len(places) > 1:
+            return Queued()
+        return Granted(self.grant(name, index, time))
+
+    def grant(self, name: str, index: int, time: int) -> int:
+        """Give a lock without a holder to the first waiter, if any. Returns the token."""
+        place = self.holder(name)
+        if place is None:
+            self.pop(name, None)
+        elif not place.token:
+            self[name][place.owner] = place._replace(token=index, since=time)
+            self._changed(LockGranted(name, place.owner, index))
+        return index
+
+    def leave(self, name: str, place: LockRequest) -> None:
+        """Remove a process from a lock or its queue. Call `grant` afterwards."""
+        del self[name][place.owner]
+        self._places -= 1
+        self._ownership.remove(place.node, Owned("lock", name, place.process, place.number), place.ttl)
+
+    def release(self, command: Release, index: int) -> Result:
+        place = self.request(command.lock, Owner(command.node, command.process, command.number))
+        if place is None:
+            return NOTHING
+        self.leave(command.lock, place)
+        self.grant(command.lock, index, command.time)
+        return Done(index)
+
+    def load(self, name: str, requests: list[LockRequest]) -> None:
+        """Add a lock of a snapshot."""
+        self[name] = OrderedDict((each.owner, each) for each in requests)
+        self._places += len(requests)
+        for each in requests:
+            self._ownership.add(each.node, Owned("lock", name, each.process, each.number), each.ttl, each.revision)

@@ -1,0 +1,309 @@
+"""Admits and proposes the commands of this node, and answers their callers.
+
+The shared state has its own limits, so topics can't starve it. Changes of maps pass a window, so leases never wait behind many of them.
+The commands of one request stay together: the log gets all of them or none.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+import msgpack
+
+from coterie.actors.errors import (
+    AlreadyApplied,
+    CoterieError,
+    DiskFull,
+    HandlerFailed,
+    Indeterminate,
+    InvalidRequest,
+    NoQuorum,
+    Overloaded,
+    PayloadTooLarge,
+    SessionExpired,
+)
+from coterie.actors.messages import Applied, PublishedMany
+from coterie.actors.replication.messages import ProposeState
+from coterie.actors.replication.publish_queue import check_command, check_timeout
+from coterie.actors.replication.sessions import Result, Row, Sessions
+from coterie.actors.runtime import LightFuture
+from coterie.actors.state.commands import GROWING, OF_MAPS
+from coterie.actors.state.messages import AppliedBatch, StateBatch, StateCommand
+from coterie.actors.state.ports import Ports
+from coterie.actors.state.progress import Progress
+from coterie.proto.command import encode_command
+
+MAX_REQUEST: Final = 2 << 20  # bytes. A value in a map may have 1 MiB, whatever `max_payload` is
+MAX_WAITING: Final = 65_536  # commands without an answer, for maps and for leases each. Commands that free may use as many again
+MAX_WAITING_BYTES: Final = 128 << 20
+WINDOW: Final = 2048  # changes of maps that are proposed and not yet applied
+WINDOW_BYTES: Final = 4 << 20
+RETRY_MARGIN: Final = 0.1  # a request is not proposed again if it has fewer seconds left until its deadline
+EXPIRY_DELAY: Final = 0.2  # seconds to wait after the deadline for the publisher's error, which gives a better reason
+TICK: Final = 0.05  # least seconds between two searches for late requests
+
+Outcome = tuple[int, bytes | CoterieError]  # the index of a command, and its result or error
+
+
+class Request:
+    """The commands of one `StateCommand`, until its caller has the answer.
+
+    The publisher resolves this object like a future, and may do so in another thread. `set` only means that the commands are in the log.
+
+    Attributes:
+        first: The number of the first command in its session.
+        after: Index of a command that was committed before this request was first sent.
+        forced: The leader must accept the request although the disks are below their reserve.
+        last: The index of its last command, 0 until the publisher has reported it.
+        doubt: An earlier error after which the log may still contain the commands.
+    """
+
+    done = False  # for the publisher: every error is of interest
+    proposed = forced = False
+    last = ticket = after = 0
+    doubt: Indeterminate | None = None
+    deadline = math.inf
+    refused: Callable[[Request, CoterieError], object]
+
+    def __init__(self, message: StateCommand, reply: LightFuture) -> None:
+        data = check_command(message)
+        if len(data) > MAX_REQUEST:
+            raise PayloadTooLarge(f"{message.op}: the request has {len(data)} bytes, and the limit is {MAX_REQUEST}; store less")
+        self.batch = message.__class__ is StateBatch
+        self.commands: list[tuple[str, bytes]] = msgpack.unpackb(data, use_list=False) if self.batch else [(message.op, data)]
+        self.ops = {op for op, _ in self.commands}
+        self.of_maps = not self.ops.isdisjoint(OF_MAPS)
+        self.session, self.first, self.size, self.reply = message.session, message.number or 0, len(data), reply
+        self.outcomes: list[Outcome] = []
+
+    def set(self, published: PublishedMany) -> None:
+        self.last = published.first_seq + published.count - 1
+
+    def fail(self, error: CoterieError) -> None:
+        self.refused(self, error)
+
+
+class _Load:
+    """The size of some requests."""
+
+    commands = size = 0
+
+    def add(self, request: Request, sign: int = 1) -> None:
+        self.commands += sign * len(request.commands)
+        self.size += sign * request.size
+
+
+class Proposals:
+    """The requests of this node that have no answer yet.
+
+    Args:
+        origin: Marks the commands that this node proposes until it stops.
+        timeout: Seconds for requests that set none.
+        catch_up: Takes a timeout, and returns a future that is resolved when this node has applied all committed commands.
+        sessions: Returns the current sessions.
+
+    Attributes:
+        wake_at: When to call `expire`.
+    """
+
+    def __init__(
+        self,
+        origin: bytes,
+        timeout: float,
+        ports: Ports,
+        progress: Progress,
+        catch_up: Callable[[float], LightFuture],
+        sessions: Callable[[], Sessions],
+    ) -> None:
+        self._origin, self._timeout, self._ports, self._progress = origin, timeout, ports, progress
+        self._catch_up, self._sessions = catch_up, sessions
+        self._ticket = 0
+        self._pending: dict[int, Request] = {}  # by ticket
+        self._waiting: deque[Request] = deque()  # for the window
+        self._ready: list[Request] = []  # for the publisher
+        self._loads = {False: _Load(), True: _Load()}  # by `Request.of_maps`
+        self._window = _Load()
+        self.wake_at = math.inf
+
+    def add(self, request: Request, message: StateCommand) -> None:
+        """Admit a request. Raises InvalidRequest."""
+        request.deadline = self._ports.now() + check_timeout(message.timeout, self._timeout)
+        request.after = message.after if message.again else max(self._progress.stored, self._progress.applied)
+        request.ticket = self._ticket = self._ticket + 1
+        request.refused = self._refused_anywhere
+        load, times = self._loads[request.of_maps], 2 if request.ops.isdisjoint(GROWING) else 1
+        full = load.commands >= times * MAX_WAITING or load.size >= times * MAX_WAITING_BYTES
+        load.add(request)
+        self._pending[request.ticket] = request
+        self.wake_at = min(self.wake_at, request.deadline + EXPIRY_DELAY)
+        if message.again:
+            self._refused(request, Indeterminate("the node restarted before it answered: the change may or may not take effect"))
+        elif full:
+            text = f"{load.commands} changes ({load.size} bytes) of maps, locks and jobs wait on this node, which is the limit"
+            self._refuse(request, Overloaded(f"{text}; nothing was changed. Send fewer at once", reason="queue_full"))
+        elif request.of_maps:
+            self._waiting.append(request)
+        else:
+            self._ready.append(request)
+
+    def flush(self) -> None:
+        """Send the admitted requests to the publisher."""
+        waiting, window = self._waiting, self._window
+        while waiting and window.commands < WINDOW and window.size < WINDOW_BYTES:
+            request = waiting.popleft()
+            request.proposed = True
+            window.add(request)
+            self._ready.append(request)
+        if not self._ready:
+            return
+        ready, self._ready, now = [each for each in self._ready if each.ticket in self._pending], [], self._ports.now()
+        if not self._ports.propose(ProposeState([(self._records(each), each.deadline - now, each.forced, each) for each in ready])):
+            for request in ready:
+                self._end(request, request.doubt or NoQuorum("the node is stopping; nothing was changed", reason="stopping"))
+
+    def _records(self, request: Request) -> list[bytes]:
+        origin, ticket, session = self._origin, request.ticket, request.session
+        return [
+            encode_command(op, data, origin, ticket, session, number) for number, (op, data) in enumerate(request.commands, request.first)
+        ]
+
+    # -- outcomes -------------------------------------------------------------------------------------------------------------
+
+    def applied(self, ticket: int, outcome: Outcome) -> bool:
+        """Take the outcome of a request's next command. Returns whether a caller waits."""
+        request = self._pending.get(ticket)
+        if request is None:
+            return False
+        request.outcomes.append(outcome)
+        if len(request.outcomes) == len(request.commands):
+            self._end(request)
+        return True
+
+    def restored(self) -> None:
+        """Look in the sessions for the requests that a snapshot may have included."""
+        for request in tuple(self._pending.values()):
+            request.outcomes.clear()
+            self._answer_from_sessions(request)
+
+    def _end(self, request: Request, error: CoterieError | None = None) -> None:
+        """Answer with `error`, or else with the request's outcomes."""
+        if self._pending.pop(request.ticket, None) is None:
+            return
+        self._loads[request.of_maps].add(request, -1)
+        if request.proposed:
+            self._window.add(request, -1)
+        if request.reply.done:
+            return
+        if error is not None:
+            request.reply.fail(error)
+        elif request.batch:
+            request.reply.set(AppliedBatch(max(index for index, _ in request.outcomes), [result for _, result in request.outcomes]))
+        elif isinstance(result := request.outcomes[0][1], bytes):
+            request.reply.set(Applied(request.outcomes[0][0], result))
+        else:
+            request.reply.fail(result)
+
+    def _refuse(self, request: Request, error: CoterieError) -> None:
+        """Answer a request that was not carried out for lack of room."""
+        if request.ops <= GROWING or request.ops.isdisjoint(GROWING):
+            self._end(request, error)
+            return
+        alone = SessionExpired("the other commands of the batch were refused; send this one alone")
+        request.outcomes = [(0, error if op in GROWING else alone) for op, _ in request.commands]
+        self._end(request)
+
+    # -- errors and retries ---------------------------------------------------------------------------------------------------
+
+    def _refused_anywhere(self, request: Request, error: CoterieError) -> None:
+        now = LightFuture()
+        now.set()
+        self._ports.when_done(now, lambda _: self._refused(request, error))
+
+    def _refused(self, request: Request, error: CoterieError) -> None:
+        """Process the publisher's error. If the outcome is open, the caller waits."""
+        if request.ticket not in self._pending:
+            return
+        if isinstance(error, Indeterminate):
+            request.doubt = error
+            if request.session is not None and (left := request.deadline - self._ports.now()) > 0:
+                self._ports.when_done(self._catch_up(left), partial(self._caught_up, request))
+        elif isinstance(error, DiskFull) and request.ops.isdisjoint(GROWING) and not request.forced:
+            request.forced = True  # not at the first attempt, since such a request can't share a log entry with others
+            self._ready.append(request)
+        elif request.doubt is not None:
+            return
+        elif request.forced and isinstance(error, InvalidRequest):
+            self._end(request, DiskFull("the disks are below their reserve, and the leader runs version 0.1.0; free disk space"))
+        elif isinstance(error, DiskFull):
+            self._refuse(request, error)
+        else:
+            self._end(request, error)
+
+    def _caught_up(self, request: Request, read: LightFuture) -> None:
+        """Retry a request only if the log certainly lacks it.
+
+        The cluster forgets old sessions. A blind retry could then take effect again, and overwrite a later change.
+        """
+        if read.error is not None or request.ticket not in self._pending or self._answer_from_sessions(request):
+            return  # after an error, the caller gets Indeterminate at its deadline
+        if not self._sessions().remembers(request.after):
+            self._end(request, request.doubt)
+        elif request.deadline - self._ports.now() > RETRY_MARGIN:
+            self._ready.append(request)
+
+    def _answer_from_sessions(self, request: Request) -> bool:
+        find = self._sessions().find
+        rows = [find(request.session or "", request.first + offset) for offset in range(len(request.commands))]
+        if None in rows:
+            return False
+        request.outcomes = [outcome_of(row.index, row.result) for row in rows if row is not None]
+        self._end(request)
+        return True
+
+    def expire(self, now: float, has_leader: bool) -> None:
+        """Answer the callers whose deadline has passed."""
+        if now < self.wake_at:
+            return
+        for request in [each for each in self._pending.values() if each.deadline + EXPIRY_DELAY <= now]:
+            self._progress.exists(request.last, now)
+            self._end(request, _late(request, has_leader))
+        self._waiting = deque(each for each in self._waiting if each.ticket in self._pending)
+        self.wake_at = max(now + TICK, min((each.deadline + EXPIRY_DELAY for each in self._pending.values()), default=math.inf))
+
+    def note_commits(self, now: float) -> None:
+        """Tell `Progress` about the oldest request, if the publisher has seen its commit."""
+        if self._pending:
+            self._progress.exists(next(iter(self._pending.values())).last, now)
+
+    def fail_all(self, error: CoterieError) -> None:
+        for request in tuple(self._pending.values()):
+            self._end(request, error)
+        self._waiting.clear()
+
+
+def outcome_of(index: int, result: Result | None) -> Outcome:
+    """Return the outcome of a command with this result in its session."""
+    if result is None:
+        return index, AlreadyApplied(f"the change was applied before, as command {index}; this node does not know its result")
+    return index, result[1] if result[0] else HandlerFailed(result[1].decode(errors="replace"))
+
+
+def outcome_again(row: Row | None) -> Outcome:
+    """Return the outcome of a command that its session keeps from being applied."""
+    if row is None:
+        return 0, SessionExpired("the cluster does not remember the session, and this attempt changed nothing; start a new session")
+    return outcome_of(row.index, row.result)
+
+
+def _late(request: Request, has_leader: bool) -> CoterieError:
+    if request.last:
+        return Indeterminate("the change is committed and takes effect, but this node did not apply it within the deadline")
+    if request.doubt is not None or request.proposed or not request.of_maps:
+        return request.doubt or Indeterminate("no outcome within the deadline: the change may or may not take effect")
+    if has_leader:
+        return Overloaded("earlier changes of maps took until the deadline; nothing was changed. Send fewer at once", reason="queue_full")
+    return NoQuorum("no leader was found within the deadline; nothing was changed", reason="no_leader")

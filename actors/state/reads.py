@@ -1,0 +1,172 @@
+"""Finds out when a node's copy is current, and lets reads wait for that.
+
+    read ──► leader: which is the last command? ──► wait until this node has applied it ──► answer
+
+Reads that arrive together share one question. Each answered question also bounds the age of the copy (`Progress.confirmed_at`).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import Final, NamedTuple
+
+from coterie.actors.errors import CoterieError, NoQuorum, NotLeader, Overloaded
+from coterie.actors.replication.messages import Topology
+from coterie.actors.runtime import LightFuture
+from coterie.actors.state.ports import Ports
+from coterie.actors.state.progress import Progress
+
+TICK: Final = 0.05  # least seconds between two searches for late reads
+RETRY_PAUSE: Final = 0.05  # seconds before the node asks again after the leader could not answer
+LEADER_TIMEOUT: Final = 2.0  # seconds to wait for the leader's answer
+INTERVAL: Final = 0.5  # seconds between questions that only keep the age of views low
+MAX_WAITING: Final = 65_536  # reads
+MAX_WAITING_BYTES: Final = 64 << 20
+MAX_ROUNDS: Final = 16  # answered questions without reads that may wait for their commands
+
+
+class WaitingRead(NamedTuple):
+    """A read. `answer` resolves `reply` from the current state."""
+
+    op: str
+    size: int
+    reply: LightFuture
+    deadline: float
+    answer: Callable[[], object]
+
+
+class _Round(NamedTuple):
+    """A question that the leader has answered with its last `command`."""
+
+    command: int
+    asked_at: float
+    reads: list[WaitingRead]
+
+
+class Reads:
+    """The linearizable reads of one node.
+
+    Attributes:
+        watched: Whether a view needs to know its age, so that the node asks regularly.
+    """
+
+    def __init__(self, ports: Ports, progress: Progress) -> None:
+        self._ports, self._progress = ports, progress
+        self._topology = Topology()
+        self._unasked: list[WaitingRead] = []
+        self._asked: list[WaitingRead] = []
+        self._question: LightFuture | None = None
+        self._rounds: list[_Round] = []
+        self._count = self._size = 0
+        self._asked_at = self._retry_at = -math.inf
+        self._expire_at = math.inf
+        self._trouble: BaseException | None = None  # why the latest question failed
+        self.watched = False
+
+    @property
+    def wake_at(self) -> float:
+        return min(self._expire_at, self._ask_at)
+
+    @property
+    def _ask_at(self) -> float:
+        if self._question is not None:
+            return math.inf
+        return self._retry_at if self._unasked else self._asked_at + INTERVAL if self.watched else math.inf
+
+    def add(self, read: WaitingRead) -> None:
+        """Answer a read once the copy is current. Raises Overloaded."""
+        if self._count >= MAX_WAITING or self._size >= MAX_WAITING_BYTES:
+            raise Overloaded(f"read {read.op!r}: {self._count} reads already wait on this node, which is the limit; send fewer at once")
+        self._count += 1
+        self._size += read.size
+        self._expire_at = min(self._expire_at, read.deadline)
+        self._unasked.append(read)
+
+    def catch_up(self, timeout: float) -> LightFuture:
+        """Return a future that is resolved when the copy has all that is committed now."""
+        reply = LightFuture()
+        try:
+            self.add(WaitingRead("catch up", 0, reply, self._ports.now() + timeout, reply.set))
+        except Overloaded as error:
+            reply.fail(error)
+        return reply
+
+    def set_topology(self, topology: Topology) -> None:
+        before, self._topology = self._topology, topology
+        if (before.leader_id, before.term, before.leads) != (topology.leader_id, topology.term, topology.leads):
+            self._ask_again()  # the old leader may never answer
+            self._asked_at = self._retry_at = -math.inf
+
+    def flush(self, now: float) -> None:
+        progress = self._progress
+        if self._rounds:
+            rounds, self._rounds = self._rounds, []
+            for each in rounds:
+                if each.command <= progress.applied:
+                    progress.confirmed_at = max(progress.confirmed_at, each.asked_at)
+                    self._end(each.reads)
+                elif progress.error is not None:
+                    self._end(each.reads, progress.error)
+                elif each.reads or len(self._rounds) < MAX_ROUNDS:
+                    self._rounds.append(each)
+        if self._ask_at <= now:
+            self._ask(now)
+
+    def _ask(self, now: float) -> None:
+        topology, self._asked_at = self._topology, now
+        if topology.foreign_leader or not topology.leader_id:
+            self._trouble = NotLeader(topology.leader_id, topology.foreign_leader) if topology.foreign_leader else NotLeader()
+            self._retry_at = now + RETRY_PAUSE
+            return
+        self._asked, self._unasked = self._unasked, []
+        self._question = self._ports.read_index(topology.leader_id, LEADER_TIMEOUT)
+        self._ports.when_done(self._question, partial(self._answered, now))
+
+    def _answered(self, asked_at: float, question: LightFuture) -> None:
+        if question is not self._question:
+            return
+        self._trouble = question.error
+        if question.error is not None:
+            self._retry_at = self._ports.now() + RETRY_PAUSE
+            self._ask_again()
+            return
+        command = question.get().commands
+        self._progress.exists(command, self._ports.now())
+        self._rounds.append(_Round(command, asked_at, self._asked))
+        self._question, self._asked = None, []
+
+    def _ask_again(self) -> None:
+        self._question, self._unasked, self._asked = None, self._asked + self._unasked, []
+
+    def _end(self, reads: list[WaitingRead], error: CoterieError | None = None) -> None:
+        for read in reads:
+            self._count -= 1
+            self._size -= read.size
+            if error is None:
+                read.answer()
+            else:
+                read.reply.fail(error)
+
+    def expire(self, now: float) -> None:
+        """Fail the reads whose deadline has passed."""
+        if now < self._expire_at:
+            return
+        behind = f"within the deadline (last applied: {self._progress.applied}); see `clusterctl status` for why it is behind"
+        trouble = f": {self._trouble}" if self._trouble is not None else ""
+        places: list[tuple[list[WaitingRead], type[CoterieError], str]] = [
+            (self._unasked, NoQuorum, f"no leader could be asked within the deadline{trouble}"),
+            (self._asked, NoQuorum, "no quorum confirmed the leader within the deadline"),
+            *((each.reads, Overloaded, f"this node did not apply command {each.command} {behind}") for each in self._rounds),
+        ]
+        for reads, kind, text in places:
+            late, reads[:] = [read for read in reads if read.deadline <= now], [read for read in reads if read.deadline > now]
+            for read in late:
+                self._end([read], kind(f"read {read.op!r}: {text}"))
+        self._expire_at = max(now + TICK, min((read.deadline for reads, _, _ in places for read in reads), default=math.inf))
+
+    def fail_all(self, error: CoterieError) -> None:
+        for reads in (self._unasked, self._asked, *(each.reads for each in self._rounds)):
+            self._end(reads, error)
+            reads.clear()

@@ -1,0 +1,302 @@
+"""One node's copy of the shared state, and all decisions about it.
+
+    caller ─► proposals ─► publisher ─► Raft ─► publisher ─► apply ─► caller, watches
+
+Pure code: it reaches time, the log and other nodes only through `Ports`. `actor` runs it in a node, and the simulator on its own.
+While nobody uses the shared state, it has no timers and writes nothing.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any, Final
+
+from coterie.actors.errors import CoterieError, DiskFull, HandlerFailed, Indeterminate, InvalidRequest, NoQuorum, Overloaded, describe
+from coterie.actors.replication.messages import Topology
+from coterie.actors.replication.publish_queue import check_data, check_timeout
+from coterie.actors.replication.sessions import Result, Sessions, StateSessions
+from coterie.actors.runtime import LightFuture
+from coterie.actors.state import queries
+from coterie.actors.state.commands import ACQUIRING, Command, encode
+from coterie.actors.state.leading import DELAY, Leading
+from coterie.actors.state.locks import LockGranted
+from coterie.actors.state.messages import (
+    GetJobs,
+    ProcessEnded,
+    ProcessStarted,
+    ReleaseEnded,
+    RenewLease,
+    StateCommand,
+    StateRead,
+    StateRequest,
+    StopWatch,
+    WatchMap,
+    WatchOwned,
+)
+from coterie.actors.state.ports import Ports
+from coterie.actors.state.processes import Processes
+from coterie.actors.state.progress import Progress
+from coterie.actors.state.proposals import Proposals, Request, outcome_again, outcome_of
+from coterie.actors.state.reads import Reads, WaitingRead
+from coterie.actors.state.state import SharedState
+from coterie.actors.state.watches import Watches
+from coterie.proto.command import UnknownCommand, decode_command
+from coterie.proto.errors import WireError
+from coterie.proto.record_batch import Record
+
+PROPOSAL_TIMEOUT: Final = 5.0  # seconds for the node's own commands; it proposes them again if they have had no effect
+MAX_BULK_READS: Final = 1024  # reads of whole maps that may wait for the thread that answers them
+CONSISTENCIES: Final = ("linearizable", "lease", "local")  # a read for `lease` gets the stronger guarantee
+
+ReplicaMessage = StateRequest | Topology | ReleaseEnded | GetJobs | RenewLease
+
+
+class Replica:
+    """Proposes, applies and reads the commands of the shared state.
+
+    Pass it messages and committed commands, call `flush` after each batch of them, and `wake` at `wake_at`.
+
+    Args:
+        origin: Random bytes that mark the commands of this start of the node.
+        timeout: Seconds for requests that set none.
+    """
+
+    def __init__(self, node: str, origin: bytes, timeout: float, ports: Ports) -> None:
+        self._node, self._origin, self._timeout, self._ports = node, origin, timeout, ports
+        self.state = SharedState()
+        self.sessions: Sessions = StateSessions()
+        self.progress = Progress(ports.now())
+        self.counters = {"commands_failed": 0, "commands_repeated": 0, "commands_expired": 0, "commands_malformed": 0}
+        self._has_leader = False
+        self._reads = Reads(ports, self.progress)
+        self._proposals = Proposals(origin, timeout, ports, self.progress, self._reads.catch_up, lambda: self.sessions)
+        self._processes = Processes(node, self.state, ports, self._propose, origin.hex())
+        self._leading = Leading(self.state, ports, self._propose)
+        self._watches = Watches(node, self.state, ports, self.progress)
+        self._bulk_reads: deque[tuple[StateRead, LightFuture]] = deque()  # the first one is being answered
+
+    # -- messages ---------------------------------------------------------------------------------------------------------------
+
+    def receive(self, message: ReplicaMessage, reply: LightFuture) -> None:
+        """Handle a message, and resolve `reply` now or later. Raises CoterieError."""
+        if isinstance(message, StateCommand):
+            self._command(message, reply)
+        elif isinstance(message, StateRead):
+            self._read(message, reply)
+        elif isinstance(message, RenewLease):
+            self._leading.renew(message, reply)
+        elif isinstance(message, ReleaseEnded):
+            self._processes.release_ended(message.process).pass_to(reply)
+        elif isinstance(message, GetJobs):
+            reply.set(queries.jobs_status(self.state, int(self._ports.wall() * 1000)))
+        else:
+            self._note(message)
+            reply.set(True)
+
+    def _note(self, message: WatchMap | WatchOwned | StopWatch | ProcessStarted | ProcessEnded | Topology) -> None:
+        if isinstance(message, Topology):
+            self._has_leader = bool(message.leader_id)
+            self._reads.set_topology(message)
+            self._leading.set_topology(message)
+            self._processes.set_leader(message.leader_id)
+            self._watches.set_live(self._has_leader)
+        elif isinstance(message, ProcessStarted):
+            self._processes.started(message.process)
+        elif isinstance(message, ProcessEnded):
+            self._processes.ended(message.process)
+        elif isinstance(message, StopWatch):
+            self._watches.close(message.ref)
+        else:
+            self._watches.open(message)
+
+    def flush(self, own_thread: bool = True) -> None:
+        """Do the work that has become possible.
+
+        Another actor's thread leaves the watches for later.
+        """
+        now = self._ports.now()
+        if self._processes.applied():
+            self._watches.list_locks()
+        # One confirmation ends the replay, so that the watches needn't wait until the log is quiet.
+        self._reads.watched = self._watches.of_maps or (bool(self._watches) and self.progress.confirmed_at == -math.inf)
+        self._reads.flush(now)
+        self._proposals.flush()
+        self._watches.flush(now, own_thread)
+
+    @property
+    def wake_at(self) -> float:
+        return min(self._proposals.wake_at, self._reads.wake_at, self._processes.wake_at, self._leading.wake_at, self._watches.wake_at)
+
+    def wake(self) -> None:
+        """Do the timed work. Call `flush` next."""
+        now = self._ports.now()
+        self._proposals.expire(now, self._has_leader)
+        self._reads.expire(now)
+        if now >= self._leading.wake_at:
+            self._leading.check(now)
+        if now >= self._processes.wake_at:
+            self._processes.check(now, not self._processes.settled and self.progress.replaying(now))
+
+    def stop(self) -> None:
+        self._proposals.fail_all(Indeterminate("the node stopped before the outcome was known"))
+        self._reads.fail_all(NoQuorum("the node is stopping; nothing was read"))
+        for _, reply in tuple(self._bulk_reads):
+            reply.fail(NoQuorum("the node is stopping; nothing was read"))
+        self._bulk_reads.clear()
+
+    # -- commands ---------------------------------------------------------------------------------------------------------------
+
+    def _command(self, message: StateCommand, reply: LightFuture) -> None:
+        request = Request(message, reply)
+        if not message.again:  # otherwise an error would wrongly say that nothing was changed
+            if self.progress.error is not None:
+                raise HandlerFailed(f"{message.op}: the change was not applied, because {self.progress.error}")
+            if not request.ops.isdisjoint(ACQUIRING):
+                self._check_able_to_own()
+        self._proposals.add(request, message)
+
+    def _check_able_to_own(self) -> None:
+        """Raise an error if a process could not learn of its item, or keep it."""
+        now = self._ports.now()
+        self._proposals.note_commits(now)
+        if not self._ports.can_store():
+            raise DiskFull(f"the disk of {self._node} is full, so its processes can't take locks or run jobs; free disk space")
+        if self.progress.stalled(now):
+            raise NoQuorum(f"{self._node} does not follow the log, so its processes can't take locks or run jobs; see `clusterctl status`")
+        if self._processes.releases_attached:
+            raise NoQuorum(f"{self._node} is releasing the locks of a process that was absent; try again")
+
+    def _propose(self, command: Command, session: str | None) -> LightFuture:
+        """Propose a command of the node itself."""
+        reply = LightFuture()
+        try:
+            self._command(StateCommand(*encode(command), session=session, number=1 if session else None, timeout=PROPOSAL_TIMEOUT), reply)
+        except CoterieError as error:
+            reply.fail(error)
+        return reply
+
+    def apply(self, records: Iterable[Record]) -> None:
+        """Apply the committed records that follow `progress.applied`.
+
+        Stops before a record that needs a later version, and sets `progress.error`.
+        """
+        state, index, version = self.state, self.progress.applied, self.state.ownership.version
+        try:
+            for record in records:
+                self._apply(index + 1, record if record.__class__ is bytes else record[0])
+                index += 1
+        except UnknownCommand as error:
+            self.fail(f"command {index + 1} needs a later version of coterie ({error}); upgrade this node")
+        now = self._ports.now()
+        self.progress.advance(index, now)
+        self._leading.applied(state.changes, now)
+        self._watches.take(state.changes)
+        state.changes.clear()
+        if state.ownership.version != version:
+            self._processes.wake_at = min(self._processes.wake_at, now + DELAY)
+
+    def _apply(self, index: int, record: bytes) -> None:
+        try:
+            command = decode_command(record)
+        except UnknownCommand:
+            raise
+        except WireError:
+            self.counters["commands_malformed"] += 1
+            return
+        own, row = command.origin == self._origin, None
+        if command.session is not None:
+            verdict = self.sessions.decide(index, command.session, command.number)
+            row = verdict.row
+            if verdict.again or row is None:  # the revision stays, as on nodes of all versions
+                self.counters["commands_repeated" if verdict.again else "commands_expired"] += 1
+                if own:
+                    self._proposals.applied(command.ticket, outcome_again(row))
+                return
+        changes = self.state.changes
+        before, result = len(changes), self._result(index, command.op, command.data)
+        if row is not None:
+            row.settle(result)
+        if own:
+            self._processes.settled = True
+            waits = self._proposals.applied(command.ticket, outcome_of(index, result))
+            if waits and command.op == "acquire" and len(changes) > before and isinstance(changes[-1], LockGranted):
+                changes.pop()  # the answer has the grant
+
+    def _result(self, index: int, op: str, data: bytes) -> Result:
+        try:
+            return True, self.state.apply(index, op, data)
+        except UnknownCommand:
+            raise
+        except Exception as error:
+            self._ports.log.exception("command %d (%s) failed on every node; please report this", index, op)
+            self.counters["commands_failed"] += 1
+            self.state.applied(index)
+            return False, f"{op} failed: {describe(error)}".encode(errors="replace")
+
+    def restore(self, index: int, state: SharedState, sessions: Sessions) -> None:
+        """Continue with a snapshot as of the command `index`."""
+        self.state = self._processes.state = state
+        self.sessions, self.progress.error = sessions, None
+        self.progress.advance(index, self._ports.now())
+        self._processes.wake_at = -math.inf
+        self._leading.restored(state)
+        self._watches.restored(state)
+        self._proposals.restored()
+
+    def fail(self, why: str) -> None:
+        """Refuse commands and current reads, until a snapshot replaces the state."""
+        self.progress.error = error = HandlerFailed(f"maps, locks and jobs have stopped on {self._node}: {why}")
+        self._ports.log.error("%s", error)
+        self._proposals.fail_all(Indeterminate(f"the change may have been applied, but {error}"))
+
+    # -- reads ------------------------------------------------------------------------------------------------------------------
+
+    def _read(self, message: StateRead, reply: LightFuture) -> None:
+        if message.consistency not in CONSISTENCIES:
+            raise InvalidRequest(f"consistency={message.consistency!r:.80}: give one of {', '.join(CONSISTENCIES)}")
+        size, timeout = len(check_data(message.data)), check_timeout(message.timeout, self._timeout)
+        if message.consistency == "local":
+            self._answer(message, reply)
+        else:
+            self._reads.add(WaitingRead(message.op, size, reply, self._ports.now() + timeout, partial(self._answer, message, reply)))
+
+    def _query(self, message: StateRead) -> bytes | Callable[[], bytes]:
+        age = self._ports.now() - self.progress.confirmed_at
+        return queries.answer(queries.Sources(self.state, self._processes, age), message.op, message.data)
+
+    def _answer(self, message: StateRead, reply: LightFuture) -> None:
+        if not queries.is_bulk(self.state, message.op, message.data):
+            _resolve(reply, lambda: _finished(self._query(message)))
+        elif len(self._bulk_reads) >= MAX_BULK_READS:
+            reply.fail(Overloaded(f"read {message.op!r}: {MAX_BULK_READS} such reads wait on this node; use a view for large maps"))
+        else:
+            self._bulk_reads.append((message, reply))
+            if len(self._bulk_reads) == 1:
+                self._begin_bulk_read()
+
+    def _begin_bulk_read(self) -> None:
+        """Copy what the next read needs, and let another thread do the rest."""
+        prepared = LightFuture()
+        _resolve(prepared, partial(self._query, self._bulk_reads[0][0]))
+        self._ports.when_done(self._ports.in_background(lambda: _finished(prepared.get())), self._end_bulk_read)
+
+    def _end_bulk_read(self, answer: LightFuture) -> None:
+        answer.pass_to(self._bulk_reads.popleft()[1])
+        if self._bulk_reads:
+            self._begin_bulk_read()
+
+
+def _finished(answer: bytes | Callable[[], bytes]) -> bytes:
+    return answer if isinstance(answer, bytes) else answer()
+
+
+def _resolve(reply: LightFuture, work: Callable[[], Any]) -> None:
+    try:
+        value = work()
+    except Exception as error:  # noqa: BLE001 - the caller gets it
+        reply.fail(error)
+    else:
+        reply.set(value)

@@ -1,0 +1,120 @@
+"""A node of the shared state whose log, leader and clock the test controls."""
+
+from __future__ import annotations
+
+import threading
+import time
+
+from coterie.actors.raft.messages import Leadership, ReadPoint
+from coterie.actors.replication.messages import ReadFrom, Topology
+from coterie.actors.runtime import LightFuture
+from coterie.actors.state.commands import decode, decode_result, encode
+from coterie.actors.state.messages import request
+from coterie.actors.state.ports import Ports
+from coterie.actors.state.replica import Replica
+from coterie.proto.command import decode_command, encode_command
+from coterie.transport.logs import Log
+
+
+def resolved(value=None):
+    future = LightFuture()
+    future.set(value)
+    return future
+
+
+class Receiver:
+    """Keeps the messages of a watch."""
+
+    def __init__(self):
+        self.seen = []
+
+    def ask(self, message, block=False):
+        self.seen.append(message)
+        return resolved()
+
+    def is_alive(self):
+        return True
+
+
+class Driven:
+    """A `Replica` of the node n1. Each call returns when the replica has nothing left to do.
+
+    Attributes:
+        commits: Whether its proposals are committed at once. Otherwise they stay in `held`.
+        proposed: All commands that it has proposed.
+        renewals: (time, processes) of the renewals that it has sent.
+        ahead: Commands that the leader has, and this node lacks.
+        dead: The processes whose death is proven.
+    """
+
+    def __init__(self, leader="n2", clock=None):
+        self.time, self.commits, self.ahead, self.can_store, self.all_read = 100.0, True, 0, True, True
+        self.held, self.proposed, self.renewals, self.dead, self.bulk = [], [], [], set(), []
+        self._later, self._lock, self.now = [], threading.RLock(), clock or (lambda: self.time)
+        ports = Ports(
+            log=Log("coterie.test"),
+            now=self.now,
+            wall=time.time,
+            when_done=lambda future, then: future.on_done(lambda: self._later.append(lambda: then(future))),
+            in_background=lambda work: self.bulk.append(work) or resolved(work()),
+            propose=self._propose,
+            read_index=lambda leader, timeout: resolved(ReadFrom(self.replica.progress.applied + self.ahead, False)),
+            confirm=lambda: resolved(ReadPoint(0, False, Leadership(1))),
+            renew=self._renew,
+            all_read=lambda form: self.all_read,
+            can_store=lambda: self.can_store,
+            has_ended=self.dead.__contains__,
+        )
+        self.replica = Replica("n1", b"origin-1", 10.0, ports)
+        self.ask(Topology(term=1, leader_id=leader, leads=leader == "n1"))
+
+    @property
+    def state(self):
+        return self.replica.state
+
+    def _propose(self, message):
+        for records, _, _, reply in message.requests:
+            self.proposed += [decode(each.op, each.data) for each in map(decode_command, records)]
+            if self.commits:
+                self._later.append(lambda records=records: self.replica.apply(records))
+            else:
+                self.held.append((records, reply))
+        return True
+
+    def _renew(self, leader, processes, timeout):
+        self.renewals.append((self.now(), processes))
+        return resolved(self.state.revision + self.ahead)
+
+    def settle(self):
+        with self._lock:
+            while True:
+                self.replica.flush()
+                if self._later:
+                    self._later.pop(0)()
+                elif self.replica.wake_at <= self.now():
+                    self.replica.wake()
+                else:
+                    return
+
+    def run(self, seconds):
+        until = self.time + seconds
+        while self.time < until:
+            self.time = min(until, max(self.time, self.replica.wake_at))
+            self.settle()
+
+    def ask(self, message, block=False):
+        with self._lock:
+            reply = LightFuture()
+            self.replica.receive(message, reply)
+            self.settle()
+            return reply
+
+    def do(self, command):
+        """Send a command through this node, and return its result."""
+        return decode_result(self.ask(request(command)).get(timeout=0).result)
+
+    def apply(self, *commands):
+        """Apply commands that came through other nodes, or through an earlier start of this one."""
+        with self._lock:
+            self.replica.apply([encode_command(*encode(command), b"origin-2", 0) for command in commands])
+            self.settle()
