@@ -365,7 +365,8 @@ def open_tls(config: Config) -> Tls | None:
     """
     if not config.tls_enable:
         return None
-    from coterie.transport.tls import Tls, TlsSettings
+    from coterie.transport.tls import Tls
+    from coterie.transport.tls_settings import TlsSettings
 
     node_id = config.node_id if config.tls_ca and config.tls_verify_ids else ""
     settings = TlsSettings(config.tls_ca, config.tls_cert, config.tls_key, config.tls_server_name, config.tls_skip_verify, node_id)

@@ -110,7 +110,7 @@ class _Gap:
         self.after: State = ()
 
 
-class Backlog:
+class EventBacklog:
     """The events that wait for one listener. Not thread-safe.
 
     When `capacity` events or `MAX_BYTES` wait, new events are dropped. A gap at the end of the backlog counts them.
@@ -166,7 +166,7 @@ class EventStream(Iterator[Event]):
 
     def __init__(self, capacity: int, on_close: Callable[[], object], replay: bool = True, state: State = ()) -> None:
         self._on_close = on_close
-        self._backlog = Backlog(capacity, replay, state)
+        self._backlog = EventBacklog(capacity, replay, state)
         self._changed = threading.Condition()
         self._closed = False
         self._wake: Callable[[], object] = lambda: None
@@ -245,7 +245,7 @@ class _ActorListener:
 
     def __init__(self, ref: Any, capacity: int, replay: bool, state: State) -> None:
         self.ref, self._capacity = ref, capacity
-        self.backlog = Backlog(0, replay, state)  # for the current state, and for the number of missed events
+        self.backlog = EventBacklog(0, replay, state)  # for the current state, and for the number of missed events
         self._sent: collections.deque[int] = collections.deque()  # the bytes of each event that may still be in the inbox
         self._sent_bytes = 0
 
@@ -282,7 +282,7 @@ class EventBus(Actor[Emit | Subscribe | GetMissed | ForgetState | _Unsubscribe])
     def __init__(self, node: str, on_crash: Callable[[Crash], None] | None = None) -> None:
         super().__init__(node, on_crash)
         # Weak references let Python delete a stream that was never closed. Its backlog remains, since it counts the missed events.
-        self._streams: dict[int, tuple[weakref.ref[EventStream], Backlog]] = {}
+        self._streams: dict[int, tuple[weakref.ref[EventStream], EventBacklog]] = {}
         self._opened = 0
         self._actors: list[_ActorListener] = []
         self._state = CurrentState()

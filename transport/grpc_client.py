@@ -44,7 +44,7 @@ OPTIONS: Final = (
     ("grpc.keepalive_timeout_ms", 2_000),  # gRPC also closes the connection if TCP acknowledgements take longer
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.max_pings_without_data", 0),
-    ("grpc.enable_retries", 0),  # with retries, we could not tell whether the request was sent, see `Answer.sent`
+    ("grpc.enable_retries", 0),  # with retries, we could not tell whether the request was sent, see `CallResult.sent`
     ("grpc.enable_http_proxy", 0),  # the cluster's connections must not use a web proxy
     ("grpc.use_local_subchannel_pool", 1),
 )
@@ -55,7 +55,7 @@ _NEVER_CONNECTED: Final = ("failed to connect to all addresses", *_NOT_RESOLVED)
 Metadata = tuple[tuple[str, str | bytes], ...]
 
 
-class Answer(NamedTuple):
+class CallResult(NamedTuple):
     """The result of a call.
 
     Attributes:
@@ -126,7 +126,7 @@ class ChannelPool:
         self._closed = False
 
     def call(
-        self, address: str, method: str, request: bytes, timeout: float, on_done: Callable[[Answer], None], metadata: Metadata = ()
+        self, address: str, method: str, request: bytes, timeout: float, on_done: Callable[[CallResult], None], metadata: Metadata = ()
     ) -> None:
         """Make a unary call.
 
@@ -135,16 +135,16 @@ class ChannelPool:
         try:
             entry = self._take(address)
         except _UNUSABLE_ADDRESS as error:
-            on_done(Answer(None, "UNAVAILABLE", f"{address}: {error}", {}, sent=False))
+            on_done(CallResult(None, "UNAVAILABLE", f"{address}: {error}", {}, sent=False))
             return
         if entry is None:
-            on_done(Answer(None, "CANCELLED", "this node is stopping", {}, sent=False))
+            on_done(CallResult(None, "CANCELLED", "this node is stopping", {}, sent=False))
             return
         try:
             call = entry.channel.unary_unary(method).future(request, timeout=timeout, metadata=metadata)  # type: ignore[call-arg]
         except ValueError as error:  # another thread has just closed the channel
             self._give_back(entry)
-            on_done(Answer(None, "CANCELLED", str(error), {}, sent=False))
+            on_done(CallResult(None, "CANCELLED", str(error), {}, sent=False))
             return
 
         def finished(done: Any) -> None:
@@ -158,7 +158,7 @@ class ChannelPool:
         address: str,
         method: str,
         on_message: Callable[[bytes], None],
-        on_closed: Callable[[Answer], None],
+        on_closed: Callable[[CallResult], None],
         first: bytes | None = None,
         metadata: Metadata = (),
     ) -> ClientStream | None:
@@ -257,7 +257,7 @@ class ChannelPool:
     def _is_outdated(self, entry: _Channel) -> bool:
         return (self._tls is not None and entry.state is not self._tls.state) or self._clock() >= entry.expires
 
-    def _ended(self, entry: _Channel, report: Callable[[Answer], None], answer: Answer) -> None:
+    def _ended(self, entry: _Channel, report: Callable[[CallResult], None], answer: CallResult) -> None:
         """Report the end of a call, and replace its channel soon if a host name failed.
 
         The name of a stopped container has no address. gRPC then waits up to two minutes before it looks again, and has no option for that.
@@ -313,7 +313,7 @@ class ClientStream:
     """
 
     def __init__(
-        self, name: str, on_message: Callable[[bytes], None], on_closed: Callable[[Answer], None], on_ended: Callable[[], None]
+        self, name: str, on_message: Callable[[bytes], None], on_closed: Callable[[CallResult], None], on_ended: Callable[[], None]
     ) -> None:
         self._name = name
         self._on_message = on_message
@@ -398,12 +398,12 @@ def _is_name(host: str) -> bool:
     return False
 
 
-def _answer(done: Any, unary: bool) -> Answer:
+def _answer(done: Any, unary: bool) -> CallResult:
     code = done.code()
     name = code.name if code is not None else "UNKNOWN"
     text = done.details() or ""
     trailing = {str(key): value for key, value in done.trailing_metadata() or ()}
     if name == "OK":
-        return Answer(done.result() if unary else None, name, text, trailing, sent=True)
+        return CallResult(done.result() if unary else None, name, text, trailing, sent=True)
     never_connected = name == "UNAVAILABLE" and text.startswith(_NEVER_CONNECTED)
-    return Answer(None, name, text, trailing, sent=not never_connected)
+    return CallResult(None, name, text, trailing, sent=not never_connected)

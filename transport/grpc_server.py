@@ -81,7 +81,7 @@ class Method(NamedTuple):
     role: Role | None = None  # the lowest role that may call the method; `management.access` checks it
 
 
-class Refused(Exception):
+class CallRefused(Exception):
     """A method raises this to end its call with a status.
 
     Attributes:
@@ -408,7 +408,7 @@ class GrpcServer:
         return release
 
     def _abort(self, context: grpc.ServicerContext, error: Exception) -> NoReturn:
-        if isinstance(error, Refused):
+        if isinstance(error, CallRefused):
             context.set_trailing_metadata(error.trailing)
             context.abort(grpc.StatusCode[error.code], error.text)
         if context.is_active():

@@ -24,8 +24,7 @@ from coterie.transport.certificate_ids import is_client_only, node_ids
 from coterie.transport.errors import TlsError, TlsFileError
 from coterie.transport.limits import LOG, Complaints, Counters
 from coterie.transport.text_files import usual_pem
-from coterie.transport.tls_settings import TlsRole
-from coterie.transport.tls_settings import TlsSettings as TlsSettings
+from coterie.transport.tls_settings import TlsRole, TlsSettings
 
 HANDSHAKE_TIMEOUT: Final = 5.0
 EVERY: Final = 1.0  # seconds between checks for changed files

@@ -32,8 +32,7 @@ from coterie.actors.buffer.contract import (
 )
 from coterie.actors.buffer.messages import MakeSafe, Restore, RestoreRoster
 from coterie.actors.buffer.recovery import next_seq_at, reached
-from coterie.actors.buffer.snapshot_check import CHANNEL_OF, STATE_FRAMES, BatchRun, SnapshotCheck
-from coterie.actors.buffer.snapshot_check import Content as Content
+from coterie.actors.buffer.snapshot_check import CHANNEL_OF, STATE_FRAMES, BatchRun, Content, SnapshotCheck
 from coterie.actors.disk.data_dir import room_in
 from coterie.actors.disk.lmdb_env import Damaged
 from coterie.actors.errors import CoterieError, InvalidRequest, Overloaded, StorageError

@@ -44,7 +44,8 @@ from coterie.actors.buffer.messages import (
 from coterie.actors.buffer.metrics import BufferMetrics
 from coterie.actors.buffer.patterns import PatternIndex
 from coterie.actors.buffer.recovery import reached
-from coterie.actors.buffer.snapshots import Content, check, restore, restore_arriving, restore_roster
+from coterie.actors.buffer.snapshot_check import Content
+from coterie.actors.buffer.snapshots import check, restore, restore_arriving, restore_roster
 from coterie.actors.disk.data_dir import least_free
 from coterie.actors.errors import DiskFull, InvalidRequest
 from coterie.actors.messages import Retention

@@ -19,7 +19,7 @@ from coterie.actors.runtime import LightFuture
 from coterie.proto.cluster_json import read_json, write_json
 from coterie.proto.errors import WireError
 from coterie.proto.generated import cluster_pb2 as cluster
-from coterie.transport.grpc_client import Answer, ChannelPool
+from coterie.transport.grpc_client import CallResult, ChannelPool
 
 
 class ForeignClient(NodeClient):
@@ -68,7 +68,7 @@ class ForeignClient(NodeClient):
                 return
             on_record(record.topic, record.data, record.seq)
 
-        def ended(answer: Answer) -> None:
+        def ended(answer: CallResult) -> None:
             on_closed(from_answer(answer, address, repeatable=True))
 
         request = write_json(cluster.SubscribeRequest(node_id=self._node_id))

@@ -1,7 +1,7 @@
 """Calls the gRPC servers of go-cluster, whose messages are JSON.
 
 These calls need the content type `application/grpc+json`, which grpcio can't send, so this module uses grpclib. It follows the rules of
-`transport/grpc_client.py`: nothing blocks the caller, and `Answer.sent` is False only if the request was certainly not sent.
+`transport/grpc_client.py`: nothing blocks the caller, and `CallResult.sent` is False only if the request was certainly not sent.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from coterie.transport.addresses import node_at, parse_address
 from coterie.transport.background import NodeThread
 from coterie.transport.errors import AddressError
-from coterie.transport.grpc_client import Answer, ChannelObserver, Metadata
+from coterie.transport.grpc_client import CallResult, ChannelObserver, Metadata
 from coterie.transport.tls import Tls, TlsState
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 IDLE_AFTER: Final = 300.0  # seconds after which an unused channel is closed
 JOIN_TIMEOUT: Final = 2.0  # seconds to wait for the thread of the event loop
 
-_CANCELLED: Final = Answer(None, "CANCELLED", "this node is stopping; the request may have arrived", {}, sent=True)
+_CANCELLED: Final = CallResult(None, "CANCELLED", "this node is stopping; the request may have arrived", {}, sent=True)
 
 Work = Callable[["_Peer"], Coroutine[Any, Any, bytes]]
 
@@ -49,7 +49,7 @@ class _Peer:
 class JsonStream:
     """A stream of answers. Any thread may close the stream."""
 
-    def __init__(self, closed: threading.Event, running: Future[Answer]) -> None:
+    def __init__(self, closed: threading.Event, running: Future[CallResult]) -> None:
         self._closed, self._running = closed, running
 
     def close(self) -> None:
@@ -81,7 +81,7 @@ class JsonChannels:
         self._peers: dict[tuple[str, str], _Peer] = {}  # {(address, id of the node that must answer): channel}; only for the loop's thread
 
     def call(
-        self, address: str, method: str, request: bytes, timeout: float, on_done: Callable[[Answer], None], metadata: Metadata = ()
+        self, address: str, method: str, request: bytes, timeout: float, on_done: Callable[[CallResult], None], metadata: Metadata = ()
     ) -> None:
         """Make a unary call. `on_done` gets the Answer exactly once and must not block."""
 
@@ -95,10 +95,10 @@ class JsonChannels:
             return reply or b""
 
         if not self._start(address, work, on_done):
-            on_done(Answer(None, "CANCELLED", "this node is stopping", {}, sent=False))
+            on_done(CallResult(None, "CANCELLED", "this node is stopping", {}, sent=False))
 
     def stream(
-        self, address: str, method: str, request: bytes, on_message: Callable[[bytes], None], on_closed: Callable[[Answer], None]
+        self, address: str, method: str, request: bytes, on_message: Callable[[bytes], None], on_closed: Callable[[CallResult], None]
     ) -> JsonStream | None:
         """Open a stream of answers to `request`. Returns None after `close`.
 
@@ -118,7 +118,7 @@ class JsonChannels:
                     on_message(message)
             return b""
 
-        def ended(answer: Answer) -> None:
+        def ended(answer: CallResult) -> None:
             if not closed.is_set():
                 closed.set()
                 on_closed(answer)
@@ -144,7 +144,7 @@ class JsonChannels:
             if self._observer is not None:
                 self._observer.active(0)
 
-    def _start(self, address: str, work: Work, on_done: Callable[[Answer], None]) -> Future[Answer] | None:
+    def _start(self, address: str, work: Work, on_done: Callable[[CallResult], None]) -> Future[CallResult] | None:
         """Run `work` in the loop's thread. Returns None after `close`."""
         with self._lock:
             if self._closed:
@@ -159,25 +159,25 @@ class JsonChannels:
 
     # -- in the loop's thread -------------------------------------------------------------------------------------------------
 
-    async def _answer(self, address: str, work: Work) -> Answer:
+    async def _answer(self, address: str, work: Work) -> CallResult:
         from coterie.actors.gocluster.json_channel import GRPCError, StreamTerminatedError, TooLarge
 
         peer = None
         try:
             peer = self._take(address)
-            return Answer(await work(peer), "OK", "", {}, sent=True)
+            return CallResult(await work(peer), "OK", "", {}, sent=True)
         except GRPCError as error:
-            return Answer(None, error.status.name, error.message or "", {}, sent=True)
+            return CallResult(None, error.status.name, error.message or "", {}, sent=True)
         except TooLarge as error:
-            return Answer(None, "RESOURCE_EXHAUSTED", str(error), {}, sent=True)
+            return CallResult(None, "RESOURCE_EXHAUSTED", str(error), {}, sent=True)
         except TimeoutError:
-            return Answer(None, "DEADLINE_EXCEEDED", "no answer in time", {}, sent=True)
+            return CallResult(None, "DEADLINE_EXCEEDED", "no answer in time", {}, sent=True)
         except (StreamTerminatedError, asyncio.IncompleteReadError) as error:
-            return Answer(None, "UNAVAILABLE", f"the connection was lost: {error}", {}, sent=True)
+            return CallResult(None, "UNAVAILABLE", f"the connection was lost: {error}", {}, sent=True)
         except (OSError, AddressError) as error:  # there was no connection
-            return Answer(None, "UNAVAILABLE", str(error), {}, sent=False)
+            return CallResult(None, "UNAVAILABLE", str(error), {}, sent=False)
         except Exception as error:  # noqa: BLE001 - grpclib raises various errors if the peer does not speak gRPC
-            return Answer(None, "UNKNOWN", f"{type(error).__name__}: {error}", {}, sent=True)
+            return CallResult(None, "UNKNOWN", f"{type(error).__name__}: {error}", {}, sent=True)
         finally:
             if peer is not None:
                 peer.in_use -= 1

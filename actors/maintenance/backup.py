@@ -20,6 +20,7 @@ from coterie import __version__
 from coterie.actors.buffer import snapshots
 from coterie.actors.buffer.contract import BufferWrite
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
+from coterie.actors.buffer.snapshot_check import Content
 from coterie.actors.disk.data_dir import HANDLERS_FILE, keep_owner, make_directory, new_node_directory
 from coterie.actors.disk.lmdb_env import HARMLESS
 from coterie.actors.errors import StorageError
@@ -102,7 +103,7 @@ class Verified:
     """A backup that was read completely and is intact, with its contents."""
 
     source: backup.Backup
-    content: snapshots.Content
+    content: Content
     records: int
     entries: int
     handlers: Handlers

@@ -17,7 +17,7 @@ from coterie.actors.errors import AccessDenied, CoterieError, HandlerFailed
 from coterie.actors.management.failures import KIND, TRAILER, to_failure
 from coterie.actors.messages import ClusterStatus, DeadLettered, Event
 from coterie.transport.certificate_ids import node_ids
-from coterie.transport.grpc_server import Call, Method, Refused
+from coterie.transport.grpc_server import Call, CallRefused, Method
 from coterie.transport.limits import Complaints, Counters
 from coterie.transport.tokens import Role, TokenFile, bearer
 
@@ -129,7 +129,7 @@ def _guarded(access: Access, name: str, method: Method) -> Method:
         except AccessDenied as error:
             failure = to_failure(error)
             code = "UNAUTHENTICATED" if isinstance(error, NoToken) else "PERMISSION_DENIED"
-            raise Refused(code, str(error), ((KIND, failure.kind), (TRAILER, failure.SerializeToString()))) from None
+            raise CallRefused(code, str(error), ((KIND, failure.kind), (TRAILER, failure.SerializeToString()))) from None
         return serve(request, call)
 
     return method._replace(serve=checked)

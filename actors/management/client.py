@@ -20,7 +20,7 @@ from coterie.actors.management.access import ON_BEHALF_OF
 from coterie.actors.management.failures import from_answer, from_failure
 from coterie.actors.management.grpc_api import FORWARDED
 from coterie.actors.management.messages import StateEnd, StateReach
-from coterie.actors.management.node_api import Kept, decode_cursors, encode_cursors
+from coterie.actors.management.node_api import StoredPosition, decode_cursors, encode_cursors
 from coterie.actors.management.requests import parse_status
 from coterie.actors.messages import Applied, Joined, Left, Published, Retention
 from coterie.actors.replication.messages import HandlerTrouble, ReadFrom
@@ -33,7 +33,7 @@ from coterie.proto.generated import client_pb2 as client
 from coterie.proto.generated import cluster_pb2 as cluster
 from coterie.proto.generated import node_pb2 as node
 from coterie.proto.record_batch import FORMAT
-from coterie.transport.grpc_client import Answer, ChannelPool, ClientStream, Metadata
+from coterie.transport.grpc_client import CallResult, ChannelPool, ClientStream, Metadata
 
 _MANAGEMENT: Final = "/cluster.v1.Management/"
 _REPLICATION: Final = "/cluster.v1.Replication/"
@@ -212,8 +212,8 @@ class NodeClient:
         """
         request = node.PositionsRequest(node_id=self._node_id, ends=ends)
 
-        def result(reply: node.HandlerPositions) -> Kept:
-            return Kept(decode_cursors(reply.cursors), reply.known)
+        def result(reply: node.HandlerPositions) -> StoredPosition:
+            return StoredPosition(decode_cursors(reply.cursors), reply.known)
 
         return self._call(address, _NODE + "Positions", request, timeout, node.HandlerPositions, result, repeatable=True)
 
@@ -250,7 +250,7 @@ class NodeClient:
         """
         future = LightFuture()
 
-        def done(answer: Answer) -> None:
+        def done(answer: CallResult) -> None:
             error = from_answer(answer, address, repeatable)
             if error is not None:
                 future.fail(error)
@@ -347,7 +347,7 @@ class NodeClient:
     ) -> ClientStream:
         first = None if request is None else request.SerializeToString()
 
-        def closed(answer: Answer) -> None:
+        def closed(answer: CallResult) -> None:
             on_closed(from_answer(answer, address, repeatable=True))
 
         stream = self._pool.stream(address, _NODE + method, on_message, closed, first, self._metadata)

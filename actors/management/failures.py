@@ -23,7 +23,7 @@ from coterie.actors.errors import (
     VersionMismatch,
 )
 from coterie.proto.generated.node_pb2 import Failure
-from coterie.transport.grpc_client import Answer
+from coterie.transport.grpc_client import CallResult
 
 TRAILER: Final = "coterie-failure-bin"
 KIND: Final = "coterie-kind"  # the name of the error's class, for clients that don't read protobuf
@@ -106,7 +106,7 @@ def from_failure(failure: Failure) -> CoterieError:
     return _KINDS.get(failure.kind, CoterieError)(failure.text or failure.kind, reason=failure.reason)
 
 
-def from_answer(answer: Answer, address: str, repeatable: bool) -> CoterieError | None:
+def from_answer(answer: CallResult, address: str, repeatable: bool) -> CoterieError | None:
     """Return the error of a finished call, or None if the call succeeded.
 
     Args:

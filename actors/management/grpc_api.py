@@ -27,7 +27,7 @@ from coterie.proto.errors import WireError
 from coterie.proto.generated import client_pb2 as client
 from coterie.proto.generated import cluster_pb2 as cluster
 from coterie.proto.untrusted import parse_protobuf
-from coterie.transport.grpc_server import MAX_MESSAGE, Call, Kind, Method, Refused
+from coterie.transport.grpc_server import MAX_MESSAGE, Call, CallRefused, Kind, Method
 from coterie.transport.tokens import Role
 
 MAX_TEXT: Final = 1000  # bytes of an error's text in the metadata. Percent-encoding can make the text three times as long.
@@ -116,8 +116,8 @@ def refuse_errors() -> Iterator[None]:
         raise _refused(error) from error
 
 
-def _refused(error: CoterieError) -> Refused:
-    return Refused(grpc_code(error), _cut(str(error)), _trailer(error))
+def _refused(error: CoterieError) -> CallRefused:
+    return CallRefused(grpc_code(error), _cut(str(error)), _trailer(error))
 
 
 def _trailer(error: CoterieError) -> tuple[tuple[str, str | bytes], ...]:

@@ -13,13 +13,14 @@ from starlette.concurrency import iterate_in_threadpool
 from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 
+from coterie.actors.buffer.reader import StoredRecord
 from coterie.actors.errors import InvalidRequest, Overloaded, Unreachable
 from coterie.actors.management.access import role_of, shown_event
 from coterie.actors.management.messages import TakeBackup, TakenBackup
 from coterie.actors.management.requests import parse_follow, parse_tail
 from coterie.actors.management.service import ClusterService, result_of, threadsafe_setter
 from coterie.actors.management.state_api import MapStream, changes_lines
-from coterie.actors.management.subscriptions import StoredRecord, Tail
+from coterie.actors.management.subscriptions import Tail
 from coterie.actors.messages import Event, Subscribe
 from coterie.actors.state.messages import MapChanges, StopWatch, WatchMap
 from coterie.proto.backup import frames

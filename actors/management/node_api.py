@@ -25,7 +25,7 @@ from coterie.actors.replication.messages import MOST_TROUBLES, HandlerTrouble
 from coterie.actors.runtime import LightFuture
 from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.generated import node_pb2 as node
-from coterie.transport.grpc_server import Call, Method, Refused
+from coterie.transport.grpc_server import Call, CallRefused, Method
 from coterie.transport.quota import Quota
 from coterie.transport.tokens import Role
 
@@ -43,7 +43,7 @@ State = tuple[tuple[int, int, int, int], Iterator[bytes]]  # (command index, Raf
 Batch = tuple[str, int, int, int, bytes]  # (topic, first seq, count, Raft index, data)
 
 
-class Kept(NamedTuple):
+class StoredPosition(NamedTuple):
     """The position of a node's handler, as another node has stored it.
 
     Attributes:
@@ -106,7 +106,7 @@ class NodePorts:
         reach(): Returns a future of StateReach.
         whole(): Returns a future of WholeState.
         keep_positions(node_id, {topic: next record}): Stores the position of that member's handler. Returns whether none was stored before.
-        positions(node_id, ends): Returns the stored position as `Kept`. If there is none and `ends` is set, returns the ends of the topics.
+        positions(node_id, ends): Returns the stored position as `StoredPosition`. If there is none and `ends` is set, returns the ends of the topics.
         warnings(node_id, texts, failed): Replaces that member's warnings.
     """
 
@@ -122,7 +122,7 @@ class NodePorts:
     reach: Callable[[], LightFuture] = lambda: refused(NotLeader())
     whole: Callable[[], LightFuture] = lambda: refused(NotLeader())
     keep_positions: Callable[[str, dict[str, int]], bool] = lambda node_id, cursors: False
-    positions: Callable[[str, bool], Kept] = lambda node_id, ends: Kept({}, known=False)
+    positions: Callable[[str, bool], StoredPosition] = lambda node_id, ends: StoredPosition({}, known=False)
     warnings: Callable[[str, Sequence[str], bool], object] = lambda node_id, texts, failed: None
 
 
@@ -229,7 +229,7 @@ class _Node:
         A `node_id` of None accepts any node.
         """
         if self._refusal is not None and (refusal := self._refusal(call.certificate, node_id)):
-            raise Refused("PERMISSION_DENIED", f"{self._service.node_id} refuses the call: {refusal}")
+            raise CallRefused("PERMISSION_DENIED", f"{self._service.node_id} refuses the call: {refusal}")
 
     def read(self, request: node.ReadRequest, call: Call) -> Message:
         return node.ReadReply(data=carry_out(self._service, Read(check_op(request.op), request.data), call))

@@ -13,7 +13,7 @@ from coterie.actors.management.subscriptions import REPLICATION
 from coterie.proto.errors import WireError
 from coterie.proto.grpc_standard import POOL, message
 from coterie.proto.untrusted import parse_protobuf
-from coterie.transport.grpc_server import CLIENT_STREAMS, MAX_QUESTION, Call, Method, Refused
+from coterie.transport.grpc_server import CLIENT_STREAMS, MAX_QUESTION, Call, CallRefused, Method
 from coterie.transport.tokens import Role
 
 SERVING, NOT_SERVING, SERVICE_UNKNOWN = 1, 2, 3
@@ -29,11 +29,11 @@ _HealthResponse: Final = message("grpc.health.v1.HealthCheckResponse")
 
 def _decode(kind: Any, body: bytes) -> Any:
     if len(body) > MAX_QUESTION:
-        raise Refused("INVALID_ARGUMENT", f"the request has {len(body)} bytes, and the limit is {MAX_QUESTION}")
+        raise CallRefused("INVALID_ARGUMENT", f"the request has {len(body)} bytes, and the limit is {MAX_QUESTION}")
     try:
         return parse_protobuf(kind, body)
     except WireError as error:
-        raise Refused("INVALID_ARGUMENT", str(error)) from None
+        raise CallRefused("INVALID_ARGUMENT", str(error)) from None
 
 
 # -- health -----------------------------------------------------------------------------------------------------------------------
@@ -113,13 +113,13 @@ def health_service(board: HealthBoard) -> Mapping[str, Method]:
         service = _decode(_HealthRequest, body).service
         status = board.status(service)
         if status == SERVICE_UNKNOWN:
-            raise Refused("NOT_FOUND", f"this node has no service {service!r}")
+            raise CallRefused("NOT_FOUND", f"this node has no service {service!r}")
         return bytes(_HealthResponse(status=status).SerializeToString())
 
     def watch(body: bytes, call: Call) -> Iterator[bytes]:
         service = _decode(_HealthRequest, body).service
         if not watches.acquire(blocking=False):
-            raise Refused("RESOURCE_EXHAUSTED", f"{MAX_WATCHES} health watches are open, which is the limit; retry later")
+            raise CallRefused("RESOURCE_EXHAUSTED", f"{MAX_WATCHES} health watches are open, which is the limit; retry later")
         last = -1
         try:
             while not call.over:

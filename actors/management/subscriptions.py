@@ -16,8 +16,7 @@ import attrs
 
 from coterie.actors.buffer.contract import BufferState, Gap, ReplicationBuffer
 from coterie.actors.buffer.messages import Stored
-from coterie.actors.buffer.reader import READ_BYTES, Reader
-from coterie.actors.buffer.reader import StoredRecord as StoredRecord
+from coterie.actors.buffer.reader import READ_BYTES, Reader, StoredRecord
 from coterie.actors.errors import AlreadyMember, CoterieError, InvalidRequest, NotLeader, Overloaded, Unreachable
 from coterie.actors.management.grpc_api import RequestCodec, is_forwarded, refuse_errors
 from coterie.actors.management.node_api import Refusal, refuse
@@ -26,7 +25,7 @@ from coterie.actors.replication.messages import Topology
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.proto.command import STATE_TOPIC
 from coterie.proto.generated import cluster_pb2 as cluster
-from coterie.transport.grpc_server import Call, Method, Refused
+from coterie.transport.grpc_server import Call, CallRefused, Method
 from coterie.transport.tokens import Role
 
 REPLICATION: Final = "cluster.v1.Replication"
@@ -567,7 +566,7 @@ def replication_service(ports: ReplicationPorts, refusal_of: Refusal | None = No
         if refusal_of is None or not (forwarded or ports.is_member(node_id)):
             return
         if why := refusal_of(call.certificate, None if forwarded else node_id):
-            raise Refused("PERMISSION_DENIED", f"nodeId={node_id!r}: {why}")
+            raise CallRefused("PERMISSION_DENIED", f"nodeId={node_id!r}: {why}")
 
     def subscribe(body: bytes, call: Call) -> Iterator[bytes]:
         codec = RequestCodec(body)

@@ -17,7 +17,7 @@ from coterie.actors.errors import CoterieError, InvalidRequest, NotLeader
 from coterie.actors.handler import StateFile
 from coterie.actors.management.client import AckStream, NodeClient
 from coterie.actors.management.messages import StateReach, WholeState
-from coterie.actors.management.node_api import Kept, NodePorts, State
+from coterie.actors.management.node_api import NodePorts, State, StoredPosition
 from coterie.actors.management.service import refused, then
 from coterie.actors.management.subscriptions import ReplicationPorts, Subscription, Tail
 from coterie.actors.node.positions import KeptPositions, RemotePositions
@@ -242,7 +242,7 @@ class Peers:
     def _handler_state(self, at_least: int, channel: str) -> State | None:
         return self.replication.handler_state(at_least, channel) if self.replication is not None else None
 
-    def _positions(self, node_id: str, ends: bool) -> Kept:
+    def _positions(self, node_id: str, ends: bool) -> StoredPosition:
         return self._kept.answer(node_id, self._running().hub.ends(), ends)
 
     # -- from subscribers that are not coterie nodes ----------------------------------------------------------------------------

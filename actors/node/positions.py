@@ -18,7 +18,7 @@ from typing import Final
 from coterie.actors.disk.data_dir import refuse_lost, write_durably
 from coterie.actors.errors import StorageError, VersionMismatch
 from coterie.actors.management.client import NodeClient
-from coterie.actors.management.node_api import Kept
+from coterie.actors.management.node_api import StoredPosition
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture, gather
 
@@ -100,7 +100,7 @@ def _latest(calls: list[LightFuture]) -> dict[str, int] | None:
 
     Returns None if no answer contains positions of this node, and some nodes did not answer.
     """
-    answers: list[Kept] = [call.get(timeout=0) for call in calls if call.error is None]
+    answers: list[StoredPosition] = [call.get(timeout=0) for call in calls if call.error is None]
     known = [answer for answer in answers if answer.known]
     if not known and any(call.error is not None and not isinstance(call.error, VersionMismatch) for call in calls):
         return None
@@ -164,7 +164,7 @@ class KeptPositions:
         except OSError as error:
             raise StorageError(f"{self._path}: {error.strerror}") from None
 
-    def answer(self, node: str, here: Mapping[str, int], ends: bool) -> Kept:
+    def answer(self, node: str, here: Mapping[str, int], ends: bool) -> StoredPosition:
         """Answer a node that asks for its positions.
 
         Args:
@@ -173,8 +173,8 @@ class KeptPositions:
         """
         found = self.of(node)
         if found is None:
-            return Kept(dict(here) if ends else {}, known=False)
-        return Kept(_cut(found, here), known=True)
+            return StoredPosition(dict(here) if ends else {}, known=False)
+        return StoredPosition(_cut(found, here), known=True)
 
     def cut(self, ends: Mapping[str, int]) -> None:
         """Lower all positions that are above `ends`. Raises OSError.

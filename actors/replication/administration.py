@@ -11,9 +11,10 @@ from coterie.actors.buffer.contract import ReplicationBuffer, RetentionPolicy
 from coterie.actors.errors import CoterieError, InvalidRequest, NoQuorum, NotLeader
 from coterie.actors.messages import DeleteTopics, Retention, RosterMember, SetRetention, TopicStatus
 from coterie.actors.raft.messages import Propose
+from coterie.actors.replication.formats import Formats
 from coterie.actors.replication.messages import DeliveryView, GetDeliveryView, GetStalled, ReplicationView, Topology
 from coterie.actors.replication.publish_queue import check_name, check_timeout, check_topic
-from coterie.actors.replication.state_machine import Formats, StateMachine
+from coterie.actors.replication.state_machine import StateMachine
 from coterie.actors.replication.subscriber import MOST_SAID
 from coterie.actors.runtime import LightFuture, Ref, gather
 from coterie.actors.runtime.durations import LONGEST

@@ -8,14 +8,9 @@ from typing import Any, Final, NamedTuple
 import attrs
 
 from coterie.actors.buffer.contract import StoredBatch
-from coterie.actors.buffer.messages import CommandsDone as CommandsDone
 from coterie.actors.buffer.messages import CursorsMoved as CursorsMoved
 from coterie.actors.buffer.messages import HandlerPresent as HandlerPresent
-from coterie.actors.buffer.messages import KeepState as KeepState
-from coterie.actors.buffer.messages import MakeSafe as MakeSafe
-from coterie.actors.buffer.messages import NewBatch as NewBatch
-from coterie.actors.buffer.messages import Restore as Restore
-from coterie.actors.buffer.messages import RestoreRoster as RestoreRoster
+from coterie.actors.buffer.messages import NewBatch
 from coterie.actors.buffer.messages import Stored as Stored
 from coterie.actors.messages import Failing, Publish, RosterMember, TopicStatus
 from coterie.proto.command import COMMANDS_TOPIC

@@ -16,7 +16,9 @@ from typing import Any, ClassVar, Final, NamedTuple
 
 from opentelemetry.trace import Span
 
-from coterie.actors.buffer.snapshots import Content, Installed, StateTransfer
+from coterie.actors.buffer.messages import Changes, MakeSafe, NewBatch, Restore, RestoreRoster
+from coterie.actors.buffer.snapshot_check import Content
+from coterie.actors.buffer.snapshots import Installed, StateTransfer
 from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, NoQuorum, NotLeader, Overloaded
 from coterie.actors.messages import DeleteTopics, Publish, PublishMany, SetRetention
 from coterie.actors.raft.actor import SMALL
@@ -36,6 +38,8 @@ from coterie.actors.raft.messages import (
 from coterie.actors.replication import spans
 from coterie.actors.replication.ack_window import AckReports, AllAcks, Window
 from coterie.actors.replication.administration import PublisherPart, Report, TopicCommands
+from coterie.actors.replication.entries import EntryReader
+from coterie.actors.replication.formats import Formats
 from coterie.actors.replication.forwarding import Forwarding, LeaderLink, Reception
 from coterie.actors.replication.messages import (
     CommandsUpTo,
@@ -44,16 +48,12 @@ from coterie.actors.replication.messages import (
     GetDeliveryView,
     GetReplicationView,
     LinkClosed,
-    MakeSafe,
-    NewBatch,
     NewBatches,
     OwnPublish,
     PeerAcks,
     ProposeCommands,
     ProposeState,
-    Restore,
     Restored,
-    RestoreRoster,
     SessionClosed,
     Stored,
     StreamedBatches,
@@ -64,7 +64,7 @@ from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.replication.publish_queue import Chunk, ForwardedChunk, Limits, Place, PublishQueue, PublishStatistics, answer_batch
 from coterie.actors.replication.publish_run import PublishRun, RunReply
 from coterie.actors.replication.spans import EntrySpans
-from coterie.actors.replication.state_machine import Changes, EntryReader, Formats, StateMachine
+from coterie.actors.replication.state_machine import StateMachine
 from coterie.actors.replication.subscriber import Subscribers
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref
 from coterie.actors.tracing import TRACING

@@ -13,7 +13,7 @@ from coterie.actors.management.subscriptions import ReplicationPorts, replicatio
 from coterie.cli.tls import make_files
 from coterie.proto.generated import cluster_pb2
 from coterie.transport.certificate_ids import node_ids, node_uri
-from coterie.transport.grpc_client import Answer, ChannelPool
+from coterie.transport.grpc_client import CallResult, ChannelPool
 from coterie.transport.grpc_server import GrpcServer, Method
 from coterie.transport.tls import Tls
 from coterie.transport.tls_settings import TlsSettings
@@ -30,7 +30,7 @@ def ids_seen_by_server(server: Tls | None, client: Tls | None) -> set[str]:
 
     running = GrpcServer("127.0.0.1:0", {"t.T": {"Who": Method("control", who)}}, "n1", tls=server)
     pool = ChannelPool("n2", tls=client)
-    answers: queue.SimpleQueue[Answer] = queue.SimpleQueue()
+    answers: queue.SimpleQueue[CallResult] = queue.SimpleQueue()
     try:
         pool.call(f"127.0.0.1:{running.port}", "/t.T/Who", b"", TIMEOUT, answers.put)
         answer = answers.get(timeout=2 * TIMEOUT)
@@ -72,7 +72,7 @@ def test_a_subscriber_with_the_name_of_a_node_must_present_its_certificate(autho
     issued = {"go1": authority.issue("go1"), "n2": authority.issue("n2"), "operator": authority.issue("operator", (), uses=(CLIENT,))}
 
     def ack(caller: str, name: str, *metadata: tuple[str, str]) -> str:
-        answers: queue.SimpleQueue[Answer] = queue.SimpleQueue()
+        answers: queue.SimpleQueue[CallResult] = queue.SimpleQueue()
         pool = ChannelPool(tls=Tls(Files(tmp_path / caller, authority.pem, issued[caller]).settings, role="client", watch=False))
         request = cluster_pb2.AckRequest(node_id=name, topic="t", seq=7).SerializeToString()
         try:

@@ -49,7 +49,7 @@ from coterie.actors.runtime import LightFuture
 from coterie.proto.generated import cluster_pb2
 from coterie.proto.record_batch import FORMAT
 from coterie.transport.errors import BindError
-from coterie.transport.grpc_client import Answer, ChannelPool
+from coterie.transport.grpc_client import CallResult, ChannelPool
 from coterie.transport.grpc_server import HALF_CALLS, MAX_MESSAGE, WAITING, Call, GrpcServer, Method, StreamLimits
 from tests.ports import free_address, free_port
 from tests.product.management_world import STATUS, FakeCluster
@@ -126,8 +126,8 @@ class ServerAndClient:
     def ask(self, name: str, *arguments: Any, timeout: float = TIMEOUT) -> Any:
         return getattr(self.client, name)(self.address, *arguments, timeout).get(timeout=2 * TIMEOUT)
 
-    def raw(self, method: str, body: bytes = b"", timeout: float = TIMEOUT) -> Answer:
-        answers: queue.SimpleQueue[Answer] = queue.SimpleQueue()
+    def raw(self, method: str, body: bytes = b"", timeout: float = TIMEOUT) -> CallResult:
+        answers: queue.SimpleQueue[CallResult] = queue.SimpleQueue()
         self.pool.call(self.address, method, body, timeout, answers.put)
         return answers.get(timeout=2 * TIMEOUT)
 
@@ -217,7 +217,7 @@ def test_a_response_above_the_size_limit_makes_a_write_indeterminate(rpc: Server
     for name in ("write", "read"):
         with pytest.raises(Indeterminate, match="carried out"):
             rpc.ask(name, "op", b"")
-    lost = Answer(None, "RESOURCE_EXHAUSTED", "Received message larger than max", {}, sent=True)
+    lost = CallResult(None, "RESOURCE_EXHAUSTED", "Received message larger than max", {}, sent=True)
     assert type(from_answer(lost, "h:1", repeatable=False)) is Indeterminate
     assert type(from_answer(lost, "h:1", repeatable=True)) is Overloaded
     assert type(from_answer(lost._replace(text=TOO_MANY_CALLS), "h:1", repeatable=False)) is Overloaded
@@ -567,7 +567,7 @@ def test_an_exception_in_a_method_is_returned_and_counted_and_the_server_continu
         "127.0.0.1:0", {"test.Service": {"Broken": Method("work", broken), "Well": Method("work", lambda body, call: body)}}
     )
     pool = ChannelPool()
-    answers: queue.SimpleQueue[Answer] = queue.SimpleQueue()
+    answers: queue.SimpleQueue[CallResult] = queue.SimpleQueue()
     try:
         pool.call(f"127.0.0.1:{server.port}", "/test.Service/Broken", b"", TIMEOUT, answers.put)
         answer = answers.get(timeout=TIMEOUT)

@@ -22,7 +22,7 @@ from coterie.actors.gocluster import json_channel as grpc_json_channel
 from coterie.actors.gocluster.json_channel import BytesCodec
 from coterie.actors.gocluster.json_client import JsonChannels
 from coterie.actors.metrics.metrics import ChannelMetrics
-from coterie.transport.grpc_client import Answer, ChannelPool
+from coterie.transport.grpc_client import CallResult, ChannelPool
 from coterie.transport.grpc_server import GrpcServer, Method
 
 TIMEOUT = 20.0
@@ -86,8 +86,8 @@ class World:
         self.now = 0.0
         self.channels = JsonChannels("n2", self.metrics.second_pool(), idle_after=60, clock=lambda: self.now)
 
-    def call(self, body: bytes, address: str = "", timeout: float = TIMEOUT) -> Answer:
-        answers: queue.SimpleQueue[Answer] = queue.SimpleQueue()
+    def call(self, body: bytes, address: str = "", timeout: float = TIMEOUT) -> CallResult:
+        answers: queue.SimpleQueue[CallResult] = queue.SimpleQueue()
         self.channels.call(address or self.address, "/s/echo", body, timeout, answers.put)
         return answers.get(timeout=2 * TIMEOUT)
 
@@ -107,7 +107,7 @@ def world() -> Iterator[World]:
 
 
 def test_json_calls_return_the_status_code_and_whether_the_request_was_sent(world: World) -> None:
-    assert world.call(b"abc") == Answer(b"cba", "OK", "", {}, sent=True)
+    assert world.call(b"abc") == CallResult(b"cba", "OK", "", {}, sent=True)
     assert world.call(b"x" * 1_000_000).body == b"x" * 1_000_000
     assert world.call(b"refuse")[:3] == (None, "FAILED_PRECONDITION", "no")
     late = world.call(b"hold", timeout=0.3)
@@ -142,7 +142,7 @@ def test_a_message_above_the_limit_is_refused_by_its_announced_length(world: Wor
     answer = world.call(b"x" * 1001)
     assert (answer.code, answer.sent) == ("RESOURCE_EXHAUSTED", True)
     assert "1001 bytes" in answer.text
-    ends: queue.SimpleQueue[Answer] = queue.SimpleQueue()
+    ends: queue.SimpleQueue[CallResult] = queue.SimpleQueue()
     world.channels.stream(world.address, "/s/echo", b"x" * 1001, lambda message: None, ends.put)
     assert ends.get(timeout=TIMEOUT).code == "RESOURCE_EXHAUSTED"
     assert world.call(b"x" * 1000).code == "OK"
@@ -150,7 +150,7 @@ def test_a_message_above_the_limit_is_refused_by_its_announced_length(world: Wor
 
 def test_a_stream_delivers_messages_in_order_until_either_side_closes_it(world: World) -> None:
     got: queue.SimpleQueue[bytes] = queue.SimpleQueue()
-    ends: queue.SimpleQueue[Answer] = queue.SimpleQueue()
+    ends: queue.SimpleQueue[CallResult] = queue.SimpleQueue()
     stream = world.channels.stream(world.address, "/s/count", b"500+", got.put, ends.put)
     assert stream is not None
     assert [got.get(timeout=TIMEOUT) for _ in range(500)] == [b"%d" % n for n in range(500)]
@@ -162,7 +162,7 @@ def test_a_stream_delivers_messages_in_order_until_either_side_closes_it(world: 
 
 
 def test_closing_the_channels_cancels_open_calls_and_refuses_new_ones(world: World) -> None:
-    answers: queue.SimpleQueue[Answer] = queue.SimpleQueue()
+    answers: queue.SimpleQueue[CallResult] = queue.SimpleQueue()
     got: queue.SimpleQueue[bytes] = queue.SimpleQueue()
     world.channels.stream(world.address, "/s/count", b"1+", got.put, answers.put)
     got.get(timeout=TIMEOUT)
@@ -177,7 +177,7 @@ def test_closing_the_channels_cancels_open_calls_and_refuses_new_ones(world: Wor
 def test_metrics_count_dials_and_reuse_and_evictions_of_both_kinds_of_channels(world: World) -> None:
     ours = GrpcServer("127.0.0.1:0", {"s": {"echo": Method("work", lambda body, call: body)}}, "n1")
     pool = ChannelPool("n2", world.metrics, idle_after=60, clock=lambda: world.now)
-    answers: queue.SimpleQueue[Answer] = queue.SimpleQueue()
+    answers: queue.SimpleQueue[CallResult] = queue.SimpleQueue()
 
     def both() -> None:
         pool.call(f"127.0.0.1:{ours.port}", "/s/echo", b"a", TIMEOUT, answers.put)

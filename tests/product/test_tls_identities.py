@@ -27,7 +27,7 @@ from coterie.proto.raft_stream import ResponseDecoder
 from coterie.transport.addresses import NodeAddress, parse_address
 from coterie.transport.certificate_ids import node_uri
 from coterie.transport.errors import TlsError
-from coterie.transport.grpc_client import Answer, ChannelPool
+from coterie.transport.grpc_client import CallResult, ChannelPool
 from coterie.transport.raft_client import RaftPeer
 from coterie.transport.raft_server import RaftServer
 from coterie.transport.stream import OutStream, dial
@@ -153,8 +153,8 @@ def test_a_node_accepts_another_only_with_that_nodes_certificate(secured: Secure
     pool = ChannelPool("n1", tls=tls)
     try:
 
-        def status(node_id: str) -> Answer:
-            answers: queue.SimpleQueue[Answer] = queue.SimpleQueue()
+        def status(node_id: str) -> CallResult:
+            answers: queue.SimpleQueue[CallResult] = queue.SimpleQueue()
             pool.call(NodeAddress(f"{host}:{port + 1}", node_id), "/cluster.v1.Management/GetStatus", b"", 3.0, answers.put)
             return answers.get(timeout=TIMEOUT)
 

@@ -20,7 +20,7 @@ import pytest
 from coterie import Cluster, Config
 from coterie.actors.management.http_app import http_app
 from coterie.cli.client import Target, connect
-from coterie.transport.grpc_client import Answer, ChannelPool
+from coterie.transport.grpc_client import CallResult, ChannelPool
 from coterie.transport.grpc_server import Call, GrpcServer, Method
 from coterie.transport.http_server import HttpServer
 from coterie.transport.tls import Tls
@@ -155,12 +155,12 @@ class GrpcPair:
         self.address = f"127.0.0.1:{self.server.port}"
         self.pool = ChannelPool("n2", tls=client)
 
-    def ask(self, method: str, request: bytes) -> queue.SimpleQueue[Answer]:
-        answers: queue.SimpleQueue[Answer] = queue.SimpleQueue()
+    def ask(self, method: str, request: bytes) -> queue.SimpleQueue[CallResult]:
+        answers: queue.SimpleQueue[CallResult] = queue.SimpleQueue()
         self.pool.call(self.address, f"/t.T/{method}", request, TIMEOUT, answers.put)
         return answers
 
-    def echo(self, request: bytes) -> Answer:
+    def echo(self, request: bytes) -> CallResult:
         return self.ask("Echo", request).get(timeout=2 * TIMEOUT)
 
     def close(self) -> None:
@@ -174,7 +174,7 @@ def test_open_calls_and_streams_survive_a_certificate_change_and_new_ones_use_it
     rpc = GrpcPair(server_side.tls, client_side.tls)
     try:
         received: queue.SimpleQueue[bytes] = queue.SimpleQueue()
-        closed: queue.SimpleQueue[Answer] = queue.SimpleQueue()
+        closed: queue.SimpleQueue[CallResult] = queue.SimpleQueue()
         stream = rpc.pool.stream(rpc.address, "/t.T/Stream", received.put, closed.put)
         assert stream is not None
         stream.send(b"one")
@@ -240,7 +240,7 @@ def test_skipping_verification_uses_a_local_tunnel_that_closes_with_its_channel(
 def test_an_invalid_address_fails_the_call_without_an_exception(side: Callable[..., Peer]) -> None:
     """Addresses come from gossip; an invalid one must not crash the calling actor."""
     pool = ChannelPool("n1", tls=side("n1", skip_verify=True).tls)
-    answers: queue.SimpleQueue[Answer] = queue.SimpleQueue()
+    answers: queue.SimpleQueue[CallResult] = queue.SimpleQueue()
     try:
         pool.call("no address", "/a.B/C", b"", 1.0, answers.put)
         answer = answers.get(timeout=TIMEOUT)

@@ -23,8 +23,9 @@ from coterie.actors.buffer.snapshots import check, dump, restore
 from coterie.actors.raft.log import SnapshotMark
 from coterie.actors.raft.node import RaftRole
 from coterie.actors.raft.refusals import Refusal
+from coterie.actors.replication.formats import Formats
 from coterie.actors.replication.messages import Topology
-from coterie.actors.replication.state_machine import Formats, StateMachine, recovered
+from coterie.actors.replication.state_machine import StateMachine, recovered
 from coterie.proto.raft_messages import COMMAND, Entry
 from coterie.proto.record_batch import FORMAT, Batch, decode_batch, decode_timed, encode_batch, encode_entry
 from tests.sim.application import Application

@@ -10,8 +10,9 @@ import pytest
 from coterie.actors.buffer.contract import BufferWrite
 from coterie.actors.replication import ack_window
 from coterie.actors.replication.ack_window import AllAcks, Window
+from coterie.actors.replication.formats import Formats
 from coterie.actors.replication.message_ids import LogClock
-from coterie.actors.replication.state_machine import Formats, StateMachine
+from coterie.actors.replication.state_machine import StateMachine
 from tests.campaigns import share_of
 from tests.sim.acks_world import AllAcked
 from tests.sim.handler_writes import HandlerWrite

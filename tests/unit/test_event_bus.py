@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from coterie.actors.config import Config
 from coterie.actors.errors import InvalidRequest
-from coterie.actors.event_bus import MOST_PAST, Backlog, Callbacks, CurrentState, Emit, EventBus, ForgetState, GetMissed
+from coterie.actors.event_bus import MOST_PAST, Callbacks, CurrentState, Emit, EventBacklog, EventBus, ForgetState, GetMissed
 from coterie.actors.messages import (
     ElectionEnd,
     ElectionStart,
@@ -207,7 +207,7 @@ def test_listener_without_replay_gets_only_the_gap_event(bus: Ref) -> None:
 @given(st.lists(st.one_of(st.just("take"), st.integers(0, 5)), max_size=60), st.integers(1, 4))
 def test_every_event_is_delivered_in_order_or_counted_as_missed(steps: list[Any], capacity: int) -> None:
     """The last event for each member is always correct, however slow the listener is."""
-    backlog, state = Backlog(capacity, replay=True), CurrentState()
+    backlog, state = EventBacklog(capacity, replay=True), CurrentState()
     put, received = 0, []
     for number, step in enumerate(steps):
         if step == "take":

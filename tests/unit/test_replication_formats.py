@@ -15,6 +15,7 @@ from coterie.actors.buffer.memory_buffer import MemoryBuffer
 from coterie.actors.buffer.snapshots import check, dump, restore
 from coterie.actors.errors import Overloaded
 from coterie.actors.messages import Publish
+from coterie.actors.replication.formats import Formats
 from coterie.actors.replication.message_ids import (
     DEDUPE_WINDOW,
     MIN_REMEMBERED_IDS,
@@ -25,7 +26,7 @@ from coterie.actors.replication.message_ids import (
     digest_of,
 )
 from coterie.actors.replication.messages import Topology
-from coterie.actors.replication.state_machine import Formats, StateMachine, recovered
+from coterie.actors.replication.state_machine import StateMachine, recovered
 from coterie.proto.record_batch import decode_timed, encode_batch, encode_entry
 from tests.campaigns import share
 from tests.unit.replication_support import cluster

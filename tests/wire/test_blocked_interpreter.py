@@ -35,7 +35,7 @@ from coterie.proto.raft_messages import AppendRequest, Entry, Header, PreVoteReq
 from coterie.proto.raft_stream import RequestDecoder, ResponseDecoder
 from coterie.proto.record_batch import decode_timed, encode_batch, encode_entry
 from coterie.proto.untrusted import dump_json, parse_protobuf
-from coterie.transport.grpc_server import Refused
+from coterie.transport.grpc_server import CallRefused
 from tests.holds import LISTS, array, check_holds, in_append, lists_in_lists
 from tests.wire.go_gossip import compressed_stream, encode_compressed
 
@@ -217,7 +217,7 @@ def test_hostile_input_is_refused_before_it_blocks_the_interpreter(name):
     read = HOSTILE[name]()
 
     def refused():
-        with contextlib.suppress(WireError, InvalidRequest, Refused):
+        with contextlib.suppress(WireError, InvalidRequest, CallRefused):
             read()
 
     check_holds(refused)

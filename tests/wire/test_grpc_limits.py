@@ -13,7 +13,7 @@ import grpc
 import pytest
 
 from coterie.transport.addresses import host_of
-from coterie.transport.grpc_client import Answer, ChannelPool
+from coterie.transport.grpc_client import CallResult, ChannelPool
 from coterie.transport.grpc_server import HALF_CALLS, Call, GrpcServer, Method, StreamLimits
 from tests.product.attacks import GRPC_HELLO, frame, grpc_call
 from tests.waiting import eventually
@@ -61,9 +61,9 @@ def half_calls(port: int, method: str, count: int) -> Iterator[None]:
         yield
 
 
-def ask(address: str, method: str) -> Answer:
+def ask(address: str, method: str) -> CallResult:
     pool = ChannelPool()
-    answers: queue.SimpleQueue[Answer] = queue.SimpleQueue()
+    answers: queue.SimpleQueue[CallResult] = queue.SimpleQueue()
     try:
         pool.call(address, f"/test.Service/{method}", b"question", PATIENCE, answers.put)
         return answers.get(timeout=2 * PATIENCE)
