@@ -30,9 +30,11 @@ from coterie.actors.messages import (
     MemberEvent,
     MemberJoin,
     Subscribe,
+    to_seconds,
 )
 from coterie.actors.runtime import Actor, Crash
 from coterie.actors.runtime.databases import FreshConnections
+from coterie.actors.runtime.durations import Duration
 
 MISSED: Final = "missed by slow listeners"  # the name of this counter in the status and the metrics
 MOST_PAST: Final = 100  # events to remember
@@ -191,10 +193,10 @@ class EventStream(Iterator[Event]):
             raise StopIteration
         return event
 
-    def get(self, timeout: float | None = None) -> Event | None:
+    def get(self, timeout: Duration | None = None) -> Event | None:
         """Return the next event, or None after `timeout` seconds or the stream's end."""
         with self._changed:
-            self._changed.wait_for(lambda: self._backlog or self._closed, timeout)
+            self._changed.wait_for(lambda: self._backlog or self._closed, to_seconds(timeout))
             return self._backlog.take()
 
     @property
