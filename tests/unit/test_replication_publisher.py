@@ -13,11 +13,11 @@ from coterie.actors.buffer.messages import Stored
 from coterie.actors.errors import Indeterminate, InvalidRequest, NoQuorum, NotLeader, Overloaded, PayloadTooLarge, StorageError
 from coterie.actors.messages import Publish, Published
 from coterie.actors.raft.messages import Committed
-from coterie.actors.replication import publisher
+from coterie.actors.replication import applier
+from coterie.actors.replication.applier import TELL_BYTES, TELL_ENTRIES
 from coterie.actors.replication.messages import AcksArrived, CommandsUpTo, GetReplicationView, Topology
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.replication.publish_queue import Limits
-from coterie.actors.replication.publisher import TELL_BYTES, TELL_ENTRIES
 from coterie.proto.raft_messages import COMMAND, NOOP, Entry
 from coterie.proto.record_batch import FORMAT, encode_batch, encode_entry
 from tests.unit.replication_support import cluster
@@ -172,7 +172,7 @@ def applied(node, raft):
 
 @pytest.mark.parametrize(("bound", "most", "size"), [("MOST_UNSTORED_BATCHES", 3000, 1), ("MOST_UNSTORED", 1 << 20, 600)])
 def test_progress_is_not_reported_while_the_writer_is_far_behind(monkeypatch, bound, most, size):
-    monkeypatch.setattr(publisher, bound, most)
+    monkeypatch.setattr(applier, bound, most)
     disk = SlowDisk()
     with cluster("n1", buffers={"n1": disk}) as (n1, raft):
         commit(n1, 1500, size)
@@ -202,7 +202,7 @@ def test_records_that_wait_for_a_slow_disk_are_in_memory_only_once():
 
 
 def test_progress_is_reported_again_once_the_writer_has_caught_up(monkeypatch):
-    monkeypatch.setattr(publisher, "MOST_UNSTORED_BATCHES", 1000)
+    monkeypatch.setattr(applier, "MOST_UNSTORED_BATCHES", 1000)
     disk = SlowDisk()
     with cluster("n1", buffers={"n1": disk}) as (n1, raft):
         commit(n1, 2500)

@@ -1,0 +1,238 @@
+"""Packs waiting publishes into log entries, and follows their outcome.
+
+This is the part of the publisher that only a leader uses. It runs in the publisher's turn.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Any, Final
+
+from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, NoQuorum, Overloaded
+from coterie.actors.raft.actor import SMALL
+from coterie.actors.raft.log import FORCED_TERMS
+from coterie.actors.raft.messages import (
+    Appended,
+    Propose,
+)
+from coterie.actors.replication import spans
+from coterie.actors.replication.ack_window import Window
+from coterie.actors.replication.formats import Formats
+from coterie.actors.replication.publish_queue import Chunk, Limits, PublishQueue
+from coterie.actors.replication.spans import EntrySpans
+from coterie.actors.runtime import Ref
+from coterie.actors.tracing import TRACING
+from coterie.proto.command import STATE_TOPIC
+from coterie.proto.record_batch import BULK, MAX_RECORDS, Batch, encode_batch, encode_entry
+
+FORWARD_PATIENCE: Final = 30.0  # extra seconds for the commit of a forwarded batch, since its follower watches the callers' deadlines
+MOST_BATCHES: Final = 1024  # in one log entry
+
+
+class Proposal:
+    """A log entry that the Raft actor is replicating, with its waiting callers.
+
+    It is the context of the `Propose` message, and comes back with the outcome.
+
+    Attributes:
+        batches: One batch for each topic.
+        chunks: The chunks that each batch was made of.
+        log_time: None in format 1 of the log.
+        spans: The trace spans of the entry. None if it is not traced.
+    """
+
+    __slots__ = ("batches", "began", "chunks", "log_time", "spans")
+
+    def __init__(self, began: float) -> None:
+        self.began = began
+        self.batches: list[Batch] = []
+        self.chunks: list[list[Chunk]] = []
+        self.log_time: int | None = None
+        self.spans: EntrySpans | None = None
+
+    def all_chunks(self) -> list[Chunk]:
+        return [chunk for chunks in self.chunks for chunk in chunks]
+
+
+class Proposer:
+    """Proposes the publishes in `queue` while this node leads.
+
+    Args:
+        skip: See `Collaborators`.
+
+    Attributes:
+        proposals: The entries without an outcome, oldest first.
+    """
+
+    def __init__(
+        self,
+        node: str,
+        raft: Ref[Propose],
+        queue: PublishQueue,
+        window: Window,
+        formats: Formats,
+        limits: Limits,
+        skip: Callable[[int, float], bytes] | None,
+    ) -> None:
+        self._node, self._raft, self._queue, self._window, self._formats, self._limits = node, raft, queue, window, formats, limits
+        self._skip = skip
+        self.proposals: dict[Proposal, None] = {}
+        self._in_flight: dict[str, int] = {}  # number of records in `proposals`, by topic
+        self._term = 0  # the term in which `proposals` were proposed
+        self._skipped_in = 0  # the last term in which this node has begun with a `SkipTo`
+
+    def propose(self, term: int, idle: bool) -> None:
+        """Pack the waiting publishes into entries.
+
+        Only `Limits.entries` entries wait for their commit at a time. Later publishes join the next entry, so entries grow with the load,
+        and a single publish does not wait for others.
+
+        Args:
+            idle: Whether the publisher's inbox is empty.
+        """
+        if self.proposals and self._term != term:
+            return
+        self._term = term
+        while self._queue.active and len(self.proposals) < self._limits.entries:
+            proposal = self._packed()
+            if not proposal.batches:
+                return
+            self.proposals[proposal] = None
+            if not all(batch.plain for batch in proposal.batches):
+                proposal.log_time = self._formats.log_time(proposal.began, term)
+            shared = any(batch.topic == STATE_TOPIC for batch in proposal.batches)
+            data = encode_entry([batch.data for batch in proposal.batches], proposal.log_time, shared)
+            wants_append, extensions = any(chunk.acks == "leader" for chunks in proposal.chunks for chunk in chunks), None
+            if TRACING.on:
+                proposal.spans = spans.entry(self._node, proposal.batches, proposal.chunks, term)
+                if proposal.spans is not None:
+                    wants_append, extensions = True, proposal.spans.extensions
+            entry = Propose(data, proposal, wants_append, term, extensions, needs_room=not proposal.chunks[0][0].forced)
+            # If nothing else is on its way, this thread sends the entry to the followers, and Raft's own thread writes it to the disk.
+            # Under load, this would divide the publishes into more requests and transactions.
+            alone = len(self.proposals) == 1 and idle
+            if alone and len(data) < SMALL:
+                self._raft.run(entry, may_block=False)
+            else:
+                self._raft.send(entry)
+
+    def _packed(self) -> Proposal:
+        """Create the next entry, with one batch for each topic whose window has room."""
+        proposal, budget, milliseconds = Proposal(time.monotonic()), self._limits.entry_bytes, int(time.time() * 1000)
+        backlogs = list(self._queue.active.values())
+        if (state := self._queue.active.get(STATE_TOPIC)) is not None:  # first, so that many busy topics don't delay it
+            backlogs.remove(state)
+            backlogs[:0] = [state] if self._shares_state() else []
+        for backlog in backlogs:
+            topic = backlog.topic
+            in_flight = self._in_flight.get(topic, 0)
+            # The shared state waits for no member. One that falls behind reads the buffer, or gets a snapshot.
+            room = MAX_RECORDS if backlog is state else min(self._window.room(topic, in_flight), MAX_RECORDS)
+            if room == 0:
+                continue
+            chunks, size = self._queue.take(backlog, room, room if backlog is state else self._limits.window, budget)
+            if not chunks:
+                continue
+            records = chunks[0].records if len(chunks) == 1 else [record for chunk in chunks for record in chunk.records]
+            proposal.chunks.append(chunks)
+            proposal.batches.append(encode_batch(topic, milliseconds, records))
+            self._in_flight[topic] = in_flight + len(records)
+            budget -= size
+            if budget <= 0 or len(proposal.batches) == MOST_BATCHES or chunks[0].forced:
+                break
+        return proposal
+
+    def _shares_state(self) -> bool:
+        """Return whether the log may get commands of the shared state.
+
+        Fails the waiting commands if a member runs an earlier version.
+        """
+        refusal = self._formats.refusal_to_share()
+        if isinstance(refusal, InvalidRequest):
+            for chunk in self._queue.remove(lambda chunk: chunk.topic == STATE_TOPIC):
+                chunk.fail(refusal)
+        term = self._term
+        if refusal is None and self._skip is not None and term >= FORCED_TERMS and term != self._skipped_in:
+            # This cluster was restored or recovered, so its tokens must first pass those of its predecessors.
+            if not self._formats.heard_all():
+                return False
+            self._skipped_in = term
+            if self._formats.all_read(BULK, also_absent=False):
+                self._queue.add_state([self._skip(term // FORCED_TERMS, time.time())], self._limits.request_timeout, True, None, first=True)
+        return refusal is None
+
+    def appended(self, message: Appended) -> None:
+        """Answer the acks="leader" publishes in entries that are on this leader's disk."""
+        for proposal, index in message.items:
+            if proposal.__class__ is Proposal:
+                if proposal.spans is not None:
+                    proposal.spans.appended(index)
+                for chunk in proposal.all_chunks():
+                    if chunk.acks == "leader" and not chunk.settled:
+                        chunk.answer_early(index)
+
+    def skipped(self, context: Any) -> None:
+        """Skip an entry whose effects a snapshot contained.
+
+        If this node proposed it, the publishes took effect, but their sequence numbers are unknown.
+        """
+        if context.__class__ is Proposal:
+            self.fail(
+                context,
+                Indeterminate("the publish took effect, but its sequence number is unknown, since this node got the record in a snapshot"),
+            )
+
+    def fail(self, proposal: Proposal, error: CoterieError) -> None:
+        self.ended(proposal, error)
+        for chunk in proposal.all_chunks():
+            chunk.fail(error)
+
+    def ended(self, proposal: Proposal, error: Exception | None = None) -> None:
+        """Remove a proposal whose outcome is known, or whose callers have all timed out."""
+        if proposal not in self.proposals:
+            return
+        del self.proposals[proposal]
+        if proposal.spans is not None:
+            proposal.spans.ended(error)
+        for batch in proposal.batches:
+            left = self._in_flight[batch.topic] - len(batch.records)
+            if left:
+                self._in_flight[batch.topic] = left
+            else:
+                del self._in_flight[batch.topic]
+
+    def expire(self, now: float) -> None:
+        """Fail the publishes whose entry was not committed within their deadline."""
+        unknown = Indeterminate(
+            "no quorum confirmed the publish within the deadline. It is in this leader's log, and may or may not take effect"
+        )
+        for proposal in list(self.proposals):
+            chunks = proposal.all_chunks()
+            late = [chunk for chunk in chunks if chunk.deadline + (FORWARD_PATIENCE if chunk.ticket is not None else 0.0) <= now]
+            for chunk in late:
+                chunk.fail(unknown)
+            if len(late) == len(chunks):
+                self.ended(proposal, unknown)  # later publishes must not wait for an entry that Raft may have dropped
+
+    def why_waiting(self, topic: str) -> CoterieError:
+        """Return the error for a publish that this leader has not proposed in time."""
+        if topic == STATE_TOPIC and (unknown := self._formats.refusal_to_share()) is not None:
+            return unknown
+        if topic == STATE_TOPIC or self._window.room(topic, self._in_flight.get(topic, 0)) > 0:
+            return NoQuorum(
+                "no quorum confirmed this leader's entries within the deadline; the publish was not carried out", reason="no_commit"
+            )
+        return self._window_full(topic)
+
+    def _window_full(self, topic: str) -> Overloaded:
+        slowest = self._window.slowest(topic)
+        least = "no member has acknowledged anything yet"
+        if slowest is not None:
+            least = f"the slowest member, {slowest[0]}, has acknowledged up to seq {slowest[1]}"
+        return Overloaded(
+            f"topic {topic!r}: repl_window={self._limits.window} records wait for acknowledgements; {least}. The publish was not carried out. "
+            "The handler of that member is slow, fails, or itself waits for a publish (inside handle_sync, publish with tell). "
+            f"After {self._limits.slow_member_timeout:g} s without progress (slow_member_timeout), publishing continues without that member",
+            reason="window_full",
+        )
