@@ -276,7 +276,10 @@ class _ActorListener:
             self.ref.tell(event)
 
 
-class EventBus(Actor[Emit | Subscribe | GetMissed | ForgetState | _Unsubscribe]):
+EventBusMessage = Emit | Subscribe | GetMissed | ForgetState | _Unsubscribe
+
+
+class EventBus(Actor[EventBusMessage]):
     """Sends each event to all listeners."""
 
     concern = "events"
@@ -291,7 +294,7 @@ class EventBus(Actor[Emit | Subscribe | GetMissed | ForgetState | _Unsubscribe])
         self._past: collections.deque[Event] = collections.deque(maxlen=MOST_PAST)
         self._missed = 0  # events missed by listeners that no longer exist
 
-    def on_receive(self, message: Any) -> Any:
+    def on_receive(self, message: EventBusMessage) -> Any:
         if isinstance(message, Emit):
             return self._emit(message)
         if isinstance(message, Subscribe):
@@ -377,7 +380,7 @@ class Callbacks(Actor[Event]):
     def wanted(config: Config) -> bool:
         return any((config.on_leader_change, config.on_election_start, config.on_election_end))
 
-    def on_receive(self, event: Any) -> None:
+    def on_receive(self, event: Event) -> None:
         config = self._config
         if isinstance(event, LeaderChanged) and (event.leader_id, event.term) != self._last:
             self._last = (event.leader_id, event.term)

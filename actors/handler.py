@@ -687,6 +687,9 @@ class RestoreCommands:
     chunks: Iterable[bytes]
 
 
+HandlerMessage = BeginRecords | Deliver | HandleRead | HandleReads | BeginCommands | ApplyCommands | SnapshotCommands | RestoreCommands
+
+
 class StateFile(Iterable[bytes]):
     """A temporary file with the blocks of a handler's state.
 

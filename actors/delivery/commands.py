@@ -117,29 +117,28 @@ class Commands(Actor[CommandsMessage]):
 
     # -- inbox ----------------------------------------------------------------------------------------------------------------
 
-    def on_receive(self, message: Any) -> Any:
-        kind = message.__class__
+    def on_receive(self, message: CommandsMessage) -> Any:
         if isinstance(message, Apply):
             return self._apply(message)
-        if kind is Traced:
+        if type(message) is Traced:
             return self._apply(message.message, headers_of(message.context))
-        if kind is AwaitCommands:
+        if type(message) is AwaitCommands:
             return self._await(message.commands)
-        if kind is PendingCommand:
+        if type(message) is PendingCommand:
             self._refused(message)
-        elif kind is NewBatches:
+        elif type(message) is NewBatches:
             for batch in message.batches:
                 self._queue.arrived(batch, self._handler is not None and self._queue.held < self._settings.memory)
             self._report_soon()
-        elif kind is Stored:
+        elif type(message) is Stored:
             pass  # `flush` reads the newly stored records
-        elif kind is Restored:
+        elif type(message) is Restored:
             self._queue.last = max(self._queue.last, message.next_seqs.get(COMMANDS_TOPIC, 1) - 1)
             self._refresh_snapshot()
-        elif kind is SetHandler:
+        elif type(message) is SetHandler:
             self._support = message.commands if message.ref is not None else None
             self._set_handler(message.ref if message.commands.applies else None)
-        elif kind is Topology:
+        elif type(message) is Topology:
             self._term = message.term
         else:
             self.log.warning("unexpected message: a %s", type(message).__name__)

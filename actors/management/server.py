@@ -39,7 +39,7 @@ MAX_PORT: Final = 65535
 
 
 @attrs.define(frozen=True)
-class Open:
+class OpenServers:
     """Start both servers.
 
     Returns ManagementAddresses. Raises BindFailed, and starts neither server, if one of them cannot bind its address.
@@ -109,8 +109,8 @@ def grpc_services(
     return services
 
 
-class ManagementServer(Actor[Open]):
-    """Runs both servers from `Open` until the actor stops.
+class ManagementServer(Actor[OpenServers]):
+    """Runs both servers from `OpenServers` until the actor stops.
 
     Also closes idle channels of `pool`, and reloads the token file.
 
@@ -154,8 +154,8 @@ class ManagementServer(Actor[Open]):
         self._http: HttpServer | None = None
         self._grpc: GrpcServer | None = None
 
-    def on_receive(self, message: Open) -> Any:
-        if type(message) is Open:
+    def on_receive(self, message: OpenServers) -> Any:
+        if type(message) is OpenServers:
             return self._open()
         self.log.warning("unexpected message: a %s", type(message).__name__)
         return None

@@ -30,7 +30,7 @@ from coterie.actors.errors import BindFailed, CoterieError, NoQuorum, StorageErr
 from coterie.actors.event_bus import Callbacks, Emit, EventBus, GetMissed
 from coterie.actors.handler import SetHandler, start_handlers
 from coterie.actors.management.client import NodeClient
-from coterie.actors.management.server import ManagementAddresses, ManagementServer, ManagementSettings, Open
+from coterie.actors.management.server import ManagementAddresses, ManagementServer, ManagementSettings, OpenServers
 from coterie.actors.management.service import ClusterService
 from coterie.actors.management.standard_services import HealthBoard
 from coterie.actors.membership.actor import MembershipActor, MembershipMessage
@@ -244,7 +244,7 @@ class Components:
             on_crash=self.on_crash,
         )
         self._management: Any = server.actor
-        where: ManagementAddresses = server.ask(Open())
+        where: ManagementAddresses = server.ask(OpenServers())
         self.addresses |= {"http": where.http, "grpc": where.grpc, "mgmt": where.mgmt}
 
     def _condition(self) -> Condition:

@@ -37,6 +37,7 @@ from coterie.actors.handler import (
     CommandSupport,
     Deliver,
     HandleRead,
+    HandlerMessage,
     HandleWrite,
     LeadershipCheck,
     RestoreCommands,
@@ -204,7 +205,7 @@ class _RemoteRef(Ref[Any]):
             super().ask_for(message, reply)
 
 
-class RemoteHandler(Actor[Any]):
+class RemoteHandler(Actor[HandlerMessage]):
     """A proxy for a handler actor in another process.
 
     Args:
@@ -230,7 +231,7 @@ class RemoteHandler(Actor[Any]):
         answer.on_done(over.set)
         self.process.call(self.number, message, answer)
 
-    def on_receive(self, message: Any) -> Any:
+    def on_receive(self, message: HandlerMessage) -> Any:
         answer = self.reply_to or LightFuture()
         if isinstance(message, SnapshotCommands):
             message = SnapshotCommands(self._directory, list(message.first), named=True)
@@ -276,7 +277,10 @@ class NamedHandlerRef(Ref[Deliver | BeginRecords]):
         self.actor_stopped.set()
 
 
-class ServiceServer(Actor[_Received | _Closed | Retire | Leaving | Event]):
+ServiceServerMessage = _Received | _Closed | Retire | Leaving | Event
+
+
+class ServiceServer(Actor[ServiceServerMessage]):
     """Accepts the processes of the service, and chooses their handlers.
 
     Args:
@@ -358,7 +362,7 @@ class ServiceServer(Actor[_Received | _Closed | Retire | Leaving | Event]):
                 sock.close()
                 time.sleep(ACCEPT_PAUSE)
 
-    def on_receive(self, message: Any) -> Any:
+    def on_receive(self, message: ServiceServerMessage) -> Any:
         if isinstance(message, Event):
             self._state.update(message)
             if self._first_elections is not None and isinstance(message, (ElectionStart, ElectionEnd)):

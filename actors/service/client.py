@@ -122,7 +122,10 @@ class _Waiting(NamedTuple):
 _REFUSALS: Final = (NotLeader, NoQuorum, Overloaded, DiskFull, PayloadTooLarge, InvalidRequest, VersionMismatch)
 
 
-class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | StopWatch | _Lost | HandlerEnded]):
+SharedNodeMessage = RegisterHandler | Subscribe | WatchMap | WatchOwned | StopWatch | _Lost | HandlerEnded
+
+
+class SharedNode(Actor[SharedNodeMessage]):
     """Keeps a connection to the node.
 
     Args:
@@ -335,7 +338,7 @@ class SharedNode(Actor[RegisterHandler | Subscribe | WatchMap | WatchOwned | Sto
     def _timeout(self, message: Any) -> float:
         return timeout_of(_untraced(message), self.config.request_timeout)
 
-    def on_receive(self, message: Any) -> Any:
+    def on_receive(self, message: SharedNodeMessage) -> Any:
         if isinstance(message, _Lost):
             return self._lost(*message)
         if isinstance(message, HandlerEnded):

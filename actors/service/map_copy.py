@@ -67,7 +67,10 @@ class _Stream:
         self._ended = True
 
 
-class MapCopy(Actor[Load | Reach | Follow | _Received]):
+MapCopyMessage = Load | Reach | Follow | _Received
+
+
+class MapCopy(Actor[MapCopyMessage]):
     """Keeps a `View` up to date, and passes the changes to watches.
 
     A node that has just started may not have all changes yet, so its copy could be older than ours.
@@ -132,7 +135,7 @@ class MapCopy(Actor[Load | Reach | Follow | _Received]):
                 answer.fail(opened.error)
             self._loading, self._retry_at = [], time.monotonic() + RETRY_PAUSE
 
-    def on_receive(self, message: Any) -> Any:
+    def on_receive(self, message: MapCopyMessage) -> Any:
         if isinstance(message, _Received):
             if message.stream is self._stream:
                 self._receive(message.changes)

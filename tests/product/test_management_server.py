@@ -14,7 +14,7 @@ import pytest
 
 from coterie.actors.errors import BindFailed, ConfigError
 from coterie.actors.management.client import NodeClient
-from coterie.actors.management.server import ManagementServer, ManagementSettings, Open, bind_addresses
+from coterie.actors.management.server import ManagementServer, ManagementSettings, OpenServers, bind_addresses
 from coterie.transport.grpc_client import ChannelPool
 from tests.ports import free_address
 from tests.product.management_world import STATUS, FakeCluster
@@ -58,7 +58,7 @@ def test_the_last_port_needs_an_explicit_address_for_the_second_protocol() -> No
 
 @pytest.mark.parametrize("proto", ["http", "grpc"])
 def test_both_protocols_answer_on_the_reported_addresses(started: list[Any], proto: str) -> None:
-    addresses = start(started, ManagementSettings("127.0.0.1:0", proto)).ask(Open(), timeout=TIMEOUT)
+    addresses = start(started, ManagementSettings("127.0.0.1:0", proto)).ask(OpenServers(), timeout=TIMEOUT)
     assert addresses.mgmt == getattr(addresses, proto)
     assert httpx.get(f"http://{addresses.http}/status", trust_env=False).json()["LeaderID"] == "n1"
     pool = ChannelPool()
@@ -69,7 +69,7 @@ def test_both_protocols_answer_on_the_reported_addresses(started: list[Any], pro
 
 
 def test_binding_to_all_interfaces_reports_an_address_that_others_can_dial(started: list[Any]) -> None:
-    addresses = start(started, ManagementSettings(":0")).ask(Open(), timeout=TIMEOUT)
+    addresses = start(started, ManagementSettings(":0")).ask(OpenServers(), timeout=TIMEOUT)
     for address in (addresses.http, addresses.grpc):
         host, _, port = address.rpartition(":")
         assert host not in ("", "0.0.0.0")
@@ -78,7 +78,7 @@ def test_binding_to_all_interfaces_reports_an_address_that_others_can_dial(start
 
 def test_opening_the_servers_twice_returns_the_same_addresses(started: list[Any]) -> None:
     ref = start(started, ManagementSettings("127.0.0.1:0"))
-    assert ref.ask(Open(), timeout=TIMEOUT) == ref.ask(Open(), timeout=TIMEOUT)
+    assert ref.ask(OpenServers(), timeout=TIMEOUT) == ref.ask(OpenServers(), timeout=TIMEOUT)
 
 
 @pytest.mark.parametrize("taken", ["mgmt_addr", "grpc_addr"])
@@ -88,7 +88,7 @@ def test_no_server_listens_if_one_of_the_ports_is_taken(started: list[Any], take
         settings = ManagementSettings(busy, grpc_addr=free) if taken == "mgmt_addr" else ManagementSettings(free, grpc_addr=busy)
         ref = start(started, settings)
         with pytest.raises(BindFailed, match=f"{taken} '{busy}' cannot be bound: .*choose another port"):
-            ref.ask(Open(), timeout=TIMEOUT)
+            ref.ask(OpenServers(), timeout=TIMEOUT)
         with pytest.raises(ConnectionRefusedError):
             socket.create_connection(("127.0.0.1", int(free.rpartition(":")[2])), 1)
         assert ref.is_alive()
@@ -96,7 +96,7 @@ def test_no_server_listens_if_one_of_the_ports_is_taken(started: list[Any], take
 
 def test_stopping_the_actor_closes_both_ports(started: list[Any]) -> None:
     ref = start(started, ManagementSettings("127.0.0.1:0"))
-    addresses = ref.ask(Open(), timeout=TIMEOUT)
+    addresses = ref.ask(OpenServers(), timeout=TIMEOUT)
     ref.stop(timeout=TIMEOUT)
     for address in (addresses.http, addresses.grpc):
         with pytest.raises(ConnectionRefusedError):
