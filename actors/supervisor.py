@@ -208,7 +208,15 @@ class Supervisor(Actor[SupervisorMessage]):
             self.log,
             components.reserve,
         )
-        self._status = StatusReporter(components, observed, self._notes, self._disks.warnings, self._recent, self.when_done)
+        self._status = StatusReporter(
+            components,
+            observed,
+            self._notes,
+            self._disks.warnings,
+            self._recent,
+            self.when_done,
+            lambda: self._update_meta(observed.topology.leads),
+        )
         self._metrics = MetricsUpdater(components, observed, ref, self.when_done)
         ref.commands, ref.reads = components.commands, components.reads
         ref.state = components.replication.state
@@ -502,6 +510,7 @@ class Supervisor(Actor[SupervisorMessage]):
     def _update_meta(self, leads: bool) -> None:
         """Publish this node's metadata in gossip, if it has changed."""
         meta = own_meta(self._components.addresses, self._observed.raft.term if leads else None) | self._quorum.meta()
+        meta |= self._status.probe.meta()
         if meta != self._meta:
             self._meta = meta
             self._components.membership.send(SetMeta(meta))

@@ -17,7 +17,7 @@ from coterie.actors.errors import (
     InvalidRequest,
     LockLost,
 )
-from coterie.actors.runtime import LightFuture, Ref
+from coterie.actors.runtime import LightFuture, Ref, forks
 from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.durations import LONGEST, seconds
 from coterie.actors.service.futures import resolved
@@ -52,6 +52,7 @@ class _Held:
 
         It is set before another process can get the lock.
         """
+        forks.notice()
         return self._item.lost
 
     def on_loss(self, call: Callable[[], object]) -> None:
@@ -73,6 +74,7 @@ class Held(_Held):
 
         Costs no I/O, unless this process was paused for a long time.
         """
+        forks.notice()
         item = self._item
         if not item.valid and (item.lost.is_set() or not _ask(item.keeper, Confirm(item))):
             raise item.error()
@@ -87,6 +89,7 @@ class AsyncHeld(_Held):
 
     async def check(self) -> None:
         """Raise LockLost if this process may have lost the lock. See `Held.check`."""
+        forks.notice()
         item = self._item
         if not item.valid and (item.lost.is_set() or not await resolved(item.keeper.ask(Confirm(item), block=False))):
             raise item.error()

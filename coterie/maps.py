@@ -6,7 +6,6 @@ An actor keeps the copy up to date with one stream of changes from the node.
 
 from __future__ import annotations
 
-import threading
 import time
 import weakref
 from collections.abc import Awaitable, Callable
@@ -17,7 +16,7 @@ import msgpack
 from coterie.actors.errors import InvalidRequest, RevisionConflict, UndecodablePayload
 from coterie.actors.runtime import LightFuture, Ref
 from coterie.actors.runtime.durations import seconds
-from coterie.actors.runtime.imports import reset_after_fork
+from coterie.actors.runtime.forks import ProcessLock, reset_after_fork
 from coterie.actors.service.batching import Batcher
 from coterie.actors.service.futures import AsyncStream, resolved
 from coterie.actors.service.map_copy import PATIENCE, Load, MapCopy, Reach, undecodable
@@ -43,7 +42,7 @@ class _Requests(Generic[T]):
         self._decode = decoder(kind)
         self._view: View[T] = View(self._load)
         self._copy: Ref[Any] | None = None
-        self._starting = threading.Lock()
+        self._starting = ProcessLock()
         _maps.add(self)
 
     def __repr__(self) -> str:
@@ -103,7 +102,7 @@ class _Requests(Generic[T]):
 
         Starts the actor on first use, and again after a fork or a restart of the cluster.
         """
-        with self._starting:
+        with self._starting():
             copy = self._copy
             if copy is None or copy.started_before_fork or not copy.is_alive():
                 copy = self._copy = MapCopy.start(self._node(), self.name, self._decode, self._view)
@@ -306,7 +305,6 @@ _maps: Final[weakref.WeakSet[_Requests[Any]]] = weakref.WeakSet()
 
 def _after_fork() -> None:
     for each in _maps:
-        each._starting = threading.Lock()  # another thread of the parent may have held it
         each._view._forget()
 
 

@@ -26,7 +26,14 @@ from coterie.actors.raft.messages import DiskTimes, RaftView
 from coterie.actors.replication.messages import ReplicationView
 
 SAMPLE_EVERY: Final = 1.0  # seconds between samples of the inboxes
-PROBLEMS: Final = ("killed", "failed", "data_lost", "handler_ended", "settings_refused")  # the kinds of `coterie_problem`
+PROBLEMS: Final = (
+    "killed",
+    "failed",
+    "data_lost",
+    "handler_ended",
+    "settings_refused",
+    "leader_unreachable",
+)  # the kinds of `coterie_problem`
 
 
 class Metrics(ReplicationSeries):

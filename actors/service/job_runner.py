@@ -11,7 +11,6 @@ import contextlib
 import itertools
 import math
 import random
-import threading
 import time
 import weakref
 from collections.abc import Callable, Sequence
@@ -24,7 +23,8 @@ import msgpack
 import pykka
 
 from coterie.actors.errors import DiskFull, NoQuorum, Overloaded, RunLost, describe
-from coterie.actors.runtime import LATER, Actor, LightFuture, clock
+from coterie.actors.runtime import LATER, Actor, LightFuture, clock, forks
+from coterie.actors.runtime.databases import FreshConnections
 from coterie.actors.service.holder import Flag, Holder, HolderPorts, Item
 from coterie.actors.service.job import Job
 from coterie.actors.state import commands, schedules
@@ -381,13 +381,14 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Confirm | _Leave]):
             self._lost(run)
             self._runs.remove(run)
             return
-        threading.Thread(target=self._run, args=(run,), name=f"{self.node}/job-{run._job.name}", daemon=True).start()
+        forks.own_thread(f"{self.node}/job-{run._job.name}", partial(self._run, run)).start()
 
     def _run(self, run: Run) -> None:
         """Call the function, in a thread of its own."""
         job, error = run._job, None
         try:
-            self.loop.call(job.function, *([run] if job.wants_run else []), began=run._began_async)
+            with FreshConnections(last=True):
+                self.loop.call(job.function, *([run] if job.wants_run else []), began=run._began_async)
         except BaseException as raised:  # noqa: BLE001 - this is application code; the run counts as failed
             error = raised
         with contextlib.suppress(pykka.ActorDeadError):

@@ -6,12 +6,13 @@ import math
 import threading
 from collections import deque
 from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
+from os import getpid
 from typing import Any, Final, Generic, Self, TypeVar
 
 import attrs
 
 from coterie.actors.errors import UndecodablePayload
-from coterie.actors.runtime import Ref, clock
+from coterie.actors.runtime import Ref, clock, forks
 
 T = TypeVar("T")
 
@@ -169,6 +170,8 @@ class View(Values[T]):
         return 0.0 if age < RESOLUTION and self._live else age
 
     def __getitem__(self, key: str) -> T:
+        if forks.pid != getpid():  # faster than the call
+            forks.notice()
         try:
             value: T = self._values[key]
         except KeyError:
@@ -199,6 +202,7 @@ class View(Values[T]):
         return self.copy().values()
 
     def _current(self) -> dict[str, Any]:
+        forks.notice()
         if not self._loaded:
             self._load()
         return self._values

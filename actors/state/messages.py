@@ -8,7 +8,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
@@ -17,7 +16,7 @@ import attrs
 
 from coterie.actors.errors import CoterieError
 from coterie.actors.messages import Apply, Consistency, Read
-from coterie.actors.runtime import LightFuture
+from coterie.actors.runtime import LightFuture, forks
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.proto.packing import pack
 
@@ -68,7 +67,7 @@ class AppliedBatch:
 
 # We don't use `secrets` because it releases the GIL for each name. A busy process takes half a millisecond to get it back.
 _sessions: Final = random.Random()
-os.register_at_fork(after_in_child=_sessions.seed)
+forks.reset_after_fork(_sessions.seed)
 
 
 def request(command: Command, timeout: float | None = None) -> StateCommand:
@@ -84,6 +83,7 @@ def request(command: Command, timeout: float | None = None) -> StateCommand:
 
 def request_encoded(commands: Sequence[tuple[str, bytes]], timeout: float | None) -> StateCommand:
     """Like `request`, for up to `MAX_BATCH` results of `commands.encode`."""
+    forks.notice()  # otherwise two workers would choose the same session, and the second write would count as a retry
     session = f"{_sessions.getrandbits(64):016x}"
     if len(commands) == 1:
         return StateCommand(*commands[0], session=session, number=1, timeout=timeout)
