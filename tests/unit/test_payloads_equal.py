@@ -194,6 +194,9 @@ EVERYWHERE = [
     (ipaddress.IPv4Address, ipaddress.IPv4Address("127.0.0.1")),
     (dict[int, set[uuid.UUID]], {1: {KEY}}),
     (tuple[int, str], (1, "a")),
+    (collections.OrderedDict[str, dt.date], collections.OrderedDict(b=NOON.date(), a=NOON.date())),
+    (collections.Counter[str], collections.Counter("aab")),
+    (collections.defaultdict[str, list[int]], collections.defaultdict(list, a=[1])),
     (Access, Access.READ | Access.WRITE),
     (NewType("UserId", int), 1),
     (TypeAliasType("Payment", Card | Cash), Cash(5)),
@@ -215,8 +218,6 @@ EVERYWHERE = [
 @pytest.mark.parametrize("library", HOLDERS)
 def test_fields_come_back_equal(library, caplog):
     for kind, value in EVERYWHERE:
-        if library == "pydantic" and kind is object:
-            kind = Any
         holder = HOLDERS[library](kind)
         for write in writers(holder):
             back = decoder(holder)(write(holder(x=value)))
@@ -380,6 +381,8 @@ def changed(value, **fields):
         (HOLDERS["msgspec"](Annotated[int, msgspec.Meta(gt=0)])(0), r"Expected `int` >= 1 - at `\$.x`"),
         (HOLDERS["dataclass"](list[Annotated[str, msgspec.Meta(pattern="a")]])(["b"]), "matching regex"),
         (model(x=list[Annotated[str, Field(max_length=1)] | None]).model_construct(x=["ab"]), "at most 1 character"),
+        (HOLDERS["dataclass"](dict)({None: 1}), "a dict with a key of the type NoneType"),
+        (model(x=Hero)(x=Hero(born=NOON.date(), key=KEY)), "Model.x.born has the type date, but would come back as str"),
         (Uncompared(1, Dog("a")), "Uncompared.pet has the type Dog"),
         (AnimalBox(Dog("a")), "AnimalBox.item has the type Dog"),
     ],
@@ -429,6 +432,14 @@ def test_a_row_of_sqlmodel_keeps_its_values_after_a_commit():
         back = decoder(Hero)(encode(hero))
     engine.dispose()
     assert (back.id, back.born, back.key) == (1, NOON.date(), KEY)
+
+
+def test_an_ordered_dict_keeps_its_order_or_is_refused():
+    holder, items = HOLDERS["dataclass"](collections.OrderedDict[str, int]), collections.OrderedDict(a=1, b=2)
+    items.move_to_end("a")
+    with pytest.raises(InvalidRequest, match=r"Holder\.x would come back in another order"):
+        encode(holder(items))
+    assert list(decoder(holder)(encode(holder(items.copy()))).x) == ["b", "a"]
 
 
 def test_a_time_in_the_repeated_hour_keeps_its_instant():

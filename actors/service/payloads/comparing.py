@@ -11,7 +11,7 @@ import dataclasses
 import datetime as dt
 import enum
 import math
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping
 from decimal import Decimal
 from itertools import repeat
@@ -145,6 +145,8 @@ class Comparison:
                 else:
                     self._compare(one, back[key], shape.fields[key].shape, f"{path}.{key}")
             return
+        if isinstance(back, OrderedDict) and list(sent) != list(back) and sent.keys() == back.keys():  # msgspec ignores `move_to_end`
+            raise Loss(f"{path} would come back in another order; write a copy of it")
         if len(sent) != len(back):
             self.untyped(dict.fromkeys(sent), path)
             raise Loss(_changed(path))
@@ -218,6 +220,8 @@ def _retyped(sent: Any, back: Any, shape: Shape, path: str) -> str:
     name = type(sent).__name__
     if has_fields(type(back)):
         remedy = f"declare {name}, or a union of classes that a `Literal` field tells apart"
+    elif shape.cls is type(sent):
+        remedy = "its class is read without validation, as a table of SQLModel is inside a model; use a class that validates"
     else:
         remedy = f"declare {name} instead of {shape}, or convert the value"
     return f"{path} has the type {name}, but would come back as {type(back).__name__}; {remedy}"

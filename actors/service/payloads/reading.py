@@ -12,9 +12,9 @@ import enum
 import functools
 import re
 import sys
-from collections import abc
+from collections import Counter, OrderedDict, abc, defaultdict
 from collections.abc import Callable, Iterator
-from typing import Any, Final, Literal, Union, get_args
+from typing import Any, Final, Literal, Union, get_args, get_origin
 
 import attrs
 import msgspec
@@ -82,6 +82,8 @@ def _other(cls: Any, value: Any) -> Any:
         return value
     if is_model(cls):
         return _model_reader(cls)(write(value))
+    if (get_origin(cls) or cls) in (OrderedDict, Counter, defaultdict):
+        return _dict_reader(cls)(write(value))
     name = getattr(cls, "__name__", cls)
     if not (sources := _from_plain(cls)):
         raise TypeError(f"a value of the type {name} can't be decoded from JSON")
@@ -89,6 +91,18 @@ def _other(cls: Any, value: Any) -> Any:
         with contextlib.suppress(ValueError, OverflowError):
             return cls(value)
     raise ValueError(f"Expected `{name}`, got another `{type(value).__name__}`")
+
+
+@functools.lru_cache(maxsize=1024)
+def _dict_reader(hint: Any) -> Reader:
+    shape = Shape(hint)
+    key, item = shape.arg(0), Shape(int) if shape.cls is Counter else shape.arg(1)
+    read = reader(Shape(dict[key.hint, item.hint]))  # type: ignore[name-defined]
+    if shape.cls is not defaultdict:
+        return lambda data: shape.cls(read(data))
+    if item.cls not in (list, set, dict, int, float, str):
+        raise TypeError(f"the default of {shape} is unknown; declare a dict")
+    return lambda data: defaultdict(item.cls, read(data))
 
 
 class _Readers:

@@ -10,7 +10,6 @@ import inspect
 import types
 import typing
 from collections.abc import Iterator
-from functools import cached_property
 from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar, Union, get_args, get_origin
 
 import attrs
@@ -39,6 +38,7 @@ class Shape:
     def __init__(self, hint: Any, known: dict[Any, Shape] | None = None, aliases: tuple[Any, ...] = ()) -> None:
         self.hint = hint
         self.notes: list[Any] = []
+        self._fields: dict[str, Field] | None = None
         self._known = {} if known is None else known  # the classes seen so far, so that a recursive type has a finite shape
         hint, aliases = self._unwrapped(hint, aliases)
         origin = get_origin(hint) or hint
@@ -90,12 +90,17 @@ class Shape:
     def arg(self, place: int) -> Shape:
         return self.args[place] if place < len(self.args) else ANY
 
-    @cached_property
+    @property
     def fields(self) -> dict[str, Field]:
         """The fields of a class or TypedDict, by name.
 
         They are resolved on first use, because they may name classes that are defined later.
         """
+        if self._fields is None:  # `cached_property` takes a lock, which a fork could leave locked
+            self._fields = self._resolve_fields()
+        return self._fields
+
+    def _resolve_fields(self) -> dict[str, Field]:
         cls = self.cls
         if not (has_fields(cls) or is_typed_dict(cls)):
             return {}

@@ -45,6 +45,8 @@ def _other(value: Any) -> Any:
         return str(value)
     if type(replacement := plain(value)) is not type(value):
         return replacement
+    if value is None or type(value) in (bool, *SEQUENCES):  # anywhere else, these are written
+        raise TypeError(f"it contains a dict with a key of the type {type(value).__name__}")
     raise TypeError(f"it contains a value of the type {type(value).__name__}")
 
 
