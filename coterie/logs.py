@@ -7,7 +7,7 @@ They write each record as a readable line, or as a JSON object.
     coterie.logs.configure(level="info", style="json")  # the whole process, to standard error
 
 The library's loggers are named `coterie.<node id>.<concern>`, with a concern such as raft, membership or publisher.
-The library never logs keys or the data of records.
+The library never logs secrets, the data of records or the values of maps.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from typing import IO, Any, Final
 
 from coterie.transport import logs
 from coterie.transport.background import Background
+from coterie.transport.escaping import escaped, escaped_json, indented
 from coterie.transport.logs import MAX_WAITING, span_fields
 
 __all__ = ["LEVELS", "STYLES", "BackgroundHandler", "JsonFormatter", "QuietLibraries", "TextFormatter", "configure"]
@@ -71,19 +72,20 @@ class JsonFormatter(logging.Formatter):
 class TextFormatter(logging.Formatter):
     """Formats a record as one line with its time, level, logger and message.
 
-    If there is an exception, its traceback follows on separate lines.
+    If there is an exception, its traceback follows on indented lines.
     """
 
     def __init__(self) -> None:
         super().__init__("%(asctime)s %(levelname)-7s %(name)s: %(message)s")
 
-    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - logging's name
-        """Escape line breaks.
+    def format(self, record: logging.LogRecord) -> str:
+        """Escape control characters.
 
-        A message may quote untrusted input, which could otherwise forge a log line.
+        Any logger may quote untrusted input, which could otherwise forge a log line.
         """
-        record.message = record.message.replace("\r", "\\r").replace("\n", "\\n")
-        return super().formatMessage(record)
+        record.message, record.asctime = record.getMessage(), self.formatTime(record)
+        traceback = record.exc_text or (record.exc_info and self.formatException(record.exc_info))
+        return "\n".join([escaped(self.formatMessage(record)), *(indented(text) for text in (traceback, record.stack_info) if text)])
 
 
 def _line(document: dict[str, Any]) -> str:
@@ -94,7 +96,7 @@ def _line(document: dict[str, Any]) -> str:
         text = json.dumps(
             {name: value if isinstance(value, (str, int)) else str(value) for name, value in document.items()}, ensure_ascii=False
         )
-    return text.encode("utf-8", "backslashreplace").decode()
+    return escaped_json(text)
 
 
 class BackgroundHandler(logging.Handler):

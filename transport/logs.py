@@ -17,6 +17,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from coterie.transport.background import Background
+from coterie.transport.escaping import escaped, indented
 
 MAX_WAITING: Final = 10_000  # maximum length of the queue; further records are dropped and counted
 RECORD_BYTES: Final = 1024  # memory that a record takes besides its texts
@@ -48,11 +49,15 @@ class Backlog:
         return self._queue.waiting
 
     def _hand_over(self, item: Item) -> None:
-        """Pass a record to its logger.
+        """Escape a record, and pass it to its logger.
 
         The background thread ignores exceptions of the logger, because it could report them only in the log.
         """
         self._last, record = item
+        # Here, and not in a formatter, because the application chooses the formatter. Messages quote names and errors of users.
+        record.msg = escaped(record.msg)
+        if traceback := record.exc_text or (record.exc_info and logging.Formatter().formatException(record.exc_info)):
+            record.exc_text = indented(traceback)  # formatters prefer it to `exc_info`
         self._last.handle(record)
 
     def _lost(self, count: int) -> None:

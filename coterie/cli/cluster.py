@@ -23,9 +23,11 @@ from coterie.cli.output import (
     NoAnswer,
     as_table,
     exit_with,
+    for_table,
     output_closed,
     print_answer,
     print_json,
+    print_line,
     print_note,
     print_result,
     status_code,
@@ -131,15 +133,16 @@ def _live_table(view: str) -> Iterator[Callable[[Document], None]]:
 
     Each table replaces the previous one on the terminal.
     """
-    from rich.console import Console, Group
+    from rich.console import Group
     from rich.live import Live
     from rich.text import Text
 
     from coterie.cli import tables
 
-    with Live(console=Console(highlight=False), auto_refresh=False) as live:
+    with Live(console=tables.terminal(), auto_refresh=False) as live:
 
         def draw(document: Document) -> None:
+            document = for_table(document)
             table = Text(document["error"], "bold red") if "error" in document else getattr(tables, view)(document)
             live.update(Group(Text(time.strftime("%H:%M:%S"), "dim"), table), refresh=True)
 
@@ -332,8 +335,7 @@ def _write_event(event: Document) -> None:
     at = time.strftime("%H:%M:%S", time.localtime(event.get("time", 0)))
     fields = ((name, value) for name, value in event.items() if name not in ("event", "time") and value != "")
     rest = "  ".join(f"{name} {value if isinstance(value, (str, int)) else json.dumps(value)}" for name, value in fields)
-    sys.stdout.write(f"{at}  {event.get('event')}  {rest}\n")
-    sys.stdout.flush()
+    print_line(f"{at}  {event.get('event')}  {rest}")
 
 
 # -- probe ----------------------------------------------------------------------------------------------------------------------------
@@ -495,7 +497,7 @@ def _show_change(operation: str, what: str, answer: Document, output: str | None
     if not as_table(output):
         print_json(answer)
     elif answer.get("accepted"):
-        click.echo(done() if done is not None else f"{operation}: {what} accepted")
+        print_line(done() if done is not None else f"{operation}: {what} accepted")
     if not answer.get("accepted"):
         raise refusal(f"{operation} {what}".rstrip(), answer)
 

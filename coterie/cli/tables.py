@@ -1,6 +1,6 @@
 """Formats the answers of `clusterctl` as tables.
 
-The argument of each view is the document that the command would print as JSON.
+The argument of each view is the document that the command would print as JSON, escaped by `output.for_table`.
 
 If a table is too wide for the terminal, a narrower layout replaces it. An address is never split over two lines, so that you can copy it.
 """
@@ -29,8 +29,13 @@ _INTERNAL = "coterie."  # how the names of coterie's own topics begin
 _PREVIEW = 40  # characters of a dead letter's data
 
 
+def terminal() -> Console:
+    """Return a console that takes names such as `[red]` or `:x:` literally."""
+    return Console(highlight=False, markup=False, emoji=False)
+
+
 def show(view: RenderableType, console: Console | None = None) -> None:
-    (console or Console(highlight=False)).print(view)
+    (console or terminal()).print(view)
 
 
 class FirstFit:

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import json
+import logging
 import signal
+from dataclasses import dataclass
 
 import pytest
 
+from coterie import Cluster
+from coterie.logs import JsonFormatter, TextFormatter
 from coterie.testing import LocalCluster
 from tests.product.commands import CLUSTERCTL, Program
 from tests.waiting import eventually
@@ -40,6 +44,7 @@ def node():
     "words",
     [
         ["status"],
+        ["status", "--watch", "1s", "--count", "1"],
         ["topics"],
         ["jobs"],
         ["locks"],
@@ -74,3 +79,45 @@ def test_a_value_is_printed_as_the_same_json(node, clusterctl):
 def test_an_error_of_a_command_is_escaped(node, clusterctl):
     ran = clusterctl("map", "get", "absent\x1b[2J", "key", "--addr", str(node.ref.addresses()["http"]))
     assert ran.err == "clusterctl: map absent\\x1b[2J: there is no key 'key'\n"
+
+
+@dataclass
+class Order:
+    number: int
+
+
+def is_harmless(text):
+    """Return whether a formatted record has no control characters, and only one line that starts at the margin."""
+    return not set(text) & set("\x1b\x9b\u202e\r") and all(line.startswith("    ") for line in text.split("\n")[1:])
+
+
+def test_the_log_has_no_forged_lines_and_no_payloads_with_any_formatter(caplog, tmp_path):
+    addresses = dict.fromkeys(("raft_addr", "mem_bind", "mgmt_addr"), "127.0.0.1:0")
+    cluster = Cluster(node_id="n1", bootstrap=True, data_dir=tmp_path, repl_attempts=1, **addresses)
+
+    @cluster.on("t*")
+    def fails(data: bytes):
+        raise ValueError("bad" + HOSTILE)
+
+    @cluster.on("orders")
+    def book(order: Order):
+        pass
+
+    with cluster:
+        cluster.publish("t" + HOSTILE, b"1")
+        cluster.publish("orders", {"card": "PRIVATE"})
+        cluster.map("settings").put("db", {"password": "PRIVATE"})
+        assert cluster.map("settings", Order).view.get("db") is None
+        eventually(lambda: all(text in caplog.text for text in ("ValueError: bad", "dead letter 1", "dead letter 2", "map 'settings'")))
+    for formatter in (logging.Formatter(), TextFormatter(), JsonFormatter()):
+        texts = [formatter.format(record) for record in caplog.records]
+        assert all(map(is_harmless, texts)) and "PRIVATE" not in "".join(texts)
+    assert "bad" + SHOWN in caplog.text
+
+
+def test_the_formatters_escape_the_records_of_the_application():
+    error = ValueError(HOSTILE)
+    record = logging.LogRecord("shop", logging.ERROR, "shop.py", 1, "order %s", (HOSTILE,), (ValueError, error, None))
+    text, line = TextFormatter().format(record), JsonFormatter().format(record)
+    assert is_harmless(text) and text.endswith(f"shop: order {SHOWN}\n    ValueError: \\x1b[2J\\x9b\\u202e\n    forged")
+    assert is_harmless(line) and json.loads(line)["message"] == "order " + HOSTILE
