@@ -64,6 +64,7 @@ nav:
       - Jobs: jobs.md
       - Typed topics: topics.md
       - Maps: maps.md
+      - Values: values.md
       - Locks: locks.md
       - Events: events.md
       - Replicated commands: replicated-commands.md

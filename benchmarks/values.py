@@ -3,7 +3,7 @@
     python -m benchmarks.values OTHER_PYTHON [ROUNDS]
 
 OTHER_PYTHON is an interpreter that has the other version and pydantic. Both versions take turns, and each ratio is the median of the rounds.
-Only the application's process counts, so the work of the node doesn't hide the cost of encoding.
+Only the application's process counts, so the work of the node doesn't hide the cost of encoding. Bytes need none, and show what else has changed.
 """
 
 import datetime as dt
@@ -16,7 +16,7 @@ from itertools import product
 
 import pydantic
 
-CALLS = {"publish": 200, "publish_many": 10}  # in a round
+CALLS = {"publish": 50, "publish_many": 3}  # in a round
 BATCH = 1000
 NOW = dt.datetime(2026, 1, 2, tzinfo=dt.UTC)
 
@@ -48,7 +48,13 @@ class CheckedModel(OrderModel):
 
 
 FIELDS = {"number": 1, "customer": "customer 1", "price": 19.9, "tags": ["new", "gift"], "at": NOW}
-VALUES = {"dataclass": Order(**FIELDS), "pydantic": OrderModel(**FIELDS), "validator": CheckedModel(**FIELDS), "dict": FIELDS}
+VALUES = {
+    "bytes": b"x" * 100,
+    "dataclass": Order(**FIELDS),
+    "pydantic": OrderModel(**FIELDS),
+    "validator": CheckedModel(**FIELDS),
+    "dict": FIELDS,
+}
 
 
 def serve() -> None:
@@ -67,7 +73,7 @@ def serve() -> None:
             print(1e6 * (time.process_time() - began) / CALLS[call] / size, flush=True)
 
 
-def main(other: str, rounds: str = "15") -> None:
+def main(other: str, rounds: str = "30") -> None:
     from benchmarks.common import Process
 
     old, new = (Process(python, [python, "-P", __file__, "--serve"]) for python in (other, sys.executable))

@@ -19,7 +19,7 @@ from coterie.actors.service.payloads.comparing import Comparison, Loss, refuse_m
 from coterie.actors.service.payloads.reading import Reader, explain, reader
 from coterie.actors.service.payloads.shapes import ANY, Open, Shape, has_fields, is_model, is_pydantic, keys_of, own_shape, tag_of
 from coterie.actors.service.payloads.shortcuts import JSON_LEAVES, is_plain, trusts_equality, with_shortcut
-from coterie.actors.service.payloads.writing import fixed_fields, set_fixed_fields, unwritable_part, write
+from coterie.actors.service.payloads.writing import fixed_fields, set_fixed_fields, unwritable_part, write, writer
 from coterie.transport.logs import Log
 
 __all__ = ["decoder", "encode", "encoder"]
@@ -143,7 +143,8 @@ def _for_class(cls: type) -> Encoder:
 
 
 def _checked(shape: Shape, read: Reader) -> Encoder:
-    comparison, trusted = Comparison(shape, encode), trusts_equality(shape)
+    """Return an encoder with three steps, each slower than the one before: the shortcut, `==`, and a comparison of all parts."""
+    comparison, quickly = Comparison(shape, encode), writer(shape.cls)
     has_fixed = any(each.cls is Open or fixed_fields(each.cls) for each in shape.walk())
 
     def careful(value: Any) -> bytes:
@@ -156,15 +157,19 @@ def _checked(shape: Shape, read: Reader) -> Encoder:
         except Exception as error:  # noqa: BLE001 - the application's type can raise anything
             _refusing(refuse_masked, value, str(shape))  # the reader's error would be about null or asterisks
             raise InvalidRequest(f"the value doesn't fit the type {shape}: {explain(error)}") from None
-        try:
-            if trusted and back == value:
-                return data
-        except (TypeError, ValueError, ArithmeticError, RecursionError):  # such as arrays, or a signalling NaN
-            pass
         _refusing(comparison.check, value, back)
         return data
 
-    return with_shortcut(shape, careful)
+    def if_equal(value: Any) -> bytes:
+        try:
+            data = quickly(value) if type(value) is shape.cls else write(value)
+            if read(data) == value:
+                return data
+        except Exception:  # noqa: BLE001, S110 - `careful` finds the cause, and names the field
+            pass
+        return careful(value)
+
+    return with_shortcut(shape, if_equal if trusts_equality(shape) and not has_fixed else careful)
 
 
 def _untyped(value: Any) -> bytes:

@@ -18,7 +18,7 @@ import attrs
 import msgspec
 
 from coterie.actors.service.payloads.shapes import Shape, has_fields, is_model, is_pydantic, is_table
-from coterie.actors.service.payloads.writing import fixed_fields, write
+from coterie.actors.service.payloads.writing import fixed_fields, writer
 
 JSON_LEAVES: Final[frozenset[type]] = frozenset({str, int, bool, type(None)})
 _EXACT: Final = (str, int, bool, dt.date, uuid.UUID, Decimal)
@@ -29,7 +29,7 @@ _ENCODER: Final = """
 def encode(value):
     try:
         if {test}:
-            return {call}
+            return write(value)
     except Exception:  # `careful` finds the cause, and names the field
         pass
     return careful(value)
@@ -63,12 +63,8 @@ class _NoShortcut(Exception):
 def with_shortcut(shape: Shape, careful: Callable[[Any], bytes]) -> Callable[[Any], bytes]:
     """Return an encoder that writes safe values at once, and passes all others to `careful`."""
     source = _Source()
-    source.names.update(careful=careful, write=write)
-    call = "write(value)"
-    if is_model(shape.cls):
-        source.names["write"] = shape.cls.__pydantic_serializer__.to_json
-        call = "write(value, by_alias=True, round_trip=True)"
-    exec(_ENCODER.format(test=source.test(shape, "value"), call=call), source.names)
+    source.names.update(careful=careful, write=writer(shape.cls))
+    exec(_ENCODER.format(test=source.test(shape, "value")), source.names)
     encoder: Callable[[Any], bytes] = source.names["encode"]
     return encoder
 

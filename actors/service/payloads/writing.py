@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import datetime as dt
+import functools
 import ipaddress
 import sys
 from collections.abc import Callable, Iterator, Mapping
@@ -12,7 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
-from coterie.actors.service.payloads.shapes import has_fields, is_model, keys_of
+from coterie.actors.service.payloads.shapes import has_fields, is_model, is_table, keys_of
 
 # Classes that are written as `str(value)` and read as `cls(text)`.
 AS_TEXT: Final = (PurePath, ipaddress.IPv4Address, ipaddress.IPv6Address, ipaddress.IPv4Network, ipaddress.IPv6Network)
@@ -55,7 +56,7 @@ def _model_or_other(value: Any) -> Any:
 
 
 def _dump(model: Any, **options: Any) -> bytes:
-    if model.model_config.get("table"):  # of SQLModel
+    if is_table(type(model)):
         for name in type(model).model_fields:
             getattr(model, name)  # a commit expires the attributes of a row, and pydantic would leave them out
     try:
@@ -66,6 +67,13 @@ def _dump(model: Any, **options: Any) -> bytes:
 
 
 write: Final = msgspec.json.Encoder(enc_hook=_model_or_other).encode
+
+
+def writer(cls: Any) -> Callable[[Any], bytes]:
+    """Return the fastest function that writes instances of exactly this class as `write` does. It may fail where `write` wouldn't."""
+    if not is_model(cls) or is_table(cls) or cls.model_dump_json.__module__ != "pydantic.main":
+        return write
+    return functools.partial(cls.__pydantic_serializer__.to_json, by_alias=True, round_trip=True)
 
 
 def fixed_fields(cls: Any) -> list[str]:
