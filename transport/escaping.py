@@ -15,17 +15,17 @@ _INDENT: Final = "    "
 
 
 def escaped(text: str) -> str:
-    r"""Return text as one line, with escapes such as `\n` and `\x1b` for its control characters."""
+    r"""Return text as one line, with escapes such as `\n` for control characters."""
     return _UNSAFE.sub(lambda found: found[0].encode("unicode_escape").decode(), text)
 
 
 def escaped_json(line: str) -> str:
-    """Escape the control characters that JSON allows in strings. The line keeps its meaning."""
+    """Escape the control characters that JSON allows, keeping the meaning."""
     return _UNSAFE.sub(lambda found: f"\\u{ord(found[0]):04x}", line)
 
 
 def indented(text: str) -> str:
-    """Escape and indent the lines of a traceback, so that none can pass for a line of the log."""
+    """Escape and indent a traceback, so that no line passes for one of the log."""
     lines = text.split("\n")
     indent = "" if all(line.startswith(_INDENT) for line in lines) else _INDENT
     return "\n".join(indent + escaped(line) for line in lines)

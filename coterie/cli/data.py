@@ -200,7 +200,7 @@ def read_argument(argument: str) -> bytes:
 
 
 def _show_bytes(answer: Document, field: str, output: str | None) -> None:
-    """Print the handler's answer: its text on a terminal, its bytes with --output raw, otherwise JSON."""
+    """Print the handler's answer as text, as bytes or as JSON."""
     if output != "raw" and not as_table(output):
         _print_with_text(answer, field)
         return

@@ -84,7 +84,10 @@ def print_answer(document: Document, view: str, output: str | None) -> None:
 
 
 def for_table(part: Any) -> Any:
-    """Return a document with all its text escaped. Only then can a table tell its own line breaks from those of users."""
+    """Return a document with all its text escaped.
+
+    Later, a table couldn't tell its own line breaks from those of users.
+    """
     if isinstance(part, dict):  # `format_value` escapes the value of a map, as JSON
         return {for_table(key): each if key == "value" else for_table(each) for key, each in part.items()}
     if isinstance(part, (list, tuple)):

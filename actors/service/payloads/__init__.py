@@ -1,4 +1,4 @@
-"""Encodes values as JSON so that they come back equal, and decodes JSON into a given type.
+"""Encodes values as JSON so that they come back equal, and decodes them.
 
 Maps and typed topics use this package. Bytes stay unchanged.
 A writer reads its own JSON back and compares, unless a shortcut shows that the value is safe. See `docs/values.md`.
@@ -34,11 +34,11 @@ _by_class: Final[dict[type, Encoder]] = {}
 
 
 class _UndefinedName(InvalidRequest, NameError):
-    """A type names a class that doesn't exist. Callers that can try again later catch NameError."""
+    """A type names an unknown class. To try again later, catch NameError."""
 
 
 def encode(value: Any) -> bytes:
-    """Encode a value whose reader is unknown: bytes as they are, and everything else as JSON.
+    """Encode a value for unknown readers: bytes unchanged, all else as JSON.
 
     Raises:
         InvalidRequest: JSON can't represent the value, or an instance in it would not come back as its own class.
@@ -101,7 +101,10 @@ def _reader(shape: Shape) -> Reader:
 
 
 def _warn_of_twins(shape: Shape) -> None:
-    """Warn of a union of models in which the first also reads the JSON of the second. A publisher can't notice that."""
+    """Warn if one model of a union also reads the JSON of a later one.
+
+    A publisher can't notice that.
+    """
     models = [each for each in shape.members if is_model(each.cls) and each.cls.__pydantic_complete__]
     for first, second in combinations(models, 2):
         required = {name for name, info in first.cls.model_fields.items() if info.is_required()}
@@ -143,7 +146,7 @@ def _for_class(cls: type) -> Encoder:
 
 
 def _checked(shape: Shape, read: Reader) -> Encoder:
-    """Return an encoder with three steps, each slower than the one before: the shortcut, `==`, and a comparison of all parts."""
+    """Return an encoder that tries the shortcut, `==`, and a full comparison."""
     comparison, quickly = Comparison(shape, encode), writer(shape.cls)
     has_fixed = any(each.cls is Open or fixed_fields(each.cls) for each in shape.walk())
 

@@ -37,11 +37,11 @@ _SECRET: Final = "is a secret, which pydantic writes as asterisks; use `str`, or
 
 
 class Loss(Exception):
-    """A part of a value would not come back. The text starts with the path to that part."""
+    """A part of a value would not come back. The text starts with its path."""
 
 
 def refuse_masked(value: Any, path: str) -> None:
-    """Raise Loss for the parts that are written as something else: NaN and infinity as null, and secrets as asterisks."""
+    """Raise Loss for NaN, infinity and secrets, which become null or asterisks."""
     if hasattr(type(value), "get_secret_value"):
         raise Loss(f"{path} {_SECRET}")
     if isinstance(number := plain(value.value if isinstance(value, enum.Enum) else value), float) and not math.isfinite(number):
@@ -66,7 +66,7 @@ class Comparison:
         self._item(sent, back, self._shape, self._name)
 
     def untyped(self, sent: Any, path: str) -> None:
-        """Check a value that no annotation describes. It may become plain JSON, but must lose nothing else."""
+        """Check that an untyped value loses nothing but its type in JSON."""
         cls = type(sent)
         if cls in _ATOMS:
             return
@@ -250,12 +250,15 @@ def _has_keys(shape: Shape, back: dict[Any, Any]) -> bool:
 
 
 def _declares(shape: Shape, value: Any) -> bool:
-    """Return whether an annotation names the class of a value, or a base of it. `Sequence` and its kin name no class."""
+    """Return whether an annotation names the class of a value, or a base of it.
+
+    `Sequence` and its kin name no class.
+    """
     return any(member.cls in type(value).__mro__ for member in shape.members)
 
 
 def _is_derived(cls: type, name: str) -> bool:
-    """Return whether a class computes a field itself and leaves it out of `==`, as for a cache."""
+    """Return whether a class computes a field itself and leaves it out of `==`."""
     if dataclasses.is_dataclass(cls):
         field = cls.__dataclass_fields__[name]
         return not field.init and not field.compare
@@ -282,7 +285,7 @@ def _equal(sent: Any, back: Any) -> bool:
 
 
 def _converts(sent: Any, back: Any) -> bool:
-    """Return whether `back` is `sent` in another type, such as a UUID as text, or text as a date."""
+    """Return whether `back` is `sent` in another type, such as a UUID as text."""
     if isinstance(sent, _BYTES) or isinstance(back, _BYTES):  # one of them is the other's base64
         return False
     if isinstance(plain(sent), (int, float)) and type(back) in (int, float):  # rounded

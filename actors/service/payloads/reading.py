@@ -239,7 +239,7 @@ def _within(step: str, read: Reader, data: Any) -> Any:
 
 
 def _maker(cls: Any) -> Callable[[dict[str, Any]], Any] | None:
-    """Return a function that makes an instance from the values of its fields, as msgspec would."""
+    """Return a function that makes an instance from its fields, as msgspec does."""
     if is_typed_dict(cls):
         return lambda values: _complete(values, dict.fromkeys(cls.__required_keys__))
     if is_struct(cls):
@@ -341,7 +341,7 @@ def _without_input(shape: Shape, error: Any) -> str:
 
 @functools.lru_cache(maxsize=4096)
 def _renames(shape: Shape) -> dict[str, str]:
-    """Return the keys that pydantic writes but doesn't read, each with the key that it reads."""
+    """Map the keys that pydantic only writes to those that it reads."""
     renames = {}
     for name, info in (shape.cls.model_fields if is_model(shape.cls) else getattr(shape.cls, "__pydantic_fields__", {})).items():
         read = info.validation_alias if isinstance(info.validation_alias, str) else name
@@ -351,7 +351,10 @@ def _renames(shape: Shape) -> dict[str, str]:
 
 
 def _renamed(shape: Shape, data: Any) -> Any:
-    """Replace each `serialization_alias` in JSON. The other parts stay raw, so that no number is rounded."""
+    """Replace each `serialization_alias` in JSON.
+
+    The other parts stay raw, so that no number is rounded.
+    """
     start = bytes(data).lstrip()[:1]
     members = [each.fields["root"].shape if getattr(each.cls, "__pydantic_root_model__", False) else each for each in shape.members]
     members = [member for each in members for member in each.members]
@@ -376,7 +379,7 @@ def _renamed(shape: Shape, data: Any) -> Any:
 
 
 def _fit(shape: Shape, given: dict[str, msgspec.Raw]) -> tuple[bool, int]:
-    """Rank a member of a union: first by its `Literal` fields, then by the number of its keys."""
+    """Rank a member of a union by its `Literal` fields, then by its keys."""
     present = [field for field in shape.fields.values() if field.key in given]
     tags = [write(read_json(given[field.key])) in map(write, field.shape.choices) for field in present if field.shape.choices]
     return all(tags), len(present)

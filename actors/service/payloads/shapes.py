@@ -130,7 +130,7 @@ class Shape:
 
 
 def own_shape(cls: type) -> Shape:
-    """Return the shape of a value's own class. The value doesn't know the type arguments of a generic class."""
+    """Return the shape of a value's own class, whose type arguments are open."""
     parameters = cls.__pydantic_generic_metadata__["parameters"] if is_model(cls) else getattr(cls, "__parameters__", ())  # type: ignore[attr-defined]
     shape = Shape(cls)
     shape._arguments = (Open,) * len(parameters)
@@ -204,7 +204,7 @@ def _annotation(info: Any, bound: dict[Any, Any]) -> Any:
 
 
 def _hints(cls: Any, arguments: tuple[Any, ...]) -> dict[str, Any]:
-    """Return the annotations of a class, with its type arguments and those of its bases filled in."""
+    """Return the annotations of a class, with all type arguments filled in."""
     try:
         hints = typing.get_type_hints(cls, include_extras=True)
     except (NameError, TypeError):  # pydantic also finds names that are local to a function

@@ -1,4 +1,4 @@
-"""Decides once per type which values certainly come back equal, so that they need not be read back.
+"""Decides once per type which values need not be read back.
 
 A shortcut is a generated expression that checks the exact class of each part. It takes a fraction of the time of a loop over the fields.
 If it is false, the value gets the full comparison. So this module may leave out any type, but must never accept too much.
@@ -61,7 +61,7 @@ class _NoShortcut(Exception):
 
 
 def with_shortcut(shape: Shape, careful: Callable[[Any], bytes]) -> Callable[[Any], bytes]:
-    """Return an encoder that writes safe values at once, and passes all others to `careful`."""
+    """Return an encoder that passes only doubtful values to `careful`."""
     source = _Source()
     source.names.update(careful=careful, write=writer(shape.cls))
     exec(_ENCODER.format(test=source.test(shape, "value")), source.names)
@@ -70,7 +70,10 @@ def with_shortcut(shape: Shape, careful: Callable[[Any], bytes]) -> Callable[[An
 
 
 def is_plain(value: Any, leaves: frozenset[type] = JSON_LEAVES) -> bool:
-    """Return whether a value consists only of lists, dicts with text keys, finite floats, and the classes `leaves`."""
+    """Return whether a value has only lists, dicts, finite floats and `leaves`.
+
+    The keys of dicts must be text.
+    """
     cls = type(value)
     if cls is dict:
         for key in value:
@@ -101,7 +104,7 @@ def _compares_all(cls: type) -> bool:
 
 
 class _Source:
-    """Writes the expression. Only the names of fields become source text; all else is in `names`."""
+    """Writes the expression. Only the names of fields become source text."""
 
     def __init__(self) -> None:
         self.names: dict[str, Any] = {"is_plain": is_plain, "UTC": dt.UTC, "MINUTE": dt.timedelta(minutes=1)}
@@ -172,7 +175,7 @@ class _Source:
         return " and ".join(tests) or "True"
 
     def _is_simple(self, shape: Shape) -> bool:
-        """Return whether a class writes all its fields, and reads them without running code of the application."""
+        """Return whether all fields travel, and no code of the application runs."""
         cls = shape.cls
         if any(name.startswith("_") or not name.isidentifier() for name in shape.fields):
             return False

@@ -23,7 +23,10 @@ _BASES: Final[tuple[tuple[type, Callable[[Any], Any]], ...]] = ((str, str.__str_
 
 
 def plain(value: Any) -> Any:
-    """Return the built-in value that a NumPy scalar, lazy text or a subclass stands for. Return other values unchanged."""
+    """Return the built-in value for a NumPy scalar, lazy text or a subclass.
+
+    Other values stay unchanged.
+    """
     for base, convert in _BASES:
         if issubclass(type(value), base):
             return value if type(value) is bool else convert(value)
@@ -70,20 +73,26 @@ write: Final = msgspec.json.Encoder(enc_hook=_model_or_other).encode
 
 
 def writer(cls: Any) -> Callable[[Any], bytes]:
-    """Return the fastest function that writes instances of exactly this class as `write` does. It may fail where `write` wouldn't."""
+    """Return the fastest writer for instances of exactly this class.
+
+    It writes the same as `write`, but may fail where `write` wouldn't.
+    """
     if not is_model(cls) or is_table(cls) or cls.model_dump_json.__module__ != "pydantic.main":
         return write
     return functools.partial(cls.__pydantic_serializer__.to_json, by_alias=True, round_trip=True)
 
 
 def fixed_fields(cls: Any) -> list[str]:
-    """Return the fields of a dataclass that `__init__` never sets, because the class has their value."""
+    """Return the fields of a dataclass whose value only the class has."""
     fields = dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ()
     return [field.name for field in fields if not field.init and field.compare and field.default is not dataclasses.MISSING]
 
 
 def set_fixed_fields(value: Any) -> None:
-    """Copy fixed fields from the class to each instance. msgspec would leave them out, although one may be the tag of a union."""
+    """Copy fixed fields from the class to each instance.
+
+    msgspec would leave them out, although one may be the tag of a union.
+    """
     for name in fixed_fields(type(value)):
         object.__setattr__(value, name, getattr(value, name))
     for _, part in parts(value):
@@ -91,7 +100,7 @@ def set_fixed_fields(value: Any) -> None:
 
 
 def unwritable_part(value: Any) -> str:
-    """Return the path to the part of a value that `write` fails on, such as `.lines[...].price`."""
+    """Return the path to the part that `write` fails on, such as `.lines[...]`."""
     for step, part in parts(value):
         try:
             _dump(value, include={step[1:]}) if is_model(type(value)) else write(part)
