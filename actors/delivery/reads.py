@@ -11,6 +11,7 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any, ClassVar, Final, NamedTuple
 
 import pykka
@@ -23,12 +24,16 @@ from coterie.actors.replication.messages import CommandsUpTo, ReadFrom, Topology
 from coterie.actors.replication.publish_queue import check_data, check_timeout
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref
 from coterie.actors.tracing import Traced
+from coterie.transport.quota import Quota
 
 TICK: Final = 0.05  # seconds between checks for reads whose deadline has passed
 RETRY_PAUSE: Final = 0.05  # seconds before the node asks again after the leader could not answer
 LEADER_TIMEOUT: Final = 2.0  # seconds to wait for an answer from a leader on another node
 MAX_READS: Final = 1024  # reads in one message to the handler; between two messages, the handler can handle records
+MAX_READ_BYTES: Final = 16 << 20  # a message to the handler ends with the read that reaches this
 MAX_WAITING: Final = 65_536  # reads
+MAX_WAITING_BYTES: Final = 256 << 20  # of the reads without an answer, and again of those in the handler's inbox
+READ_BYTES: Final = 200  # memory that a read takes besides its op and data
 
 LINEARIZABLE: Final = "linearizable"
 LEASE: Final = "lease"
@@ -55,12 +60,17 @@ class Asked(NamedTuple):
     reply: LightFuture
     deadline: float
 
+    @property
+    def size(self) -> int:
+        return READ_BYTES + len(self.op) + len(self.data)
+
 
 class ReadQueue:
     """Up to `limit` reads that wait for the leader, for commands, or for the handler."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
+        self._unanswered = Quota(limit, MAX_WAITING_BYTES)
         self._unasked: dict[str, list[Asked]] = {kind: [] for kind in CONFIRMED}
         self._asked: dict[str, list[Asked]] = {kind: [] for kind in CONFIRMED}  # reads for which the leader is being asked
         self._parked: list[tuple[int, list[Asked]]] = []  # (command, reads that wait until the handler has applied it)
@@ -76,6 +86,10 @@ class ReadQueue:
             raise Overloaded(
                 f"read {read.op!r}: {self.waiting} reads already wait on this node, which is the limit; the read was not carried out"
             )
+        if not self._unanswered.take(size := read.size):
+            text = f"too many reads wait on this node: {self._unanswered}; send fewer at once"
+            raise Overloaded(f"read {read.op!r} was not carried out, because {text}", reason="queue_full")
+        read.reply.on_done(partial(self._unanswered.release, size))
         self.waiting += 1
         if read.deadline < self._next_deadline:
             self._next_deadline = read.deadline
@@ -145,10 +159,14 @@ class ReadQueue:
 
     def take(self, limit: int) -> list[Asked]:
         """Return the next reads for the handler, or none while it is answering others."""
-        if not self._at_handler:
-            self._at_handler = [self._ready.popleft() for _ in range(min(limit, len(self._ready)))]
-            return self._at_handler
-        return []
+        if self._at_handler:
+            return []
+        reads, size = list[Asked](), 0
+        while self._ready and len(reads) < limit and size < MAX_READ_BYTES:
+            reads.append(self._ready.popleft())
+            size += reads[-1].size
+        self._at_handler = reads
+        return reads
 
     def all_expired(self) -> bool:
         """Return whether all reads at the handler have timed out."""
@@ -238,6 +256,7 @@ class Reads(Actor[Read | Traced | Topology | SetHandler]):
         self._here, self._there, self._handled, self._timeout = here, there, handled, timeout
         self._queue = ReadQueue(MAX_WAITING)
         self._handler: Any = None
+        self._in_inbox = Quota(MAX_WAITING, MAX_WAITING_BYTES)  # messages stay at a handler that hangs, also after their deadlines
         self._changes = 0  # number of times that the handler was replaced
         self._topology = Topology()
         self._questions: dict[str, LightFuture] = {}  # {kind of read: the open request to the leader}
@@ -257,7 +276,7 @@ class Reads(Actor[Read | Traced | Topology | SetHandler]):
         if kind is Topology:
             self._set_topology(message)
         elif kind is SetHandler:
-            self._handler = message.ref
+            self._handler, self._in_inbox = message.ref, Quota(MAX_WAITING, MAX_WAITING_BYTES)
             self._changes += 1
             self._queue.handler_replaced()
         else:
@@ -369,16 +388,18 @@ class Reads(Actor[Read | Traced | Topology | SetHandler]):
     # -- the handler ----------------------------------------------------------------------------------------------------------
 
     def _ask_handler(self) -> None:
-        reads = self._queue.take(MAX_READS)
-        if not reads:
-            return
-        if self._handler is None:
-            self._queue.answered()
-            _fail(reads, HandlerFailed(f"no handler is registered on {self.node!r}; register one"))
-            return
-        message = HandleReads([(read.op, read.data, read.trace) for read in reads], self.node)
-        self._batch = self._handler.ask(message, block=False)
-        self.when_done(self._batch, self._handler_answered)
+        while reads := self._queue.take(MAX_READS):
+            size = sum(read.size for read in reads)
+            if self._handler is None:
+                _fail(self._queue.answered(), HandlerFailed(f"no handler is registered on {self.node!r}; register one"))
+            elif not self._in_inbox.take(size):
+                text = f"{self._in_inbox.size >> 20} MiB of reads wait for the handler of {self.node!r}; find out why it is slow"
+                _fail(self._queue.answered(), Overloaded(f"the read was not carried out, because {text}", reason="queue_full"))
+            else:
+                message = HandleReads([(read.op, read.data, read.trace) for read in reads], self.node)
+                self._batch = batch = self._handler.ask(message, block=False)
+                batch.on_done(partial(self._in_inbox.release, size))
+                self.when_done(batch, self._handler_answered)
 
     def _handler_answered(self, future: LightFuture) -> None:
         if self._batch is not future:

@@ -8,6 +8,7 @@ import logging
 import socket
 import threading
 import time
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -15,6 +16,7 @@ import pytest
 from coterie import Cluster, DeadLettered, EventsMissed, HandlerActor, Indeterminate, NoQuorum, Overloaded, Publish, Read, Subscribe, Write
 from coterie.actors import event_bus, tracing
 from coterie.actors.buffer.contract import StoredBatch
+from coterie.actors.delivery import reads
 from coterie.actors.event_bus import Emit, EventBus, GetMissed
 from coterie.actors.management import node_api
 from coterie.actors.messages import RegisterHandler
@@ -131,23 +133,26 @@ class Hanging(HandlerActor):
     handle_read = handle_write
 
 
-def test_writes_that_wait_for_a_leader_are_limited(monkeypatch):
-    monkeypatch.setattr(requests, "MAX_WAITING_BYTES", 3 * MIB)
-    with Cluster(**ALONE | {"bootstrap": False}) as node:
-        waiting = [node.ref.ask(Write("w", b"x" * MIB, timeout=WAIT), block=False) for _ in range(3)]
-        with pytest.raises(Overloaded, match="too many writes and reads wait on this node: 2 with 2 MiB"):
+@pytest.mark.parametrize("request_of", [Write, partial(Read, consistency="linearizable")], ids=["write", "read"])
+def test_requests_that_wait_for_a_leader_are_limited(monkeypatch, request_of):
+    for module in (requests, reads):
+        monkeypatch.setattr(module, "MAX_WAITING_BYTES", 3 * MIB)
+    with Cluster(handler=SimpleNamespace(handle_read=lambda op, request: b""), **ALONE | {"bootstrap": False}) as node:
+        waiting = [node.ref.ask(request_of("w", b"x" * MIB, timeout=WAIT), block=False) for _ in range(3)]
+        with pytest.raises(Overloaded, match="reads wait on this node: 2 with 2 MiB"):
             waiting[2].get(timeout=WAIT)
     assert [type(answer.error) for answer in waiting[:2]] == [NoQuorum, NoQuorum]
 
 
-@pytest.mark.parametrize("request_of", [Write, Read])
+@pytest.mark.parametrize("request_of", [Write, Read, partial(Read, consistency="local")], ids=["write", "read", "local read"])
 def test_requests_past_their_deadline_do_not_pile_up_at_a_handler_that_hangs(monkeypatch, gate, request_of):
     monkeypatch.setattr(requests, "MAX_WAITING_BYTES", 3 * MIB)
+    monkeypatch.setattr(reads, "MAX_WAITING_BYTES", 3 * MIB)
     handler = Hanging.start(gate)
     with Cluster(handler=handler, **ALONE) as node:
         node.publish("t", b"there is a leader")
         for _ in range(2):
-            with pytest.raises(Indeterminate):
+            with pytest.raises((Indeterminate, Overloaded), match=r"within (its|the) deadline"):
                 node.ref.ask(request_of("w", b"x" * MIB, timeout=0.05), timeout=WAIT)
         with pytest.raises(Overloaded, match="wait for the handler"):
             node.ref.ask(request_of("w", b"x" * MIB, timeout=WAIT))
