@@ -103,8 +103,7 @@ def own_thread(name: str, work: Callable[[], object], daemon: bool = True) -> th
                 raise
         finally:
             _greenlets.discard(me)
-            # A fork empties this table, and the end of a thread that is missing there prints a KeyError.
-            threading._active.setdefault(threading.get_ident(), thread)  # type: ignore[attr-defined]
+            green.may_end(thread)
 
     if not (library := green.library()):
         _real_threads.add(real := threading.Thread(target=work, name=name, daemon=daemon))

@@ -10,6 +10,7 @@ import queue
 import select
 import socket
 import sys
+import threading
 from collections.abc import Callable
 from typing import Any
 
@@ -59,6 +60,14 @@ def kill(greenlet: Any) -> None:
         sys.modules["gevent"].get_hub().loop.run_callback(greenlet.throw)
     else:
         sys.modules["eventlet.hubs"].get_hub().schedule_call_global(0, greenlet.throw)
+
+
+def may_end(thread: threading.Thread) -> None:
+    """Let the current thread end quietly after a fork or after patching.
+
+    Both can leave it out of the table of threads, and its end would print a KeyError.
+    """
+    threading._active.setdefault(threading.get_ident(), thread)  # type: ignore[attr-defined]
 
 
 def new_queue() -> queue.SimpleQueue[Any]:

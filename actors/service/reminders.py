@@ -7,15 +7,16 @@ A process with workers gets none, because they may start the cluster. Each worke
 from __future__ import annotations
 
 import atexit
+import logging
 import os
 import sys
 import threading
 from typing import Final
 
 from coterie.actors.runtime import forks, green
-from coterie.transport.logs import Log
 
-LOG: Final = Log("coterie.cluster")
+# Not a `Log`: after monkey-patching, it would start its greenlet in the timer's thread, and all later records would be lost.
+LOG: Final = logging.getLogger("coterie.cluster")
 PATIENCE = 15.0  # seconds after the last handler, function or job was added
 # `multiprocessing` imports these when it starts a worker without a fork of this process, as for `uvicorn --workers`.
 _SPAWNERS: Final = ("multiprocessing.popen_spawn_posix", "multiprocessing.popen_forkserver")
@@ -23,6 +24,12 @@ _SPAWNERS: Final = ("multiprocessing.popen_spawn_posix", "multiprocessing.popen_
 _unstarted: Final[dict[str, bool]] = {}  # {id of a node: whether the main program created its cluster object}
 _timers: Final[dict[str, threading.Timer]] = {}
 _warned: Final[set[str]] = set()
+
+
+class _Timer(threading.Timer):
+    def run(self) -> None:
+        super().run()
+        green.may_end(self)  # decorators often run before the monkey-patching
 
 
 def expect_start(node: str, in_main: bool) -> None:
@@ -36,7 +43,7 @@ def expect_start(node: str, in_main: bool) -> None:
     cancel(node)
     _unstarted[node] = in_main
     if not _has_workers():
-        timer = _timers[node] = threading.Timer(PATIENCE, _warn, (node,))
+        timer = _timers[node] = _Timer(PATIENCE, _warn, (node,))
         timer.name, timer.daemon = "coterie/unstarted", True
         timer.start()
 
@@ -56,6 +63,7 @@ def _warn(node: str) -> None:
             "the cluster of node %s has handlers, functions or jobs, but this process has not started it, so they don't run; "
             "call start(), or use `with cluster:`",
             node,
+            extra={"node": node, "concern": "cluster"},
         )
 
 
