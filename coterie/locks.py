@@ -7,6 +7,7 @@ The node renews the lease for all its processes. A lock belongs to the `held` ob
 from __future__ import annotations
 
 import asyncio
+import inspect
 import math
 import threading
 from collections.abc import Callable
@@ -18,7 +19,7 @@ from coterie.actors.errors import (
     LockLost,
 )
 from coterie.actors.runtime import LightFuture, Ref, forks
-from coterie.actors.runtime.arguments import plain
+from coterie.actors.runtime.arguments import plain, warn_once
 from coterie.actors.runtime.durations import LONGEST, seconds
 from coterie.actors.service.futures import resolved
 from coterie.actors.service.keeper import Confirm, Leave, Locks, Take, TaskLock, taken_here
@@ -60,6 +61,8 @@ class _Held:
 
         Another thread calls it, so it must not block.
         """
+        if inspect.iscoroutinefunction(call):
+            warn_once(f"on_loss never awaits {getattr(call, '__qualname__', call)}; pass a function without `async`")
         self._item.gone.on_done(call)
 
     def __repr__(self) -> str:

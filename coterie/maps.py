@@ -14,8 +14,10 @@ from typing import Any, Final, Generic, TypeVar, overload
 import msgpack
 
 from coterie.actors.errors import InvalidRequest, RevisionConflict, UndecodablePayload
+from coterie.actors.messages import to_seconds
 from coterie.actors.runtime import LightFuture, Ref
-from coterie.actors.runtime.durations import seconds
+from coterie.actors.runtime.arguments import if_valid, plain, whole
+from coterie.actors.runtime.durations import Duration, seconds
 from coterie.actors.runtime.forks import ProcessLock, reset_after_fork
 from coterie.actors.service.batching import Batcher
 from coterie.actors.service.futures import AsyncStream, resolved
@@ -32,12 +34,17 @@ T = TypeVar("T")
 D = TypeVar("D")
 
 
+def _revision_of(given: Any) -> int | None:
+    """Convert a revision, which may come from a web form as text."""
+    return None if given is None else if_valid(whole, given)
+
+
 class _Requests(Generic[T]):
     """The base class of `Map` and `AsyncMap`: messages, answers, and the copy."""
 
     def __init__(self, node: Callable[[], Any], name: str, kind: Any, same: dict[Any, Any]) -> None:
         commands.check(commands.Delete(name, "key"))
-        self.name = name
+        self.name = plain(name)
         self._node, self._kind, self._same = node, kind, same
         self._decode = decoder(kind)
         self._view: View[T] = View(self._load)
@@ -63,9 +70,12 @@ class _Requests(Generic[T]):
             lives = None if ttl is None else seconds(ttl)
         except ValueError as error:
             raise InvalidRequest(f"ttl={ttl!r}: {error}") from None
-        return commands.Put(self.name, key, data, if_revision, lives)
+        return commands.Put(self.name, plain(key), data, _revision_of(if_revision), lives)
 
-    def _read(self, op: str, text: str, timeout: float | None) -> StateRead:
+    def _delete(self, key: str, if_revision: int | None) -> commands.Delete:
+        return commands.Delete(self.name, plain(key), _revision_of(if_revision))
+
+    def _read(self, op: str, text: str, timeout: Duration | None) -> StateRead:
         if not isinstance(text, str):
             raise InvalidRequest(f"map {self.name!r}: {text!r:.80} is not a string; keys are strings")
         commands.utf8("key", text)
@@ -111,10 +121,10 @@ class _Requests(Generic[T]):
     def _load(self) -> None:
         self._copied().ask(Load())
 
-    def _behind(self, revision: int, timeout: float | None) -> list[LightFuture]:
+    def _behind(self, revision: int, timeout: Duration | None) -> list[LightFuture]:
         """Return futures that resolve when this process's views have reached a revision."""
         return [
-            copy.ask(Reach(revision, time.monotonic() + (timeout or PATIENCE)), block=False)
+            copy.ask(Reach(revision, time.monotonic() + (to_seconds(timeout) or PATIENCE)), block=False)
             for each in tuple(self._same.values())
             # Also wait for a view that is still loading, because its snapshot may be older than the change.
             if (copy := each._copy) is not None and each._view._revision < revision and not copy.started_before_fork and copy.is_alive()
@@ -146,12 +156,12 @@ class Map(_Requests[T]):
         self.view: View[T] = self._view
 
     @overload
-    def get(self, key: str, *, timeout: float | None = None) -> T | None: ...
+    def get(self, key: str, *, timeout: Duration | None = None) -> T | None: ...
 
     @overload
-    def get(self, key: str, default: D, *, timeout: float | None = None) -> T | D: ...
+    def get(self, key: str, default: D, *, timeout: Duration | None = None) -> T | D: ...
 
-    def get(self, key: str, default: Any = None, *, timeout: float | None = None) -> Any:
+    def get(self, key: str, default: Any = None, *, timeout: Duration | None = None) -> Any:
         """Return the value of a key, or `default`.
 
         Raises:
@@ -161,11 +171,11 @@ class Map(_Requests[T]):
         entry = self.entry(key, timeout=timeout)
         return default if entry is None else entry.value
 
-    def entry(self, key: str, *, timeout: float | None = None) -> Entry[T] | None:
+    def entry(self, key: str, *, timeout: Duration | None = None) -> Entry[T] | None:
         """Return the value of a key with its revision, or None."""
         return self._entry(key, self._node().ask(self._read("get", key, timeout)))
 
-    def put(self, key: str, value: T, if_revision: int | None = None, ttl: Any = None, *, timeout: float | None = None) -> int:
+    def put(self, key: str, value: T, if_revision: int | None = None, ttl: Any = None, *, timeout: Duration | None = None) -> int:
         """Set a key, and return the new revision.
 
         Args:
@@ -181,16 +191,16 @@ class Map(_Requests[T]):
         """
         return self._change(self._put(key, value, if_revision, ttl), timeout)
 
-    def delete(self, key: str, if_revision: int | None = None, *, timeout: float | None = None) -> bool:
+    def delete(self, key: str, if_revision: int | None = None, *, timeout: Duration | None = None) -> bool:
         """Delete a key. Returns whether it existed. The errors are those of `put`."""
-        return self._change(commands.Delete(self.name, key, if_revision), timeout) > 0
+        return self._change(self._delete(key, if_revision), timeout) > 0
 
-    def keys(self, prefix: str = "", *, timeout: float | None = None) -> list[str]:
+    def keys(self, prefix: str = "", *, timeout: Duration | None = None) -> list[str]:
         """Return all keys that begin with `prefix`, sorted."""
         found: list[str] = msgpack.unpackb(self._node().ask(self._read("keys", prefix, timeout)))
         return found
 
-    def items(self, prefix: str = "", *, timeout: float | None = None) -> list[tuple[str, T]]:
+    def items(self, prefix: str = "", *, timeout: Duration | None = None) -> list[tuple[str, T]]:
         """Return (key, value) for all keys that begin with `prefix`, sorted."""
         return self._items(self._node().ask(self._read("items", prefix, timeout)))
 
@@ -198,8 +208,8 @@ class Map(_Requests[T]):
         """Return the map and then its changes, as an iterator. See `Watch`."""
         return Watch(self._copied())
 
-    def _change(self, command: commands.Put | commands.Delete, timeout: float | None) -> int:
-        revision = self._revision(command.key, self._node().ask(request(command, timeout)).result)
+    def _change(self, command: commands.Put | commands.Delete, timeout: Duration | None) -> int:
+        revision = self._revision(command.key, self._node().ask(request(command, to_seconds(timeout))).result)
         for seen in self._behind(revision, timeout):
             seen.get()
         return revision
@@ -225,40 +235,40 @@ class AsyncMap(_Requests[T]):
         return self._view
 
     @overload
-    async def get(self, key: str, *, timeout: float | None = None) -> T | None: ...
+    async def get(self, key: str, *, timeout: Duration | None = None) -> T | None: ...
 
     @overload
-    async def get(self, key: str, default: D, *, timeout: float | None = None) -> T | D: ...
+    async def get(self, key: str, default: D, *, timeout: Duration | None = None) -> T | D: ...
 
-    async def get(self, key: str, default: Any = None, *, timeout: float | None = None) -> Any:
+    async def get(self, key: str, default: Any = None, *, timeout: Duration | None = None) -> Any:
         """Return the value of a key, or `default`. See `Map.get`."""
         entry = await self.entry(key, timeout=timeout)
         return default if entry is None else entry.value
 
-    async def entry(self, key: str, *, timeout: float | None = None) -> Entry[T] | None:
+    async def entry(self, key: str, *, timeout: Duration | None = None) -> Entry[T] | None:
         """Return the value of a key with its revision, or None."""
         return self._entry(key, await self._ask(self._read("get", key, timeout)))
 
-    async def put(self, key: str, value: T, if_revision: int | None = None, ttl: Any = None, *, timeout: float | None = None) -> int:
+    async def put(self, key: str, value: T, if_revision: int | None = None, ttl: Any = None, *, timeout: Duration | None = None) -> int:
         """Set a key, and return the new revision. See `Map.put`."""
-        revision = self._revision(key, await self._batcher.apply(self._put(key, value, if_revision, ttl), timeout))
+        revision = self._revision(key, await self._batcher.apply(self._put(key, value, if_revision, ttl), to_seconds(timeout)))
         for seen in self._behind(revision, timeout):
             await resolved(seen)
         return revision
 
-    async def delete(self, key: str, if_revision: int | None = None, *, timeout: float | None = None) -> bool:
+    async def delete(self, key: str, if_revision: int | None = None, *, timeout: Duration | None = None) -> bool:
         """Delete a key. Returns whether it existed. See `Map.delete`."""
-        revision = self._revision(key, await self._batcher.apply(commands.Delete(self.name, key, if_revision), timeout))
+        revision = self._revision(key, await self._batcher.apply(self._delete(key, if_revision), to_seconds(timeout)))
         for seen in self._behind(revision, timeout):
             await resolved(seen)
         return revision > 0
 
-    async def keys(self, prefix: str = "", *, timeout: float | None = None) -> list[str]:
+    async def keys(self, prefix: str = "", *, timeout: Duration | None = None) -> list[str]:
         """Return all keys that begin with `prefix`, sorted."""
         found: list[str] = msgpack.unpackb(await self._ask(self._read("keys", prefix, timeout)))
         return found
 
-    async def items(self, prefix: str = "", *, timeout: float | None = None) -> list[tuple[str, T]]:
+    async def items(self, prefix: str = "", *, timeout: Duration | None = None) -> list[tuple[str, T]]:
         """Return (key, value) for all keys that begin with `prefix`, sorted."""
         return self._items(await self._ask(self._read("items", prefix, timeout)))
 

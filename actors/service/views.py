@@ -12,7 +12,9 @@ from typing import Any, Final, Generic, Self, TypeVar
 import attrs
 
 from coterie.actors.errors import UndecodablePayload
+from coterie.actors.messages import to_seconds
 from coterie.actors.runtime import Ref, clock, forks
+from coterie.actors.runtime.durations import Duration
 
 T = TypeVar("T")
 
@@ -255,7 +257,7 @@ class Watch(Iterator[Change[T]], Generic[T]):
             raise StopIteration
         return change
 
-    def get(self, timeout: float | None = None) -> Change[T] | None:
+    def get(self, timeout: Duration | None = None) -> Change[T] | None:
         """Return the next change.
 
         Returns None if no change arrives within `timeout` seconds, or if the watch is closed and has no changes left.
@@ -266,7 +268,7 @@ class Watch(Iterator[Change[T]], Generic[T]):
             if not self._waiting and self._behind:
                 self._behind = False
                 self._follow()
-            self._changed.wait_for(lambda: self._waiting or self._closed, timeout)
+            self._changed.wait_for(lambda: self._waiting or self._closed, to_seconds(timeout))
             if not self._waiting:
                 return None
             change, size = self._waiting.popleft()

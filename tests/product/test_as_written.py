@@ -61,11 +61,11 @@ def check_names(cluster):
     assert cluster.publish_many(Name.AUDIT, [b""]).topic == "audit"
     cluster.set_retention(Name.AUDIT, records=1e3, size="5MB", age="7d")
     eventually(lambda: retention(cluster, "audit") == (1000, 5_000_000, 604800))
-    revision = cluster.map(Name.AUDIT).put(Name.ALL, 1, ttl="1d")
+    revision = cluster.map(Name.AUDIT).put(Name.ALL, 1, ttl="1d", timeout="30s")
     assert cluster.map("audit").items() == [("all", 1)]
     assert cluster.map(Name.AUDIT).entry(Name.ALL).ttl == 86400
     assert cluster.map(Name.AUDIT).view[Name.ALL] == 1
-    assert cluster.map(Name.AUDIT).delete(Name.ALL, revision)
+    assert cluster.map(Name.AUDIT).delete(Name.ALL, str(revision), timeout=timedelta(seconds=30))
     with cluster.lock(Name.AUDIT, wait="1 min"):
         assert [each["lock"] for each in json.loads(fetch(f"http://{cluster.ref.addresses()['http']}/locks")[1])["locks"]] == ["audit"]
     cluster.job(cron="@yearly", tz=ZoneInfo("Asia/Tokyo"), name=Name.AUDIT)(lambda: None)
@@ -178,6 +178,18 @@ def test_a_topic_function_keeps_its_options(cluster):
     cluster.on("options", name="b")(lambda dry_run=False: got.put(("dry_run", dry_run)))
     cluster.publish("options", b"x")
     assert {got.get(timeout=WAIT), got.get(timeout=WAIT)} == {("eu", b"x"), ("dry_run", False)}
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_topic_function_reads_json_that_windows_has_saved(cluster, encoding):
+    got = queue.SimpleQueue()
+
+    @cluster.on(encoding)
+    def note(order: dict):
+        got.put(order)
+
+    cluster.publish(encoding, '{"name": "Müller"}\r\n'.encode(encoding))
+    assert got.get(timeout=WAIT) == {"name": "Müller"}
 
 
 def test_a_function_runs_on_each_of_its_schedules(cluster):

@@ -6,6 +6,7 @@ A writer reads its own JSON back and compares, unless a shortcut shows that the 
 
 from __future__ import annotations
 
+import codecs
 import datetime as dt
 import functools
 import uuid
@@ -15,13 +16,16 @@ from itertools import combinations
 from typing import Any, Final
 
 from coterie.actors.errors import InvalidRequest, UndecodablePayload, describe
+from coterie.actors.runtime.arguments import if_valid
 from coterie.actors.service.payloads.comparing import Comparison, Loss, refuse_masked
 from coterie.actors.service.payloads.reading import Reader, explain, reader
 from coterie.actors.service.payloads.shapes import ANY, Open, Shape, has_fields, is_model, is_pydantic, keys_of, own_shape, tag_of
 from coterie.actors.service.payloads.shortcuts import JSON_LEAVES, is_plain, trusts_equality, with_shortcut
 from coterie.actors.service.payloads.writing import fixed_fields, set_fixed_fields, unwritable_part, write, writer
 from coterie.transport.logs import Log
+from coterie.transport.text_files import exact_text
 
+_BYTE_ORDER_MARKS: Final = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 __all__ = ["decoder", "encode", "encoder"]
 
 Encoder = Callable[[Any], bytes]
@@ -86,7 +90,12 @@ def decoder(kind: Any = None) -> Callable[[bytes], Any]:
         try:
             return read(data)
         except Exception as error:  # noqa: BLE001 - the application's type can raise anything
-            raise UndecodablePayload(explain(error)) from None
+            problem = explain(error)
+        if bytes(data[:3]).startswith(_BYTE_ORDER_MARKS) and isinstance(
+            text := if_valid(exact_text, bytes(data)), str
+        ):  # a file from Windows, published as it is
+            return decoded(text.encode())
+        raise UndecodablePayload(problem)
 
     return decoded
 
