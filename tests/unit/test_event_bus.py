@@ -86,7 +86,7 @@ class Quick(Actor):
         return self.received if message == "received" else self.received.append(message.term)
 
 
-@pytest.mark.parametrize("wrong", [{"listener": "n2"}, {"listener": print}, {"capacity": 0}, {"capacity": None}, {"capacity": "9"}])
+@pytest.mark.parametrize("wrong", [{"listener": "n2"}, {"listener": print}, {"capacity": 0}, {"capacity": None}, {"capacity": "many"}])
 def test_invalid_subscription_is_refused(bus: Ref, wrong: dict[str, Any]) -> None:
     stream = bus.ask(Subscribe())
     with pytest.raises(InvalidRequest, match=next(iter(wrong))):

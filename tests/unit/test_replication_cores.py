@@ -286,7 +286,7 @@ class TestWaiting:
             (Publish("t", b"", headers={"a": "v" * 1001}), PayloadTooLarge, "max_payload=1000"),
             (Publish("t", b"", timeout=0), InvalidRequest, "timeout=0"),
             (Publish("t", b"", timeout=float("nan")), InvalidRequest, "timeout=nan"),
-            (Publish("t", b"", timeout="1"), InvalidRequest, "timeout='1'"),
+            (Publish("t", b"", timeout="soon"), InvalidRequest, "timeout='soon'"),
         ],
     )
     def test_invalid_publish_is_refused_and_leaves_no_trace_in_the_queue(self, message, error, expected):
