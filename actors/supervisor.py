@@ -58,9 +58,9 @@ from coterie.actors.messages import (
     TransferLeadership,
     Write,
 )
+from coterie.actors.metrics.interpreter import InterpreterWatch
 from coterie.actors.node.catch_up import CatchUp
 from coterie.actors.node.events import Elections, Journal
-from coterie.actors.node.interpreter import InterpreterWatch
 from coterie.actors.node.messages import (
     CheckTracer,
     GetReadiness,

@@ -17,7 +17,7 @@ from coterie.actors.node.replication import PeerLinks, Replication
 from coterie.actors.raft.messages import Committed, Propose
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import Actor
-from coterie.proto.raft_messages import COMMAND, Entry
+from coterie.proto.raft_messages import COMMAND, LogEntry
 
 
 class InstantRaft(Actor[Any]):
@@ -28,13 +28,13 @@ class InstantRaft(Actor[Any]):
     def __init__(self) -> None:
         super().__init__("bench")
         self.publisher: Any = None
-        self._burst_entries: list[tuple[Entry, Any]] = []
+        self._burst_entries: list[tuple[LogEntry, Any]] = []
         self.index = 0
 
     def on_receive(self, message: Any) -> Any:
         if message.__class__ is Propose:
             self.index += 1
-            self._burst_entries.append((Entry(self.index, 1, COMMAND, message.data), message.context))
+            self._burst_entries.append((LogEntry(self.index, 1, COMMAND, message.data), message.context))
         elif message.__class__ is tuple:
             self.publisher = message[0]
 

@@ -20,7 +20,7 @@ from benchmarks import node as nodes
 from benchmarks.rows import Row, absolute, info, report
 from coterie.actors.disk.data_dir import read_node
 from coterie.actors.raft.lmdb_log import LmdbLog
-from coterie.proto.raft_messages import COMMAND, Entry
+from coterie.proto.raft_messages import COMMAND, LogEntry
 from coterie.proto.record_batch import encode_batch, encode_entry
 
 ENTRIES = 1_000_000
@@ -49,7 +49,7 @@ def fill(directory: str, entries: int, payload: int) -> None:
     data, term = encode_entry([encode_batch(nodes.TOPIC, 0, [b"x" * payload]).data]), log.hard_state().term
     try:
         for first in range(log.last_index + 1, log.last_index + 1 + entries, STEP):
-            log.append([Entry(index, term, COMMAND, data) for index in range(first, first + STEP)])
+            log.append([LogEntry(index, term, COMMAND, data) for index in range(first, first + STEP)])
     finally:
         log.close()
 

@@ -22,7 +22,7 @@ import attrs
 
 from coterie.proto.errors import WireError
 from coterie.proto.frames import FileFormat, encode_frame
-from coterie.proto.raft_messages import Configuration, Entry, Server
+from coterie.proto.raft_messages import Configuration, LogEntry, Server
 
 MAGIC: Final = b"coterie backup\x01\n"
 HEADER, SNAPSHOT, ENTRIES, END = 1, 2, 3, 9
@@ -68,7 +68,7 @@ class BackupHeader:
 # -- writing ----------------------------------------------------------------------------------------------------------------------
 
 
-def frames(header: BackupHeader, snapshot: IO[bytes], entries: Iterable[Entry] = ()) -> Iterator[bytes]:
+def frames(header: BackupHeader, snapshot: IO[bytes], entries: Iterable[LogEntry] = ()) -> Iterator[bytes]:
     """Yield the bytes of the backup file in pieces.
 
     Reads `snapshot` from its current position.
@@ -91,7 +91,7 @@ def _document(header: BackupHeader) -> dict[str, Any]:
     return document
 
 
-def _portions(entries: Iterable[Entry]) -> Iterator[list[list[Any]]]:
+def _portions(entries: Iterable[LogEntry]) -> Iterator[list[list[Any]]]:
     some: list[list[Any]] = []
     size = 0
     for entry in entries:
@@ -125,7 +125,7 @@ class Backup:
         """
         return io.BufferedReader(_Pieces(self._stream, self._snapshot))
 
-    def entries(self) -> Iterator[Entry]:
+    def entries(self) -> Iterator[LogEntry]:
         """Yield the log entries after the snapshot. Raises WireError."""
         for position in self._entries:
             for values in _value(self._stream, position):
@@ -172,13 +172,13 @@ def _header(document: dict[str, Any]) -> BackupHeader:
     return BackupHeader(**fields)  # type: ignore[arg-type]
 
 
-def _entry(values: Any) -> Entry:
+def _entry(values: Any) -> LogEntry:
     if isinstance(values, list) and len(values) == 6:
         index, term, kind, data, extensions, appended_at = values
         numbers = all(value.__class__ is int and 0 <= value < 1 << 63 for value in (index, term, kind))
         optional = all(value is None or value.__class__ is bytes for value in (data, extensions))
         if numbers and optional and appended_at.__class__ is bytes:
-            return Entry(index, term, kind, data, extensions, appended_at)
+            return LogEntry(index, term, kind, data, extensions, appended_at)
     raise WireError("backup: an entry is malformed")
 
 

@@ -35,8 +35,8 @@ from coterie.proto.raft_messages import (
     AppendRequest,
     AppendResponse,
     Configuration,
-    Entry,
     Header,
+    LogEntry,
     Notes,
     PreVoteRequest,
     PreVoteResponse,
@@ -286,7 +286,7 @@ MAX_ENTRIES: Final = 16_384
 _ENTRIES_OF: Final = "AppendEntries.Entries"
 _NONE: Final = type(None)
 _columns: Final = itemgetter(b"Index", b"Term", b"Type", b"Data", b"Extensions", b"AppendedAt")
-_new_entry: Final = partial(tuple.__new__, Entry)
+_new_entry: Final = partial(tuple.__new__, LogEntry)
 _ENTRY_FIELDS: Final = 6
 _SLICE: Final = 64 << 10  # bytes to unpack in one call
 _WINDOW: Final = 1 << 20  # bytes to search in one call
@@ -295,7 +295,7 @@ _SHORT_STRINGS: Final = range(0xA0, 0xC0)
 _TIMESTAMPS: Final = {0xD6, 0xD7, 0xC7}
 
 
-def entry_structs(entries: Sequence[Entry] | None) -> list[dict[str, object]] | None:
+def entry_structs(entries: Sequence[LogEntry] | None) -> list[dict[str, object]] | None:
     """Return the entries in the form that `pack` encodes as Go does."""
     if entries is None:
         return None
@@ -305,7 +305,7 @@ def entry_structs(entries: Sequence[Entry] | None) -> list[dict[str, object]] | 
     ]
 
 
-def decode_entries(segment: Data) -> tuple[Entry, ...] | None:
+def decode_entries(segment: Data) -> tuple[LogEntry, ...] | None:
     """Decode the array of entries. Returns None for nil.
 
     Raises:
@@ -328,7 +328,7 @@ class _Unusual(Exception):
     """The entries don't have the usual form, so `StructReader` must decode them."""
 
 
-def _decode_usual(segment: Data, count: int) -> tuple[Entry, ...] | None:
+def _decode_usual(segment: Data, count: int) -> tuple[LogEntry, ...] | None:
     """Decode all entries in one call.
 
     Returns None if an entry does not have the usual form.
@@ -400,7 +400,7 @@ def _rows(segment: Data, count: int) -> list[Any]:
     return rows
 
 
-def _usual_entry(entry: Entry) -> bool:
+def _usual_entry(entry: LogEntry) -> bool:
     """Return whether all fields of a decoded entry have the usual types.
 
     The caller must also check the encoded type of the AppendedAt string.
@@ -418,11 +418,11 @@ def _usual_entry(entry: Entry) -> bool:
     )
 
 
-def _decode_entry(reader: StructReader) -> Entry:
+def _decode_entry(reader: StructReader) -> LogEntry:
     if reader.is_nil(b""):
         raise WireError(f"{_ENTRIES_OF}: an entry is nil")
     fields = reader.struct(_ENTRY)
-    return Entry(
+    return LogEntry(
         fields.get(b"Index", 0),
         fields.get(b"Term", 0),
         fields.get(b"Type", 0),
@@ -485,7 +485,7 @@ def _peers(reader: StructReader, name: bytes) -> tuple[bytes, ...] | None:
         return None
 
 
-def _entries(reader: StructReader, name: bytes) -> tuple[Entry, ...] | None:
+def _entries(reader: StructReader, name: bytes) -> tuple[LogEntry, ...] | None:
     return decode_entries(reader.segment(name))
 
 

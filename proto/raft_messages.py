@@ -27,7 +27,7 @@ NONVOTER: Final = 1
 STAGING: Final = 2
 
 
-class Entry(NamedTuple):
+class LogEntry(NamedTuple):
     """A log entry. It is a tuple because Python creates tuples quickly.
 
     Attributes:
@@ -132,7 +132,7 @@ class AppendRequest:
     prev_index: int
     prev_term: int
     commit: int
-    entries: tuple[Entry, ...] | None
+    entries: tuple[LogEntry, ...] | None
     notes: Notes | None = None
 
 

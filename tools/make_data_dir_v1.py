@@ -20,7 +20,7 @@ from coterie.actors.disk.lmdb_env import Identity
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.raft.log import HardState
 from coterie.proto.raft_codec import encode_configuration
-from coterie.proto.raft_messages import BARRIER, COMMAND, CONFIGURATION, NONVOTER, NOOP, Configuration, Entry, Server
+from coterie.proto.raft_messages import BARRIER, COMMAND, CONFIGURATION, NONVOTER, NOOP, Configuration, LogEntry, Server
 
 HERE = Path(__file__).resolve().parent.parent / "tests" / "data" / "data_dir_v1"
 
@@ -29,7 +29,7 @@ class Content(NamedTuple):
     identity: Identity
     created: str
     configurations: tuple[tuple[int, Configuration], ...]
-    entries: tuple[Entry, ...]
+    entries: tuple[LogEntry, ...]
     hard_state: HardState
     batches: tuple[StoredBatch, ...]
     cursors: dict[str, int]
@@ -43,14 +43,14 @@ def content() -> Content:
     one = Configuration((Server("n1", "127.0.0.1:9521"),))
     two = Configuration((Server("n1", "127.0.0.1:9521"), Server("n2", "[::1]:9522", NONVOTER)))
     entries = (
-        Entry(1, 1, CONFIGURATION, encode_configuration(one)),
-        Entry(2, 2, NOOP, None, None, at),
-        Entry(3, 2, COMMAND, b"command", None, at),
-        Entry(4, 2, COMMAND, b"", b"", at + b"\x01"),
-        Entry(5, 3, CONFIGURATION, encode_configuration(two), None, at),
-        Entry(6, 3, COMMAND, None, b"extensions", b""),
-        Entry(7, 3, COMMAND, bytes(range(256)) * 20, None, at),
-        Entry(8, 2**40, BARRIER, None, None, at),
+        LogEntry(1, 1, CONFIGURATION, encode_configuration(one)),
+        LogEntry(2, 2, NOOP, None, None, at),
+        LogEntry(3, 2, COMMAND, b"command", None, at),
+        LogEntry(4, 2, COMMAND, b"", b"", at + b"\x01"),
+        LogEntry(5, 3, CONFIGURATION, encode_configuration(two), None, at),
+        LogEntry(6, 3, COMMAND, None, b"extensions", b""),
+        LogEntry(7, 3, COMMAND, bytes(range(256)) * 20, None, at),
+        LogEntry(8, 2**40, BARRIER, None, None, at),
     )
     return Content(
         identity=Identity("n1 نود", "0123456789abcdef0123456789abcdef"),
@@ -78,7 +78,7 @@ def make(directory: Path) -> None:
     (directory / "node.json").write_text(json.dumps(node, ensure_ascii=False, indent=1) + "\n", encoding="utf-8")
     data_dir = DataDir.open(directory, given.identity.node_id)
     log = LmdbLog.open(data_dir.raft_path, data_dir.identity)
-    log.append([*given.entries[:2], Entry(3, 2, COMMAND, b"cut off")], HardState(2, "n1"))
+    log.append([*given.entries[:2], LogEntry(3, 2, COMMAND, b"cut off")], HardState(2, "n1"))
     log.append(list(given.entries[2:]), given.hard_state, truncate_from=3)
     log.close()
     buffer = LmdbBuffer.open(data_dir.buffer_path(), data_dir.identity)

@@ -37,7 +37,7 @@ from coterie.actors.raft.log_format import pack_mark
 from coterie.proto import backup
 from coterie.proto.command import CHANNELS, COMMANDS_TOPIC, STATE_TOPIC
 from coterie.proto.errors import WireError
-from coterie.proto.raft_messages import Configuration, Entry
+from coterie.proto.raft_messages import Configuration, LogEntry
 from coterie.proto.record_batch import is_shared
 
 APPEND: Final = 4096  # entries per transaction
@@ -90,7 +90,7 @@ def _refuse_unproven(node: StoppedNode) -> None:
         raise StorageError(f"{node.directory}: a snapshot was only partly installed; back up another server of the quorum")
 
 
-def _counted(node: StoppedNode, tell: Tell) -> Iterator[Entry]:
+def _counted(node: StoppedNode, tell: Tell) -> Iterator[LogEntry]:
     first, last = node.applied[0], node.last[0]
     for entry in read_entries(node.log, first + 1, last):
         if entry.index % APPEND == 0:

@@ -14,7 +14,7 @@ from coterie.actors.raft.log import FORCED_TERMS, HardState
 from coterie.actors.state.commands import SkipRevisions, encode
 from coterie.proto.command import ORIGIN_BYTES, STATE_TOPIC, encode_command
 from coterie.proto.raft_codec import encode_configuration
-from coterie.proto.raft_messages import COMMAND, CONFIGURATION, NONVOTER, VOTER, Configuration, Entry, Server
+from coterie.proto.raft_messages import COMMAND, CONFIGURATION, NONVOTER, VOTER, Configuration, LogEntry, Server
 from coterie.proto.record_batch import encode_batch, encode_entry
 from coterie.transport.addresses import parse_address
 from coterie.transport.errors import AddressError
@@ -92,7 +92,7 @@ def _server(where: str, row: Any) -> Server:
 # - No later leader uses the new terms again, since the server's own term is increased by FORCED_TERMS twice.
 
 
-def forced_entries(last_index: int, last_term: int, configuration: Configuration, shared: bool) -> list[Entry]:
+def forced_entries(last_index: int, last_term: int, configuration: Configuration, shared: bool) -> list[LogEntry]:
     """Return the entries for a log that ends at this index and term.
 
     The last of them is the configuration.
@@ -105,8 +105,8 @@ def forced_entries(last_index: int, last_term: int, configuration: Configuration
     if shared:
         command = encode_command(*encode(SkipRevisions()), origin=bytes(ORIGIN_BYTES), ticket=0)
         data = encode_entry([encode_batch(STATE_TOPIC, 0, [command]).data], shared=True)
-        entries.append(Entry(last_index + 1, last_term + FORCED_TERMS // 2, COMMAND, data))
-    return [*entries, Entry(last_index + len(entries) + 1, last_term + FORCED_TERMS, CONFIGURATION, encode_configuration(configuration))]
+        entries.append(LogEntry(last_index + 1, last_term + FORCED_TERMS // 2, COMMAND, data))
+    return [*entries, LogEntry(last_index + len(entries) + 1, last_term + FORCED_TERMS, CONFIGURATION, encode_configuration(configuration))]
 
 
 def forced_state(before: HardState, last_term: int, me: str, configuration: Configuration) -> HardState:

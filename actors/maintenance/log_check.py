@@ -31,7 +31,7 @@ from coterie.actors.raft.log_format import (
 from coterie.actors.raft.recovery import stored_entries
 from coterie.proto.errors import WireError
 from coterie.proto.raft_codec import decode_configuration
-from coterie.proto.raft_messages import CONFIGURATION, Configuration, Entry
+from coterie.proto.raft_messages import CONFIGURATION, Configuration, LogEntry
 
 STEP: Final = 4096  # entries between two reports of progress
 
@@ -68,7 +68,7 @@ class LogCheck:
     def __init__(self, view: LmdbView, report: Reporter) -> None:
         self._view, self._report = view, report
         self._log = LogSummary()
-        self._configurations: dict[int, Entry] = {}  # the configuration entries in the log, by index
+        self._configurations: dict[int, LogEntry] = {}  # the configuration entries in the log, by index
 
     def run(self) -> LogSummary:
         self._check_meta()
@@ -124,13 +124,13 @@ class LogCheck:
                 report.damage("index", f"entries {log.last + 1}..{index - 1} are missing")
             log.last = max(log.last, index)
             log.entries += 1
-            if isinstance(entry, Entry):
+            if isinstance(entry, LogEntry):
                 self._check_entry(entry)
             else:
                 report.damage("checksum", f"entry {index} is damaged: {entry}")
         report.progress(total, total)
 
-    def _check_entry(self, entry: Entry) -> None:
+    def _check_entry(self, entry: LogEntry) -> None:
         log, report, index = self._log, self._report, entry.index
         if entry.term < log.last_term:
             report.damage(
@@ -155,7 +155,7 @@ class LogCheck:
         for key, entry in stored_entries(self._view, "configurations"):
             index = key_index(key) if len(key) == 8 else 0
             try:
-                if not isinstance(entry, Entry):
+                if not isinstance(entry, LogEntry):
                     raise entry
                 configuration = decode_configuration(entry.data or b"")
             except (ValueError, WireError) as error:

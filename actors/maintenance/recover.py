@@ -24,7 +24,7 @@ from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.raft.log import Doubt, HardState
 from coterie.actors.raft.recovery import finish_installation
 from coterie.proto.command import STATE_TOPIC
-from coterie.proto.raft_messages import Configuration, Entry
+from coterie.proto.raft_messages import Configuration, LogEntry
 from coterie.proto.record_batch import is_shared
 
 
@@ -49,12 +49,12 @@ class Plan:
     first: int
     last: tuple[int, int]
     applied: int
-    entries: list[Entry]
+    entries: list[LogEntry]
     hard_state: tuple[HardState, HardState]
     doubt: Doubt | None
 
     @property
-    def entry(self) -> Entry:
+    def entry(self) -> LogEntry:
         """The new last entry, which contains the configuration `after`."""
         return self.entries[-1]
 

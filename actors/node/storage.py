@@ -24,7 +24,7 @@ from coterie.actors.errors import StorageError
 from coterie.actors.raft import recovery
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.raft.log import LogReader
-from coterie.proto.raft_messages import COMMAND, Entry
+from coterie.proto.raft_messages import COMMAND, LogEntry
 from coterie.proto.record_batch import kind_of
 from coterie.transport.logs import Log
 
@@ -36,7 +36,7 @@ class Stores(NamedTuple):
     buffer: LmdbBuffer
 
 
-def read_entries(log: LogReader, first: int, last: int) -> Iterator[Entry]:
+def read_entries(log: LogReader, first: int, last: int) -> Iterator[LogEntry]:
     """Yield the entries from index `first` to `last`. Raises StorageError."""
     while first <= last:
         for entry in log.entries(first, last, _CHUNK):

@@ -60,7 +60,7 @@ from coterie.actors.raft.snapshot_manager import ForeignSnapshots, SnapshotManag
 from coterie.actors.raft.views import raft_report, raft_view
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref
 from coterie.proto.gomsgpack import time_from_unix
-from coterie.proto.raft_messages import FULL, Configuration, Entry, Header, Request, Server
+from coterie.proto.raft_messages import FULL, Configuration, Header, LogEntry, Request, Server
 from coterie.transport.addresses import advertised
 from coterie.transport.errors import AddressError, BindError, DialError
 from coterie.transport.raft_client import identify
@@ -635,7 +635,7 @@ class Sink:
             self._ref.send(Appended(self._appended))
             self._appended = []
 
-    def committed(self, committed: Sequence[tuple[Entry, Any]], applied_to: Callable[[int], object]) -> bool:
+    def committed(self, committed: Sequence[tuple[LogEntry, Any]], applied_to: Callable[[int], object]) -> bool:
         """Pass committed entries to the state machine, each with its context.
 
         Args:

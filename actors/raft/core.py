@@ -40,7 +40,7 @@ from coterie.proto.raft_messages import (
     AppendRequest,
     AppendResponse,
     Configuration,
-    Entry,
+    LogEntry,
     PreVoteRequest,
     Request,
     Response,
@@ -239,7 +239,7 @@ class RaftCore(Node):
             return first
         indexes = range(first, first + len(commands))
         fields = zip(indexes, repeat(self.term), repeat(COMMAND), commands, extensions, repeat(appended_at))
-        self.log.append([_new_entry(Entry, values) for values in fields])
+        self.log.append([_new_entry(LogEntry, values) for values in fields])
         self.contexts += contexts
         self.pump_wanted = True
         return first
@@ -297,7 +297,7 @@ class RaftCore(Node):
             raise UnknownServer(self.me.id, "voter")
         self.doubt, self.doubt_stored = None, True
         self.set_term(1)
-        self.log.append((Entry(1, 1, CONFIGURATION, encode_configuration(configuration)),))
+        self.log.append((LogEntry(1, 1, CONFIGURATION, encode_configuration(configuration)),))
         self.configurations.append(1, configuration)
         self.configuration_changed()
         self.election_deadline = now
@@ -655,7 +655,7 @@ class Applying:
             and self._bytes < settings.apply_window_bytes
         )
 
-    def take(self) -> Sequence[tuple[Entry, object | None]]:
+    def take(self) -> Sequence[tuple[LogEntry, object | None]]:
         """Return the next chunk, each entry with the context of its proposal."""
         if not self.has_more():
             return ()

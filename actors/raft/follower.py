@@ -30,8 +30,8 @@ from coterie.proto.raft_messages import (
     AppendRequest,
     AppendResponse,
     Configuration,
-    Entry,
     Header,
+    LogEntry,
     RpcError,
     SnapshotRequest,
     SnapshotResponse,
@@ -204,7 +204,7 @@ def _take(node: Node, request: AppendRequest) -> None:
         matched(node, request.prev_index + len(entries or ()))
 
 
-def _check(request: AppendRequest, entries: tuple[Entry, ...]) -> list[tuple[int, Configuration]]:
+def _check(request: AppendRequest, entries: tuple[LogEntry, ...]) -> list[tuple[int, Configuration]]:
     """Validate the entries and return their configurations, each with its index.
 
     This runs for every replicated entry, so it works on whole lists, which is faster than a loop.
@@ -225,14 +225,14 @@ def _check(request: AppendRequest, entries: tuple[Entry, ...]) -> list[tuple[int
     return [(entry.index, _decoded(entry)) for entry in entries if entry.kind == CONFIGURATION]
 
 
-def _decoded(entry: Entry) -> Configuration:
+def _decoded(entry: LogEntry) -> Configuration:
     try:
         return decode_configuration(entry.data or b"")
     except WireError as problem:
         raise Unacceptable(f"the configuration at index {entry.index} does not decode: {problem}") from problem
 
 
-def _cut_conflict(node: Node, entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
+def _cut_conflict(node: Node, entries: tuple[LogEntry, ...]) -> tuple[LogEntry, ...]:
     """Truncate our log at the first conflict, and return the entries that it lacks."""
     log = node.log
     if entries[0].index == log.last_index + 1:

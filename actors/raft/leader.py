@@ -31,7 +31,7 @@ from coterie.proto.raft_messages import (
     AppendRequest,
     AppendResponse,
     Configuration,
-    Entry,
+    LogEntry,
     Response,
     RpcError,
     SnapshotResponse,
@@ -42,7 +42,7 @@ HAND_OVER_PAUSE: Final = 10.0  # seconds between two attempts to hand leadership
 FULL_PATIENCE: Final = 5.0  # seconds for which a follower with a full disk can make space by itself, before we send it a snapshot
 NEVER: Final = float("-inf")
 
-Shared = dict[tuple[int, int], tuple[tuple[Entry, ...], int]]
+Shared = dict[tuple[int, int], tuple[tuple[LogEntry, ...], int]]
 Reached = TypeVar("Reached", int, float)
 
 
@@ -67,7 +67,7 @@ def become_leader(node: Node) -> None:
 def append(node: Node, kind: int, data: bytes | None, context: object | None) -> int:
     """Append one entry of the current term. Returns its index."""
     index = node.log.last_index + 1
-    node.log.append((Entry(index, node.term, kind, data),))
+    node.log.append((LogEntry(index, node.term, kind, data),))
     node.contexts.append(context)
     node.pump_wanted = True
     return index
@@ -207,7 +207,7 @@ def _probe(node: Node, progress: Progress, shared: Shared) -> None:
         _send_entries(node, progress, (), 0)
 
 
-def _batch(node: Node, first: int, shared: Shared) -> tuple[tuple[Entry, ...], int]:
+def _batch(node: Node, first: int, shared: Shared) -> tuple[tuple[LogEntry, ...], int]:
     """Return entries from index `first` on, and their total size.
 
     Followers at the same index get the same objects.
@@ -222,7 +222,7 @@ def _batch(node: Node, first: int, shared: Shared) -> tuple[tuple[Entry, ...], i
     return found
 
 
-def _send_entries(node: Node, progress: Progress, entries: tuple[Entry, ...], size: int) -> None:
+def _send_entries(node: Node, progress: Progress, entries: tuple[LogEntry, ...], size: int) -> None:
     _send(node, progress, progress.next - 1, entries, size)
     progress.inflight += 1
     progress.inflight_bytes += size
@@ -243,7 +243,7 @@ def _send_heartbeat(node: Node, progress: Progress) -> None:
     _send(node, progress, prev if prev >= node.log.first_index - 1 else 0, (), -1)
 
 
-def _send(node: Node, progress: Progress, prev: int, entries: tuple[Entry, ...], size: int) -> None:
+def _send(node: Node, progress: Progress, prev: int, entries: tuple[LogEntry, ...], size: int) -> None:
     # A follower of hashicorp/raft commits up to its own last entry, even where its log may differ from ours. So we never send a commit
     # index beyond the entries that this request compares.
     commit = min(node.commit, prev + len(entries))

@@ -38,7 +38,7 @@ from coterie.actors.raft.log_format import (
 )
 from coterie.proto.errors import WireError
 from coterie.proto.raft_codec import decode_configuration, encode_configuration
-from coterie.proto.raft_messages import CONFIGURATION, Configuration, Entry
+from coterie.proto.raft_messages import CONFIGURATION, Configuration, LogEntry
 
 if TYPE_CHECKING:
     from lmdb import Cursor
@@ -104,7 +104,7 @@ class LmdbLog(LmdbStore):
                 raise self._absent(transaction, index)
         return self._entry(index, value).term
 
-    def entries(self, first: int, last: int, max_bytes: int) -> list[Entry]:
+    def entries(self, first: int, last: int, max_bytes: int) -> list[LogEntry]:
         if not self._first <= first <= last <= self._end[0]:
             raise KeyError(f"entries {first}..{last}: the log holds {self._first}..{self._end[0]}")
         with self._environment.read() as transaction:
@@ -135,7 +135,7 @@ class LmdbLog(LmdbStore):
 
     def append(
         self,
-        entries: list[Entry],
+        entries: list[LogEntry],
         hard_state: HardState | None = None,
         truncate_from: int | None = None,
         doubt: Doubt | None = None,
@@ -199,7 +199,7 @@ class LmdbLog(LmdbStore):
         self._first = index + 1
 
     def reset(self, mark: SnapshotMark) -> None:
-        entry = Entry(mark.configuration_index, mark.term, CONFIGURATION, encode_configuration(mark.configuration))
+        entry = LogEntry(mark.configuration_index, mark.term, CONFIGURATION, encode_configuration(mark.configuration))
         ((key, value),) = pack_entries([entry], mark.configuration_index)
 
         def work(transaction: Transaction) -> None:
@@ -242,13 +242,13 @@ class LmdbLog(LmdbStore):
             begin = {KEY_START: pack_start(self._first, self._previous_term)}
             self._environment.write(lambda transaction: self._put_meta(transaction, begin))
 
-    def _entry(self, index: int, value: bytes | None) -> Entry:
+    def _entry(self, index: int, value: bytes | None) -> LogEntry:
         try:
             return unpack_entry(index, unseal(index_key(index), value or b"") or b"")
         except (ValueError, struct.error) as error:
             raise self._environment.damaged(f"entry {index}") from error
 
-    def _entry_of(self, transaction: Transaction, index: int) -> Entry:
+    def _entry_of(self, transaction: Transaction, index: int) -> LogEntry:
         return self._entry(index, transaction.get(index_key(index), db=self._log))
 
     def _absent(self, transaction: Transaction, index: int) -> KeyError | StorageError:

@@ -16,7 +16,7 @@ from typing import Final, Protocol
 import attrs
 
 from coterie.proto.raft_codec import decode_configuration
-from coterie.proto.raft_messages import CONFIGURATION, Configuration, Entry
+from coterie.proto.raft_messages import CONFIGURATION, Configuration, LogEntry
 
 # `clusterctl recover` writes a configuration entry whose term is this much above that of the last entry. No election reaches such a term.
 FORCED_TERMS: Final = 1 << 20
@@ -81,7 +81,7 @@ class LogReader(Protocol):
         """
         ...
 
-    def entries(self, first: int, last: int, max_bytes: int) -> list[Entry]:
+    def entries(self, first: int, last: int, max_bytes: int) -> list[LogEntry]:
         """Return the entries from `first` to `last`.
 
         The result ends early with the entry that reaches `max_bytes` of data.
@@ -118,7 +118,7 @@ class RaftLog(LogReader, Protocol):
 
     def append(
         self,
-        entries: list[Entry],
+        entries: list[LogEntry],
         hard_state: HardState | None = None,
         truncate_from: int | None = None,
         doubt: Doubt | None = None,
@@ -161,7 +161,7 @@ class MemoryLog:
     """
 
     def __init__(self) -> None:
-        self._entries: list[Entry] = []
+        self._entries: list[LogEntry] = []
         self._start, self._start_term = 0, 0
         self._configurations: list[tuple[int, Configuration]] = []
         self._hard_state = HardState()
@@ -197,7 +197,7 @@ class MemoryLog:
                 raise KeyError(f"entry {index}: the log holds {self.first_index}..{self.last_index}")
             return self._entries[index - 1 - self._start].term
 
-    def entries(self, first: int, last: int, max_bytes: int) -> list[Entry]:
+    def entries(self, first: int, last: int, max_bytes: int) -> list[LogEntry]:
         with self._lock:
             if not self._start < first <= last <= self.last_index:
                 raise KeyError(f"entries {first}..{last}: the log holds {self.first_index}..{self.last_index}")
@@ -218,7 +218,7 @@ class MemoryLog:
 
     def append(
         self,
-        entries: list[Entry],
+        entries: list[LogEntry],
         hard_state: HardState | None = None,
         truncate_from: int | None = None,
         doubt: Doubt | None = None,
@@ -284,7 +284,7 @@ class LogCache:
         self.last_term = reader.term(self.last_index) if self.last_index else 0
         self.stored_index = self.last_index
         self._first = self.last_index + 1
-        self._entries: list[Entry] = []
+        self._entries: list[LogEntry] = []
         self._ends: list[int] = []  # total bytes up to and including each entry, so that one subtraction gives the size of a range
         self._total_before = 0
         self._unsaved_from = self.last_index + 1
@@ -353,7 +353,7 @@ class LogCache:
                 high = middle - 1
         return low
 
-    def entries(self, first: int, last: int, max_bytes: int) -> list[Entry]:
+    def entries(self, first: int, last: int, max_bytes: int) -> list[LogEntry]:
         """Return at least one entry, beginning with `first`.
 
         The result ends at `last`, at the byte limit, or at the last entry that is only on disk.
@@ -366,7 +366,7 @@ class LogCache:
             stop = min(stop, bisect_left(self._ends, before + max_bytes, start, stop) + 1)
         return self._entries[start:stop]
 
-    def size(self, entries: Sequence[Entry]) -> int:
+    def size(self, entries: Sequence[LogEntry]) -> int:
         """Return the total size of entries that `entries()` returned."""
         if not entries:
             return 0
@@ -375,7 +375,7 @@ class LogCache:
             return sum(len(entry.data or b"") + ENTRY_OVERHEAD for entry in entries)
         return self._ends[stop] - (self._ends[start - 1] if start else self._total_before)
 
-    def append(self, entries: Sequence[Entry]) -> None:
+    def append(self, entries: Sequence[LogEntry]) -> None:
         """Append consecutive entries."""
         total = self._ends[-1] if self._ends else self._total_before
         sizes = [len(entry[3]) + ENTRY_OVERHEAD if entry[3] else ENTRY_OVERHEAD for entry in entries]
@@ -417,7 +417,7 @@ class LogCache:
     def has_unsaved(self) -> bool:
         return self._unsaved_from <= self.last_index or self._truncate_from is not None
 
-    def take_unsaved(self) -> tuple[int | None, list[Entry]]:
+    def take_unsaved(self) -> tuple[int | None, list[LogEntry]]:
         """Return `truncate_from` and the entries to store, each change only once."""
         truncate_from, self._truncate_from = self._truncate_from, None
         entries = self._entries[self._unsaved_from - self._first :] if self._unsaved_from <= self.last_index else []

@@ -14,7 +14,7 @@ from typing import Final
 from coterie.actors.raft.log import Doubt, HardState, SnapshotMark
 from coterie.proto.errors import WireError
 from coterie.proto.raft_codec import decode_configuration, encode_configuration
-from coterie.proto.raft_messages import Entry
+from coterie.proto.raft_messages import LogEntry
 
 # The first byte of an entry's body has the record version in the low four bits, and the flags in the high four.
 _VERSION: Final = 1
@@ -56,7 +56,7 @@ def _check_version(version: int) -> None:
         raise ValueError(f"record version {version} is not known")
 
 
-def pack_entries(entries: Iterable[Entry], first: int) -> list[tuple[bytes, bytes]]:
+def pack_entries(entries: Iterable[LogEntry], first: int) -> list[tuple[bytes, bytes]]:
     """Return the records (key, value) of consecutive entries from index `first` on.
 
     Raises:
@@ -86,7 +86,7 @@ def pack_entries(entries: Iterable[Entry], first: int) -> list[tuple[bytes, byte
     return records
 
 
-def unpack_entry(index: int, body: bytes) -> Entry:
+def unpack_entry(index: int, body: bytes) -> LogEntry:
     """Return the entry in the body of a record.
 
     Raises:
@@ -97,12 +97,12 @@ def unpack_entry(index: int, body: bytes) -> Entry:
     start = _HEAD.size + appended_length
     appended_at = body[_HEAD.size : start]
     if not flags & _EXTENDED:
-        return Entry(index, term, kind, None if flags & _NIL_DATA else body[start:], None, appended_at)
+        return LogEntry(index, term, kind, None if flags & _NIL_DATA else body[start:], None, appended_at)
     end = start + extensions_length
-    return Entry(index, term, kind, None if flags & _NIL_DATA else body[end:], body[start:end], appended_at)
+    return LogEntry(index, term, kind, None if flags & _NIL_DATA else body[end:], body[start:end], appended_at)
 
 
-def unpack_records(records: Iterable[tuple[bytes, bytes]], first: int, last: int, max_bytes: int) -> list[Entry]:
+def unpack_records(records: Iterable[tuple[bytes, bytes]], first: int, last: int, max_bytes: int) -> list[LogEntry]:
     """Return the entries of consecutive records, beginning at index `first`.
 
     The result ends with `last`, with the entry that reaches `max_bytes` of data, or before a missing record.
@@ -111,7 +111,7 @@ def unpack_records(records: Iterable[tuple[bytes, bytes]], first: int, last: int
         DamagedEntry: A record has a wrong checksum or an unknown format.
     """
     crc32, pack_index, pack_crc, unpack_head, size_of_head = zlib.crc32, _INDEX.pack, _CRC.pack, _HEAD.unpack_from, _HEAD.size
-    entries: list[Entry] = []
+    entries: list[LogEntry] = []
     index, size = first, 0
     for key, value in records:
         if key != pack_index(index):
@@ -123,7 +123,7 @@ def unpack_records(records: Iterable[tuple[bytes, bytes]], first: int, last: int
             flags, kind, appended_length, _, term = unpack_head(body)
             if flags == _VERSION:
                 start = size_of_head + appended_length
-                entry = Entry(index, term, kind, body[start:], None, body[size_of_head:start])
+                entry = LogEntry(index, term, kind, body[start:], None, body[size_of_head:start])
             else:
                 entry = unpack_entry(index, body)
         except (ValueError, struct.error) as error:

@@ -8,7 +8,7 @@ import attrs
 
 from coterie.actors.messages import TransferLeadership
 from coterie.actors.runtime import LightFuture, Ref
-from coterie.proto.raft_messages import Entry, Request, Response, RpcError, SnapshotRequest
+from coterie.proto.raft_messages import LogEntry, Request, Response, RpcError, SnapshotRequest
 from coterie.transport.raft_server import ReplyHandle
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ class Committed:
         entries: Pairs of an entry and the context of its proposal. The context is None if this leader did not propose the entry.
     """
 
-    entries: Sequence[tuple[Entry, Any]]
+    entries: Sequence[tuple[LogEntry, Any]]
 
 
 @attrs.define(eq=False)

@@ -14,7 +14,7 @@ from coterie.actors.raft.log import Doubt, HardState, SnapshotMark
 from coterie.proto.raft_messages import (
     AppendRequest,
     Configuration,
-    Entry,
+    LogEntry,
     PreVoteRequest,
     Response,
     RpcError,
@@ -219,11 +219,11 @@ class Ready:
 
     hard_state: HardState | None
     truncate_from: int | None
-    entries: list[Entry]
+    entries: list[LogEntry]
     before: list[Send]
     after: list[Send]
     replies: list[tuple[object, Response | RpcError]]
-    committed: Sequence[tuple[Entry, object | None]]
+    committed: Sequence[tuple[LogEntry, object | None]]
     abandoned: list[object]
     events: list[Event]
     mark: SnapshotMark | None = None

@@ -35,7 +35,7 @@ from coterie.actors.raft.log_format import (
 )
 from coterie.proto.errors import WireError
 from coterie.proto.raft_codec import decode_configuration
-from coterie.proto.raft_messages import Configuration, Entry
+from coterie.proto.raft_messages import Configuration, LogEntry
 
 T = TypeVar("T")
 
@@ -132,7 +132,7 @@ class _Found:
     hard: HardState
     start: tuple[int, int]
     doubt: Doubt | None
-    entries: dict[int, Entry]
+    entries: dict[int, LogEntry]
     configurations: dict[int, Configuration]
     last: int
     complete: bool
@@ -147,7 +147,7 @@ class _Kept:
     """
 
     mark: SnapshotMark | None
-    entries: list[Entry]
+    entries: list[LogEntry]
     doubt: Doubt | None
 
 
@@ -228,12 +228,12 @@ def _read(path: Path, identity: Identity) -> _Found:
         return _Found(hard or HardState(), start, meta(KEY_DOUBT, unpack_doubt), entries, configurations, last, complete)
 
 
-def stored_entries(view: LmdbView, table: str) -> Iterator[tuple[bytes, Entry | ValueError]]:
+def stored_entries(view: LmdbView, table: str) -> Iterator[tuple[bytes, LogEntry | ValueError]]:
     """Yield each key of a table with its entry, or with the reason for its damage."""
     return view.records(table, _unpack_whole)
 
 
-def _unpack_whole(key: bytes, body: bytes) -> Entry:
+def _unpack_whole(key: bytes, body: bytes) -> LogEntry:
     entry = unpack_entry(key_index(key), body)
     _, _, appended, extensions = struct.unpack_from(">BBBI", body)
     if len(entry.appended_at) != appended or len(entry.extensions or b"") != extensions:
@@ -241,14 +241,14 @@ def _unpack_whole(key: bytes, body: bytes) -> Entry:
     return entry
 
 
-def _entries(view: LmdbView, table: str) -> tuple[dict[int, Entry], int, bool]:
+def _entries(view: LmdbView, table: str) -> tuple[dict[int, LogEntry], int, bool]:
     """Return (intact entries, highest index, whether all rows were readable)."""
-    found: dict[int, Entry] = {}
+    found: dict[int, LogEntry] = {}
     last = count = 0
     try:
         for key, entry in stored_entries(view, table):
             count, last = count + 1, max(last, key_index(key))
-            if isinstance(entry, Entry):
+            if isinstance(entry, LogEntry):
                 found[entry.index] = entry
         return found, last, count == view.count(table)
     except (StorageError, struct.error):
@@ -266,7 +266,7 @@ def _keep(found: _Found, applied: tuple[int, int]) -> _Kept:
     # If an applied entry is damaged, the new log begins after the state machine.
     damaged = any(index not in found.entries for index in range(first, min(applied[0], end) + 1))
     before, term = applied if damaged or end < applied[0] else (first - 1, previous_term)
-    entries: list[Entry] = []
+    entries: list[LogEntry] = []
     while before + 1 + len(entries) in found.entries:
         entries.append(found.entries[before + 1 + len(entries)])
     doubt, complete = found.doubt, found.complete and end >= applied[0]

@@ -36,7 +36,7 @@ from coterie.actors.replication.state_machine import StateMachine
 from coterie.actors.replication.subscriber import Subscribers
 from coterie.actors.runtime import LightFuture, Ref
 from coterie.proto.command import COMMANDS_TOPIC
-from coterie.proto.raft_messages import Entry
+from coterie.proto.raft_messages import LogEntry
 
 MOST_MOVED: Final = 1000  # topics whose metrics are updated in one tick
 
@@ -78,7 +78,7 @@ class AppliedEntries:
         self.answered = False
         self.spans: dict[int, Span] = {}
 
-    def add(self, entry: Entry) -> None:
+    def add(self, entry: LogEntry) -> None:
         self.index = entry.index
         self.entries += 1
         self.size += len(entry.data or b"")

@@ -9,7 +9,7 @@ from coterie.actors.buffer.contract import StoredBatch
 from coterie.actors.buffer.messages import NewBatch
 from coterie.actors.errors import StorageError
 from coterie.proto.errors import WireError
-from coterie.proto.raft_messages import COMMAND, Entry
+from coterie.proto.raft_messages import COMMAND, LogEntry
 from coterie.proto.record_batch import Batch, UnknownFormat, decode_batch, decode_timed, kind_of
 from coterie.proto.roster import RosterCommand, UnknownOp, decode_command
 from coterie.proto.topic_command import TopicCommand, decode_topics
@@ -38,7 +38,7 @@ class EntryReader:
     def __init__(self, count: Callable[[str, int], None], log: Log) -> None:
         self._count, self._log = count, log
 
-    def read(self, entry: Entry) -> EntryContent:
+    def read(self, entry: LogEntry) -> EntryContent:
         """Return the content of an entry.
 
         Raises:

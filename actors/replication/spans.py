@@ -16,7 +16,7 @@ from opentelemetry.trace import Span, SpanContext, SpanKind
 from coterie.actors.buffer.messages import NewBatch
 from coterie.actors.replication.publish_queue import Chunk
 from coterie.actors.tracing import COUNT, TRACING, attributes_of, context_of, from_text, to_text
-from coterie.proto.raft_messages import Entry
+from coterie.proto.raft_messages import LogEntry
 from coterie.proto.record_batch import Batch
 
 MOST_PARENTS: Final = 128
@@ -99,7 +99,7 @@ def entry(node: str, batches: list[Batch], chunks: list[list[Chunk]], term: int)
     return EntrySpans(propose, commit) if propose.is_recording() else None
 
 
-def apply(node: str, committed: Entry) -> Span | None:
+def apply(node: str, committed: LogEntry) -> Span | None:
     """Start a committed entry's span. Return None if its leader did not trace it."""
     try:
         context = from_text((committed.extensions or b"").decode())

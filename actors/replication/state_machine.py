@@ -26,7 +26,7 @@ from coterie.actors.replication.message_ids import (
 from coterie.actors.replication.roster import Roster
 from coterie.proto.errors import WireError
 from coterie.proto.forwarding import Duplicates
-from coterie.proto.raft_messages import COMMAND, Entry
+from coterie.proto.raft_messages import COMMAND, LogEntry
 from coterie.proto.record_batch import (
     Batch,
     Record,
@@ -241,7 +241,7 @@ class StateMachine:
             ids.append((oldest, None))
 
 
-Past = Callable[[int], Iterable[Entry]]
+Past = Callable[[int], Iterable[LogEntry]]
 
 
 def recovered(buffer: ReplicationBuffer, past: Past = lambda index: ()) -> tuple[StateMachine, BufferState]:

@@ -12,7 +12,7 @@ QUIET: Final = 1.0  # seconds without a command after which a node without a quo
 PATIENCE: Final = 10.0  # seconds after the start for which commands count as replayed, if no leader says how many exist
 
 
-class Progress:
+class CommandProgress:
     """The position of this node among the commands, as indexes and not revisions.
 
     Attributes:

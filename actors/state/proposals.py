@@ -34,7 +34,7 @@ from coterie.actors.runtime import LightFuture
 from coterie.actors.state.commands import GROWING, OF_MAPS
 from coterie.actors.state.messages import AppliedBatch, StateBatch, StateCommand
 from coterie.actors.state.ports import Ports
-from coterie.actors.state.progress import Progress
+from coterie.actors.state.progress import CommandProgress
 from coterie.proto.command import encode_command
 
 MAX_REQUEST: Final = 2 << 20  # bytes. A value in a map may have 1 MiB, whatever `max_payload` is
@@ -97,7 +97,7 @@ class _Load:
         self.size += sign * request.size
 
 
-class Proposals:
+class StateProposals:
     """The requests of this node that have no answer yet.
 
     Args:
@@ -115,7 +115,7 @@ class Proposals:
         origin: bytes,
         timeout: float,
         ports: Ports,
-        progress: Progress,
+        progress: CommandProgress,
         catch_up: Callable[[float], LightFuture],
         sessions: Callable[[], Sessions],
     ) -> None:
@@ -275,7 +275,7 @@ class Proposals:
         self.wake_at = max(now + TICK, min((each.deadline + EXPIRY_DELAY for each in self._pending.values()), default=math.inf))
 
     def note_commits(self, now: float) -> None:
-        """Tell `Progress` about the oldest request, if the publisher has seen its commit."""
+        """Report the oldest request to `CommandProgress` once it is committed."""
         if self._pending:
             self._progress.exists(next(iter(self._pending.values())).last, now)
 

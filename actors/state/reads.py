@@ -2,7 +2,7 @@
 
     read ──► leader: which is the last command? ──► wait until this node has applied it ──► answer
 
-Reads that arrive together share one question. Each answered question also bounds the age of the copy (`Progress.confirmed_at`).
+Reads that arrive together share one question. Each answered question also bounds the age of the copy (`CommandProgress.confirmed_at`).
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from coterie.actors.errors import CoterieError, NoQuorum, NotLeader, Overloaded
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
 from coterie.actors.state.ports import Ports
-from coterie.actors.state.progress import Progress
+from coterie.actors.state.progress import CommandProgress
 
 TICK: Final = 0.05  # least seconds between two searches for late reads
 RETRY_PAUSE: Final = 0.05  # seconds before the node asks again after the leader could not answer
@@ -45,14 +45,14 @@ class _Round(NamedTuple):
     reads: list[WaitingRead]
 
 
-class Reads:
+class StateReads:
     """The linearizable reads of one node.
 
     Attributes:
         watched: Whether a view needs to know its age, so that the node asks regularly.
     """
 
-    def __init__(self, ports: Ports, progress: Progress) -> None:
+    def __init__(self, ports: Ports, progress: CommandProgress) -> None:
         self._ports, self._progress = ports, progress
         self._topology = Topology()
         self._unasked: list[WaitingRead] = []

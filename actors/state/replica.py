@@ -38,11 +38,11 @@ from coterie.actors.state.messages import (
 )
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.processes import Processes
-from coterie.actors.state.progress import Progress
-from coterie.actors.state.proposals import Proposals, Request, outcome_again, outcome_of
-from coterie.actors.state.reads import Reads, WaitingRead
+from coterie.actors.state.progress import CommandProgress
+from coterie.actors.state.proposals import Request, StateProposals, outcome_again, outcome_of
+from coterie.actors.state.reads import StateReads, WaitingRead
 from coterie.actors.state.state import SharedState
-from coterie.actors.state.watches import Watches
+from coterie.actors.state.watches import StateWatches
 from coterie.proto.command import UnknownCommand, decode_command
 from coterie.proto.errors import WireError
 from coterie.proto.record_batch import Record
@@ -68,14 +68,14 @@ class Replica:
         self._node, self._origin, self._timeout, self._ports = node, origin, timeout, ports
         self.state = SharedState()
         self.sessions: Sessions = StateSessions()
-        self.progress = Progress(ports.now())
+        self.progress = CommandProgress(ports.now())
         self.counters = {"commands_failed": 0, "commands_repeated": 0, "commands_expired": 0, "commands_malformed": 0}
         self._has_leader = False
-        self._reads = Reads(ports, self.progress)
-        self._proposals = Proposals(origin, timeout, ports, self.progress, self._reads.catch_up, lambda: self.sessions)
+        self._reads = StateReads(ports, self.progress)
+        self._proposals = StateProposals(origin, timeout, ports, self.progress, self._reads.catch_up, lambda: self.sessions)
         self._processes = Processes(node, self.state, ports, self._propose, origin.hex())
         self._leading = Leading(self.state, ports, self._propose)
-        self._watches = Watches(node, self.state, ports, self.progress)
+        self._watches = StateWatches(node, self.state, ports, self.progress)
         self._bulk_reads: deque[tuple[StateRead, LightFuture]] = deque()  # the first one is being answered
 
     # -- messages ---------------------------------------------------------------------------------------------------------------

@@ -22,7 +22,7 @@ from coterie.actors.state.maps import KeyChanged, StoredValue, sorted_keys
 from coterie.actors.state.messages import KeyRow, MapChanges, OwnedChanges, WatchMap, WatchOwned
 from coterie.actors.state.ownership import Lost, Owned
 from coterie.actors.state.ports import Ports
-from coterie.actors.state.progress import Progress
+from coterie.actors.state.progress import CommandProgress
 from coterie.actors.state.state import Change, SharedState
 from coterie.proto.packing import pack
 
@@ -69,7 +69,7 @@ def _row(change: KeyChanged) -> KeyRow:
     return change.key, change.value, change.revision, change.expired
 
 
-class Watch(abc.ABC):
+class WatchQueue(abc.ABC):
     """The changes that wait for one receiver.
 
     Attributes:
@@ -113,11 +113,11 @@ class Watch(abc.ABC):
         return waiting
 
     @abc.abstractmethod
-    def message(self, watches: Watches) -> MapChanges | OwnedChanges | None:
+    def message(self, watches: StateWatches) -> MapChanges | OwnedChanges | None:
         """Return the next message, or None if there is nothing to send now."""
 
 
-class MapWatch(Watch):
+class MapWatch(WatchQueue):
     def __init__(self, request: WatchMap, now: float) -> None:
         super().__init__(request.ref, now)
         self._map, self._sliced, self.subjects = request.map, request.sliced, (("map", request.map),)
@@ -128,7 +128,7 @@ class MapWatch(Watch):
         self._later: tuple[KeyRow, ...] = ()
         self._revision = 0
 
-    def message(self, watches: Watches) -> MapChanges | None:
+    def message(self, watches: StateWatches) -> MapChanges | None:
         state, confirmed_at = watches.state, watches.confirmed_at
         if self._image is not None:
             return self._of_image(self._image, watches)
@@ -146,7 +146,7 @@ class MapWatch(Watch):
         self._later = tuple(self._image.later)
         return self._of_image(self._image, watches)
 
-    def _of_image(self, image: _Image, watches: Watches) -> MapChanges | None:
+    def _of_image(self, image: _Image, watches: StateWatches) -> MapChanges | None:
         if not image.parts.done:
             return None
         parts = image.parts.get()
@@ -157,7 +157,7 @@ class MapWatch(Watch):
         rows = self._later if self._sliced else tuple(row for some, _ in parts for row in some)
         return self._changes(rows, watches, snapshot=True, part=self._parts)
 
-    def _changes(self, rows: tuple[KeyRow, ...], watches: Watches, snapshot: bool = False, part: int = 0) -> MapChanges:
+    def _changes(self, rows: tuple[KeyRow, ...], watches: StateWatches, snapshot: bool = False, part: int = 0) -> MapChanges:
         self._live = watches.live
         return MapChanges(self._map, rows, self._revision, snapshot, watches.live, self._confirmed_at - self.answered_at, part)
 
@@ -170,13 +170,13 @@ class MapWatch(Watch):
         super().failed()
 
 
-class OwnedWatch(Watch):
+class OwnedWatch(WatchQueue):
     def __init__(self, request: WatchOwned, node: str, now: float) -> None:
         super().__init__(request.ref, now)
         self._node, self.process, self.kind = node, request.process, request.kind
         self.subjects = (("owner", node, request.process),) + (() if self.kind == "lock" else (("jobs",),))
 
-    def message(self, watches: Watches) -> OwnedChanges | None:
+    def message(self, watches: StateWatches) -> OwnedChanges | None:
         if not self._whole and not self._waiting:
             return None
         state, whole, changes = watches.state, self._whole, self._taken()
@@ -206,20 +206,20 @@ def _subject(change: Change) -> Subject:
     return ("owner", change.node, change.owned.process) if isinstance(change, Lost) else ("jobs",)
 
 
-class Watches:
+class StateWatches:
     """The watches of one node.
 
     Attributes:
         live: Whether this node follows a leader.
-        confirmed_at: See `Progress`.
+        confirmed_at: See `CommandProgress`.
         wake_at: When to call `flush`, if nothing happens before.
     """
 
-    def __init__(self, node: str, state: SharedState, ports: Ports, progress: Progress) -> None:
+    def __init__(self, node: str, state: SharedState, ports: Ports, progress: CommandProgress) -> None:
         self._node, self.state, self._ports, self._progress = node, state, ports, progress
-        self._all: dict[Watch, None] = {}
-        self._by_subject: dict[Subject, list[Watch]] = {}
-        self._due: dict[Watch, None] = {}  # that may have something to send
+        self._all: dict[WatchQueue, None] = {}
+        self._by_subject: dict[Subject, list[WatchQueue]] = {}
+        self._due: dict[WatchQueue, None] = {}  # that may have something to send
         self._images: dict[str, _Image] = {}
         self._job_rows: dict[str, bytes] = {}
         self._skipped = 0
@@ -239,7 +239,7 @@ class Watches:
     def close(self, ref: Any) -> None:
         self._keep(watch for watch in self._all if watch.ref is not ref)
 
-    def _keep(self, watches: Iterable[Watch]) -> None:
+    def _keep(self, watches: Iterable[WatchQueue]) -> None:
         self._all, self._by_subject = dict.fromkeys(watches), {}
         for watch in self._all:
             for subject in watch.subjects:
@@ -324,7 +324,7 @@ class Watches:
             self._images = {name: image for name, image in self._images.items() if now < image.used_at + IMAGE_TIME}
             self.wake_at = min([self.wake_at, *(image.used_at + IMAGE_TIME for image in self._images.values())])
 
-    def _serve(self, watch: Watch, now: float) -> None:
+    def _serve(self, watch: WatchQueue, now: float) -> None:
         if watch.busy:
             return
         if now < watch.retry_at:
@@ -335,7 +335,7 @@ class Watches:
         elif watch.building:
             self._due[watch] = None
 
-    def _served(self, watch: Watch, sent: LightFuture) -> None:
+    def _served(self, watch: WatchQueue, sent: LightFuture) -> None:
         watch.busy, watch.answered_at = False, self._ports.now()
         if watch not in self._all:
             return

@@ -13,7 +13,7 @@ from coterie.actors.raft.log import MemoryLog, RaftLog
 from coterie.actors.raft.messages import ChangeQuorum, Committed, EntriesApplied, GetRaftView, Propose, RaftView, SetSink
 from coterie.actors.raft.settings import Settings
 from coterie.actors.runtime import Actor, Crash, LightFuture, Ref
-from coterie.proto.raft_messages import COMMAND, Entry
+from coterie.proto.raft_messages import COMMAND, LogEntry
 from coterie.transport.tls import Tls
 from tests.ports import free_address
 
@@ -23,7 +23,7 @@ class Recorder(Actor):
 
     concern = "recorder"
 
-    def __init__(self, node: str, raft: Ref, take: Callable[[list[Entry]], None]) -> None:
+    def __init__(self, node: str, raft: Ref, take: Callable[[list[LogEntry]], None]) -> None:
         super().__init__(node)
         self._raft, self._take = raft, take
 
@@ -45,7 +45,7 @@ class RaftPeer:
         self.log: RaftLog = log if log is not None else MemoryLog()
         self.crashes: list[Crash] = []
         self._news = threading.Condition()
-        self._entries: list[Entry] = []
+        self._entries: list[LogEntry] = []
         self._view = RaftView()
         self.ref: Ref = RaftActor.start(
             name,
@@ -63,7 +63,7 @@ class RaftPeer:
         self._recorder = Recorder.start(name, self.ref, self._take)
         self.ref.tell(SetSink(self._recorder))
 
-    def _take(self, entries: list[Entry]) -> None:
+    def _take(self, entries: list[LogEntry]) -> None:
         with self._news:
             self._entries += entries
             self._news.notify_all()
@@ -90,15 +90,15 @@ class RaftPeer:
         view: RaftView = self.ref.ask(GetRaftView(), timeout=5)
         return view
 
-    def commands(self) -> list[Entry]:
+    def commands(self) -> list[LogEntry]:
         """Return the commands that this server applied, in order."""
         with self._news:
             return [entry for entry in self._entries if entry.kind == COMMAND]
 
-    def wait_command(self, data: bytes, within: float = 10.0) -> Entry:
+    def wait_command(self, data: bytes, within: float = 10.0) -> LogEntry:
         """Wait until this server has applied the command `data`."""
 
-        def found() -> Entry | None:
+        def found() -> LogEntry | None:
             return next((entry for entry in reversed(self._entries) if entry.kind == COMMAND and entry.data == data), None)
 
         with self._news:
@@ -123,9 +123,9 @@ class RaftPeer:
     def transfer(self, name: str, within: float = 10.0) -> None:
         self.ref.ask(TransferLeadership(name), timeout=within)
 
-    def stored(self, last: int) -> list[Entry]:
+    def stored(self, last: int) -> list[LogEntry]:
         """Return the log from the beginning to `last`."""
-        found: list[Entry] = []
+        found: list[LogEntry] = []
         while len(found) < last:
             found += self.log.entries(len(found) + 1, last, 1 << 20)
         return found

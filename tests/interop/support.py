@@ -28,7 +28,7 @@ import pytest
 
 from coterie.proto.gossip_messages import PushPull
 from coterie.proto.gossip_stream import StreamDecoder, encode_stream
-from coterie.proto.raft_messages import Entry
+from coterie.proto.raft_messages import LogEntry
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
@@ -199,7 +199,7 @@ class LinePeer:
         assert not died, f"{self.name} died:\n{log}"
 
 
-class LogEntry(NamedTuple):
+class ShownEntry(NamedTuple):
     """An entry in a form that both kinds of servers can show.
 
     `data` is None where Go has nil.
@@ -211,15 +211,15 @@ class LogEntry(NamedTuple):
     data: bytes | None
 
 
-def from_go(lines: Iterable[PeerEvent]) -> list[LogEntry]:
+def from_go(lines: Iterable[PeerEvent]) -> list[ShownEntry]:
     return [
-        LogEntry(line["index"], line["term"], line["type"], None if line["data"] is None else base64.b64decode(line["data"]))
+        ShownEntry(line["index"], line["term"], line["type"], None if line["data"] is None else base64.b64decode(line["data"]))
         for line in lines
     ]
 
 
-def from_ours(entries: Iterable[Entry]) -> list[LogEntry]:
-    return [LogEntry(entry.index, entry.term, entry.kind, entry.data) for entry in entries]
+def from_ours(entries: Iterable[LogEntry]) -> list[ShownEntry]:
+    return [ShownEntry(entry.index, entry.term, entry.kind, entry.data) for entry in entries]
 
 
 def believes(peer: LinePeer) -> dict[str, int]:

@@ -13,9 +13,9 @@ import pytest
 from coterie.actors.disk.lmdb_env import Identity
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.raft.log import MemoryLog
-from coterie.proto.raft_messages import COMMAND, CONFIGURATION, Entry
+from coterie.proto.raft_messages import COMMAND, CONFIGURATION, LogEntry
 from tests.interop.our_raft import RaftPeer
-from tests.interop.support import LinePeer, LogEntry, PeerError, from_go, from_ours
+from tests.interop.support import LinePeer, PeerError, ShownEntry, from_go, from_ours
 
 pytestmark = [pytest.mark.go, pytest.mark.long, pytest.mark.timeout(300)]
 
@@ -58,11 +58,11 @@ def wait_applied(peer: Peer, command: bytes) -> None:
         peer.wait_command(command)
 
 
-def applied(peer: Peer) -> list[LogEntry]:
+def applied(peer: Peer) -> list[ShownEntry]:
     return from_go(peer.said("applied")) if isinstance(peer, LinePeer) else from_ours(peer.commands())
 
 
-def log_of(peer: Peer, last: int) -> list[LogEntry]:
+def log_of(peer: Peer, last: int) -> list[ShownEntry]:
     return from_go(peer.ask("log")["entries"])[:last] if isinstance(peer, LinePeer) else from_ours(peer.stored(last))
 
 
@@ -146,7 +146,7 @@ def test_a_go_leader_overwrites_the_diverged_log_of_our_server(go_server: StartG
     bootstrap = from_go(go.ask("log")["entries"])[0]
     assert bootstrap.kind == CONFIGURATION
     stale = MemoryLog()
-    stale.append([Entry(*bootstrap), *(Entry(index, bootstrap.term, COMMAND, b"never committed") for index in range(2, 60))])
+    stale.append([LogEntry(*bootstrap), *(LogEntry(index, bootstrap.term, COMMAND, b"never committed") for index in range(2, 60))])
     ours = our_server("o1", log=stale)
     go.ask("voter", node="o1", addr=ours.address)
     agree([go, ours], commands + apply(go, "b", 100))

@@ -12,7 +12,7 @@ from coterie.actors.raft.ready import BecameLeader, LeaderKnown, LostLeadership,
 from coterie.actors.raft.refusals import NotLeading
 from coterie.actors.raft.settings import Settings
 from coterie.actors.raft.snapshot_manager import SnapshotManager
-from coterie.proto.raft_messages import COMMAND, AppendResponse, Entry, VoteRequest
+from coterie.proto.raft_messages import COMMAND, AppendResponse, LogEntry, VoteRequest
 from coterie.transport.logs import Log
 from tests.sim.bugs import planted
 from tests.sim.disk import SimDisk
@@ -233,7 +233,7 @@ def test_a_failed_snapshot_is_not_repeated_in_a_loop_and_the_log_keeps_the_entri
     assert cluster["n3"].commands() == [b"a", b"b"]
 
     log, reported = MemoryLog(), []
-    log.append([Entry(index, 1, COMMAND, b"x") for index in range(1, 1001)])
+    log.append([LogEntry(index, 1, COMMAND, b"x") for index in range(1, 1001)])
     manager = SnapshotManager(
         "n1", log, Settings(trailing_entries=10), None, lambda _: None, reported.append, lambda future, then: None, Log("test"), None
     )

@@ -18,7 +18,7 @@ from coterie.actors.buffer.contract import BufferWrite, KnownMessageId, StoredBa
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.disk.lmdb_env import Identity
 from coterie.actors.raft.lmdb_log import LmdbLog
-from coterie.proto.raft_messages import COMMAND, Entry
+from coterie.proto.raft_messages import COMMAND, LogEntry
 from tests.ports import free_address
 from tests.waiting import eventually
 
@@ -187,7 +187,7 @@ def test_the_log_file_does_not_grow_while_it_is_compacted(tmp_path):
     for round_ in range(12):
         for part in range(10):
             first = log.last_index + 1
-            log.append([Entry(first + n, 1 + round_, COMMAND, random.Random(part).randbytes(2000)) for n in range(100)])
+            log.append([LogEntry(first + n, 1 + round_, COMMAND, random.Random(part).randbytes(2000)) for n in range(100)])
         log.compact(log.last_index - 100)
         sizes.append(log.usage().used_bytes)
     log.close()

@@ -25,7 +25,7 @@ from coterie.proto.gossip_codec import encode_packet
 from coterie.proto.gossip_messages import PushPull
 from coterie.proto.gossip_stream import encode_stream
 from coterie.proto.raft_codec import encode_request
-from coterie.proto.raft_messages import COMMAND, AppendRequest, Entry, Header, PreVoteRequest
+from coterie.proto.raft_messages import COMMAND, AppendRequest, Header, LogEntry, PreVoteRequest
 
 Address = tuple[str, int]
 
@@ -68,7 +68,7 @@ HEADS: dict[str, bytes] = {
     "grpc": GRPC_HELLO[:18],
 }
 SLOW_BODIES: dict[str, bytes] = {
-    "raft": encode_request(AppendRequest(STRANGER, 1, 0, 0, 0, (Entry(1, 1, COMMAND, b"x" * 100_000),)))[:200],
+    "raft": encode_request(AppendRequest(STRANGER, 1, 0, 0, 0, (LogEntry(1, 1, COMMAND, b"x" * 100_000),)))[:200],
     "gossip": b"\x06\x83\xa5Nodes\x00\xacUserStateLen\xce\x00\x10\x00\x00\xa4Join\xc2",
     "http": b"POST /appsync HTTP/1.1\r\nHost: x\r\nContent-Length: 100000\r\n\r\n{",
     "grpc": GRPC_HELLO + grpc_call(1) + frame(0, 0, 1, b"\x00" + struct.pack(">I", 1 << 20)),

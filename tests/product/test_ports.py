@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from coterie.proto.raft_codec import encode_request
-from coterie.proto.raft_messages import COMMAND, AppendRequest, Entry, Header, PreVoteRequest, Request, TimeoutNowRequest, VoteRequest
+from coterie.proto.raft_messages import COMMAND, AppendRequest, Header, LogEntry, PreVoteRequest, Request, TimeoutNowRequest, VoteRequest
 from tests.product.attacked_cluster import AttackedCluster, attacked_cluster, call, counted, resident_bytes
 from tests.product.nodes import Node
 from tests.waiting import eventually
@@ -192,7 +192,7 @@ def test_raft_requests_from_an_unknown_server_change_neither_term_nor_leader(clu
         asked += [VoteRequest(stranger, term, 1 << 40, term, transfer) for transfer in (False, True)]
         asked += [
             AppendRequest(stranger, term, 0, 0, 0, None),
-            AppendRequest(stranger, term, 1, 1, 1 << 40, (Entry(2, term, COMMAND, b"forged"),)),
+            AppendRequest(stranger, term, 1, 1, 1 << 40, (LogEntry(2, term, COMMAND, b"forged"),)),
         ]
     with counts(node, "raft: timeout_now_ignored", "raft: append_requests_of_strangers"):
         for request in asked:

@@ -22,7 +22,7 @@ from coterie.actors.quorum.topology import META_DIRECTORY, META_RAFT
 from coterie.cli.client import Target, request
 from coterie.cli.tls import Credentials, make_files
 from coterie.proto.raft_codec import encode_request
-from coterie.proto.raft_messages import AppendRequest, Entry, Header, Request, Response, RpcError
+from coterie.proto.raft_messages import AppendRequest, Header, LogEntry, Request, Response, RpcError
 from coterie.proto.raft_stream import ResponseDecoder
 from coterie.transport.addresses import NodeAddress, parse_address
 from coterie.transport.certificate_ids import node_uri
@@ -68,7 +68,7 @@ class SecuredCluster:
         """
         raft = self.raft(to)
         last, term = raft["LastIndex"], raft["Term"]
-        entry = Entry(last + 1, term, 0, b"forged")
+        entry = LogEntry(last + 1, term, 0, b"forged")
         request = AppendRequest(Header(sender.name, sender.raft_addr), term, last, raft["LastTerm"], last + 1, (entry,))
         where = parse_address(to.raft_addr)
         with dial(where, TIMEOUT) as sock:

@@ -62,7 +62,7 @@ from coterie.proto.raft_messages import (
     CONFIGURATION,
     NONVOTER,
     NOOP,
-    Entry,
+    LogEntry,
     PreVoteRequest,
     TimeoutNowRequest,
     VoteRequest,
@@ -353,7 +353,7 @@ class Scenario:
             self._output.append(f"{member.name}: " + (" ".join([*compacted, *map(_entry, disk.log[disk.start :])]) or "nothing"))
 
 
-def _entry(entry: Entry) -> str:
+def _entry(entry: LogEntry) -> str:
     what = (entry.data or b"").decode() if entry.kind == COMMAND else KINDS[entry.kind]
     return f"{entry.index}.{entry.term}:{what}"
 

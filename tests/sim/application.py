@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from coterie.actors.raft.log import SnapshotMark
-from coterie.proto.raft_messages import Entry
+from coterie.proto.raft_messages import LogEntry
 
 if TYPE_CHECKING:
     from tests.sim.node import SimNode
@@ -39,7 +39,7 @@ class Application:
         """Durably replace the state machine by this content."""
         raise NotImplementedError
 
-    def apply(self, node: SimNode, entry: Entry, context: Any) -> None:
+    def apply(self, node: SimNode, entry: LogEntry, context: Any) -> None:
         raise NotImplementedError
 
     def abandoned(self, node: SimNode, context: Any) -> None:

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from coterie.actors.raft import doubt
 from coterie.actors.raft.log import Doubt, HardState, SnapshotMark
 from coterie.proto.raft_codec import decode_configuration
-from coterie.proto.raft_messages import CONFIGURATION, Configuration, Entry
+from coterie.proto.raft_messages import CONFIGURATION, Configuration, LogEntry
 
 
 class SimDisk:
@@ -25,13 +25,13 @@ class SimDisk:
 
     def __init__(self, agreed: bool = False) -> None:
         self.agreed = agreed
-        self.log: list[Entry] = []
+        self.log: list[LogEntry] = []
         self.start = 0
         self.hard = HardState()
         self.doubt: Doubt | None = None
         self.positions: dict[str, tuple[int, int]] = {}
         self.older = False  # an earlier copy whose server has not caught up yet
-        self.lost: list[Entry] = []  # the entries before a loss, or on the disk that this one replaced
+        self.lost: list[LogEntry] = []  # the entries before a loss, or on the disk that this one replaced
 
     def doubt_at_start(self) -> Doubt | None:
         return self.doubt if self.agreed else doubt.at_start(self.doubt, self.hard, self.last_index)
@@ -96,10 +96,10 @@ class SimDisk:
             raise KeyError(index)
         return self.log[index - 1].term if index else 0
 
-    def entries(self, first: int, last: int, max_bytes: int) -> list[Entry]:
+    def entries(self, first: int, last: int, max_bytes: int) -> list[LogEntry]:
         if not self.start < first <= last <= len(self.log):
             raise KeyError((first, last))
-        taken: list[Entry] = []
+        taken: list[LogEntry] = []
         size = 0
         for entry in self.log[first - 1 : last]:
             taken.append(entry)
@@ -130,7 +130,7 @@ class SimDisk:
 
     def write(
         self,
-        entries: list[Entry],
+        entries: list[LogEntry],
         hard_state: HardState | None,
         truncate_from: int | None,
         doubt: Doubt | None = None,
@@ -153,7 +153,7 @@ class SimDisk:
         assert index <= len(self.log)
         self.start = max(self.start, index)
 
-    def reset(self, mark: SnapshotMark, history: list[Entry]) -> None:
+    def reset(self, mark: SnapshotMark, history: list[LogEntry]) -> None:
         """Replace the log after a snapshot.
 
         `history` has the entries that the snapshot covers.

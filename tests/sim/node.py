@@ -16,7 +16,7 @@ from coterie.actors.raft.log import SnapshotMark
 from coterie.actors.raft.node import RaftRole
 from coterie.actors.raft.ready import BecameLeader, ConfigurationChanged, Contradicted, DoubtSettled, Event, Ready
 from coterie.actors.raft.refusals import Refusal
-from coterie.proto.raft_messages import AppendResponse, Entry, PreVoteResponse, Server, TimeoutNowRequest, VoteResponse
+from coterie.proto.raft_messages import AppendResponse, LogEntry, PreVoteResponse, Server, TimeoutNowRequest, VoteResponse
 from tests.sim.clocks import Clock
 from tests.sim.coverage import of_event
 from tests.sim.disk import SimDisk
@@ -48,7 +48,7 @@ class SimNode:
         self.state: Any = None  # owned by the application, which decides what survives a restart
         self.applied = 0
         # the last snapshot, stored with the state machine, and the entries that it covers
-        self.installed: tuple[SnapshotMark, list[Entry]] | None = None
+        self.installed: tuple[SnapshotMark, list[LogEntry]] | None = None
         self._inbox: list[Any] = []
         self._queue: deque[Ready] = deque()
         self._writing = False

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from coterie.actors.raft.node import RaftRole
 from coterie.actors.raft.ready import AppendToken, Ready, Send
 from coterie.proto.raft_codec import encode_configuration
-from coterie.proto.raft_messages import CONFIGURATION, AppendResponse, Entry, VoteRequest, VoteResponse
+from coterie.proto.raft_messages import CONFIGURATION, AppendResponse, LogEntry, VoteRequest, VoteResponse
 from tests.sim.kernel import Kernel
 
 if TYPE_CHECKING:
@@ -27,11 +27,11 @@ def term_of(node: SimNode, index: int) -> int | None:
     return entry_of(node, index).term if index else 0
 
 
-def entry_of(node: SimNode, index: int) -> Entry:
+def entry_of(node: SimNode, index: int) -> LogEntry:
     """Return the entry at `index` of the node's log or its compacted part."""
     log = node.core.log
     if index >= log.first_index:
-        entry: Entry = log.entries(index, index, 1)[0]
+        entry: LogEntry = log.entries(index, index, 1)[0]
         return entry
     history = node.disk.log if index <= node.disk.start or node.installed is None else node.installed[1]
     assert index <= len(history), f"{node.id} has a log from {log.first_index}, and no entry {index} before that"
@@ -81,7 +81,7 @@ class Oracle:
                 self.kernel.fail(f"log matching: {node.id} writes {written} at {entry.index}, term {entry.term}; elsewhere {known}")
             before = entry.term
 
-    def _one_change_at_a_time(self, node: SimNode, entry: Entry) -> None:
+    def _one_change_at_a_time(self, node: SimNode, entry: LogEntry) -> None:
         """Raft thesis, 4.1: a change waits for the previous one to be committed.
 
         An entry of this leader's term must be committed, too.
@@ -147,7 +147,7 @@ class Oracle:
             if 2 * len(holders) <= len(voters):
                 self.kernel.fail(f"durability: {node.id} commits {last} of term {term}, which only {holders} hold")
 
-    def applied(self, node: SimNode, entry: Entry) -> None:
+    def applied(self, node: SimNode, entry: LogEntry) -> None:
         if entry.index != node.applied + 1:
             self.kernel.fail(f"{node.id} applies {entry.index} after {node.applied}")
         chosen = self.chosen.get(entry.index)

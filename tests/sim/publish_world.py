@@ -26,7 +26,7 @@ from coterie.actors.raft.refusals import Refusal
 from coterie.actors.replication.formats import Formats
 from coterie.actors.replication.messages import Topology
 from coterie.actors.replication.state_machine import StateMachine, recovered
-from coterie.proto.raft_messages import COMMAND, Entry
+from coterie.proto.raft_messages import COMMAND, LogEntry
 from coterie.proto.record_batch import FORMAT, Batch, decode_batch, decode_timed, encode_batch, encode_entry
 from tests.sim.application import Application
 from tests.sim.handler_writes import HandlerWrite
@@ -165,7 +165,7 @@ class Publishing(Application):
                 for offset, record in enumerate(decode_batch(batch.data).records):
                     self._holds(node, topic, batch.first_seq + offset, identity(record))
 
-    def apply(self, node: SimNode, entry: Entry, context: Any) -> None:
+    def apply(self, node: SimNode, entry: LogEntry, context: Any) -> None:
         require = self.world.kernel.require
         state: PublishState = node.state
         log_time, batches = decode_timed(entry.data) if entry.kind == COMMAND else (None, [])
@@ -285,7 +285,7 @@ class Publishing(Application):
     def finish(self, members: list[SimNode]) -> None:
         """Check that replaying every log from its beginning gives the same records."""
         fail = self.world.kernel.fail
-        checked: list[Entry] | None = None
+        checked: list[LogEntry] | None = None
         for node in members:
             name, log = node.id, node.disk.log[: node.core.commit]
             if log == checked:

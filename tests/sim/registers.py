@@ -17,7 +17,7 @@ from coterie.actors.raft.log import SnapshotMark
 from coterie.actors.raft.node import RaftRole
 from coterie.actors.raft.refusals import Refusal
 from coterie.actors.replication.sessions import Row, Sessions
-from coterie.proto.raft_messages import COMMAND, Entry
+from coterie.proto.raft_messages import COMMAND, LogEntry
 from tests.histories.checker import check
 from tests.histories.history import READ, History
 from tests.histories.models import AppendList, Register
@@ -88,7 +88,7 @@ class Registers(Application):
         node.state.index = node.state.synced = mark.index
         node.state.sessions = Sessions([Row(*row) for row in content], exact_from=mark.index)
 
-    def apply(self, node: SimNode, entry: Entry, context: Any) -> None:
+    def apply(self, node: SimNode, entry: LogEntry, context: Any) -> None:
         node.state.index = index = entry.index
         data = entry.data or b""
         effective = index  # the index at which the command of this entry took effect
@@ -117,7 +117,7 @@ class Registers(Application):
             self.world.kernel.fail(f"{node.id}: {data!r} at {index} took effect at {row.index}; elsewhere at {known}")
         return int(row.index) if again else index
 
-    def _answer(self, node: SimNode, entry: Entry, context: Any, effective: int) -> None:
+    def _answer(self, node: SimNode, entry: LogEntry, context: Any, effective: int) -> None:
         data, number = context
         kernel = self.world.kernel
         if entry.data != data:

@@ -21,8 +21,8 @@ from coterie.proto.raft_messages import (
     OWN_SNAPSHOT,
     VOTER,
     Configuration,
-    Entry,
     Header,
+    LogEntry,
     PreVoteRequest,
     Server,
     SnapshotRequest,
@@ -66,7 +66,7 @@ class Member:
             Random(name),
             self.disk.doubt_at_start(),
         )
-        self.applied: list[Entry] = []
+        self.applied: list[LogEntry] = []
         self.contexts: list[Any] = []
         self.events: list[Any] = []
         self.abandoned: list[Any] = []
@@ -74,7 +74,7 @@ class Member:
         self.unconfirmed: list[Any] = []
         self.outgoing: list[Send] = []
         self.snapshots_due: list[SendSnapshot] = []  # followers that need a snapshot
-        self.installed: list[Entry] = []  # the entries behind the installed snapshot
+        self.installed: list[LogEntry] = []  # the entries behind the installed snapshot
         self.stuck = False  # the disk doesn't answer: each Ready waits
         self.waiting: list[Ready] = []
 
@@ -118,12 +118,12 @@ class Member:
                 self.disk.doubt = None
             self.abandoned += ready.abandoned
 
-    def take_snapshot(self) -> tuple[SnapshotMark, list[Entry]]:
+    def take_snapshot(self) -> tuple[SnapshotMark, list[LogEntry]]:
         """Return the mark of a snapshot of the applied state, and the entries behind it."""
         history = self.disk.log[: self.core.applied]
         return SnapshotMark(self.core.applied, history[-1].term, *self.disk.configuration_before(self.core.applied + 1)), history
 
-    def answer_snapshot(self, request: SnapshotRequest, mark: SnapshotMark, history: list[Entry], now: float) -> Any:
+    def answer_snapshot(self, request: SnapshotRequest, mark: SnapshotMark, history: list[LogEntry], now: float) -> Any:
         """Return this member's reply to a snapshot.
 
         It installs the snapshot if the core wants it.

@@ -26,7 +26,7 @@ from coterie.actors.raft.messages import (
 from coterie.actors.replication.messages import AcksArrived, ForwardedBatch, GetDeliveryView, GetReplicationView, SessionClosed, Topology
 from coterie.actors.replication.publish_queue import Limits
 from coterie.actors.runtime import LATER, Actor, LightFuture
-from coterie.proto.raft_messages import COMMAND, Entry
+from coterie.proto.raft_messages import COMMAND, LogEntry
 from coterie.proto.record_batch import FORMAT
 from coterie.proto.roster import encode_command
 from tests.unit.actors import actor_of
@@ -73,7 +73,7 @@ class FakeRaft(Actor):
             self.refuse -= 1
             self._fail([message.context], NotLeader())
             return
-        entry = Entry(len(self.log) + 1, 1, COMMAND, message.data)
+        entry = LogEntry(len(self.log) + 1, 1, COMMAND, message.data)
         self.log.append(entry)
         if message.want_appended:
             self.leader.tell(Appended([(message.context, entry.index)]))

@@ -21,7 +21,7 @@ from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.command_state import chunk_blocks, row_blocks
 from coterie.proto.packing import pack
 from coterie.proto.raft_codec import encode_configuration
-from coterie.proto.raft_messages import COMMAND, CONFIGURATION, NOOP, Configuration, Entry, Server
+from coterie.proto.raft_messages import COMMAND, CONFIGURATION, NOOP, Configuration, LogEntry, Server
 from coterie.proto.record_batch import encode_batch, encode_entry
 from coterie.proto.roster import encode_document
 
@@ -38,7 +38,7 @@ def command(number: int) -> bytes:
     return encode_batch("orders", 1_000 + number, [b"record %d" % number]).data
 
 
-def entries(first: int, last: int) -> list[Entry]:
+def entries(first: int, last: int) -> list[LogEntry]:
     """Return a configuration, a no-op, then commands.
 
     The term rises every ten entries.
@@ -47,11 +47,11 @@ def entries(first: int, last: int) -> list[Entry]:
     for index in range(first, last + 1):
         term = 1 + min(index // 10, TERM - 1)
         if index == 1:
-            found.append(Entry(index, term, CONFIGURATION, encode_configuration(SERVERS)))
+            found.append(LogEntry(index, term, CONFIGURATION, encode_configuration(SERVERS)))
         elif index == 2:
-            found.append(Entry(index, term, NOOP, None))
+            found.append(LogEntry(index, term, NOOP, None))
         else:
-            found.append(Entry(index, term, COMMAND, encode_entry([command(index)])))
+            found.append(LogEntry(index, term, COMMAND, encode_entry([command(index)])))
     return found
 
 

@@ -24,7 +24,7 @@ from coterie.actors.raft.log import FORCED_TERMS, HardState
 from coterie.actors.raft.recovery import check_start, finish_installation
 from coterie.proto import backup, frames
 from coterie.proto.errors import WireError
-from coterie.proto.raft_messages import CONFIGURATION, NONVOTER, Configuration, Entry, Server
+from coterie.proto.raft_messages import CONFIGURATION, NONVOTER, Configuration, LogEntry, Server
 from tests.unit.stored import SERVERS, TERM, change, entries, fingerprints, make, rows
 
 ALONE = Configuration((Server("new", "127.0.0.1:9600"),))
@@ -250,12 +250,12 @@ def test_verify_refuses_parts_that_contradict_each_other(tmp_path: Path, content
     tail = list(whole.entries())
     header = whole.header
 
-    def made(header: backup.BackupHeader, tail: list[Entry]) -> io.BytesIO:
+    def made(header: backup.BackupHeader, tail: list[LogEntry]) -> io.BytesIO:
         return io.BytesIO(b"".join(backup.frames(header, io.BytesIO(snapshot), tail)))
 
     verify(made(header, tail))
-    odd = Entry(40, 4, 9, b"")
-    old = Entry(40, 1, CONFIGURATION, b"")
+    odd = LogEntry(40, 4, 9, b"")
+    old = LogEntry(40, 1, CONFIGURATION, b"")
     for changed, entries_, expected in (
         (attrs.evolve(header, applied=(30, 3)), tail, "its snapshot ends at"),
         (attrs.evolve(header, last=(41, 4)), tail, "its entries end at"),

@@ -38,7 +38,7 @@ from coterie.actors.raft.log_format import index_key, pack_entries, pack_hard_st
 from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.packing import pack
 from coterie.proto.raft_codec import encode_configuration
-from coterie.proto.raft_messages import COMMAND, CONFIGURATION, Configuration, Entry, Server
+from coterie.proto.raft_messages import COMMAND, CONFIGURATION, Configuration, LogEntry, Server
 from coterie.testing import LocalCluster
 from tests.unit.stored import BLOCKS, ROW, SERVERS, STATE, TERM, add_state, change, command, fingerprints, make, rows
 
@@ -94,7 +94,7 @@ def gone(part: str, table: str, key: bytes) -> Change:
 
 
 def entry(index: int, term: int, kind: int = COMMAND, data: bytes = b"x") -> Change:
-    ((key, value),) = pack_entries([Entry(index, term, kind, data)], index)
+    ((key, value),) = pack_entries([LogEntry(index, term, kind, data)], index)
     return lambda path: change(path, "raft", "log", key, value)
 
 
@@ -144,7 +144,7 @@ OTHER = Configuration((Server("n1", "127.0.0.1:9521"), Server("n1", "127.0.0.1:9
         (gone("raft", "configurations", index_key(1)), "raft log: the log begins at entry 11, but the configuration in force there is missing"),
         (
             lambda path: change(
-                path, "raft", "configurations", *pack_entries([Entry(1, 1, CONFIGURATION, encode_configuration(OTHER))], 1)[0]
+                path, "raft", "configurations", *pack_entries([LogEntry(1, 1, CONFIGURATION, encode_configuration(OTHER))], 1)[0]
             ),
             "raft log: the configuration of entry 1 has the id 'n1' twice",
         ),

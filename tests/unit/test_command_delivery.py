@@ -425,10 +425,10 @@ def committed(node, data, n):
     """Return a command of another node as Raft delivers it."""
     from coterie.actors.raft.messages import Committed
     from coterie.proto.command import encode_command
-    from coterie.proto.raft_messages import COMMAND, Entry
+    from coterie.proto.raft_messages import COMMAND, LogEntry
 
     batch = encode_batch(COMMANDS_TOPIC, 1, [encode_command("add", data, b"o" * 8, n)])
-    return Committed([(Entry(node.replication.applied[0] + 1 + n, 1, COMMAND, encode_entry([batch.data])), None)])
+    return Committed([(LogEntry(node.replication.applied[0] + 1 + n, 1, COMMAND, encode_entry([batch.data])), None)])
 
 
 # -- commands that are missing ----------------------------------------------------------------------------------------------------
@@ -535,14 +535,14 @@ def test_handler_registered_while_a_fetched_snapshot_is_stored_is_restored_from_
 
 def test_command_of_a_later_version_stops_delivery():
     from coterie.actors.raft.messages import Committed
-    from coterie.proto.raft_messages import COMMAND, Entry
+    from coterie.proto.raft_messages import COMMAND, LogEntry
 
     with cluster("n1") as (n1, raft):
         handler = register(n1, Plain)
         fill(n1, 2)
         index = len(raft.log) + 1
         batch = encode_batch(COMMANDS_TOPIC, 1, [b"\x92\x02\xa1a"])
-        n1.publisher.tell(Committed([(Entry(index, 1, COMMAND, encode_entry([batch.data])), None)]))
+        n1.publisher.tell(Committed([(LogEntry(index, 1, COMMAND, encode_entry([batch.data])), None)]))
         assert eventually(lambda: [w for w in n1.view().warnings if "later version" in w])
         assert handler.given == [1, 2]
 

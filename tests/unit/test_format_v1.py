@@ -17,7 +17,7 @@ from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.disk.data_dir import DataDir
 from coterie.actors.errors import StorageError
 from coterie.actors.raft.lmdb_log import LmdbLog
-from coterie.proto.raft_messages import COMMAND, Configuration, Entry
+from coterie.proto.raft_messages import COMMAND, Configuration, LogEntry
 from tools.make_data_dir_v1 import HERE, Content, content, make
 
 UNBOUNDED = 1 << 40
@@ -52,7 +52,7 @@ def test_raft_log_keeps_its_content_and_accepts_entries(directory: Path, given: 
     assert [log.term(index) for index in range(9)] == [0, *(entry.term for entry in given.entries)]
     assert (log.configuration(), log.configuration_before(5)) == given.configurations[::-1]
     assert log.configuration_before(1) == (0, Configuration())
-    log.append([Entry(9, 2**41, COMMAND, b"later")])
+    log.append([LogEntry(9, 2**41, COMMAND, b"later")])
     log.close()
     log = LmdbLog.open(directory / "raft", given.identity)
     assert (log.last_index, log.term(9)) == (9, 2**41)

@@ -21,7 +21,7 @@ from coterie.actors.gocluster.quorum import PATIENCE, TAKE_OVER_EVERY, SharedQuo
 from coterie.actors.messages import RosterMember
 from coterie.actors.metrics.metrics import ChannelMetrics
 from coterie.actors.replication.messages import Topology
-from coterie.proto.raft_messages import Entry
+from coterie.proto.raft_messages import LogEntry
 from coterie.proto.roster import RosterCommand, RosterRow, decode_command
 from tests.unit.replication_support import cluster
 from tests.unit.test_replication_publisher import ask
@@ -79,7 +79,7 @@ def led_by(leader: str, me: str, *voters: RosterMember, term: int = 1) -> Topolo
 
 def written(raft: Any) -> list[tuple[str, str]]:
     """Return the roster commands in the log."""
-    log: list[Entry] = list(raft.log)
+    log: list[LogEntry] = list(raft.log)
     return [(command.op, command.row.id) for command in (decode_command(entry.data or b"") for entry in log)]
 
 

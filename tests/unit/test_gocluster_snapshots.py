@@ -40,7 +40,7 @@ from coterie.actors.raft.snapshot_manager import ForeignSnapshots
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
 from coterie.proto.raft_codec import encode_configuration
-from coterie.proto.raft_messages import CONFIGURATION, OTHER_FORM, Configuration, Entry, Server
+from coterie.proto.raft_messages import CONFIGURATION, OTHER_FORM, Configuration, LogEntry, Server
 from coterie.proto.roster import RosterRow, encode_document
 from coterie.transport.limits import Complaints, Counters
 from coterie.transport.logs import Log
@@ -326,7 +326,7 @@ def test_node_counts_as_empty_only_without_log_and_records() -> None:
         buffer.write(BufferWrite(cursors={"t": 9}))  # it once had records
         assert states.reach().get(timeout=WAIT) == StateReach(0, False)
     with giver(0) as (states, log, _):
-        log.append([Entry(1, 1, CONFIGURATION, encode_configuration(SERVERS))])
+        log.append([LogEntry(1, 1, CONFIGURATION, encode_configuration(SERVERS))])
         assert states.reach().get(timeout=WAIT) == StateReach(0, False)
     with giver(5) as (states, _, _):
         assert states.reach().get(timeout=WAIT) == StateReach(5, False)
@@ -335,7 +335,7 @@ def test_node_counts_as_empty_only_without_log_and_records() -> None:
 def test_state_comes_with_the_configuration_of_its_last_entry() -> None:
     later = Configuration(SERVERS.servers[:2])
     with giver(2) as (states, log, _):
-        log.append([Entry(n, 1, CONFIGURATION, encode_configuration(later if n == 3 else SERVERS)) for n in (1, 2, 3)])
+        log.append([LogEntry(n, 1, CONFIGURATION, encode_configuration(later if n == 3 else SERVERS)) for n in (1, 2, 3)])
         got = states.whole().get(timeout=WAIT)
         assert (got.snapshot.index, got.configuration_index, got.configuration) == (2, 2, encode_configuration(SERVERS))
 

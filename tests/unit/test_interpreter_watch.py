@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from coterie.actors.node.interpreter import WINDOW, InterpreterWaits, InterpreterWatch
+from coterie.actors.metrics.interpreter import WINDOW, InterpreterWaits, InterpreterWatch
 from tests.waiting import eventually
 
 

@@ -21,14 +21,14 @@ from coterie.actors.errors import StorageError
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.raft.log import HardState
 from coterie.proto.raft_codec import encode_configuration
-from coterie.proto.raft_messages import COMMAND, CONFIGURATION, Configuration, Entry, Server
+from coterie.proto.raft_messages import COMMAND, CONFIGURATION, Configuration, LogEntry, Server
 
 ME = Identity("n1", "a" * 32)
 UNBOUNDED = 1 << 40
 
 
-def command(index: int, term: int = 1, data: bytes = b"x" * 100) -> Entry:
-    return Entry(index, term, COMMAND, data, None, b"\x01" * 15)
+def command(index: int, term: int = 1, data: bytes = b"x" * 100) -> LogEntry:
+    return LogEntry(index, term, COMMAND, data, None, b"\x01" * 15)
 
 
 def stored(path: Path, count: int) -> None:
@@ -50,7 +50,7 @@ def key(index: int) -> bytes:
 
 def test_reopened_log_has_the_same_content(tmp_path: Path) -> None:
     configuration = Configuration((Server("n1", "127.0.0.1:9521"),))
-    entries = [Entry(1, 1, CONFIGURATION, encode_configuration(configuration)), *(command(index, 2) for index in range(2, 300))]
+    entries = [LogEntry(1, 1, CONFIGURATION, encode_configuration(configuration)), *(command(index, 2) for index in range(2, 300))]
     log = LmdbLog.open(tmp_path / "raft", ME)
     log.append(entries, HardState(2, "n1"))
     log.close()
@@ -67,12 +67,12 @@ from pathlib import Path
 from coterie.actors.disk.lmdb_env import Identity
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.raft.log import HardState
-from coterie.proto.raft_messages import Entry
+from coterie.proto.raft_messages import LogEntry
 log = LmdbLog.open(Path(sys.argv[1]), Identity("n1", "a" * 32))
 batch = 0
 while True:
     batch += 1
-    log.append([Entry(log.last_index + n, batch, 0, b"%d" % batch) for n in (1, 2, 3)], HardState(batch, "n1"))
+    log.append([LogEntry(log.last_index + n, batch, 0, b"%d" % batch) for n in (1, 2, 3)], HardState(batch, "n1"))
     print(batch, flush=True)
 """
 

@@ -13,7 +13,7 @@ from coterie.actors.disk.lmdb_meta import damage
 from coterie.actors.errors import StorageError
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.raft.log import HardState, SnapshotMark
-from coterie.proto.raft_messages import COMMAND, Configuration, Entry, Server
+from coterie.proto.raft_messages import COMMAND, Configuration, LogEntry, Server
 
 ME = Identity("n1", "a" * 32)
 PAGE = 4096
@@ -21,11 +21,11 @@ TRANSACTION = 144  # offset of the transaction number in a meta page
 USED = 152  # bytes of a meta page that LMDB uses
 
 
-def command(index: int, term: int = 2, data: bytes = b"x" * 100) -> Entry:
-    return Entry(index, term, COMMAND, data)
+def command(index: int, term: int = 2, data: bytes = b"x" * 100) -> LogEntry:
+    return LogEntry(index, term, COMMAND, data)
 
 
-def state(log: LmdbLog) -> tuple[HardState, list[Entry]]:
+def state(log: LmdbLog) -> tuple[HardState, list[LogEntry]]:
     return log.hard_state(), log.entries(1, log.last_index, 1 << 30)
 
 

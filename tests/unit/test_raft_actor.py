@@ -27,8 +27,8 @@ from coterie.proto.raft_messages import (
     OWN_SNAPSHOT,
     AppendRequest,
     Configuration,
-    Entry,
     Header,
+    LogEntry,
     Notes,
     Seen,
     Server,
@@ -106,7 +106,7 @@ def test_restarted_voter_refuses_votes_while_a_lease_may_depend_on_it():
     """The candidate asks over a socket, as soon as the port is open."""
     log, answers = MemoryLog(), Queue()
     servers = Configuration((Server("n1", "127.0.0.1:1"), Server("n2", "127.0.0.1:2"), Server("n3", "127.0.0.1:3")))
-    log.append([Entry(1, 1, CONFIGURATION, encode_configuration(servers))], HardState(2, "n1"))
+    log.append([LogEntry(1, 1, CONFIGURATION, encode_configuration(servers))], HardState(2, "n1"))
     patient = Settings(heartbeat_timeout=60.0, disconnect_grace=60.0)
     ref = RaftActor.start("n2", "127.0.0.1:0", log, patient)
     address = actor_of(ref).started.get(timeout=WAIT)
@@ -124,11 +124,11 @@ def test_restarted_voter_refuses_votes_while_a_lease_may_depend_on_it():
 def test_leader_that_contradicts_a_committed_entry_stops_the_server():
     log, header, crashes = MemoryLog(), Header("n1", "127.0.0.1:1"), Queue()
     servers = Configuration((Server("n1", "127.0.0.1:1"), Server("n2", "127.0.0.1:2")))
-    first = Entry(1, 1, CONFIGURATION, encode_configuration(servers))
-    log.append([first, Entry(2, 1, COMMAND, b"PAID")], HardState(1, "n1"))
+    first = LogEntry(1, 1, CONFIGURATION, encode_configuration(servers))
+    log.append([first, LogEntry(2, 1, COMMAND, b"PAID")], HardState(1, "n1"))
     ref = RaftActor.start("n2", "127.0.0.1:0", log, Settings(), on_crash=crashes.put)
     ref.tell(PeerRequest(Answers([]), AppendRequest(header, 1, 2, 1, 2, ()), None))
-    ref.tell(PeerRequest(Answers([]), AppendRequest(header, 3, 1, 1, 2, (Entry(2, 3, COMMAND, b"other"),)), None))
+    ref.tell(PeerRequest(Answers([]), AppendRequest(header, 3, 1, 1, 2, (LogEntry(2, 3, COMMAND, b"other"),)), None))
     crash = crashes.get(timeout=WAIT)
     assert crash.fatal
     assert isinstance(crash.error, StorageError)
@@ -144,8 +144,8 @@ def test_outdated_copy_of_a_single_voter_stops_the_server(seen):
     That leader knows it as a voter of a larger quorum.
     """
     log, crashes = MemoryLog(), Queue()
-    only_voter = Entry(1, 1, CONFIGURATION, encode_configuration(Configuration((Server("n1", "127.0.0.1:1"),))))
-    log.append([only_voter, Entry(2, 1, COMMAND, b"x")], HardState(1, "n1"))
+    only_voter = LogEntry(1, 1, CONFIGURATION, encode_configuration(Configuration((Server("n1", "127.0.0.1:1"),))))
+    log.append([only_voter, LogEntry(2, 1, COMMAND, b"x")], HardState(1, "n1"))
     ref = RaftActor.start("n1", "127.0.0.1:0", log, Settings(), on_crash=crashes.put)
     eventually(lambda: ref.ask(GetRaftView()).ready, "it is the leader", within=WAIT)
     notes = Notes(seen=(Seen("n1", *seen), Seen("n3", 7, 9)))
@@ -189,13 +189,13 @@ def test_follower_stores_and_answers_before_it_delivers_committed_entries():
     ref = RaftActor.start("n2", "127.0.0.1:0", log, Settings())
     header = Header("n1", "127.0.0.1:1")
     servers = Configuration((Server("n1", header.address), Server("n2", "127.0.0.1:2")))
-    first = Entry(1, 1, CONFIGURATION, encode_configuration(servers))
+    first = LogEntry(1, 1, CONFIGURATION, encode_configuration(servers))
     try:
         ref.ask(GetRaftView())
         ref.tell(SetSink(log))
-        ref.tell(PeerRequest(Answers(log.calls), AppendRequest(header, 1, 0, 0, 0, (first, Entry(2, 1, NOOP, b""))), None))
+        ref.tell(PeerRequest(Answers(log.calls), AppendRequest(header, 1, 0, 0, 0, (first, LogEntry(2, 1, NOOP, b""))), None))
         ref.ask(GetRaftView())
-        ref.tell(PeerRequest(Answers(log.calls), AppendRequest(header, 1, 2, 1, 2, (Entry(3, 1, COMMAND, b"x"),)), None))
+        ref.tell(PeerRequest(Answers(log.calls), AppendRequest(header, 1, 2, 1, 2, (LogEntry(3, 1, COMMAND, b"x"),)), None))
         ref.ask(GetRaftView())
     finally:
         ref.stop()

@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coterie.actors.raft.log import ENTRY_OVERHEAD, LogCache
-from coterie.proto.raft_messages import COMMAND, Entry
+from coterie.proto.raft_messages import COMMAND, LogEntry
 from tests.campaigns import share
 from tests.sim.disk import SimDisk
 
@@ -27,10 +27,10 @@ steps = st.lists(
 def test_cache_returns_the_same_entries_as_a_list(series: list[tuple[str, int]], max_bytes: int) -> None:
     disk, model, term = SimDisk(), [], 1
     cache = LogCache(disk, max_bytes)
-    under_way: deque[tuple[int | None, list[Entry], int, int]] = deque()
+    under_way: deque[tuple[int | None, list[LogEntry], int, int]] = deque()
     for step, number in series:
         if step == "append":
-            new = [Entry(len(model) + 1 + n, term, COMMAND, b"x" * ((7 * n) % 40)) for n in range(number)]
+            new = [LogEntry(len(model) + 1 + n, term, COMMAND, b"x" * ((7 * n) % 40)) for n in range(number)]
             model += new
             cache.append(new)
         elif step == "truncate" and number <= len(model):
@@ -51,7 +51,7 @@ def test_cache_returns_the_same_entries_as_a_list(series: list[tuple[str, int]],
         compare_reading(cache, model)
 
 
-def compare_reading(cache: LogCache, model: list[Entry]) -> None:
+def compare_reading(cache: LogCache, model: list[LogEntry]) -> None:
     position = 1
     while position <= len(model):
         read = cache.entries(position, len(model), 100)
@@ -70,7 +70,7 @@ def test_memory_is_limited_once_entries_are_stored() -> None:
     disk = SimDisk()
     cache = LogCache(disk, 10_000)
     for first in range(1, 2000, 10):
-        cache.append([Entry(index, 1, COMMAND, b"x" * 36) for index in range(first, first + 10)])
+        cache.append([LogEntry(index, 1, COMMAND, b"x" * 36) for index in range(first, first + 10)])
         truncate_from, entries = cache.take_unsaved()
         disk.write(entries, None, truncate_from)
         cache.stored(cache.last_index, cache.generation)
@@ -80,13 +80,13 @@ def test_memory_is_limited_once_entries_are_stored() -> None:
 
 def test_entries_that_are_not_stored_stay_in_memory() -> None:
     cache = LogCache(SimDisk(), 10)
-    cache.append([Entry(index, 1, COMMAND, b"x" * 100) for index in range(1, 50)])
+    cache.append([LogEntry(index, 1, COMMAND, b"x" * 100) for index in range(1, 50)])
     assert len(cache.entries(1, 49, 1 << 20)) == 49
 
 
 def test_read_ends_after_the_entry_that_reaches_the_byte_limit() -> None:
     cache = LogCache(SimDisk(), 1 << 20)
-    cache.append([Entry(index, 1, COMMAND, b"x" * 36) for index in range(1, 10)])
+    cache.append([LogEntry(index, 1, COMMAND, b"x" * 36) for index in range(1, 10)])
     assert len(cache.entries(1, 9, 1)) == 1
     assert len(cache.entries(1, 9, 100)) == 1
     assert len(cache.entries(1, 9, 101)) == 2

@@ -10,7 +10,7 @@ from coterie.actors.raft.log import Configurations, quorum
 from coterie.actors.raft.node import RaftRole
 from coterie.actors.raft.ready import ConfigurationChanged, LostLeadership
 from coterie.proto.raft_codec import decode_configuration, encode_configuration
-from coterie.proto.raft_messages import CONFIGURATION, NONVOTER, VOTER, AppendRequest, Configuration, Entry, Server
+from coterie.proto.raft_messages import CONFIGURATION, NONVOTER, VOTER, AppendRequest, Configuration, LogEntry, Server
 from tests.unit.raft_cluster import Member, RaftCluster, header, server
 
 TWO = Configuration((server("n1"), server("n2")))
@@ -158,11 +158,11 @@ def test_configuration_is_in_force_on_append_and_undone_by_truncation() -> None:
     one = cluster.bootstrap("n1")
     last = one.core.last_index
     smaller = encode_configuration(TWO)
-    entry = Entry(last + 1, 3, CONFIGURATION, smaller)
+    entry = LogEntry(last + 1, 3, CONFIGURATION, smaller)
     assert one.answer(AppendRequest(header("n2"), 3, last, 2, 0, (entry,)), cluster.now).success
     assert (one.core.configuration_index, one.core.configuration) == (last + 1, TWO)
-    other = Entry(last + 1, 4, CONFIGURATION, encode_configuration(cluster.configuration))
-    noop = Entry(last + 1, 4, 1, None)
+    other = LogEntry(last + 1, 4, CONFIGURATION, encode_configuration(cluster.configuration))
+    noop = LogEntry(last + 1, 4, 1, None)
     assert one.answer(AppendRequest(header("n3"), 4, last, 2, 0, (noop,)), cluster.now).success
     assert one.core.configuration_index == 1
     assert one.core.configuration == cluster.configuration

@@ -10,8 +10,8 @@ from coterie.proto.raft_messages import (
     AppendRequest,
     AppendResponse,
     Configuration,
-    Entry,
     Header,
+    LogEntry,
     PreVoteRequest,
     PreVoteResponse,
     RpcError,
@@ -336,7 +336,7 @@ def test_server_with_unsaved_entries_does_not_take_over() -> None:
     cluster.bootstrap("n1")
     three = cluster["n3"]
     last = three.core.last_index
-    three.core.request(object(), AppendRequest(header("n1"), 2, last, 2, last, (Entry(last + 1, 2, COMMAND, b"x"),)), cluster.now)
+    three.core.request(object(), AppendRequest(header("n1"), 2, last, 2, last, (LogEntry(last + 1, 2, COMMAND, b"x"),)), cluster.now)
     assert not three.core.take_over("n1", cluster.now)
     ready = three.core.ready()
     assert ready is not None and ready.entries

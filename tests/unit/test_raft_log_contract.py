@@ -14,7 +14,7 @@ from coterie.actors.disk.lmdb_env import Identity
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.raft.log import HardState, MemoryLog, RaftLog, SnapshotMark
 from coterie.proto.raft_codec import encode_configuration
-from coterie.proto.raft_messages import COMMAND, CONFIGURATION, NONVOTER, NOOP, Configuration, Entry, Server
+from coterie.proto.raft_messages import COMMAND, CONFIGURATION, NONVOTER, NOOP, Configuration, LogEntry, Server
 from tests.campaigns import share
 
 ME = Identity("n1", "a" * 32)
@@ -23,12 +23,12 @@ ONE = Configuration((Server("n1", "127.0.0.1:9521"),))
 TWO = Configuration((Server("n1", "127.0.0.1:9521"), Server("n2", "127.0.0.1:9522", NONVOTER)))
 
 
-def command(index: int, term: int = 1, data: bytes = b"x") -> Entry:
-    return Entry(index, term, COMMAND, data, None, b"\x01" * 15)
+def command(index: int, term: int = 1, data: bytes = b"x") -> LogEntry:
+    return LogEntry(index, term, COMMAND, data, None, b"\x01" * 15)
 
 
-def configured(index: int, configuration: Configuration, term: int = 1) -> Entry:
-    return Entry(index, term, CONFIGURATION, encode_configuration(configuration))
+def configured(index: int, configuration: Configuration, term: int = 1) -> LogEntry:
+    return LogEntry(index, term, CONFIGURATION, encode_configuration(configuration))
 
 
 @pytest.fixture(params=["lmdb", "memory"])
@@ -51,11 +51,11 @@ def test_new_log_is_empty(log: RaftLog) -> None:
 
 def test_entries_keep_all_fields_and_none_differs_from_empty(log: RaftLog) -> None:
     given_entries = [
-        Entry(1, 1, NOOP, None),
-        Entry(2, 1, COMMAND, b"", None, b"\x01" + b"\x00" * 12 + b"\xff\xff"),
-        Entry(3, 1, COMMAND, b"data", b"", b""),
-        Entry(4, 2, COMMAND, None, b"extensions", b"\x02" * 16),
-        Entry(5, 2**63, 255, b"\x00" * 5000, b"e" * 300, b""),
+        LogEntry(1, 1, NOOP, None),
+        LogEntry(2, 1, COMMAND, b"", None, b"\x01" + b"\x00" * 12 + b"\xff\xff"),
+        LogEntry(3, 1, COMMAND, b"data", b"", b""),
+        LogEntry(4, 2, COMMAND, None, b"extensions", b"\x02" * 16),
+        LogEntry(5, 2**63, 255, b"\x00" * 5000, b"e" * 300, b""),
     ]
     log.append(given_entries)
     assert log.entries(1, 5, UNBOUNDED) == given_entries
@@ -108,7 +108,7 @@ def test_truncation_beyond_the_end_removes_nothing(log: RaftLog) -> None:
     [([command(5)], None), ([command(3)], None), ([command(4), command(6)], None), ([command(4)], 3), ([], 0)],
     ids=["gap", "overlap", "gap within", "gap after a cut", "cut below the first"],
 )
-def test_append_that_does_not_continue_the_log_is_refused(log: RaftLog, entries: list[Entry], truncate_from: int | None) -> None:
+def test_append_that_does_not_continue_the_log_is_refused(log: RaftLog, entries: list[LogEntry], truncate_from: int | None) -> None:
     log.append([command(index) for index in (1, 2, 3)], HardState(1, "n1"))
     with pytest.raises(ValueError, match=r"entry|truncate_from"):
         log.append(entries, HardState(9, "n9"), truncate_from)
@@ -149,7 +149,7 @@ appends = st.lists(
 
 
 def compare_with_list(log: RaftLog, reopen: Callable[[RaftLog], RaftLog], script: list[tuple[int, int | None, int | None, int]]) -> None:
-    model: list[Entry] = []
+    model: list[LogEntry] = []
     hard_state = HardState()
     for term, (count, back, vote, configuration_at) in enumerate(script, 1):
         cut = None if back is None or back >= len(model) else len(model) - back + 1

@@ -21,7 +21,7 @@ from coterie.proto.raft_messages import (
     CONFIGURATION,
     AppendRequest,
     Configuration,
-    Entry,
+    LogEntry,
     Notes,
     PreVoteRequest,
     RpcError,
@@ -197,8 +197,8 @@ def test_empty_server_gives_a_go_founder_its_first_vote() -> None:
 def test_leader_without_doubt_support_ends_the_doubt_with_its_committed_entries() -> None:
     """It runs hashicorp/raft or an older version of coterie."""
     empty = Member("n2", Settings(), 100.0, SimDisk())
-    configuration = Entry(1, 1, CONFIGURATION, encode_configuration(RaftCluster("n1", "n2", "n3").configuration))
-    entries = (configuration, Entry(2, 2, COMMAND, b"a"), Entry(3, 2, COMMAND, b"b"))
+    configuration = LogEntry(1, 1, CONFIGURATION, encode_configuration(RaftCluster("n1", "n2", "n3").configuration))
+    entries = (configuration, LogEntry(2, 2, COMMAND, b"a"), LogEntry(3, 2, COMMAND, b"b"))
     assert empty.answer(AppendRequest(header("n1"), 2, 0, 0, 3, entries[:2]), 100.0).doubt > 0
     assert empty.core.doubt is not None, "the leader has committed more entries"
     assert empty.disk.doubt is not None, "the doubt must survive a restart"
@@ -280,8 +280,8 @@ def test_doubt_that_begins_while_another_one_ends_is_stored() -> None:
     One is from a leader without doubt support, the other from a voter that knows later entries.
     """
     empty = Member("n2", Settings(), 100.0, SimDisk())
-    configuration = Entry(1, 1, CONFIGURATION, encode_configuration(RaftCluster("n1", "n2", "n3").configuration))
-    empty.core.request("append", AppendRequest(header("n1"), 2, 0, 0, 2, (configuration, Entry(2, 2, COMMAND, b"a"))), 100.0)
+    configuration = LogEntry(1, 1, CONFIGURATION, encode_configuration(RaftCluster("n1", "n2", "n3").configuration))
+    empty.core.request("append", AppendRequest(header("n1"), 2, 0, 0, 2, (configuration, LogEntry(2, 2, COMMAND, b"a"))), 100.0)
     assert empty.core.doubt is None
     empty.core.request("vote", PreVoteRequest(header("n3"), 3, 9, 2, seen=(2, 9)), 100.0)
     empty.drain()
@@ -346,7 +346,7 @@ def test_outdated_copy_that_elected_itself_refuses_entries_of_its_former_learner
     older = cluster["n1"]
     last, term = older.disk.last_index, older.core.term
     notes = Notes(seen=(Seen("n1", term + 1, 100),))
-    request = AppendRequest(header("n2"), term + 2, last, term, last + 1, (Entry(last + 1, term + 2, COMMAND, b"other"),), notes)
+    request = AppendRequest(header("n2"), term + 2, last, term, last + 1, (LogEntry(last + 1, term + 2, COMMAND, b"other"),), notes)
     assert isinstance(older.answer(request, cluster.now), RpcError)
     assert commands(cluster, "n1") == older.commands() == [b"alone"]
     assert any(isinstance(event, Outdated) for event in older.events)

@@ -8,14 +8,14 @@ from coterie.actors.errors import StorageError
 from coterie.actors.raft.log import HardState, MemoryLog, SnapshotMark
 from coterie.actors.raft.log_format import pack_mark
 from coterie.actors.raft.recovery import check_start, finish_installation
-from coterie.proto.raft_messages import COMMAND, Configuration, Entry, Server
+from coterie.proto.raft_messages import COMMAND, Configuration, LogEntry, Server
 
 MARK = SnapshotMark(9, 3, 2, Configuration((Server("n1", "n1:9520"),)))
 
 
 def log_of(term: int, *terms: int) -> MemoryLog:
     log = MemoryLog()
-    log.append([Entry(index, of, COMMAND, b"x") for index, of in enumerate(terms, 1)], HardState(term, "n2"))
+    log.append([LogEntry(index, of, COMMAND, b"x") for index, of in enumerate(terms, 1)], HardState(term, "n2"))
     return log
 
 

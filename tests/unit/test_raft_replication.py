@@ -20,8 +20,8 @@ from coterie.proto.raft_messages import (
     AppendRequest,
     AppendResponse,
     Configuration,
-    Entry,
     Header,
+    LogEntry,
     RpcError,
     Server,
     SnapshotRequest,
@@ -32,8 +32,8 @@ from tests.sim.disk import SimDisk
 from tests.unit.raft_cluster import Member, RaftCluster, header
 
 
-def commands(first: int, *terms: int) -> tuple[Entry, ...]:
-    return tuple(Entry(first + n, term, COMMAND, b"%d/%d" % (first + n, term)) for n, term in enumerate(terms))
+def commands(first: int, *terms: int) -> tuple[LogEntry, ...]:
+    return tuple(LogEntry(first + n, term, COMMAND, b"%d/%d" % (first + n, term)) for n, term in enumerate(terms))
 
 
 def follower(*terms: int, term: int = 0) -> Member:
@@ -44,7 +44,7 @@ def follower(*terms: int, term: int = 0) -> Member:
     return Member("n1", Settings(), 100.0, disk)
 
 
-def append(term: int, prev: int, prev_term: int, entries: tuple[Entry, ...] = (), commit: int = 0) -> AppendRequest:
+def append(term: int, prev: int, prev_term: int, entries: tuple[LogEntry, ...] = (), commit: int = 0) -> AppendRequest:
     return AppendRequest(header("n2"), term, prev, prev_term, commit, entries)
 
 
@@ -192,7 +192,7 @@ def test_request_of_an_earlier_term_is_refused() -> None:
 
 
 @pytest.mark.parametrize("entries", [None, ()])
-def test_heartbeat_of_hashicorp_raft_is_answered_with_success(entries: tuple[Entry, ...] | None) -> None:
+def test_heartbeat_of_hashicorp_raft_is_answered_with_success(entries: tuple[LogEntry, ...] | None) -> None:
     one = follower(1, 1)
     answer = one.answer(AppendRequest(header("n2"), 7, 0, 0, 0, entries), 100.0)
     assert answer.success
@@ -203,17 +203,17 @@ def test_heartbeat_of_hashicorp_raft_is_answered_with_success(entries: tuple[Ent
 @pytest.mark.parametrize(
     ("entries", "complaint"),
     [
-        ((Entry(5, 1, COMMAND, b""),), "are not consecutive"),
-        ((Entry(3, 1, COMMAND, b""), Entry(5, 1, COMMAND, b"")), "are not consecutive"),
-        ((Entry(3, 1, ADD_PEER_DEPRECATED, b""),), "entry types [2]"),
-        ((Entry(3, 1, 77, b""),), "entry types [77]"),
-        ((Entry(3, 1, CONFIGURATION, b"\xc1"),), "does not decode"),
-        ((Entry(3, 1, CONFIGURATION, None),), "does not decode"),
-        ((Entry(3, 9, COMMAND, b""),), "terms outside"),
-        ((Entry(3, 2, COMMAND, b""), Entry(4, 1, COMMAND, b"")), "on decrease"),
+        ((LogEntry(5, 1, COMMAND, b""),), "are not consecutive"),
+        ((LogEntry(3, 1, COMMAND, b""), LogEntry(5, 1, COMMAND, b"")), "are not consecutive"),
+        ((LogEntry(3, 1, ADD_PEER_DEPRECATED, b""),), "entry types [2]"),
+        ((LogEntry(3, 1, 77, b""),), "entry types [77]"),
+        ((LogEntry(3, 1, CONFIGURATION, b"\xc1"),), "does not decode"),
+        ((LogEntry(3, 1, CONFIGURATION, None),), "does not decode"),
+        ((LogEntry(3, 9, COMMAND, b""),), "terms outside"),
+        ((LogEntry(3, 2, COMMAND, b""), LogEntry(4, 1, COMMAND, b"")), "on decrease"),
     ],
 )
-def test_malformed_entries_are_refused_as_a_whole(entries: tuple[Entry, ...], complaint: str) -> None:
+def test_malformed_entries_are_refused_as_a_whole(entries: tuple[LogEntry, ...], complaint: str) -> None:
     one = follower(1, 1)
     answer = one.answer(append(2, 2, 1, entries), 100.0)
     assert isinstance(answer, RpcError)

@@ -17,7 +17,7 @@ from coterie.actors.raft.log import Doubt, HardState
 from coterie.actors.raft.log_format import KEY_HARD_STATE, index_key
 from coterie.actors.raft.recovery import finish_salvage, salvage
 from coterie.proto.raft_codec import encode_configuration
-from coterie.proto.raft_messages import CONFIGURATION, Configuration, Entry
+from coterie.proto.raft_messages import CONFIGURATION, Configuration, LogEntry
 from coterie.transport.logs import Log
 from tests.unit.stored import SERVERS, TERM, change, entries, make, rows
 
@@ -137,7 +137,7 @@ def test_log_that_may_lack_its_last_transaction_is_refused_unchanged(tmp_path):
 
 def test_single_voter_that_lost_entries_stays_down(tmp_path):
     path = make(tmp_path / "n1", last=40, applied=35, compacted=10)
-    alone = Entry(36, TERM, CONFIGURATION, encode_configuration(Configuration(SERVERS.servers[:1])))
+    alone = LogEntry(36, TERM, CONFIGURATION, encode_configuration(Configuration(SERVERS.servers[:1])))
     directory = DataDir.open(path, "n1")
     log = LmdbLog.open(directory.raft_path, directory.identity)
     log.append([alone, *entries(37, 40)], truncate_from=36)

@@ -9,12 +9,21 @@ from coterie.actors.raft.log import HardState
 from coterie.actors.raft.node import RaftRole
 from coterie.actors.raft.settings import Settings
 from coterie.proto.raft_codec import encode_configuration
-from coterie.proto.raft_messages import COMMAND, CONFIGURATION, AppendRequest, AppendResponse, Configuration, Entry, RpcError, VoteRequest
+from coterie.proto.raft_messages import (
+    COMMAND,
+    CONFIGURATION,
+    AppendRequest,
+    AppendResponse,
+    Configuration,
+    LogEntry,
+    RpcError,
+    VoteRequest,
+)
 from tests.sim.disk import SimDisk
 from tests.unit.raft_cluster import Member, header, server
 
 ALONE = Configuration((server("n1"),))
-BEGINNING = (Entry(1, 1, CONFIGURATION, encode_configuration(ALONE)), Entry(2, 2, COMMAND, b"x"))
+BEGINNING = (LogEntry(1, 1, CONFIGURATION, encode_configuration(ALONE)), LogEntry(2, 2, COMMAND, b"x"))
 
 
 def catching_up() -> Member:
@@ -70,7 +79,7 @@ def test_single_voter_leads_after_each_restart_and_refuses_other_votes() -> None
 def test_last_voter_leads_after_the_leader_has_removed_itself() -> None:
     member = Member("n1", Settings(), 100.0)
     both = Configuration((server("n1"), server("n2")))
-    entries = (Entry(1, 1, CONFIGURATION, encode_configuration(both)), Entry(2, 5, CONFIGURATION, encode_configuration(ALONE)))
+    entries = (LogEntry(1, 1, CONFIGURATION, encode_configuration(both)), LogEntry(2, 5, CONFIGURATION, encode_configuration(ALONE)))
     member.answer(AppendRequest(header("n2"), 5, 0, 0, 2, entries), 100.0)
     wait(member, 10)
     assert member.core.role is RaftRole.LEADER

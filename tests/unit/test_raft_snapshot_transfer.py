@@ -29,8 +29,8 @@ from coterie.proto.raft_messages import (
     OTHER_FORM,
     OWN_SNAPSHOT,
     Configuration,
-    Entry,
     Header,
+    LogEntry,
     RpcError,
     Server,
     SnapshotRequest,
@@ -248,7 +248,7 @@ class Sender:
 
     def __init__(self, foreign: bool = False) -> None:
         log = MemoryLog()
-        log.append([Entry(1, 1, CONFIGURATION, CONFIG), *(Entry(index, 1, COMMAND, b"x") for index in range(2, 8))])
+        log.append([LogEntry(1, 1, CONFIGURATION, CONFIG), *(LogEntry(index, 1, COMMAND, b"x") for index in range(2, 8))])
         self.foreign = foreign
         self.taken: list[IO[bytes]] = []
         self.told: list[tuple[str, SnapshotToken, int, Any]] = []

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from coterie.actors.raft.node import RaftRole
-from coterie.proto.raft_messages import AppendRequest, AppendResponse, Entry, RpcError, TimeoutNowRequest, TimeoutNowResponse
+from coterie.proto.raft_messages import AppendRequest, AppendResponse, LogEntry, RpcError, TimeoutNowRequest, TimeoutNowResponse
 from tests.unit.raft_cluster import Member, RaftCluster, header
 
 
-def appends(sender: str, term: int, *entries: Entry) -> AppendRequest:
+def appends(sender: str, term: int, *entries: LogEntry) -> AppendRequest:
     return AppendRequest(header(sender), term, 0, 0, 0, entries or None)
 
 
@@ -19,7 +19,7 @@ def test_append_request_of_a_stranger_is_refused_while_the_leader_is_alive(asked
     cluster = RaftCluster("n1", "n2", "n3")
     leader = cluster.bootstrap("n1")
     term, last, member = leader.core.term, cluster[asked].core.last_index, cluster[asked]
-    answer = member.answer(appends("stranger", term + ahead, Entry(1, term + ahead, 0, b"x")), cluster.now)
+    answer = member.answer(appends("stranger", term + ahead, LogEntry(1, term + ahead, 0, b"x")), cluster.now)
     assert isinstance(answer, RpcError)
     assert (member.core.term, member.core.last_index, member.core.leader and member.core.leader.id) == (term, last, "n1")
     assert leader.core.role is RaftRole.LEADER
@@ -71,7 +71,7 @@ def test_server_of_another_cluster_refuses_entries_and_does_not_depose_the_leade
     foreign.restart("n5")
     five = foreign["n5"]
     before = five.core.role, five.core.term, five.core.last_index, five.core.commit
-    ours = Entry(before[2] + 1, term, 0, b"ours")
+    ours = LogEntry(before[2] + 1, term, 0, b"ours")
     answer = five.answer(AppendRequest(header("n1"), max(1, before[1] - behind), before[2], before[1], before[2] + 1, (ours,)), foreign.now)
     assert isinstance(answer, RpcError)
     assert answer.body is None

@@ -26,7 +26,7 @@ from coterie.actors.node.storage import read_entries
 from coterie.actors.raft.log import FORCED_TERMS, Doubt, HardState, SnapshotMark
 from coterie.actors.raft.log_format import pack_doubt, pack_mark
 from coterie.proto.command import STATE_TOPIC
-from coterie.proto.raft_messages import COMMAND, NONVOTER, VOTER, Configuration, Entry, Server
+from coterie.proto.raft_messages import COMMAND, NONVOTER, VOTER, Configuration, LogEntry, Server
 from tests.campaigns import share
 from tests.sim.disk import SimDisk
 from tests.unit.raft_cluster import Member, RaftCluster, server
@@ -185,25 +185,25 @@ def test_recovered_logs_of_different_lengths_with_shared_state_differ_in_their_t
         assert one.term != other.term or logs[0][:index] == logs[1][:index], f"both logs have entry {one.index} of term {one.term}"
 
 
-def ends(log: list[Entry]) -> tuple[int, int]:
+def ends(log: list[LogEntry]) -> tuple[int, int]:
     return log[-1].term, log[-1].index
 
 
 @st.composite
-def survivors(draw: st.DrawFn) -> list[list[Entry]]:
+def survivors(draw: st.DrawFn) -> list[list[LogEntry]]:
     """Return prefixes of histories that branch off with later terms."""
     random = Random(draw(st.integers(0, 1 << 32)))
-    histories = [[Entry(1, 1, COMMAND, b"begin")]]
+    histories = [[LogEntry(1, 1, COMMAND, b"begin")]]
     for term in range(2, 2 + draw(st.integers(1, 8))):
         base = random.choice(histories)
         cut = base[: random.randint(1, len(base))]
-        histories.append([*cut, *(Entry(len(cut) + n, term, COMMAND, b"%d" % term) for n in range(1, random.randint(2, 5)))])
+        histories.append([*cut, *(LogEntry(len(cut) + n, term, COMMAND, b"%d" % term) for n in range(1, random.randint(2, 5)))])
     return [history[: random.randint(1, len(history))] for history in random.choices(histories, k=draw(st.integers(2, 4)))]
 
 
 @settings(max_examples=share(300))
 @given(survivors(), st.integers(1, 10))
-def test_forced_entries_keep_the_order_of_the_logs_and_the_log_matching_property(logs: list[list[Entry]], shared_in: int) -> None:
+def test_forced_entries_keep_the_order_of_the_logs_and_the_log_matching_property(logs: list[list[LogEntry]], shared_in: int) -> None:
     """The leader of the term `shared_in` wrote commands for the shared state."""
     configuration = Configuration(tuple(Server(f"n{n}", f"n{n}:1") for n in range(len(logs))))
     forced = [log + forced_entries(log[-1].index, log[-1].term, configuration, any(e.term == shared_in for e in log)) for log in logs]
@@ -219,7 +219,7 @@ def test_forced_entries_keep_the_order_of_the_logs_and_the_log_matching_property
     )
 
 
-def recovered(logs: list[list[Entry]], configuration: Configuration) -> RaftCluster:
+def recovered(logs: list[list[LogEntry]], configuration: Configuration) -> RaftCluster:
     """Recover servers with these logs, and commit one more command."""
     cluster = RaftCluster(*(f"n{number}" for number in range(1, len(logs) + 1)))
     for name, log in zip(list(cluster.members), logs, strict=True):
@@ -234,7 +234,7 @@ def recovered(logs: list[list[Entry]], configuration: Configuration) -> RaftClus
     return cluster
 
 
-def servers(logs: list[list[Entry]], *voters: int) -> Configuration:
+def servers(logs: list[list[LogEntry]], *voters: int) -> Configuration:
     """Return a configuration of all servers.
 
     `voters` are the numbers of the voters, from 0. Default: all.
@@ -244,7 +244,7 @@ def servers(logs: list[list[Entry]], *voters: int) -> Configuration:
 
 @settings(max_examples=share(60), deadline=None)
 @given(survivors())
-def test_recovered_servers_become_one_cluster_whatever_logs_are_left(logs: list[list[Entry]]) -> None:
+def test_recovered_servers_become_one_cluster_whatever_logs_are_left(logs: list[list[LogEntry]]) -> None:
     members = recovered(logs, servers(logs)).alive()
     first = members[0].applied
     assert [entry.data for entry in first if entry.data == b"new"] == [b"new"]
@@ -257,7 +257,7 @@ def test_recovered_servers_become_one_cluster_whatever_logs_are_left(logs: list[
 
 @settings(max_examples=share(60), deadline=None)
 @given(survivors())
-def test_server_with_the_longest_log_as_the_only_voter_loses_nothing(logs: list[list[Entry]]) -> None:
+def test_server_with_the_longest_log_as_the_only_voter_loses_nothing(logs: list[list[LogEntry]]) -> None:
     longest = max(range(len(logs)), key=lambda number: ends(logs[number]))
     members = recovered(logs, servers(logs, longest)).alive()
     for member in members:

@@ -20,7 +20,7 @@ from coterie.actors.replication.following import READ_BYTES, FollowHub
 from coterie.actors.replication.messages import StreamedBatches, Topology
 from coterie.actors.runtime import Actor
 from coterie.proto.command import STATE_TOPIC
-from coterie.proto.raft_messages import COMMAND, Entry
+from coterie.proto.raft_messages import COMMAND, LogEntry
 from coterie.proto.record_batch import encode_batch, encode_entry
 from coterie.transport.logs import backlog
 from tests.unit.actors import actor_of
@@ -287,7 +287,7 @@ def test_slow_handler_uses_limited_memory_and_misses_nothing():
         notes = n1.handle(lambda topic, data, record: gate.wait(WAIT) and None)
         delivery = actor_of(n1.replication.delivery)
         entries = [
-            (Entry(index, 1, COMMAND, encode_entry([encode_batch("t", 0, [b"%d" % index] + [b"x" * 90] * 4).data])), None)
+            (LogEntry(index, 1, COMMAND, encode_entry([encode_batch("t", 0, [b"%d" % index] + [b"x" * 90] * 4).data])), None)
             for index in range(1, 201)
         ]
         for entry in entries:
@@ -580,7 +580,7 @@ def test_member_that_follows_a_stream_delivers_it_and_reports_gaps():
 
 def test_member_that_joins_the_quorum_after_a_stream_delivers_nothing_twice():
     buffer = MemoryBuffer()
-    entries = [Entry(n, 1, COMMAND, encode_entry([encode_batch("t", 0, [b"%d" % n]).data])) for n in range(1, 7)]
+    entries = [LogEntry(n, 1, COMMAND, encode_entry([encode_batch("t", 0, [b"%d" % n]).data])) for n in range(1, 7)]
     with cluster("n9", leader="", buffers={"n9": buffer}) as (n9, _):
         notes = n9.handle()
         n9.publisher.tell(StreamedBatches([stored("t", n, b"%d" % n, index=n) for n in range(1, 5)]))
@@ -599,7 +599,7 @@ def test_member_that_joins_the_quorum_after_a_stream_delivers_nothing_twice():
 @pytest.mark.parametrize("limits", [{"retain_records": 2}, {"retain_bytes": 1}])
 def test_former_server_that_followed_a_stream_keeps_the_numbers_of_the_log(limits):
     buffer = MemoryBuffer()
-    entries = [(Entry(n, 1, COMMAND, encode_entry([encode_batch("t", 0, [b"%d" % n]).data])), None) for n in range(1, 7)]
+    entries = [(LogEntry(n, 1, COMMAND, encode_entry([encode_batch("t", 0, [b"%d" % n]).data])), None) for n in range(1, 7)]
     with cluster("n9", leader="", buffers={"n9": buffer}, **limits) as (n9, _):
         n9.publisher.tell(Committed(entries[:2]))
         eventually(lambda: buffer.applied == (2, 1))

@@ -18,7 +18,7 @@ from coterie.actors.replication.applier import TELL_BYTES, TELL_ENTRIES
 from coterie.actors.replication.messages import AcksArrived, CommandsUpTo, GetReplicationView, Topology
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.replication.publish_queue import Limits
-from coterie.proto.raft_messages import COMMAND, NOOP, Entry
+from coterie.proto.raft_messages import COMMAND, NOOP, LogEntry
 from coterie.proto.record_batch import FORMAT, encode_batch, encode_entry
 from tests.unit.replication_support import cluster
 from tests.waiting import eventually
@@ -125,9 +125,9 @@ def test_lost_proposal_is_indeterminate_and_may_still_be_delivered():
 def test_request_for_the_commands_up_to_an_entry_waits_until_it_is_applied():
     with cluster("n1") as (n1, _):
         soon, never = (n1.publisher.ask(CommandsUpTo(index), block=False) for index in (2, 3))
-        n1.publisher.tell(Committed([(Entry(1, 1, NOOP, None), None)]))
+        n1.publisher.tell(Committed([(LogEntry(1, 1, NOOP, None), None)]))
         assert not soon.done
-        n1.publisher.tell(Committed([(Entry(2, 1, NOOP, None), None)]))
+        n1.publisher.tell(Committed([(LogEntry(2, 1, NOOP, None), None)]))
         assert soon.get(timeout=WAIT) == 0
         assert n1.publisher.ask(CommandsUpTo(1), timeout=WAIT) == 0
     with pytest.raises(NotLeader):
@@ -137,10 +137,10 @@ def test_request_for_the_commands_up_to_an_entry_waits_until_it_is_applied():
 def test_state_machine_reports_its_progress_to_raft_before_the_window_ends():
     with cluster("n1") as (n1, raft):
         for first in range(1, 2 * TELL_ENTRIES, 128):
-            n1.publisher.tell(Committed([(Entry(index, 1, NOOP, None), None) for index in range(first, first + 128)]))
+            n1.publisher.tell(Committed([(LogEntry(index, 1, NOOP, None), None) for index in range(first, first + 128)]))
         eventually(lambda: raft.applied == [TELL_ENTRIES, 2 * TELL_ENTRIES])
         large = encode_entry([encode_batch("t", 0, [b"x" * TELL_BYTES]).data])
-        n1.publisher.tell(Committed([(Entry(2 * TELL_ENTRIES + 1, 1, COMMAND, large), None)]))
+        n1.publisher.tell(Committed([(LogEntry(2 * TELL_ENTRIES + 1, 1, COMMAND, large), None)]))
         eventually(lambda: raft.applied[2:] == [2 * TELL_ENTRIES + 1])
 
 
@@ -160,7 +160,7 @@ def commit(node, entries, size=1):
     """Commit entries of one record each."""
     first = node.view().applied_index + 1
     data = encode_entry([encode_batch("t", 0, [b"x" * size]).data])
-    node.publisher.tell(Committed([(Entry(index, 1, COMMAND, data), None) for index in range(first, first + entries)]))
+    node.publisher.tell(Committed([(LogEntry(index, 1, COMMAND, data), None) for index in range(first, first + entries)]))
 
 
 def applied(node, raft):
@@ -222,7 +222,7 @@ def test_entry_of_another_kind_is_skipped_and_counted(data):
     with cluster("n1") as (n1, _):
         batch = encode_entry([encode_batch("t", 0, [b"x"]).data])
         n1.publisher.tell(
-            Committed([(Entry(1, 1, NOOP, None), None), (Entry(2, 1, COMMAND, data), None), (Entry(3, 1, COMMAND, batch), None)])
+            Committed([(LogEntry(1, 1, NOOP, None), None), (LogEntry(2, 1, COMMAND, data), None), (LogEntry(3, 1, COMMAND, batch), None)])
         )
         view = eventually(lambda: (v := n1.view()).applied_index == 3 and v)
         assert [(t.topic, t.seq) for t in view.topics] == [("t", 1)]
@@ -234,7 +234,7 @@ def test_batch_of_a_later_format_stops_the_node():
     batch = encode_entry([encode_batch("t", 0, [b"x"]).data])
     later = bytes((batch[0], FORMAT + 1)) + batch[2:]
     with cluster("n1") as (n1, _):
-        n1.publisher.tell(Committed([(Entry(index, 1, COMMAND, data), None) for index, data in enumerate((batch, later, batch), 1)]))
+        n1.publisher.tell(Committed([(LogEntry(index, 1, COMMAND, data), None) for index, data in enumerate((batch, later, batch), 1)]))
         (crash,) = eventually(lambda: n1.crashes)
         assert crash.fatal and isinstance(crash.error, StorageError)
         assert "entry 2 " in str(crash.error) and "upgrade this node" in str(crash.error)

@@ -18,7 +18,7 @@ from coterie.actors.raft.messages import Committed
 from coterie.actors.replication.entries import NOTHING, EntryReader
 from coterie.actors.replication.roster import Roster
 from coterie.actors.replication.state_machine import StateMachine, recovered
-from coterie.proto.raft_messages import COMMAND, NOOP, Entry
+from coterie.proto.raft_messages import COMMAND, NOOP, LogEntry
 from coterie.proto.record_batch import encode_batch, encode_entry
 from coterie.proto.roster import RosterCommand, RosterRow, encode_command, removal
 from coterie.transport.logs import Log
@@ -67,8 +67,8 @@ class Counting:
         self.counts[reason] = self.counts.get(reason, 0) + n
 
 
-def entries_of(log: list[bytes | None]) -> list[Entry]:
-    return [Entry(index, 1, COMMAND if data is not None else NOOP, data) for index, data in enumerate(log, 1)]
+def entries_of(log: list[bytes | None]) -> list[LogEntry]:
+    return [LogEntry(index, 1, COMMAND if data is not None else NOOP, data) for index, data in enumerate(log, 1)]
 
 
 def save(buffer: ReplicationBuffer, machine: StateMachine) -> None:
@@ -118,7 +118,7 @@ def test_log_is_not_read_if_a_roster_is_stored() -> None:
     buffer = MemoryBuffer()
     buffer.write(BufferWrite(applied=(7, 1), roster=Roster().document()))
 
-    def past(index: int) -> list[Entry]:
+    def past(index: int) -> list[LogEntry]:
         raise AssertionError("read")
 
     recovered(buffer, past)
@@ -151,6 +151,6 @@ def test_roster_commands_of_a_go_leader_reach_the_buffer() -> None:
     buffer = MemoryBuffer()
     with cluster("n1", leader="", buffers={"n1": buffer}) as (n1, _):
         data = encode_command(RosterCommand("add", RosterRow("go1", "c:1", {})))
-        n1.publisher.tell(Committed([(Entry(1, 1, COMMAND, data), None)]))
+        n1.publisher.tell(Committed([(LogEntry(1, 1, COMMAND, data), None)]))
         eventually(lambda: buffer.load().roster == b'{"version":1,"members":[{"ID":"go1","Addr":"c:1","Meta":{}}]}')
         assert n1.view().roster == (RosterMember("go1", "c:1", {}),)

@@ -25,7 +25,7 @@ from coterie.actors.node.reference import ClusterRef
 from coterie.actors.replication import spans
 from coterie.actors.replication.publish_queue import Chunk, ForwardedChunk, Ticket
 from coterie.actors.tracing import TRACING, TracedPublisher, context_of, from_text, headers_of, to_text
-from coterie.proto.raft_messages import COMMAND, Entry
+from coterie.proto.raft_messages import COMMAND, LogEntry
 from coterie.proto.record_batch import encode_batch
 from tests.unit.actors import actor_of
 from tests.waiting import eventually
@@ -196,7 +196,7 @@ def test_apply_spans_of_all_nodes_are_children_of_the_commit_span(traces: Traces
     batch = encode_batch("t", 1, [record(7, 1)])
     entry = spans.entry("n1", [batch], [[chunk(record(7, 1), ticket=Ticket("s", 1, 1, lambda *_: None, text))]], 3)
     assert entry is not None
-    committed = Entry(9, 3, COMMAND, b"", entry.extensions)
+    committed = LogEntry(9, 3, COMMAND, b"", entry.extensions)
     applied = [spans.apply(node, committed) for node in ("n1", "n2")]
     entry.ended(None)  # the quorum stored it before the leader's own disk
     entry.appended(9)
@@ -208,7 +208,7 @@ def test_apply_spans_of_all_nodes_are_children_of_the_commit_span(traces: Traces
 
 @pytest.mark.parametrize("extensions", [b"", b"\xff\xfe", b"chunk", PARENT[:-2].encode() + b"00"])
 def test_extensions_of_other_programs_are_ignored(traces: Traces, extensions: bytes) -> None:
-    assert spans.apply("n1", Entry(9, 3, COMMAND, b"", extensions)) is None
+    assert spans.apply("n1", LogEntry(9, 3, COMMAND, b"", extensions)) is None
 
 
 # -- a node -----------------------------------------------------------------------------------------------------------------------

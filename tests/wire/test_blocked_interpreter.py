@@ -31,7 +31,7 @@ from coterie.proto.gossip_messages import ALIVE, Err, NodeState, PushPull, User
 from coterie.proto.gossip_stream import StreamDecoder, encode_stream
 from coterie.proto.grpc_standard import REFLECTION, message
 from coterie.proto.raft_codec import encode_request
-from coterie.proto.raft_messages import AppendRequest, Entry, Header, PreVoteRequest
+from coterie.proto.raft_messages import AppendRequest, Header, LogEntry, PreVoteRequest
 from coterie.proto.raft_stream import RequestDecoder, ResponseDecoder
 from coterie.proto.record_batch import decode_timed, encode_batch, encode_entry
 from coterie.proto.untrusted import dump_json, parse_protobuf
@@ -298,9 +298,9 @@ HEADER = Header("n1", "127.0.0.1:1")
 @pytest.mark.parametrize(
     "entries",
     [
-        [Entry(n, 1, 0, b"x" * 100, b"", TIME) for n in range(1, 4097)],
-        [Entry(n, 1, 0, b"x" * MIB, None, TIME) for n in range(1, 61)],
-        [Entry(1, 1, 0, b"x" * (16 * MIB + 9000), b"", TIME)],
+        [LogEntry(n, 1, 0, b"x" * 100, b"", TIME) for n in range(1, 4097)],
+        [LogEntry(n, 1, 0, b"x" * MIB, None, TIME) for n in range(1, 61)],
+        [LogEntry(1, 1, 0, b"x" * (16 * MIB + 9000), b"", TIME)],
     ],
     ids=["4096 small entries", "60 entries of 1 MiB", "one entry of 16 MiB"],
 )

@@ -30,8 +30,8 @@ from coterie.proto.raft_messages import (
     AppendRequest,
     AppendResponse,
     Configuration,
-    Entry,
     Header,
+    LogEntry,
     PreVoteRequest,
     PreVoteResponse,
     RpcError,
@@ -53,7 +53,7 @@ texts = st.text(max_size=40)
 blobs = st.none() | st.binary(max_size=300)
 times = st.just(b"") | st.integers(-(2**62), 2**62).map(time_from_unix)
 headers = st.builds(Header, texts, texts, st.integers(0, 3))
-entries = st.builds(Entry, uints, uints, st.integers(0, 255), blobs, blobs, times)
+entries = st.builds(LogEntry, uints, uints, st.integers(0, 255), blobs, blobs, times)
 servers = st.builds(Server, texts, texts, st.integers(-(2**63), 2**63 - 1))
 
 append_requests = st.builds(AppendRequest, headers, uints, uints, uints, uints, st.none() | st.lists(entries, max_size=20).map(tuple))
@@ -150,7 +150,9 @@ def test_a_request_contains_its_entries_as_one_array(request):
 @settings(deadline=None)
 @given(
     st.lists(
-        st.builds(Entry, uints, uints, st.integers(0, 5), blobs, blobs, st.integers(0, 2**62).map(time_from_unix)), min_size=1, max_size=30
+        st.builds(LogEntry, uints, uints, st.integers(0, 5), blobs, blobs, st.integers(0, 2**62).map(time_from_unix)),
+        min_size=1,
+        max_size=30,
     )
 )
 def test_fast_decoder_of_entries_agrees_with_the_general_one(batch):
@@ -159,15 +161,15 @@ def test_fast_decoder_of_entries_agrees_with_the_general_one(batch):
     segment = encode_entries(batch)
     fast = _decode_usual(segment, len(batch))
     assert fast is not None
-    assert all(type(entry) is Entry for entry in fast)
+    assert all(type(entry) is LogEntry for entry in fast)
     reader = StructReader(segment, "entries")
     assert fast == tuple(batch) == tuple(_decode_entry(reader) for _ in range(reader.array(b"")))
 
 
 def test_name_of_the_time_inside_the_data_does_no_harm():
     batch = (
-        Entry(1, 1, 0, b"AppendedAt", None, time_from_unix(1)),
-        Entry(2, 1, 0, b"AppendedAt\xc4\x0f", b"AppendedAt\xaf", time_from_unix(2)),
+        LogEntry(1, 1, 0, b"AppendedAt", None, time_from_unix(1)),
+        LogEntry(2, 1, 0, b"AppendedAt\xc4\x0f", b"AppendedAt\xaf", time_from_unix(2)),
     )
     assert decode_entries(encode_entries(batch)) == batch
 
@@ -245,7 +247,7 @@ def test_fast_decoder_of_requests_agrees_with_the_general_one(body):
         assert fast == decoded(decode_request, 0, body)
 
 
-LARGE_ENTRY = AppendRequest(Header("n1", "h:1"), 2, 6, 2, 5, (Entry(7, 2, COMMAND, b"Data" * 100, None, time_from_unix(1)),))
+LARGE_ENTRY = AppendRequest(Header("n1", "h:1"), 2, 6, 2, 5, (LogEntry(7, 2, COMMAND, b"Data" * 100, None, time_from_unix(1)),))
 
 
 @settings(deadline=None, max_examples=share(600))
@@ -259,7 +261,7 @@ def test_fast_decoder_of_large_entries_agrees_with_the_general_one(body):
 
 def test_request_with_a_large_entry_takes_the_fast_decoder():
     for size in (5000, 100_000):
-        request = attrs.evolve(LARGE_ENTRY, entries=(Entry(7, 2, COMMAND, b"x" * size, b"extension", time_from_unix(1)),))
+        request = attrs.evolve(LARGE_ENTRY, entries=(LogEntry(7, 2, COMMAND, b"x" * size, b"extension", time_from_unix(1)),))
         body = encode_request(request)[1:]
         with mock.patch.object(raft_codec, "Reader", side_effect=AssertionError):
             assert decode_request(0, body) == decode_request(0, bytearray(body)) == request
@@ -274,7 +276,7 @@ def test_fast_decoder_of_responses_agrees_with_the_general_one(body):
 
 
 def test_usual_messages_take_the_fast_decoder():
-    entry = Entry(7, 2, COMMAND, b"x", None, time_from_unix(1))
+    entry = LogEntry(7, 2, COMMAND, b"x", None, time_from_unix(1))
     for entries in ((entry,), (), None):
         assert raft_codec.usual_append_request(encode_request(AppendRequest(Header("n1", "h:1"), 2, 6, 2, 5, entries))[1:]) is not None
     assert raft_codec.usual_append_response(encode_response(AppendResponse(Header("n1", "h:1"), 2, 6, True))[1:]) is not None

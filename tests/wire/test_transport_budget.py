@@ -14,7 +14,7 @@ import pytest
 from coterie.proto.gossip_messages import Ack, Ping
 from coterie.proto.gossip_security import Security
 from coterie.proto.raft_codec import encode_request
-from coterie.proto.raft_messages import AppendRequest, Entry, Header
+from coterie.proto.raft_messages import AppendRequest, Header, LogEntry
 from coterie.transport.budget import MEASURED, SAVED, SHARE, Budget, Meter, metered
 from coterie.transport.gossip import GossipTransport
 from coterie.transport.grpc_server import GrpcServer, Method
@@ -188,7 +188,7 @@ def test_raft_reads_more_slowly_from_an_address_above_its_budget():
     server = RaftServer(f"{HERE}:0", lambda handle, request: heard(request))
     counters = exhausted(server, SAVED + 0.2)
     request = encode_request(
-        AppendRequest(Header("n2", f"{HERE}:1"), 1, 0, 0, 0, (Entry(1, 1, 0, bytes(MEASURED), b"", b"\x01" + bytes(14)),))
+        AppendRequest(Header("n2", f"{HERE}:1"), 1, 0, 0, 0, (LogEntry(1, 1, 0, bytes(MEASURED), b"", b"\x01" + bytes(14)),))
     )
     try:
         with connected(server.port) as sock:

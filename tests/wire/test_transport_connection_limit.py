@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from coterie.proto.gossip_messages import Ack, Ping
 from coterie.proto.gossip_stream import encode_stream
 from coterie.proto.raft_codec import encode_request
-from coterie.proto.raft_messages import COMMAND, AppendRequest, Entry, Header, PreVoteRequest, PreVoteResponse
+from coterie.proto.raft_messages import COMMAND, AppendRequest, Header, LogEntry, PreVoteRequest, PreVoteResponse
 from coterie.transport import connection_limit, http_server
 from coterie.transport.connection_limit import LEAST, ConnectionLimit, allowed_connections
 from coterie.transport.gossip import GossipTransport
@@ -165,7 +165,7 @@ def test_new_connections_share_a_limit_for_incomplete_messages(opened):
     server = RaftServer(
         "127.0.0.1:0", lambda handle, request: handle.reply(PreVoteResponse(ME, 0, False)), name="n1", max_half_bytes=1 << 20
     )
-    half = encode_request(AppendRequest(ME, 1, 0, 0, 0, (Entry(1, 1, COMMAND, bytes(1 << 21)),)))[:200_000]
+    half = encode_request(AppendRequest(ME, 1, 0, 0, 0, (LogEntry(1, 1, COMMAND, bytes(1 << 21)),)))[:200_000]
     try:
         first, second, known = opened(server.port), opened(server.port), opened(server.port)
         first.sendall(half)

@@ -14,8 +14,8 @@ from coterie.proto.raft_codec import encode_request, encode_response
 from coterie.proto.raft_messages import (
     AppendRequest,
     AppendResponse,
-    Entry,
     Header,
+    LogEntry,
     PreVoteRequest,
     PreVoteResponse,
     RpcError,
@@ -123,7 +123,7 @@ def test_every_rpc_is_served_on_one_connection(serve, call):
     server = serve()
     caller = call(server.port)
     caller.sessions.wait(1)
-    requests = [vote(2), append(2), PreVoteRequest(ME, 3, 7, 1), TimeoutNowRequest(ME), append(2, [Entry(8, 2, 0, b"x")]), vote(4)]
+    requests = [vote(2), append(2), PreVoteRequest(ME, 3, 7, 1), TimeoutNowRequest(ME), append(2, [LogEntry(8, 2, 0, b"x")]), vote(4)]
     for place, request in enumerate(requests):
         assert caller.send(request, place)
     answers = caller.answers.wait(len(requests))
@@ -185,7 +185,7 @@ def test_second_reply_is_ignored_and_counted(serve, call):
 
 def test_requests_may_arrive_byte_by_byte(serve):
     server = serve()
-    requests = [vote(3), append(3, [Entry(8, 3, 0, b"data"), Entry(9, 3, 0, None)]), TimeoutNowRequest(ME)]
+    requests = [vote(3), append(3, [LogEntry(8, 3, 0, b"data"), LogEntry(9, 3, 0, None)]), TimeoutNowRequest(ME)]
     with connected(server.port) as sock:
         for byte in b"".join(map(encode_request, requests)):
             sock.send(bytes((byte,)))
@@ -199,7 +199,7 @@ def test_large_requests_are_answered_in_order(serve, call):
     caller.sessions.wait(1)
     data = os.urandom(1 << 20)
     for term in range(20):
-        assert caller.send(append(term, [Entry(8, term, 0, data)]), term)
+        assert caller.send(append(term, [LogEntry(8, term, 0, data)]), term)
     assert [(token, response.term) for token, response in caller.answers.wait(20)] == [(term, term) for term in range(20)]
 
 
@@ -254,7 +254,7 @@ def test_refused_snapshot_is_read_to_its_end_and_the_connection_stays(serve, cal
 def test_garbage_closes_the_connection_without_a_response_and_is_counted(serve):
     server = serve()
     rng = random.Random(7)
-    valid = encode_request(append(3, [Entry(8, 3, 0, b"data")]))
+    valid = encode_request(append(3, [LogEntry(8, 3, 0, b"data")]))
     garbage = [
         b"\x05\x80",
         b"\xff",
@@ -295,7 +295,7 @@ def test_large_announced_length_is_refused_before_memory_is_allocated(serve):
 
 def test_incomplete_messages_of_all_connections_share_one_limit(serve):
     server = serve(max_half_bytes=300_000)
-    half = encode_request(append(1, [Entry(8, 1, 0, bytes(1 << 20))]))[:200_000]
+    half = encode_request(append(1, [LogEntry(8, 1, 0, bytes(1 << 20))]))[:200_000]
     with connected(server.port) as one, connected(server.port) as other:
         for sock in (one, other):  # a connection that has sent a complete message may use the whole limit
             sock.sendall(encode_request(vote(5)))
@@ -637,7 +637,7 @@ def test_backlog_above_the_limit_closes_the_connection(call):
     with silent_listener() as (port, _):
         caller = call(port, backlog_bytes=1 << 20)
         caller.sessions.wait(1)
-        big = encode_request(append(1, [Entry(8, 1, 0, bytes(1 << 20))]))
+        big = encode_request(append(1, [LogEntry(8, 1, 0, bytes(1 << 20))]))
         taken = 0
         while caller.peer.send(big, AppendRequest, taken):
             taken += 1

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from coterie.proto.raft_codec import encode_request
-from coterie.proto.raft_messages import AppendRequest, AppendResponse, Entry, Header, PreVoteResponse, VoteRequest, VoteResponse
+from coterie.proto.raft_messages import AppendRequest, AppendResponse, Header, LogEntry, PreVoteResponse, VoteRequest, VoteResponse
 from coterie.transport.addresses import Address
 from coterie.transport.errors import DialError, TlsError
 from coterie.transport.raft_client import RaftPeer, identify
@@ -229,7 +229,7 @@ def test_raft_messages_of_all_sizes_arrive_in_order_over_tls(tls, serve, call):
     caller.sessions.wait(1)
     sizes = [0, 1, 100, 16_384, 70_000, 1 << 20, 9 << 20]
     for place, size in enumerate(sizes):
-        assert caller.send(AppendRequest(ME, place, 7, 1, 7, (Entry(8, 2, 0, bytes(size)),)), place)
+        assert caller.send(AppendRequest(ME, place, 7, 1, 7, (LogEntry(8, 2, 0, bytes(size)),)), place)
     assert [(token, response.last_index) for token, response in caller.answers.wait(len(sizes), 30)] == list(enumerate(sizes))
     assert server.counters()["connections"] == 1
     assert identify(f"127.0.0.1:{server.port}", ME, tls=tls("n3")) == YOU

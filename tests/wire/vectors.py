@@ -62,9 +62,9 @@ def appended_at(value: Any) -> bytes:
     return raw if is_binary_time(raw) else time_from_unix(msgpack.Timestamp.from_bytes(raw).to_unix_nano())
 
 
-def entry(body: dict[str, Any]) -> raft.Entry:
+def entry(body: dict[str, Any]) -> raft.LogEntry:
     data, extensions = blob(body.get("Data")), blob(body.get("Extensions"))
-    return raft.Entry(
+    return raft.LogEntry(
         body.get("Index") or 0, body.get("Term") or 0, body.get("Type") or 0, data, extensions, appended_at(body.get("AppendedAt"))
     )
 
