@@ -91,6 +91,8 @@ OURS: dict[str, Shape] = {
     "coterie_gossip_refutations_total": ("counter", ()),
     "coterie_gossip_packets_total": ("counter", ("direction",)),
     "coterie_gossip_packets_dropped_total": ("counter", ("reason",)),
+    "coterie_maps_bytes": ("gauge", ()),
+    "coterie_maps_limit_bytes": ("gauge", ()),
     "coterie_problem": ("gauge", ("kind",)),
     "coterie_incomplete_statuses_total": ("counter", ()),
     "coterie_inbox_depth": ("gauge", ("concern",)),

@@ -30,6 +30,7 @@ PROBLEMS: Final = (
     "killed",
     "failed",
     "data_lost",
+    "maps_nearly_full",
     "handler_ended",
     "settings_refused",
     "leader_unreachable",
@@ -86,6 +87,8 @@ class Metrics(ReplicationSeries):
         self._problems = gauge("problem", "1 while the status of this node warns of this kind of problem", "kind")
         for kind in PROBLEMS:
             self._problems.labels(kind)
+        self._maps_bytes = gauge("maps_bytes", "Size of all shared maps, as their limit counts it")
+        self._maps_limit = gauge("maps_limit_bytes", "Limit for all shared maps together")
         self.incomplete_statuses = Counter(
             "coterie_incomplete_statuses_total", "Statuses that lack a part because the node was slow", registry=self.registry
         )
@@ -149,6 +152,11 @@ class Metrics(ReplicationSeries):
     def problem(self, kind: str, present: bool) -> None:
         """Set whether this node has one of the `PROBLEMS`."""
         self._problems.labels(kind).set(present)
+
+    def maps(self, size: int, limit: int) -> None:
+        """Set the bytes in all shared maps, and their limit."""
+        self._maps_bytes.set(size)
+        self._maps_limit.set(limit)
 
     def backup(self, complete: bool) -> None:
         """Record that a backup of this running node has ended."""

@@ -370,6 +370,11 @@ class Replication:
         """Return the handlers' stored positions, up to 1 s old. Raises StorageError."""
         return Handlers.of(self._cursors, self._buffer)
 
+    def maps_bytes(self) -> int:
+        """Return the size of all maps, as their limit counts it."""
+        actor: Any = self.state.actor
+        return int(actor.replica.state.maps.size) if actor is not None else 0
+
     def read_counters(self) -> dict[str, int]:
         """Return the counters of the actor for reads.
 

@@ -26,6 +26,7 @@ from coterie.actors.raft.messages import GetRaftView, RaftView, ServerView
 from coterie.actors.replication.messages import GetReplicationView, ReplicationView
 from coterie.actors.replication.publish_queue import check_timeout
 from coterie.actors.runtime import LightFuture, WhenDone, gather
+from coterie.actors.state.commands import MAX_TOTAL
 from coterie.actors.state.messages import GetJobs
 from coterie.actors.tracing import TRACING
 from coterie.transport import logs
@@ -73,6 +74,7 @@ LEADER_PATIENCE: Final = 2.0  # seconds that a follower waits for the leader's v
 LOCAL_PATIENCE: Final = 1.0  # seconds that this node waits for its own components
 MOST_TOPICS: Final = 10_000  # topics in a status; more would block the publisher for too long
 RECHECK: Final = 1.0  # seconds between checks of this node's warnings while it has any, so that the leader drops them soon
+MAPS_NEARLY_FULL: Final = 0.8  # the share of their limit; the alert in deploy/prometheus has the same
 REPORT_TIMEOUT: Final = 2.0  # seconds for sending them
 
 # The parts of a status, as the warning about an incomplete one names them.
@@ -382,8 +384,19 @@ class StatusReporter:
             self._log.warning("%s%s", text, not_logged(held))
         return [text]
 
+    def _check_maps(self) -> None:
+        """Measure the maps. All nodes have the same, so only the leader warns."""
+        size = self._components.replication.maps_bytes()
+        self._components.metrics.maps(size, MAX_TOTAL)
+        text = (
+            f"the maps are {100 * size // MAX_TOTAL} % full: they have {size:,} of {MAX_TOTAL:,} bytes, and writes beyond that are refused; "
+            "delete keys, give them a ttl, or store large values elsewhere"
+        )
+        self.problems.set("maps_nearly_full", text if self._observed.topology.leads and size >= MAPS_NEARLY_FULL * MAX_TOTAL else "")
+
     def _own_warnings(self) -> tuple[str, ...]:
         now = time.monotonic()
+        self._check_maps()
         return (
             *self._notes.values(),
             *self.problems.warnings(now),

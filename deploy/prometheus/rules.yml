@@ -233,6 +233,16 @@ groups:
           description: "If the node with the smallest disk lost its data, it couldn't get them back: its disk holds only {{ $value | humanize1024 }}B."
           runbook: docs/monitoring.md#coterienoroomtorebuild
 
+      - alert: CoterieSharedMapsNearlyFull
+        expr: max by (job) (coterie_maps_bytes / coterie_maps_limit_bytes) >= 0.8
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The maps of {{ $labels.job }} use {{ $value | humanizePercentage }} of their limit"
+          description: "At the limit, the cluster refuses new keys and larger values in all maps."
+          runbook: docs/monitoring.md#coteriesharedmapsnearlyfull
+
       - alert: CoterieMapNearlyFull
         expr: coterie_storage_used_bytes / coterie_storage_map_bytes > 0.9
         for: 10m

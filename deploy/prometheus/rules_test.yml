@@ -1014,6 +1014,23 @@ tests:
         eval_time: 70m
         exp_samples: []
 
+  - name: the maps grow to four fifths of their limit
+    interval: 15s
+    input_series:
+      - series: 'coterie_maps_bytes{job="orders", instance="n1:17946"}'
+        values: "79x12 80x12"
+      - series: 'coterie_maps_limit_bytes{job="orders", instance="n1:17946"}'
+        values: "100x25"
+    promql_expr_test:
+      - expr: ALERTS{alertname="CoterieSharedMapsNearlyFull"}
+        eval_time: 3m
+        exp_samples: []
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing", alertname!="CoterieNoTargets"})
+        eval_time: 5m
+        exp_samples:
+          - labels: '{alertname="CoterieSharedMapsNearlyFull", job="orders"}'
+            value: 1
+
   - name: the texts that an operator reads
     interval: 15s
     input_series:

@@ -347,6 +347,16 @@ def test_alert_for_a_worker_with_wrong_settings(watched: Watched) -> Iterator[No
     watched.prometheus.wait_quiet("service", "CoterieSettingsRefused")
 
 
+@fires("service", "CoterieSharedMapsNearlyFull")
+def test_alert_for_nearly_full_shared_maps(watched: Watched) -> Iterator[None]:
+    large = watched.worker.map("large")
+    for number in range(54):
+        large.put(str(number), "x" * 1_000_000)
+    yield
+    large.delete("0")
+    watched.prometheus.wait_quiet("service", "CoterieSharedMapsNearlyFull")
+
+
 @fires("service", "CoterieHandlerEnded")
 def test_alert_for_a_handler_that_has_ended(watched: Watched) -> Iterator[None]:
     handler = HandlerActor.start()

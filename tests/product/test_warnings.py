@@ -204,6 +204,24 @@ def test_a_handler_that_stays_away_is_forgotten_and_continues_if_it_returns(
     billing.stop()
 
 
+# -- full maps ---------------------------------------------------------------------------------------------------------------------
+
+
+def test_the_status_warns_while_the_maps_have_four_fifths_of_their_limit(directory: Path, caplog: pytest.LogCaptureFixture) -> None:
+    with Cluster(data_dir=directory, **ALONE) as cluster:
+        large, address = cluster.map("large"), cluster.ref.addresses()["http"]
+        for number in range(53):
+            large.put(str(number), "x" * 1_000_000)
+        assert cluster.status().warnings == ()
+        large.put("last", "x" * 1_000_000)
+        assert len(warned(cluster, "the maps are 80 % full")) == 1 and problem(cluster, "maps_nearly_full") == 1
+        assert 54_000_000 < metric(address, "coterie_maps_bytes") < 54_010_000
+        assert metric(address, "coterie_maps_limit_bytes") == 64 << 20
+        eventually(lambda: logged(caplog, "the maps are 80 % full"))
+        large.delete("last")
+        assert cluster.status().warnings == () and problem(cluster, "maps_nearly_full") == 0
+
+
 # -- a slow node -------------------------------------------------------------------------------------------------------------------
 
 
