@@ -22,7 +22,7 @@ from coterie.actors.runtime.forks import ProcessLock, reset_after_fork
 from coterie.actors.service.batching import Batcher
 from coterie.actors.service.futures import AsyncStream, resolved
 from coterie.actors.service.map_copy import PATIENCE, Load, MapCopy, Reach, undecodable
-from coterie.actors.service.payloads import decoder, encode
+from coterie.actors.service.payloads import decoder, encoder
 from coterie.actors.service.views import Change, Deleted, Entry, Expired, Put, Snapshot, Values, View, Watch
 from coterie.actors.state import commands
 from coterie.actors.state.messages import StateRead, request
@@ -46,7 +46,7 @@ class _Requests(Generic[T]):
         commands.check(commands.Delete(name, "key"))
         self.name = plain(name)
         self._node, self._kind, self._same = node, kind, same
-        self._decode = decoder(kind)
+        self._encode, self._decode = encoder(kind), decoder(kind)
         self._view: View[T] = View(self._load)
         self._copy: Ref[Any] | None = None
         self._starting = ProcessLock()
@@ -61,11 +61,10 @@ class _Requests(Generic[T]):
         if isinstance(value, (bytes, bytearray, memoryview)) != (self._kind is bytes):
             remedy = "this map has the type bytes" if self._kind is bytes else "use `cluster.map(name, bytes)` for bytes"
             raise InvalidRequest(f"map {self.name!r}, key {key!r}: got {type(value).__name__}; {remedy}")
-        data = encode(value)
         try:
-            self._decode(data)
-        except UndecodablePayload as error:
-            raise InvalidRequest(f"map {self.name!r}, key {key!r}: the value doesn't fit the type of the map: {error}") from None
+            data = self._encode(value)
+        except InvalidRequest as error:
+            raise InvalidRequest(f"map {self.name!r}, key {key!r}: {error}") from None
         try:
             lives = None if ttl is None else seconds(ttl)
         except ValueError as error:
@@ -185,7 +184,7 @@ class Map(_Requests[T]):
 
         Raises:
             RevisionConflict: The key has another revision. Nothing was changed.
-            InvalidRequest: The value doesn't fit the type of the map, or exceeds a limit. Nothing was changed.
+            InvalidRequest: The value wouldn't come back equal, or exceeds a limit. Nothing was changed.
             NoQuorum, Overloaded: Nothing was changed.
             Indeterminate: The change may or may not take effect.
         """
