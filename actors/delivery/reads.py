@@ -178,6 +178,13 @@ class ReadQueue:
         self.waiting -= len(reads)
         return reads
 
+    def repeat(self) -> None:
+        """Requeue the reads at a handler that has ended, for its successor."""
+        reads, self._at_handler = self._at_handler, []
+        self._ready.extendleft(read for read in reversed(reads) if read.kind == LOCAL)
+        for kind in CONFIRMED:  # the successor may have applied fewer commands
+            self._unasked[kind] = [*(read for read in reads if read.kind == kind), *self._unasked[kind]]
+
     # -- timeouts --------------------------------------------------------------------------------------------------------------
 
     def expire(self, now: float, reason: str) -> int:
@@ -399,15 +406,18 @@ class Reads(Actor[Read | Traced | Topology | SetHandler]):
                 message = HandleReads([(read.op, read.data, read.trace) for read in reads], self.node)
                 self._batch = batch = self._handler.ask(message, block=False)
                 batch.on_done(partial(self._in_inbox.release, size))
-                self.when_done(batch, self._handler_answered)
+                self.when_done(batch, partial(self._handler_answered, self._handler))
 
-    def _handler_answered(self, future: LightFuture) -> None:
+    def _handler_answered(self, handler: object, future: LightFuture) -> None:
         if self._batch is not future:
             return  # these reads have timed out
         self._batch = None
+        dead = isinstance(future.error, pykka.ActorDeadError)
+        if dead and handler is not self._handler:  # for example, another process has taken over
+            self._queue.repeat()
+            return
         reads = self._queue.answered()
         if future.error is not None:
-            dead = isinstance(future.error, pykka.ActorDeadError)
             _fail(reads, HandlerFailed(f"the handler actor of {self.node!r} is dead; register another" if dead else str(future.error)))
             return
         answers = future.get()

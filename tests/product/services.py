@@ -38,6 +38,12 @@ class App(HandlerActor):
             time.sleep(600)
         return b"%d" % os.getpid()
 
+    def handle_read(self, op, request):
+        if request == b"%d" % os.getpid():  # this process hangs in the read
+            open(sys.argv[1] + ".reading", "w").close()
+            time.sleep(600)
+        return b"%d" % os.getpid()
+
 def settings(**more):
     any = "127.0.0.1:0"
     return dict(node_id="n1", bootstrap=True, raft_addr=any, mem_bind=any, mgmt_addr=any, data_dir=sys.argv[1]) | more

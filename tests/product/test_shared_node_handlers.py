@@ -101,6 +101,18 @@ def test_a_write_whose_process_dies_is_indeterminate(directory: Path, services: 
     assert second("cluster.write('who')") == str(second.process.pid).encode()
 
 
+@pytest.mark.parametrize("consistency", ["local", "linearizable"])
+def test_a_read_whose_process_dies_goes_to_the_next_one(directory: Path, services: Callable[..., Service], consistency: str) -> None:
+    first = services()
+    first("cluster.start() and 0")
+    second = services()
+    second("cluster.start() and 0")
+    second.post(f"outcome(cluster.read, 'who', b'{first.process.pid}', consistency={consistency!r}, timeout=60)")
+    eventually(Path(f"{directory}.reading").exists)
+    first.kill()
+    assert second.answer() == str(second.process.pid).encode()
+
+
 @pytest.mark.long
 def test_a_process_can_stop_while_its_handler_hangs(directory: Path, services: Callable[..., Service]) -> None:
     first, second = services(), services()
