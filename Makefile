@@ -6,8 +6,9 @@ SEEDS ?= 2000
 ROUNDS ?= 100
 # The files that have tests with the marker `alone`, so that their run need not import all others.
 ALONE = $(sort $(shell grep -rl --include='test_*.py' 'mark\.alone' tests))
-# The slow tests that CI runs: upgrades, faults on real processes, and Go peers. The slowest come first.
-INTEGRATION := tests/chaos/test_upgrade.py tests/chaos/test_rounds.py tests/interop
+# The slow tests that CI runs: upgrades, faults on real processes, and Go peers.
+FAULTS := tests/chaos/test_rounds.py tests/chaos/test_upgrade.py
+INTEGRATION := tests/interop $(FAULTS)
 
 .DEFAULT_GOAL := help
 .PHONY: help install test lint types contracts bytecode checks alone parallel unit peers integration long sim chaos stress failover calm endurance bench demo wheel package docs reference screenshots proto clean
@@ -74,9 +75,10 @@ test: install
 peers:
 	cd tests/interop/go && CGO_ENABLED=0 GOWORK=off go build ./... && CGO_ENABLED=0 GOWORK=off go build -modfile=raft_1_6.mod -o /dev/null ./quorum
 
-# These tests mostly wait for elections and timeouts.
+# The tests with Go peers mostly wait for elections and timeouts. Each of the others keeps a core busy.
 integration: install
-	$(BIN)/python -m pytest -n 4 --dist load --maxschedchunk 1 --durations 5 -m long $(INTEGRATION)
+	$(BIN)/python -m pytest -n 4 --dist load --maxschedchunk 1 --durations 3 -m long tests/interop
+	$(BIN)/python -m pytest -n 2 --dist worksteal --durations 3 -m long $(FAULTS)
 
 long: install
 	$(BIN)/python -m pytest -n 2 --dist loadfile -m "(long or campaign or hypothesis) and not alone" $(INTEGRATION:%=--ignore=%)
