@@ -34,6 +34,7 @@ class ConfigKeywords(TypedDict, total=False):
     data_dir: object
     isolation: object
     switch_interval: object
+    worker: object
     linger: object
     bootstrap: object
     bootstrap_expect: object

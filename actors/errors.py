@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from typing import Any, Final
 
 import pykka
@@ -154,17 +155,45 @@ class HandlerFailed(CoterieError):
     """
 
 
+class Retry(CoterieError):
+    """Raise this in a task to run it again later, without using a retry.
+
+    Attributes:
+        after: The time until the next attempt, in seconds or as text such as "5m". None: the task's `backoff`.
+    """
+
+    def __init__(self, *args: object, after: str | float | timedelta | None = None) -> None:
+        super().__init__(*args)
+        self.after = after
+
+
+class TaskFailed(CoterieError):
+    """A task has failed for good. It stays until somebody retries or deletes it."""
+
+
+class TaskCancelled(TaskFailed):
+    """A task was cancelled, so it has no result."""
+
+
+class TaskTimeout(CoterieError, TimeoutError):
+    """A task has not ended within the time that the caller waited. It continues."""
+
+
+class UnknownTask(CoterieError, LookupError):
+    """The cluster has no task with this id, or no longer keeps its result."""
+
+
 class RejectRecord(CoterieError):
     """Raise this in a handler for a record that it will never be able to handle.
 
-    The record becomes a dead letter at once, without further attempts.
+    The record becomes a dead letter at once, without further attempts. In a task, the task fails at once.
     """
 
 
 class RunLost(CoterieError):
-    """This host has lost the cluster, so another process may repeat the job's run.
+    """This host has lost the cluster, so another process may repeat the run.
 
-    The job's function should end.
+    The function of the job or task should end.
     """
 
 

@@ -84,7 +84,17 @@ from coterie.actors.raft.doubt import Outgrown
 from coterie.actors.raft.messages import GetRaftReport, GetRaftView, PeerSeen, RaftView
 from coterie.actors.raft.ready import ElectionStarted
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref, presence
-from coterie.actors.state.messages import ProcessEnded, ProcessStarted, StateBatch, StateCommand, StateRead, StopWatch, WatchMap, WatchOwned
+from coterie.actors.state.messages import (
+    ProcessEnded,
+    ProcessStarted,
+    StateBatch,
+    StateCommand,
+    StateRead,
+    StopWatch,
+    TaskBatch,
+    WatchMap,
+    WatchOwned,
+)
 from coterie.actors.tracing import TRACING, Traced, TracedPublisher
 from coterie.transport.background import NodeThread
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
@@ -626,7 +636,7 @@ _INTERNAL: Final[dict[type, Callable[[Supervisor, Any], Any]]] = {
 # Each function resolves the reply itself, immediately or later.
 _REQUESTS: Final[dict[type, Callable[[Supervisor, Any, LightFuture], object]]] = {
     Apply: _ask(lambda components: components.commands),
-    **dict.fromkeys((StateCommand, StateBatch, StateRead), _ask(lambda components: components.replication.state)),
+    **dict.fromkeys((StateCommand, StateBatch, TaskBatch, StateRead), _ask(lambda components: components.replication.state)),
     **dict.fromkeys((WatchMap, WatchOwned, StopWatch, ProcessStarted, ProcessEnded), _ask(lambda components: components.replication.state)),
     Publish: _ask(lambda components: components.publisher),
     PublishMany: _ask(lambda components: components.publisher),

@@ -35,6 +35,7 @@ _NAMES = {
     "coterie.actors.errors": (
         "AccessDenied AlreadyApplied AlreadyMember BindFailed ConfigError CoterieError DeadlineExceeded DiskFull HandlerFailed Indeterminate "
         "InvalidRequest LockLost LockTimeout NoQuorum NotDelivered NotLeader Overloaded PayloadTooLarge RejectRecord RevisionConflict RunLost "
+        "Retry TaskCancelled TaskFailed TaskTimeout UnknownTask "
         "SessionExpired StorageError UndecodablePayload UnknownMember Unreachable VersionMismatch"
     ),
     "coterie.actors.event_bus": "EventStream",
@@ -49,7 +50,8 @@ _NAMES = {
     "coterie.actors.service.isolation": "ClusterSupervisor",
     "coterie.aio": "AsyncCluster",
     "coterie.cluster": "Cluster",
-    "coterie.jobs": "Run",
+    "coterie.actors.service.run": "Run current_run",
+    "coterie.tasks": "Task TaskResult",
 }
 _MODULE_OF = {name: module for module, names in _NAMES.items() for name in names.split()}
 __all__ = list(_MODULE_OF)

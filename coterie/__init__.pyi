@@ -18,12 +18,17 @@ from coterie.actors.errors import NotLeader as NotLeader
 from coterie.actors.errors import Overloaded as Overloaded
 from coterie.actors.errors import PayloadTooLarge as PayloadTooLarge
 from coterie.actors.errors import RejectRecord as RejectRecord
+from coterie.actors.errors import Retry as Retry
 from coterie.actors.errors import RevisionConflict as RevisionConflict
 from coterie.actors.errors import RunLost as RunLost
 from coterie.actors.errors import SessionExpired as SessionExpired
 from coterie.actors.errors import StorageError as StorageError
+from coterie.actors.errors import TaskCancelled as TaskCancelled
+from coterie.actors.errors import TaskFailed as TaskFailed
+from coterie.actors.errors import TaskTimeout as TaskTimeout
 from coterie.actors.errors import UndecodablePayload as UndecodablePayload
 from coterie.actors.errors import UnknownMember as UnknownMember
+from coterie.actors.errors import UnknownTask as UnknownTask
 from coterie.actors.errors import Unreachable as Unreachable
 from coterie.actors.errors import VersionMismatch as VersionMismatch
 from coterie.actors.event_bus import EventStream as EventStream
@@ -72,8 +77,11 @@ from coterie.actors.messages import TopicStatus as TopicStatus
 from coterie.actors.messages import TransferLeadership as TransferLeadership
 from coterie.actors.messages import Write as Write
 from coterie.actors.service.isolation import ClusterSupervisor as ClusterSupervisor
+from coterie.actors.service.run import Run as Run
+from coterie.actors.service.run import current_run as current_run
 from coterie.aio import AsyncCluster as AsyncCluster
 from coterie.cluster import Cluster as Cluster
-from coterie.jobs import Run as Run
+from coterie.tasks import Task as Task
+from coterie.tasks import TaskResult as TaskResult
 
 __version__: str

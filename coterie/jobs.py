@@ -2,6 +2,6 @@
 
 from coterie.actors.service.holder import Flag
 from coterie.actors.service.job import Job
-from coterie.actors.service.job_runner import Run
+from coterie.actors.service.run import Run
 
 __all__ = ["Flag", "Job", "Run"]

@@ -27,6 +27,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar, Unpack
 
 import attrs
+import msgpack
 import pykka
 
 from coterie.actors.config import Config
@@ -36,6 +37,9 @@ from coterie.actors.handler import HandlerActor, ObjectHandler
 from coterie.actors.messages import Applied, Published, PublishedMany
 from coterie.actors.service.functions import Decorators, Functions
 from coterie.actors.service.topics import TopicFunction
+from coterie.actors.state.commands import Counted, decode_result
+from coterie.actors.state.messages import StateRead, request
+from coterie.actors.state.task_commands import MAX_STEP, ChangeTasks
 from coterie.aio import AsyncCluster
 from coterie.cluster import Cluster
 from coterie.locks import Lock
@@ -130,11 +134,16 @@ class _OnAllNodes(Functions):
         for node in self._nodes.values():
             node._functions.add_job(job)
 
+    def add_task(self, task: Any) -> None:
+        super().add_task(task)
+        for node in self._nodes.values():
+            node._functions.add_task(task)
+
 
 class LocalCluster(Decorators):
     """A cluster with the nodes n1, n2, n3 and so on.
 
-    The constructor returns when the cluster is healthy and n1 leads. The decorators `on` and `job` register a function on all nodes.
+    The constructor returns when the cluster is healthy and n1 leads. The decorators `on`, `job` and `task` register a function on all nodes.
 
     Args:
         nodes: The number of nodes.
@@ -358,6 +367,9 @@ class LocalCluster(Decorators):
 
     # -- internals ------------------------------------------------------------------------------------------------------------
 
+    def _task_node(self) -> Any:
+        return self._any_node().ref
+
     def _any_node(self) -> LocalNode:
         if not self.nodes:
             raise RuntimeError("no node of this cluster is running")
@@ -407,6 +419,41 @@ class LocalCluster(Decorators):
 
     def _take(self, node: LocalNode | str) -> LocalNode:
         return self.nodes.pop(node if isinstance(node, str) else node.name)
+
+
+def run_delayed_tasks(cluster: Cluster | AsyncCluster | LocalCluster) -> int:
+    """Make all delayed tasks and retries due now. Returns their number."""
+    total = 0
+    while True:
+        (outcome,) = cluster._task_node().ask(request(ChangeTasks("hasten", time=int(time.time() * 1000)))).outcomes
+        result = decode_result(outcome)
+        assert isinstance(result, Counted)
+        total += result.count
+        if result.count < MAX_STEP:
+            return total
+
+
+def wait_for_tasks(cluster: Cluster | AsyncCluster | LocalCluster, timeout: float = TIMEOUT, delayed: bool = False) -> None:
+    """Wait until no task waits or runs.
+
+    It blocks, so a coroutine must call it with `asyncio.to_thread`.
+
+    Args:
+        delayed: Also run delayed tasks and retries, at once. Otherwise they stay.
+
+    Raises:
+        TimeoutError: Tasks still wait or run after `timeout` seconds.
+    """
+    until, states = time.monotonic() + timeout, ("waiting", "running", "delayed")[: 2 + delayed]
+    while True:
+        counts = msgpack.unpackb(cluster._task_node().ask(StateRead("task_counts", msgpack.packb(()))))
+        left = [f"{count} {state} of {name!r}" for name, each in counts.items() for state, count in each.items() if state in states]
+        if not left:
+            return
+        if time.monotonic() >= until:
+            raise TimeoutError(f"not within {timeout:g} s: the end of all tasks; left: {', '.join(left)}")
+        if not (delayed and run_delayed_tasks(cluster)):
+            time.sleep(POLL_INTERVAL)
 
 
 @contextlib.contextmanager

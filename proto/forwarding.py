@@ -4,7 +4,7 @@ A forward is a header of 10 bytes (big-endian), followed by a record batch (`rec
 
     format (1) | flags (1) | epoch (4) | wait (4, milliseconds)
 
-    format: 1, or 3 for commands of the shared state, so that a leader of an earlier version refuses them.
+    format: 1, 3 for commands of the shared state, or 5 for the first ones for tasks, so that a leader of an earlier version refuses them.
     flags: Bit 0 tells the leader to answer as soon as it has appended the records. Bit 1 lets commands of the shared state use the disk
         reserve. A leader of version 0.1.0 refuses it.
     epoch: After the leader has refused a batch, it refuses all later batches of that topic until the follower increases the epoch. This
@@ -26,6 +26,7 @@ from coterie.proto.record_batch import MAX_RECORDS, Batch, decode_batch, is_name
 
 FORMAT: Final = 1
 SHARED: Final = 3  # the format of a batch with commands for the shared state
+NEWER: Final = 5  # the same, but the leader must check that all members read format 5 of the log
 MAX_MEMBERS: Final = 4096  # members in a question
 MAX_HEADERS: Final = 1024  # headers of a record; publishers allow far fewer
 MAX_WAIT: Final = 0xFFFF_FFFF  # milliseconds
@@ -44,6 +45,7 @@ class Forward(NamedTuple):
     epoch: int
     wait: float  # seconds
     forced: bool = False
+    newer: bool = False
 
 
 class ForwardAnswer(NamedTuple):
@@ -77,9 +79,14 @@ class Question(NamedTuple):
     wait: float  # seconds
 
 
-def encode_forward(batch: bytes, early: bool, epoch: int, wait: float, shared: bool = False, forced: bool = False) -> bytes:
+def encode_forward(
+    batch: bytes, early: bool, epoch: int, wait: float, shared: bool = False, forced: bool = False, newer: bool = False
+) -> bytes:
     milliseconds = min(MAX_WAIT, max(0, int(wait * 1000)))
-    return _HEAD.pack(SHARED if shared else FORMAT, _EARLY * early | _FORCED * forced, epoch & 0xFFFF_FFFF, milliseconds) + batch
+    return (
+        _HEAD.pack(NEWER if newer else SHARED if shared else FORMAT, _EARLY * early | _FORCED * forced, epoch & 0xFFFF_FFFF, milliseconds)
+        + batch
+    )
 
 
 def decode_forward(data: bytes) -> Forward:
@@ -87,11 +94,13 @@ def decode_forward(data: bytes) -> Forward:
     if len(data) <= _HEAD.size:
         raise WireError(f"forward: {len(data)} bytes are too few for a batch")
     form, flags, epoch, wait = _HEAD.unpack_from(data)
-    if form not in (FORMAT, SHARED) or flags > _EARLY | _FORCED * (form == SHARED):
+    if form not in (FORMAT, SHARED, NEWER) or flags > _EARLY | _FORCED * (form != FORMAT):
         raise WireError(
-            f"forward: format {form}, flags {flags}; this version supports only the formats {FORMAT} and {SHARED}, and flag {_EARLY}"
+            f"forward: format {form}, flags {flags}; this version supports only the formats {FORMAT}, {SHARED} and {NEWER}, and their flags"
         )
-    return Forward(decode_batch(data[_HEAD.size :], MAX_HEADERS), bool(flags & _EARLY), epoch, wait / 1000, bool(flags & _FORCED))
+    return Forward(
+        decode_batch(data[_HEAD.size :], MAX_HEADERS), bool(flags & _EARLY), epoch, wait / 1000, bool(flags & _FORCED), form == NEWER
+    )
 
 
 def encode_answer(index: int, first_seq: int, duplicates: Duplicates | None) -> bytes:

@@ -35,7 +35,9 @@ SOCKET: Final = "node.sock"
 LOCK_POLL: Final = 0.02  # seconds between attempts of a greenlet to lock the directory
 OUTPUT: Final = "node.log"  # the output of the node's process, once it has started
 # Settings that concern only the service's process, not the node.
-LOCAL: Final = frozenset({"app_handlers", "on_leader_change", "on_election_start", "on_election_end", "isolation", "switch_interval"})
+LOCAL: Final = frozenset(
+    {"app_handlers", "on_leader_change", "on_election_start", "on_election_end", "isolation", "switch_interval", "worker"}
+)
 _PATHS: Final = ("data_dir", "repl_buffer_dir", "file_path", "tls_ca", "tls_cert", "tls_key", "auth_file")
 
 # `ps` shows this code, so the node's name comes first. `main` answers on standard output.

@@ -68,7 +68,7 @@ from coterie.actors.process.telemetry import Losses, forward_spans
 from coterie.actors.replication.publish_run import PublishRun
 from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, gather, run_in_thread
 from coterie.actors.runtime.actor import StopEvent
-from coterie.actors.state.messages import ProcessEnded, ProcessStarted, StateCommand, StopWatch
+from coterie.actors.state.messages import ProcessEnded, ProcessStarted, StateCommand, StopWatch, TaskBatch
 from coterie.actors.tracing import Traced
 
 MAX_EVENTS: Final = 1 << 16  # events that may wait for the server, or for one process
@@ -138,7 +138,7 @@ class ServiceProcess:
                 publisher.ask_for(message, reply)  # so that one log entry takes all of them
         elif kind is PublishRun:
             return None  # while publishes are traced, each comes alone
-        elif kind is StateCommand and self.connection.alone and (state := self._node.state) is not None:
+        elif (kind is StateCommand or kind is TaskBatch) and self.connection.alone and (state := self._node.state) is not None:
             state.run_for(message, reply)
         elif kind is ConfirmLeadership:
             check = self._checks.get(message.check)

@@ -9,7 +9,7 @@ from coterie.actors.replication.message_ids import LogClock
 from coterie.actors.replication.messages import Topology
 from coterie.actors.replication.state_machine import StateMachine
 from coterie.proto.command import STATE_TOPIC
-from coterie.proto.record_batch import FORMAT, SHARED, TIMED, TOPICS
+from coterie.proto.record_batch import BULK, FORMAT, SHARED, TIMED, TOPICS
 
 
 class Formats:
@@ -100,6 +100,13 @@ class Formats:
             return too_old(others)
         return None if members <= self._reads.keys() else self._unheard(members)
 
+    def refusal_of_tasks(self) -> CoterieError | None:
+        """Like `refusal_to_share`, for the first command for tasks."""
+        members = self._running()
+        if others := sorted(node for node in members if self._reads.get(node, BULK) < BULK):
+            return too_old(others, "tasks")
+        return None if members <= self._reads.keys() else self._unheard(members)
+
     def heard_all(self) -> bool:
         """Return whether all running members have reported their format."""
         return self._running() <= self._reads.keys()
@@ -137,8 +144,8 @@ class Formats:
         return [node for node in self._topology.servers if node != self._node and self._topology.makes.get(node) is not False]
 
 
-def too_old(nodes: Sequence[str]) -> InvalidRequest:
+def too_old(nodes: Sequence[str], feature: str = "maps, locks and jobs") -> InvalidRequest:
     """Return the error for a shared-state command while `nodes` run older versions."""
     return InvalidRequest(
-        f"some nodes run a version of coterie without maps, locks and jobs ({', '.join(nodes)}); nothing was changed: upgrade all nodes first"
+        f"some nodes run a version of coterie without {feature} ({', '.join(nodes)}); nothing was changed: upgrade all nodes first"
     )

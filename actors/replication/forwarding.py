@@ -197,7 +197,7 @@ class Forwarding:
         elif error is not None:
             failure = error if isinstance(error, CoterieError) else Indeterminate(f"the leader {self._linked_to} failed: {error}")
             if sent.topic == STATE_TOPIC and "forward: format" in str(error) and not sent.chunks[0].forced:
-                failure = too_old([self._linked_to])
+                failure = too_old([self._linked_to], "tasks") if sent.chunks[0].newer else too_old([self._linked_to])
             for chunk in sent.chunks:
                 chunk.fail(failure)
         else:
@@ -271,7 +271,7 @@ class Forwarding:
         records = chunks[0].records if len(chunks) == 1 else [record for chunk in chunks for record in chunk.records]
         wait = HOLD * (min(chunk.deadline for chunk in chunks) - now)
         batch = encode_batch(name, int(time.time() * 1000), records).data
-        data = encode_forward(batch, chunks[0].acks == "leader", topic.epoch, wait, name == STATE_TOPIC, chunks[0].forced)
+        data = encode_forward(batch, chunks[0].acks == "leader", topic.epoch, wait, name == STATE_TOPIC, chunks[0].forced, chunks[0].newer)
         self._next_id += 1
         span = spans.forward(self._node, self._linked_to, name, chunks) if TRACING.on else None
         if self._link is None or not self._link.send(self._next_id, data, spans.text_of(span)):
@@ -361,7 +361,9 @@ class Reception:
             refusal = earlier
         if refusal is None:
             try:
-                self._queue.add_forwarded(topic, forward.batch.records, now + forward.wait, forward.early, ticket, forward.forced)
+                self._queue.add_forwarded(
+                    topic, forward.batch.records, now + forward.wait, forward.early, ticket, forward.forced, forward.newer
+                )
             except Overloaded as error:
                 refusal = error
         if refusal is not None:

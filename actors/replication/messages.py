@@ -187,13 +187,14 @@ class ProposeState:
     """From the actor of the shared state to the publisher: propose these requests.
 
     Attributes:
-        requests: [(records, timeout in seconds, forced, reply)]. The records of a request stay in one batch, and share the reply.
+        requests: [(records, timeout in seconds, forced, newer, reply)]. The records of a request stay in one batch, and share the reply.
             forced: The request frees or maintains something, and may use the disk reserve.
+            newer: The request needs format 5, and the log may have no such command yet.
     """
 
     __slots__ = ("requests",)
 
-    def __init__(self, requests: list[tuple[list[bytes], float, bool, Any]]) -> None:
+    def __init__(self, requests: list[tuple[list[bytes], float, bool, bool, Any]]) -> None:
         self.requests = requests
 
 

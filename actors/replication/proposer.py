@@ -152,6 +152,7 @@ class Proposer:
         if isinstance(refusal, InvalidRequest):
             for chunk in self._queue.remove(lambda chunk: chunk.topic == STATE_TOPIC):
                 chunk.fail(refusal)
+        refusal = refusal or self._refusal_of_tasks()
         term = self._term
         if refusal is None and self._skip is not None and term >= FORCED_TERMS and term != self._skipped_in:
             # This cluster was restored or recovered, so its tokens must first pass those of its predecessors.
@@ -159,8 +160,22 @@ class Proposer:
                 return False
             self._skipped_in = term
             if self._formats.all_read(BULK, also_absent=False):
-                self._queue.add_state([self._skip(term // FORCED_TERMS, time.time())], self._limits.request_timeout, True, None, first=True)
+                self._queue.add_state(
+                    [self._skip(term // FORCED_TERMS, time.time())], self._limits.request_timeout, True, False, None, first=True
+                )
         return refusal is None
+
+    def _refusal_of_tasks(self) -> CoterieError | None:
+        """Fail the first commands for tasks if a member runs an earlier version.
+
+        Returns an error if they must wait, because a member has not reported its version yet.
+        """
+        state = self._queue.active.get(STATE_TOPIC)
+        refusal = self._formats.refusal_of_tasks() if state is not None and any(chunk.newer for chunk in state.chunks) else None
+        if isinstance(refusal, InvalidRequest):
+            for chunk in self._queue.remove(lambda chunk: chunk.newer):
+                chunk.fail(refusal)
+        return refusal if refusal is not None and (STATE_TOPIC not in self._queue.active or isinstance(refusal, NoQuorum)) else None
 
     def appended(self, message: Appended) -> None:
         """Answer the acks="leader" publishes in entries that are on this leader's disk."""
@@ -217,7 +232,7 @@ class Proposer:
 
     def why_waiting(self, topic: str) -> CoterieError:
         """Return the error for a publish that this leader has not proposed in time."""
-        if topic == STATE_TOPIC and (unknown := self._formats.refusal_to_share()) is not None:
+        if topic == STATE_TOPIC and (unknown := self._formats.refusal_to_share() or self._refusal_of_tasks()) is not None:
             return unknown
         if topic == STATE_TOPIC or self._window.room(topic, self._in_flight.get(topic, 0)) > 0:
             return NoQuorum(

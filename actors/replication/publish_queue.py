@@ -167,6 +167,7 @@ class Chunk:
         sent_at: When the chunk was first sent to a leader on another node, 0.0 before that.
         refused: Whether a leader has refused the chunk.
         forced: See `ProposeState`. Such chunks get a log entry of their own.
+        newer: See `ProposeState`. Such chunks are forwarded apart from others.
         in_doubt: The chunk is sent again, although it may already be in the log.
         settled: The callers have their answer. The records may still enter the log.
     """
@@ -176,6 +177,7 @@ class Chunk:
         "deadline",
         "forced",
         "in_doubt",
+        "newer",
         "order",
         "queued_at",
         "records",
@@ -202,7 +204,7 @@ class Chunk:
         self.queued_at = time.monotonic()
         self.sent_at = 0.0
         self.timeout: float | None = None
-        self.refused = self.in_doubt = self.settled = self.forced = False
+        self.refused = self.in_doubt = self.settled = self.forced = self.newer = False
 
     @property
     def repeatable(self) -> bool:
@@ -482,14 +484,14 @@ class PublishQueue:
         """Queue a command. `reply` has the methods of a future. Raises Overloaded."""
         self._add_one(channel, record, record_size(record), timeout, "quorum", reply)
 
-    def add_state(self, records: list[Record], timeout: float, forced: bool, reply: Any, first: bool = False) -> None:
+    def add_state(self, records: list[Record], timeout: float, forced: bool, newer: bool, reply: Any, first: bool = False) -> None:
         """Queue commands that the actor of the shared state has admitted.
 
         Args:
             first: Put them before all waiting ones.
         """
         chunk = ManyChunk(STATE_TOPIC, time.monotonic() + timeout, "quorum")
-        chunk.replies, chunk.forced = [reply], forced
+        chunk.replies, chunk.forced, chunk.newer = [reply], forced, newer
         backlog = self._append(chunk, records, sum(map(len, records)))
         if first:
             chunk.order = -1, 0
@@ -506,7 +508,9 @@ class PublishQueue:
         chunk.replies = [reply]
         self._append(chunk, records, size)
 
-    def add_forwarded(self, topic: str, records: list[Record], deadline: float, early: bool, ticket: Ticket, forced: bool = False) -> None:
+    def add_forwarded(
+        self, topic: str, records: list[Record], deadline: float, early: bool, ticket: Ticket, forced: bool = False, newer: bool = False
+    ) -> None:
         """Queue a batch that a follower forwarded. Raises Overloaded.
 
         Args:
@@ -517,7 +521,7 @@ class PublishQueue:
             self._check_ids(SPARE_IDS)
         self._check_room(topic, len(records), size)
         chunk = ForwardedChunk(topic, deadline, "leader" if early else "quorum")
-        chunk.ticket, chunk.forced = ticket, forced
+        chunk.ticket, chunk.forced, chunk.newer = ticket, forced, newer
         self._append(chunk, records, size)
 
     def end_burst(self) -> None:
@@ -545,7 +549,7 @@ class PublishQueue:
             count, cost = len(chunk.records), chunk.size + OVERHEAD * len(chunk.records)
             if one_level and taken and (chunk.acks == "leader") != (taken[0].acks == "leader"):
                 break
-            if taken and chunk.forced != taken[0].forced:
+            if taken and (chunk.forced != taken[0].forced or chunk.newer != taken[0].newer):
                 break
             if chunk.whole:
                 if (taken and size + cost > budget) or room < min(count, window):

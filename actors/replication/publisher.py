@@ -436,8 +436,8 @@ class Publisher(Actor[PublisherMessage]):
                     self._statistics.unheard(1, error)
 
     def _propose_state(self, message: ProposeState) -> None:
-        for records, timeout, forced, reply in message.requests:
-            self._queue.add_state(records, timeout, forced, reply)
+        for records, timeout, forced, newer, reply in message.requests:
+            self._queue.add_state(records, timeout, forced, newer, reply)
 
     def _change_topics(self, message: DeleteTopics | SetRetention, reply: LightFuture) -> None:
         self._topic_commands.add(message, reply, self._topology, self._applier.known, time.monotonic())

@@ -1,4 +1,4 @@
-"""Sends the map changes of one event loop iteration as one request.
+"""Sends the changes or tasks of one event loop iteration as one request.
 
 A request costs more time than the change in it. Each change still has its own revision, result and error.
 """
@@ -10,16 +10,14 @@ import contextlib
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 import attrs
 
 from coterie.actors.errors import SessionExpired, VersionMismatch
 from coterie.actors.runtime import LightFuture
 from coterie.actors.state.commands import Command, encode
-from coterie.actors.state.messages import MAX_BATCH, outcomes_of, request_encoded
-
-MAX_BYTES: Final = 1 << 18  # a batch ends with the command that exceeds this
+from coterie.actors.state.messages import MAX_BATCH, MAX_BATCH_BYTES, outcomes_of, request_encoded
 
 
 @attrs.define(eq=False)
@@ -54,7 +52,7 @@ class Batcher:
         """
         encoded, loop = encode(command), asyncio.get_running_loop()
         batch, result = self._open.get(loop), loop.create_future()
-        if batch is None or len(batch.commands) == MAX_BATCH or batch.size > MAX_BYTES or batch.timeout != timeout:
+        if batch is None or len(batch.commands) == MAX_BATCH or batch.size > MAX_BATCH_BYTES or batch.timeout != timeout:
             batch = self._open[loop] = _Batch(loop, timeout)
             loop.call_soon(self._send, batch)
         batch.commands.append(encoded)

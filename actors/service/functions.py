@@ -1,4 +1,4 @@
-"""Manages the application's jobs and topic functions.
+"""Manages the application's jobs, tasks and topic functions.
 
 `Cluster` and `AsyncCluster` share this code. Decorators register the functions, usually while a module is imported.
 They become active in each process that starts the cluster. Topic functions also start by themselves in a forked child.
@@ -13,10 +13,10 @@ import inspect
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from datetime import timedelta, tzinfo
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, overload
 
 import attrs
 import pykka
@@ -33,12 +33,16 @@ from coterie.transport.logs import Log
 
 if TYPE_CHECKING:
     from coterie.actors.service.coroutines import CoroutineRunner
+    from coterie.actors.service.task import Task, TaskDecorator
+    from coterie.actors.service.task_results import TaskResult
     from coterie.actors.service.topics import TopicFunction
 
 LOG: Final = Log("coterie.functions")
 REGISTER_PATIENCE: Final = 5.0  # seconds
 HANDLER_PATIENCE: Final = 2.0  # seconds for handlers to finish their current records, while they can still use the cluster
 
+P = ParamSpec("P")
+T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 
 
@@ -118,6 +122,22 @@ def _stop_nodes() -> None:
         functions.stop_node()
 
 
+@functools.cache
+def _leave_at_exit() -> None:
+    """Arrange to hand over runs and attempts when a process exits without `stop`.
+
+    A gunicorn worker does that, for example.
+    """
+    atexit.register(_leave)
+
+
+def _leave() -> None:
+    forks.notice()
+    for functions in tuple(_begun):
+        if functions._runner is not None or functions._task_runner is not None:
+            functions.end()
+
+
 class Functions:
     """The functions of one cluster object.
 
@@ -127,7 +147,8 @@ class Functions:
 
     Attributes:
         registering: The registrations that the node has not answered yet. If `add_topic` doesn't wait for them, the next publish must.
-        forked: The jobs were started in the parent process, but not in this one.
+        works: `Config.worker`. If not, the functions are only known, so that tasks can be enqueued.
+        forked: The jobs and tasks were started in the parent process, but not in this one.
     """
 
     def __init__(self, blocking: bool = True, unstarted: Callable[[], object] = lambda: None) -> None:
@@ -137,6 +158,9 @@ class Functions:
         self.forked = False
         self.topics: dict[str, TopicFunction] = {}
         self.jobs: dict[str, Any] = {}
+        self.tasks: dict[str, Task[..., Any, Any]] = {}
+        self.works = True
+        self._task_runner: Any = None
         self._node = ""
         self._ref: Any = None  # of the node, while it runs
         self._runner: Any = None  # runs the jobs of this process
@@ -152,7 +176,7 @@ class Functions:
         self.topics[function.handler_name] = function
         if self._ref is None:
             self._unstarted()
-        else:
+        elif self.works:
             self._register(function)
             self._await_registrations()
 
@@ -198,8 +222,19 @@ class Functions:
             self._runner.tell(job)
         elif self._ref is None:
             self._unstarted()
-        elif not self.forked:
+        elif not self.forked and self.works:
             self._run_jobs()
+
+    def add_task(self, task: Task[..., Any, Any]) -> None:
+        forks.notice()
+        _check_name(self.tasks.get(task.name), task)
+        if self._ref is not None:
+            task.codec()
+        self.tasks[task.name] = task
+        if self._task_runner is not None:
+            self._task_runner.tell(task)
+        elif self._ref is not None and not self.forked and self.works:
+            self._run_tasks()
 
     def copy(self, other: Functions) -> None:
         """Register the functions of another cluster object too."""
@@ -207,6 +242,8 @@ class Functions:
             self.add_topic(function)
         for job in other.jobs.values():
             self.add_job(job)
+        for task in other.tasks.values():
+            self.add_task(task)
 
     def configure(self, config: Config) -> Config:
         """Return the configuration with a handler for each topic function.
@@ -222,8 +259,11 @@ class Functions:
         config = attrs.evolve(config, **awaited) if awaited else config
         given = config.app_handlers
         self._given = list(given) if isinstance(given, (list, tuple)) else [] if given is None else [given]
-        self._configured = list(self.topics.values())
-        if not self.topics:
+        self.works = config.worker
+        self._configured = list(self.topics.values()) if self.works else []
+        for task in self.tasks.values() if self.works else ():
+            task.codec()
+        if not self._configured:
             return config
         for function in self._configured:
             function.prepare()
@@ -245,18 +285,27 @@ class Functions:
             if isinstance(ref, Ref):
                 _stop_at_exit()
             for function in self.topics.values():
-                if function not in self._configured:
+                if self.works and function not in self._configured:
                     function.prepare()
                     self._register(function)
             self._await_registrations()
         elif self._given or self.topics:  # the child sends no request before the node has registered its handlers
             self._await_registrations(ref.ask(GetFailure(), block=False))
         self.forked = False
-        if self.jobs:
+        if self.jobs and self.works:
             self._run_jobs()
+        if self.tasks and self.works:
+            self._run_tasks()
+
+    def _run_tasks(self) -> None:
+        with IMPORTING:
+            from coterie.actors.service.task_runner import TaskRunner
+
+        self._task_runner = TaskRunner.start(self._node, self._ref, self.loop, list(self.tasks.values()))
+        _leave_at_exit()
 
     def _run_jobs(self) -> None:
-        from coterie.actors.service.job_runner import JobRunner, running
+        from coterie.actors.service.job_runner import JobRunner
 
         others = [other for other in tuple(_begun) if other is not self and other._runner is not None and other._node == self._node]
         if shared := sorted(self.jobs.keys() & {name for other in others for name in other.jobs}):
@@ -265,16 +314,16 @@ class Functions:
                 ", ".join(shared),
             )
         self._runner = JobRunner.start(self._node, self._ref, self.loop, list(self.jobs.values()))
-        running.add(self)
+        _leave_at_exit()
 
     def forget(self) -> None:
         """Forget the actors of the parent process after a fork.
 
-        A child runs jobs only if it starts the cluster, because it may be a worker for something else.
+        A child runs jobs and tasks only if it starts the cluster, because it may be a worker for something else.
         """
         if isinstance(self._ref, Ref):  # only the reference of a shared node works in a child
             self._ref = None
-        self.forked, self._runner = True, None
+        self.forked, self._runner, self._task_runner = True, None, None
         self._handlers, self.registering = [], []
 
     def end(self, gracefully: bool = True) -> None:
@@ -284,12 +333,21 @@ class Functions:
         """
         forks.notice()
         runner, ref, self._runner, self._ref = self._runner, self._ref, None, None
+        tasks, self._task_runner, finish_tasks = self._task_runner, None, None
+        if tasks is not None and gracefully:  # first, so that both grace periods run at the same time
+            from coterie.actors.service.task_runner import begin_to_leave
+
+            finish_tasks = begin_to_leave(tasks)
+        elif tasks is not None:
+            tasks.stop()
         if runner is not None and gracefully:
             from coterie.actors.service.job_runner import leave
 
             leave(runner)
         elif runner is not None:
             runner.stop()
+        if finish_tasks is not None:
+            finish_tasks()
         if gracefully and ref is not None:  # after the runs, which may wait for the handlers
             from coterie.actors.handler import finish_records
 
@@ -338,6 +396,10 @@ class Decorators:
     """The decorators of `Cluster` and `AsyncCluster`."""
 
     _functions: Functions
+
+    def _task_node(self) -> Any:
+        """Return the reference of the node through which tasks are enqueued."""
+        return self.ref  # type: ignore[attr-defined]
 
     def on(self, topic: str, *, each: Each = "node", start: StartAt = "now", name: str | None = None) -> Callable[[F], F]:
         """Call a function with each record of a topic, one at a time.
@@ -423,3 +485,96 @@ class Decorators:
             return function
 
         return register
+
+    @overload
+    def task(self, function: Callable[P, Coroutine[Any, Any, T]], /) -> Task[P, Coroutine[Any, Any, T], T]: ...
+
+    @overload
+    def task(self, function: Callable[P, T], /) -> Task[P, T, T]: ...
+
+    @overload
+    def task(
+        self,
+        /,
+        *,
+        name: str | None = ...,
+        retries: int = ...,
+        backoff: str | float | timedelta = ...,
+        concurrency: int = ...,
+        limit: int | None = ...,
+        timeout: str | float | timedelta | None = ...,
+        keep: str | float | timedelta = ...,
+        grace: str | float | timedelta = ...,
+        ttl: str | float | timedelta = ...,
+    ) -> TaskDecorator: ...
+
+    def task(
+        self,
+        function: Callable[..., Any] | None = None,
+        /,
+        *,
+        name: str | None = None,
+        retries: int = 3,
+        backoff: str | float | timedelta = 1.0,
+        concurrency: int = 4,
+        limit: int | None = None,
+        timeout: str | float | timedelta | None = None,
+        keep: str | float | timedelta = "1h",
+        grace: str | float | timedelta = 10.0,
+        ttl: str | float | timedelta = 10.0,
+    ) -> Any:
+        """Let a function run in the background, once, somewhere in the cluster.
+
+        ```python
+        @cluster.task(retries=5, concurrency=8)
+        def send_receipt(order: Order) -> str: ...
+
+
+        send_receipt.enqueue(Order(42)).result(timeout=30)
+        ```
+
+        Arguments and result are encoded by their annotations. A plain function runs in a thread, an `async` function on the application's
+        event loop. See `coterie.tasks.Task`.
+
+        Args:
+            name: The name of the task in the cluster. By default, the name of the function.
+            retries: How often a task runs again after its function has raised, its process has died, or its `timeout` has passed.
+            backoff: The longest pause before the first retry. It doubles with each retry, up to ten minutes.
+            concurrency: How many of these tasks run at a time in each process.
+            limit: How many of these tasks run at a time in the whole cluster. None: no limit.
+            timeout: Time after which an attempt is lost, and counts as failed. None: no limit.
+            keep: How long the result stays, and with it the protection of the task's `id`.
+            grace: Time for an attempt to finish when its process stops gracefully.
+            ttl: Time after which another process gets a task if its host has died or is cut off.
+        """
+        with IMPORTING:
+            from coterie.actors.service.task import Task, options_of
+
+        given = {"retries": retries, "backoff": backoff, "concurrency": concurrency, "limit": limit, "timeout": timeout}
+
+        def register(function: Any, depth: int = 1) -> Any:
+            names = sys._getframe(depth).f_locals  # annotations may use a class that is defined beside the function
+            function = function.defined if isinstance(function, Task) else function
+            options = options_of(name or getattr(function, "__name__", type(function).__name__), **given, keep=keep, grace=grace, ttl=ttl)
+            task = Task[..., Any, Any](function, options, self._task_node, names)
+            self._functions.add_task(task)
+            return task
+
+        if isinstance(function, str):
+            raise TypeError(f"use @cluster.task(name={function!r})")
+        return register if function is None else register(function, 2)
+
+    def task_result(self, id: str) -> TaskResult[Any]:  # noqa: A002 - as in `Task.using`
+        """Return the task with this id, to wait for its result or to cancel it.
+
+        The result has the annotated type if this process knows the task's function. Otherwise it is plain JSON.
+        """
+        with IMPORTING:
+            from coterie.actors.service import payloads
+            from coterie.actors.service.task_results import TaskResult
+
+        def decode(name: str, data: bytes) -> Any:
+            task = self._functions.tasks.get(name)
+            return task.codec().decode_result(data) if task is not None else payloads.decoder()(data)
+
+        return TaskResult(id, self._task_node, decode)

@@ -1,4 +1,4 @@
-"""Watches the leases of the items that this process holds: locks and runs alike.
+"""Watches the leases of this process's items: locks, runs and tasks alike.
 
 Pure code: it reaches the node and the time only through `HolderPorts`. docs/guarantees.md, "Leases", has the rules.
 """
@@ -20,6 +20,7 @@ from coterie.actors.state.ownership import ASK_BEFORE, MARGIN, Owned
 from coterie.proto.packing import pack
 
 ASK, LOST = "ask", "lost"  # what a holder must do, see `HolderLease`
+START_PAUSE: Final = 0.1  # seconds between questions about an item whose work waits for its lease
 TICK: Final = 0.005  # least seconds between two checks of all items
 
 
@@ -69,6 +70,10 @@ class HolderLease:
         """Return whether the lease lasts long enough to begin to work."""
         return now < self.until - self._ttl * ASK_BEFORE
 
+    def extend(self, until: float) -> None:
+        """Use the deadline of another item, which this one is known to outlast."""
+        self.until, self.wake_at = until, until - self._ttl * ASK_BEFORE
+
     def ask_now(self, now: float) -> None:
         """Ask the node in the next step."""
         if self._asked is None:
@@ -110,10 +115,11 @@ class HolderLease:
 
 
 class Item:
-    """A lock or a run, from the request for it to its end.
+    """A lock, a run or an attempt, from the request for it to its end.
 
     Attributes:
         token: 0 until it is granted.
+        limit: When it ends at the latest, whatever the lease says.
         lost: Set when the application may have lost it, for the reason `why`.
         gone: Resolved at the same moment, for callbacks.
         starting: While the grant waits for a lease that lasts long enough: gets True to begin the work, or False if the item is lost.
@@ -122,7 +128,7 @@ class Item:
     def __init__(self, owned: Owned, ttl: float, now: Callable[[], float], lost: threading.Event | None = None) -> None:
         self.owned, self.ttl, self._now = owned, ttl, now
         self.lease = HolderLease(ttl, now())
-        self.token = 0
+        self.token, self.limit = 0, math.inf
         self.lost, self.gone, self.why = lost if lost is not None else threading.Event(), LightFuture(), ""
         self.starting: Callable[[bool], object] | None = None
         self.question: LightFuture | None = None  # the latest one to the node, until its answer arrives
@@ -131,7 +137,7 @@ class Item:
     @property
     def valid(self) -> bool:
         """Whether this process certainly holds the item now. Costs no I/O."""
-        return not self.lost.is_set() and self._now() < self.lease.until
+        return not self.lost.is_set() and self._now() < min(self.lease.until, self.limit)
 
 
 class Holder:
@@ -220,6 +226,8 @@ class Holder:
         else:
             if item.lease.fresh(now):
                 self._start(item, True)
+            elif item.starting is not None:  # the node renews the lease at once
+                item.lease.wake_at = min(item.lease.wake_at, now + START_PAUSE)
             self._answer(item, item.valid)
             self.wake_at = min(self.wake_at, item.lease.wake_at)
 

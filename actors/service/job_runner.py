@@ -6,27 +6,26 @@ The shared state (`actors.state`) decides which process gets a run, so processes
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import itertools
 import math
 import random
 import time
-import weakref
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, Final, cast
+from typing import Any, Final
 
 import attrs
 import msgpack
 import pykka
 
-from coterie.actors.errors import DiskFull, NoQuorum, Overloaded, RunLost, describe
+from coterie.actors.errors import DiskFull, NoQuorum, Overloaded, describe
 from coterie.actors.runtime import LATER, Actor, LightFuture, clock, forks
 from coterie.actors.runtime.databases import FreshConnections
 from coterie.actors.service.holder import Flag, Holder, HolderPorts, Item
 from coterie.actors.service.job import Job
+from coterie.actors.service.run import CURRENT, Run
 from coterie.actors.state import commands, schedules
 from coterie.actors.state.commands import (
     FAILED,
@@ -56,63 +55,22 @@ LAST_PAUSE: Final = 60_000
 SHORT_RUN: Final = 60_000
 
 
-class Run:
-    """One run of a job, which its function gets as its argument.
-
-    Attributes:
-        id: The name of the run, such as `report@2026-05-04T01:00:00Z`.
-            It stays the same when the run is repeated, so use it to make effects idempotent.
-        due: When the run was due, in the time zone of the job.
-        attempt: 1, or more if an earlier process died or stopped during the run.
-        token: A fencing token, which rises with each run and attempt. A resource that refuses lower tokens is safe from a paused process
-            that doesn't know that another process repeats its run.
-        lost: True once another process may repeat the run, because this host has lost contact with the cluster.
-            An `async` function is then cancelled.
-        stopping: True once the run should end soon, because the process is stopping or the run is lost.
-            `run.stopping.wait(10)` sleeps until then, for at most ten seconds.
-    """
+class _JobRun(Run):
+    """A run, with what its runner must know."""
 
     def __init__(self, job: Job, claim: Claim, granted: Granted, item: Item, confirm: Callable[[Item], bool]) -> None:
         moment = datetime.fromtimestamp(claim.due // 1000, UTC).replace(microsecond=claim.due % 1000 * 1000)
         text = moment.isoformat(timespec="milliseconds" if moment.microsecond else "seconds")
-        self.id = f"{job.name}@{text.removesuffix('+00:00')}Z"
-        self.due = moment.astimezone(job.tz)
-        self.attempt, self.token = granted.attempt, granted.token
-        self.lost, self.stopping = cast(Flag, item.lost), Flag()
-        self._job, self._claim, self._item, self._confirm = job, claim, item, confirm
+        super().__init__(
+            f"{job.name}@{text.removesuffix('+00:00')}Z", moment.astimezone(job.tz), granted.attempt, granted.token, item, confirm
+        )
+        self._job, self._claim = job, claim
         self._end: Finish | None = None  # reported, and maybe not answered
         self._retry_at = math.inf
         self._grace_until = math.inf  # set when the process stops
-        self._cancelled = False
-        self._cancel_function: Callable[[], object] | None = None  # of an `async` function
-
-    def __repr__(self) -> str:
-        return f"<run {self.id}, attempt {self.attempt}>"
-
-    def check(self) -> None:
-        """Raise RunLost if another process may repeat this run.
-
-        Call this before each step that must not happen twice.
-        """
-        if not self._item.valid and (self.lost or not self._confirm(self._item)):
-            raise RunLost(
-                f"{self.id}: this host has lost contact with the cluster, so another process may repeat the run; return from the job's function now"
-            )
-
-    def _began_async(self, cancel: Callable[[], object]) -> None:
-        self._cancel_function = cancel
-        if self._cancelled:
-            cancel()
-
-    def _cancel(self) -> None:
-        self._cancelled = True
-        if self._cancel_function is not None:
-            with contextlib.suppress(RuntimeError):  # the application has closed its event loop
-                self._cancel_function()
 
     def _lose(self) -> None:
         self.lost.set()
-        self.stopping.set()
         self._cancel()
 
 
@@ -137,7 +95,7 @@ class _Entry:
 class _Ended:
     """A function has returned, or has raised `error`."""
 
-    run: Run
+    run: _JobRun
     error: BaseException | None
 
 
@@ -167,7 +125,7 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Confirm | _Leave]):
         self.node_ref, self.loop = ref, loop
         self._process = ref.process
         self._entries = {job.name: _Entry(job) for job in jobs}
-        self._runs: list[Run] = []
+        self._runs: list[_JobRun] = []
         self._numbers = itertools.count(1)
         self._changed: set[str] = set()  # jobs whose state must be read again
         self._records: dict[str, JobRecord] | None = None  # as the node has sent them; None: it runs version 0.1.0, so ask it
@@ -365,7 +323,7 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Confirm | _Leave]):
         if isinstance(result, Refused):
             entry.revision = 0
         elif isinstance(result, Granted):
-            run = Run(entry.job, claim, result, item, self._confirm)
+            run = _JobRun(entry.job, claim, result, item, self._confirm)
             self._runs.append(run)
             if self._left is not None:
                 if entry.job.repeat or entry.job.schedule == schedules.ALWAYS:
@@ -376,16 +334,17 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Confirm | _Leave]):
             item.gone.on_done(partial(self._lost, run))
             self._holder.hold(item, result.token, partial(self._begin, run))
 
-    def _begin(self, run: Run, held: bool) -> None:
+    def _begin(self, run: _JobRun, held: bool) -> None:
         if not held:
             self._lost(run)
             self._runs.remove(run)
             return
         forks.own_thread(f"{self.node}/job-{run._job.name}", partial(self._run, run)).start()
 
-    def _run(self, run: Run) -> None:
+    def _run(self, run: _JobRun) -> None:
         """Call the function, in a thread of its own."""
         job, error = run._job, None
+        CURRENT.set(run)
         try:
             with FreshConnections(last=True):
                 self.loop.call(job.function, *([run] if job.wants_run else []), began=run._began_async)
@@ -394,7 +353,7 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Confirm | _Leave]):
         with contextlib.suppress(pykka.ActorDeadError):
             self.ref.send(_Ended(run, error))
 
-    def _ended(self, run: Run, error: BaseException | None) -> None:
+    def _ended(self, run: _JobRun, error: BaseException | None) -> None:
         if run._end is not None:  # the process stops, and another one gets the run
             return
         always = run._job.schedule == schedules.ALWAYS
@@ -406,17 +365,17 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Confirm | _Leave]):
         else:
             self._finish(run, SUCCEEDED, "")
 
-    def _finish(self, run: Run, outcome: str, text: str) -> None:
+    def _finish(self, run: _JobRun, outcome: str, text: str) -> None:
         self._holder.drop(run._item)
         run._end = Finish(run._job.name, run._claim.due, run.token, outcome, text, _milliseconds())
         self._report(run)
 
-    def _report(self, run: Run) -> None:
+    def _report(self, run: _JobRun) -> None:
         assert run._end is not None
         run._retry_at = math.inf
         self._ask(run._end, partial(self._reported, run))
 
-    def _reported(self, run: Run, result: Any) -> None:
+    def _reported(self, run: _JobRun, result: Any) -> None:
         if isinstance(result, Exception):
             run._retry_at = time.monotonic() + RETRY
         else:
@@ -431,7 +390,7 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Confirm | _Leave]):
             return bool(self.ref.ask(_Confirm(item)))
         return False
 
-    def _lost(self, run: Run) -> None:
+    def _lost(self, run: _JobRun) -> None:
         self.log.warning("%s is lost: this host had no contact with the cluster, so another process may repeat the run", run.id)
         run._lose()
 
@@ -497,18 +456,3 @@ def _run_row(values: list[Any]) -> RunRecord:
 
 def _milliseconds() -> int:
     return int(time.time() * 1000)
-
-
-running: Final[weakref.WeakSet[Any]] = weakref.WeakSet()  # the `functions.Functions` whose jobs run in this process
-
-
-def _at_exit() -> None:
-    """Hand over runs when a process exits without stopping its cluster.
-
-    A gunicorn worker does that, for example.
-    """
-    for functions in tuple(running):
-        functions.end()
-
-
-atexit.register(_at_exit)

@@ -7,9 +7,9 @@ Whenever the two leave a doubt, the process asks again: both a repeated `Acquire
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
 from coterie.actors.errors import (
     CoterieError,
@@ -24,8 +24,9 @@ from coterie.actors.errors import (
 )
 from coterie.actors.runtime import LightFuture
 from coterie.actors.service.holder import Holder, HolderLease, HolderPorts, Item
-from coterie.actors.state.commands import NOTHING, Acquire, Command, Granted, Queued, Release, Taken, decode_result, encode
-from coterie.actors.state.messages import MAX_BATCH, OwnedChanges, outcomes_of, request_encoded
+from coterie.actors.service.outbox import Outbox, Outcome
+from coterie.actors.state.commands import NOTHING, Acquire, Granted, Queued, Release, Taken, decode_result
+from coterie.actors.state.messages import OwnedChanges
 from coterie.actors.state.ownership import Owned
 
 FIRST_ANSWER: Final = 2.0  # minimum seconds to wait for the first answer, so that `wait=0` gets one
@@ -33,8 +34,6 @@ RETRY_PAUSE: Final = 0.2  # seconds before the next attempt after the cluster co
 RELEASE_TIMEOUT: Final = 5.0  # seconds that the end of a block waits for the cluster; then the release continues in the background
 TICK: Final = 0.01  # least seconds between two checks of all waiting requests
 RETRYABLE: Final = (NoQuorum, NotLeader, Indeterminate, Overloaded, DiskFull, SessionExpired)
-
-Outcome = bytes | BaseException
 
 
 class LockItem(Item):
@@ -68,11 +67,6 @@ class LockItem(Item):
         )
 
 
-class _Unsent(NamedTuple):
-    command: Command
-    then: Callable[[Outcome], object]
-
-
 class LockRequests:
     """The lock requests of one process.
 
@@ -88,8 +82,7 @@ class LockRequests:
         self._items: dict[int, LockItem] = {}  # by number
         self._releasing: set[int] = set()
         self._retries: list[tuple[int, str]] = []  # (number, lock) of releases that have failed
-        self._acquires: list[_Unsent] = []
-        self._releases: list[_Unsent] = []
+        self._acquires, self._releases = Outbox(ports), Outbox(ports, RELEASE_TIMEOUT)
         self._check_at = math.inf
 
     @property
@@ -112,12 +105,8 @@ class LockRequests:
 
         A full node refuses only `Acquire`, so the two kinds stay apart.
         """
-        for unsent, timeout in ((self._releases, RELEASE_TIMEOUT), (self._acquires, None)):
-            for start in range(0, len(unsent), MAX_BATCH):
-                some = unsent[start : start + MAX_BATCH]
-                answer = self._ports.ask(request_encoded([encode(each.command) for each in some], timeout))
-                self._ports.when_done(answer, partial(_distribute, some))
-            unsent.clear()
+        self._releases.flush()
+        self._acquires.flush()
 
     def stop(self) -> None:
         """Tell all holders. The node releases the locks itself."""
@@ -146,7 +135,7 @@ class LockRequests:
             item.lease = HolderLease(item.ttl, self._ports.now())
         item.asking, item.retry_at = True, math.inf
         command = Acquire(item.name, self._node, self._process, item.number, item.ttl, item.wait != 0, int(self._wall() * 1000))
-        self._acquires.append(_Unsent(command, partial(self._asked, item)))
+        self._acquires.add(command, partial(self._asked, item))
 
     def _asked(self, item: LockItem, outcome: Outcome) -> None:
         result = decode_result(outcome) if isinstance(outcome, bytes) else None
@@ -254,7 +243,7 @@ class LockRequests:
         """
         self._releasing.add(number)
         command = Release(name, self._node, self._process, number, int(self._wall() * 1000))
-        self._releases.append(_Unsent(command, partial(self._released, number, name, reply)))
+        self._releases.add(command, partial(self._released, number, name, reply))
 
     def _released(self, number: int, name: str, reply: LightFuture | None, outcome: Outcome) -> None:
         if isinstance(outcome, RETRYABLE):
@@ -264,8 +253,3 @@ class LockRequests:
             self._releasing.discard(number)
         if reply is not None:
             reply.set(not isinstance(outcome, bytes) or decode_result(outcome) != NOTHING)
-
-
-def _distribute(sent: Sequence[_Unsent], answer: LightFuture) -> None:
-    for each, outcome in zip(sent, outcomes_of(answer, len(sent)), strict=True):
-        each.then(outcome)

@@ -19,6 +19,7 @@ import msgspec
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime.durations import LONGEST
+from coterie.actors.state.task_commands import ACTIONS, ENDINGS, MAX_ARGUMENTS, TASK_OPS, TaskCommand
 from coterie.proto.command import ORIGIN_BYTES, UnknownCommand, encode_command
 from coterie.proto.packing import pack
 from coterie.proto.record_batch import MAX_NAME
@@ -287,6 +288,7 @@ Command = (
     | ExpireLeases
     | SkipRevisions
     | SkipTo
+    | TaskCommand
 )
 OPS: Final[dict[str, type[Any]]] = {
     "put": Put,
@@ -305,11 +307,12 @@ OPS: Final[dict[str, type[Any]]] = {
     "expire_leases": ExpireLeases,
     "skip_revisions": SkipRevisions,
     "skip_to": SkipTo,
+    **TASK_OPS,
 }
 _NAMES: Final = {kind: op for op, kind in OPS.items()}
-ACQUIRING: Final = frozenset({"acquire", "register_job", "claim"})  # a node that can't apply the log refuses these
-GROWING: Final = ACQUIRING | {"put"}  # all other commands free or maintain, and get into the log despite full queues and disks
-OF_MAPS: Final = frozenset({"put", "delete"})  # these stay in order, and wait if many are under way
+ACQUIRING: Final = frozenset({"acquire", "register_job", "claim", "work"})  # a node that can't apply the log refuses these
+GROWING: Final = ACQUIRING | {"put", "enqueue"}  # all other commands free or maintain, and get into the log despite full queues and disks
+WINDOWED: Final = frozenset({"put", "delete", "enqueue"})  # these stay in order, and wait if many are under way
 
 
 class _Result(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -375,7 +378,13 @@ class Registered(_Result, frozen=True, tag=6):
     others: dict[str, str]
 
 
-Result = Done | Conflict | Refused | Granted | Queued | Taken | Registered
+class Counted(_Result, frozen=True, tag=7):
+    """The command has changed `count` tasks or queues."""
+
+    count: int
+
+
+Result = Counted | Done | Conflict | Refused | Granted | Queued | Taken | Registered
 NOTHING: Final = Done(0)
 _RESULT: Final[msgspec.msgpack.Decoder[Result]] = msgspec.msgpack.Decoder(Result)
 
@@ -438,7 +447,7 @@ def skip_command(epoch: int, now: float) -> bytes:
 
 # -- checks ---------------------------------------------------------------------------------------------------------------------
 
-_BYTES: Final = dict.fromkeys(("map", "lock", "job", "node", "process"), MAX_NAME) | {"key": MAX_KEY, "schedule": MAX_KEY}
+_BYTES: Final = dict.fromkeys(("map", "lock", "job", "node", "process", "task", "id"), MAX_NAME) | {"key": MAX_KEY, "schedule": MAX_KEY}
 
 
 def _accepted(hint: Any) -> Any:
@@ -450,6 +459,8 @@ def _accepted(hint: Any) -> Any:
     return hint if isinstance(hint, types.UnionType) else get_origin(hint) or hint
 
 
+_CHOICES: Final = {"outcome": OUTCOMES, "ending": ENDINGS, "action": ACTIONS}
+_CONTENT: Final = frozenset({"leases", "keys", "arguments", "data", "order_key", *_CHOICES})
 _FIELDS: Final = {
     kind: tuple((name, _accepted(hint), _BYTES.get(name)) for name, hint in get_type_hints(kind).items()) for kind in OPS.values()
 }
@@ -475,7 +486,7 @@ def check(command: Command) -> None:
             assert isinstance(value, (int, float))
             if not 0 < value <= LONGEST or math.isnan(value):
                 raise InvalidRequest(f"ttl must be more than 0 seconds and at most 30 years, got {value}")
-        elif name in ("leases", "keys", "outcome"):
+        elif name in _CONTENT:
             _check_content(name, value)
 
 
@@ -484,8 +495,12 @@ def _check_content(name: str, value: Any) -> None:
         raise InvalidRequest(f"leases must be {{node: seconds}}, got {value!r:.80}")
     if name == "keys" and not all(isinstance(each, list | tuple) and [*map(type, each)] == [str, str, int] for each in value):
         raise InvalidRequest(f"keys must be [[map, key, revision], …], got {value!r:.80}")
-    if name == "outcome" and value not in OUTCOMES:
-        raise InvalidRequest(f"outcome must be one of {', '.join(OUTCOMES)}, got {value!r:.80}")
+    if name in _CHOICES and value not in _CHOICES[name]:
+        raise InvalidRequest(f"{name} must be one of {', '.join(_CHOICES[name])}, got {value!r:.80}")
+    if name in ("arguments", "data") and len(value) > MAX_ARGUMENTS:
+        raise InvalidRequest(f"a task takes up to {MAX_ARGUMENTS} bytes of arguments or result, got {len(value)}")
+    if name == "order_key" and len(utf8("key", value)) > MAX_KEY:
+        raise InvalidRequest(f"key must have up to {MAX_KEY} bytes in UTF-8, got {len(value.encode())}")
 
 
 def _is_usual(put: Put) -> bool:

@@ -10,7 +10,7 @@ from coterie.actors.errors import NotLeader
 from coterie.actors.raft.messages import ReadPoint
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
-from coterie.actors.state.commands import BeginTerm, Expire, ExpireLeases, ExpireMany
+from coterie.actors.state.commands import RETRY, BeginTerm, Expire, ExpireLeases, ExpireMany
 from coterie.actors.state.expiry import KeyTimers
 from coterie.actors.state.leases import LeaderLeases
 from coterie.actors.state.maps import KeyChanged
@@ -18,9 +18,11 @@ from coterie.actors.state.messages import RenewLease
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.processes import Propose
 from coterie.actors.state.state import Change, SharedState
+from coterie.actors.state.task_commands import AdvanceTasks
 from coterie.proto.record_batch import BULK
 
 DELAY: Final = 0.02  # seconds from a change of the state to the next check, so that one check serves many commands
+CLOCK_CHECK: Final = 10.0  # seconds between checks of the wall clock, which may jump, while tasks wait for their time
 
 
 class Leading:
@@ -36,6 +38,7 @@ class Leading:
         self._leases: LeaderLeases | None = None  # of the last term in which this node led
         self._keys: KeyTimers | None = None
         self._mark = 0, ports.now()  # the revision of the last recorded time, and when this node applied it
+        self._advancing: LightFuture | None = None
         self.wake_at = math.inf
 
     def set_topology(self, topology: Topology) -> None:
@@ -66,7 +69,7 @@ class Leading:
             for change in changes:
                 if change.__class__ is KeyChanged:
                     self._keys.changed(change, now)
-        if self._topology.leads and (state.maps.expiring or state.ownership.nodes):
+        if self._topology.leads and (state.maps.expiring or state.ownership.nodes or state.tasks.records):
             self.wake_at = min(self.wake_at, now + DELAY)
 
     def check(self, now: float) -> None:
@@ -77,7 +80,7 @@ class Leading:
             return
         if (command := leases.check(now)) is not None:
             self._propose(command._replace(time=int(self._ports.wall() * 1000)) if isinstance(command, ExpireLeases) else command, None)
-        self.wake_at = leases.wake_at
+        self.wake_at = min(leases.wake_at, self._advance_tasks(now))
         if state.term != leases.term:  # this node may still be applying earlier terms, whose keys are older than they seem
             return
         if self._keys is None:
@@ -87,6 +90,16 @@ class Leading:
             since, marked_at = self._mark
             self._propose(BeginTerm(leases.term, since, int((now - marked_at) * 1000)), None)
         self.wake_at = min(self.wake_at, self._keys.wake_at, self._keys.record_at)
+
+    def _advance_tasks(self, now: float) -> float:
+        """Let due tasks start, and forget old results. Returns when to check again."""
+        wall = self._ports.wall()
+        left = self._state.tasks.advance_at / 1000 - wall
+        if left > 0:
+            return now + min(left, CLOCK_CHECK) if left < math.inf else math.inf
+        if self._advancing is None or self._advancing.done:
+            self._advancing = self._propose(AdvanceTasks(math.ceil(wall * 1000)), None)
+        return now + RETRY
 
     def _expire(self, keys: list[Expire]) -> None:
         if len(keys) > 1 and self._ports.all_read(BULK):

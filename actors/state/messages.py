@@ -24,6 +24,8 @@ if TYPE_CHECKING:
     from coterie.actors.state.commands import Command
 
 MAX_BATCH: Final = 128  # commands in a `StateBatch`; the cluster remembers this many of one session
+MAX_BATCH_BYTES: Final = 1 << 18  # a batch ends with the command that exceeds this
+_TASK_OPS: Final = frozenset({"enqueue", "work", "end_attempt", "advance_tasks", "change_tasks"})  # without importing msgspec
 
 
 @attrs.define(slots=True)
@@ -51,6 +53,14 @@ class StateBatch(StateCommand):
     """
 
 
+@attrs.define(slots=True)
+class TaskBatch(StateBatch):
+    """A `StateBatch` of commands for tasks, even of a single one.
+
+    A node of version 0.1.0 doesn't know this class, and raises VersionMismatch. It would propose a `StateCommand` that it can't apply.
+    """
+
+
 @attrs.define(eq=False)
 class AppliedBatch:
     """The outcomes of a `StateBatch`.
@@ -70,6 +80,12 @@ _sessions: Final = random.Random()
 forks.reset_after_fork(_sessions.seed)
 
 
+def random_id(size: int = 12) -> str:
+    """Return `size` random bytes as text."""
+    forks.notice()  # otherwise two workers would choose the same session, and the second write would count as a retry
+    return _sessions.randbytes(size).hex()
+
+
 def request(command: Command, timeout: float | None = None) -> StateCommand:
     """Return the request for a command. Raises InvalidRequest if it exceeds a limit.
 
@@ -83,8 +99,9 @@ def request(command: Command, timeout: float | None = None) -> StateCommand:
 
 def request_encoded(commands: Sequence[tuple[str, bytes]], timeout: float | None) -> StateCommand:
     """Like `request`, for up to `MAX_BATCH` results of `commands.encode`."""
-    forks.notice()  # otherwise two workers would choose the same session, and the second write would count as a retry
-    session = f"{_sessions.getrandbits(64):016x}"
+    session = random_id(8)
+    if commands[0][0] in _TASK_OPS:
+        return TaskBatch("batch", pack(commands), session=session, number=1, timeout=timeout)
     if len(commands) == 1:
         return StateCommand(*commands[0], session=session, number=1, timeout=timeout)
     return StateBatch("batch", pack(commands), session=session, number=1, timeout=timeout)
@@ -95,7 +112,7 @@ def outcomes_of(answer: LightFuture, count: int) -> Sequence[bytes | BaseExcepti
     if answer.error is not None:
         return [answer.error] * count
     applied = answer.get()
-    outcomes: Sequence[bytes | BaseException] = [applied.result] if count == 1 else applied.outcomes
+    outcomes: Sequence[bytes | BaseException] = applied.outcomes if isinstance(applied, AppliedBatch) else [applied.result]
     return outcomes
 
 
@@ -136,7 +153,8 @@ class WatchOwned:
     Works like `WatchMap`. `process` is `ClusterRef.process`.
 
     Attributes:
-        kind: "lock" or "job" for only these changes. A stream of locks repeats its snapshot after each renewal of the lease.
+        kind: "lock" or "job" for only these changes, or "task" for `TaskChanges`.
+            A stream of locks repeats its snapshot after each renewal of the lease.
     """
 
     process: str
@@ -202,6 +220,21 @@ class OwnedChanges:
     snapshot: bool = False
     skipped: int = 0
     rows: dict[str, bytes] | None = None
+
+
+@attrs.define(eq=False)
+class TaskChanges:
+    """A process has got tasks, should stop some, or has lost some.
+
+    Attributes:
+        tasks: The msgpack of the `TaskRecord` of each task that it has got or should stop, if that still runs there.
+        lost: ("task", id) and ("worker", name) of the attempts and registrations that it has lost.
+        snapshot: `tasks` has all that run in the process, or a part of them if they are large.
+    """
+
+    tasks: bytes
+    lost: tuple[tuple[str, str], ...] = ()
+    snapshot: bool = False
 
 
 # -- messages of the node ---------------------------------------------------------------------------------------------------------

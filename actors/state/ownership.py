@@ -1,4 +1,4 @@
-"""Tracks the items that processes own: locks, runs and registrations of jobs.
+"""Tracks the items that processes own: locks, runs, attempts and registrations.
 
 An item has a time to live. It ends when its process gives it up, ends, or has no lease (see `leases`).
 """
@@ -17,7 +17,8 @@ class Owned(NamedTuple):
     """An item that a process owns.
 
     Attributes:
-        kind: `lock` for a lock or a place in its queue, `run` for the run of a job, `job` for a registration.
+        kind: `lock` for a lock or a place in its queue, `run` for the run of a job, `job` for its registration,
+            `task` for the attempt of a task, `worker` for the registration for tasks of a name.
         number: The number of the request for a lock, or the due time of a run.
     """
 

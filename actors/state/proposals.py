@@ -1,6 +1,6 @@
 """Admits and proposes the commands of this node, and answers their callers.
 
-The shared state has its own limits, so topics can't starve it. Changes of maps pass a window, so leases never wait behind many of them.
+The shared state has its own limits, so topics can't starve it. Changes of maps and new tasks pass a window, so leases never wait behind many of them.
 The commands of one request stay together: the log gets all of them or none.
 """
 
@@ -31,7 +31,7 @@ from coterie.actors.replication.messages import ProposeState
 from coterie.actors.replication.publish_queue import check_command, check_timeout
 from coterie.actors.replication.sessions import Result, Row, Sessions
 from coterie.actors.runtime import LightFuture
-from coterie.actors.state.commands import GROWING, OF_MAPS
+from coterie.actors.state.commands import GROWING, WINDOWED
 from coterie.actors.state.messages import AppliedBatch, StateBatch, StateCommand
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.progress import CommandProgress
@@ -40,7 +40,7 @@ from coterie.proto.command import encode_command
 MAX_REQUEST: Final = 2 << 20  # bytes. A value in a map may have 1 MiB, whatever `max_payload` is
 MAX_WAITING: Final = 65_536  # commands without an answer, for maps and for leases each. Commands that free may use as many again
 MAX_WAITING_BYTES: Final = 128 << 20
-WINDOW: Final = 2048  # changes of maps that are proposed and not yet applied
+WINDOW: Final = 2048  # windowed commands that are proposed and not yet applied
 WINDOW_BYTES: Final = 4 << 20
 RETRY_MARGIN: Final = 0.1  # a request is not proposed again if it has fewer seconds left until its deadline
 EXPIRY_DELAY: Final = 0.2  # seconds to wait after the deadline for the publisher's error, which gives a better reason
@@ -58,12 +58,13 @@ class Request:
         first: The number of the first command in its session.
         after: Index of a command that was committed before this request was first sent.
         forced: The leader must accept the request although the disks are below their reserve.
+        newer: It is among the first for tasks, so the leader must check that all members can read it.
         last: The index of its last command, 0 until the publisher has reported it.
         doubt: An earlier error after which the log may still contain the commands.
     """
 
     done = False  # for the publisher: every error is of interest
-    proposed = forced = False
+    proposed = forced = newer = False
     last = ticket = after = 0
     doubt: Indeterminate | None = None
     deadline = math.inf
@@ -73,10 +74,10 @@ class Request:
         data = check_command(message)
         if len(data) > MAX_REQUEST:
             raise PayloadTooLarge(f"{message.op}: the request has {len(data)} bytes, and the limit is {MAX_REQUEST}; store less")
-        self.batch = message.__class__ is StateBatch
+        self.batch = isinstance(message, StateBatch)
         self.commands: list[tuple[str, bytes]] = msgpack.unpackb(data, use_list=False) if self.batch else [(message.op, data)]
         self.ops = {op for op, _ in self.commands}
-        self.of_maps = not self.ops.isdisjoint(OF_MAPS)
+        self.windowed = not self.ops.isdisjoint(WINDOWED)
         self.session, self.first, self.size, self.reply = message.session, message.number or 0, len(data), reply
         self.outcomes: list[Outcome] = []
 
@@ -125,7 +126,7 @@ class StateProposals:
         self._pending: dict[int, Request] = {}  # by ticket
         self._waiting: deque[Request] = deque()  # for the window
         self._ready: list[Request] = []  # for the publisher
-        self._loads = {False: _Load(), True: _Load()}  # by `Request.of_maps`
+        self._loads = {False: _Load(), True: _Load()}  # by `Request.windowed`
         self._window = _Load()
         self.wake_at = math.inf
 
@@ -135,7 +136,7 @@ class StateProposals:
         request.after = message.after if message.again else max(self._progress.stored, self._progress.applied)
         request.ticket = self._ticket = self._ticket + 1
         request.refused = self._refused_anywhere
-        load, times = self._loads[request.of_maps], 2 if request.ops.isdisjoint(GROWING) else 1
+        load, times = self._loads[request.windowed], 2 if request.ops.isdisjoint(GROWING) else 1
         full = load.commands >= times * MAX_WAITING or load.size >= times * MAX_WAITING_BYTES
         load.add(request)
         self._pending[request.ticket] = request
@@ -143,9 +144,9 @@ class StateProposals:
         if message.again:
             self._refused(request, Indeterminate("the node restarted before it answered: the change may or may not take effect"))
         elif full:
-            text = f"{load.commands} changes ({load.size} bytes) of maps, locks and jobs wait on this node, which is the limit"
+            text = f"{load.commands} changes ({load.size} bytes) of maps, locks, jobs and tasks wait on this node, which is the limit"
             self._refuse(request, Overloaded(f"{text}; nothing was changed. Send fewer at once", reason="queue_full"))
-        elif request.of_maps:
+        elif request.windowed:
             self._waiting.append(request)
         else:
             self._ready.append(request)
@@ -161,7 +162,9 @@ class StateProposals:
         if not self._ready:
             return
         ready, self._ready, now = [each for each in self._ready if each.ticket in self._pending], [], self._ports.now()
-        if not self._ports.propose(ProposeState([(self._records(each), each.deadline - now, each.forced, each) for each in ready])):
+        if not self._ports.propose(
+            ProposeState([(self._records(each), each.deadline - now, each.forced, each.newer, each) for each in ready])
+        ):
             for request in ready:
                 self._end(request, request.doubt or NoQuorum("the node is stopping; nothing was changed", reason="stopping"))
 
@@ -193,7 +196,7 @@ class StateProposals:
         """Answer with `error`, or else with the request's outcomes."""
         if self._pending.pop(request.ticket, None) is None:
             return
-        self._loads[request.of_maps].add(request, -1)
+        self._loads[request.windowed].add(request, -1)
         if request.proposed:
             self._window.add(request, -1)
         if request.reply.done:
@@ -302,8 +305,8 @@ def outcome_again(row: Row | None) -> Outcome:
 def _late(request: Request, has_leader: bool) -> CoterieError:
     if request.last:
         return Indeterminate("the change is committed and takes effect, but this node did not apply it within the deadline")
-    if request.doubt is not None or request.proposed or not request.of_maps:
+    if request.doubt is not None or request.proposed or not request.windowed:
         return request.doubt or Indeterminate("no outcome within the deadline: the change may or may not take effect")
     if has_leader:
-        return Overloaded("earlier changes of maps took until the deadline; nothing was changed. Send fewer at once", reason="queue_full")
+        return Overloaded("earlier changes took until the deadline; nothing was changed. Send fewer at once", reason="queue_full")
     return NoQuorum("no leader was found within the deadline; nothing was changed", reason="no_leader")

@@ -9,6 +9,9 @@
     jobs    [now, names]    {job: {…}}, see `job_document`; now: milliseconds since the epoch; names: nil for all jobs
     held    [kind, name, process, number, token, ttl]
                             seconds for which a holder can rely on this item; false if it is lost; nil if the node can't say now
+    task    [id]            the task's `TaskRecord`, or nil
+    await_task [id, seconds]  the same, as soon as the task has ended, or after that time
+    task_counts []          {name: {state: number of tasks}}
     lease   [ttl]           the same for any item of the node; processes of version 0.1.0 ask this
     age     []              seconds since the node's copy was last known to be current
 
@@ -21,6 +24,7 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
 import msgpack
+import msgspec
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.messages import JobRun, JobStatus
@@ -29,6 +33,7 @@ from coterie.actors.state.maps import sorted_keys
 from coterie.actors.state.ownership import Owned
 from coterie.actors.state.processes import Processes
 from coterie.actors.state.state import SharedState
+from coterie.actors.state.task_node import TaskNode
 from coterie.proto.packing import pack
 
 SHOWN_RUNS: Final = 5  # runs of each job in the status
@@ -41,6 +46,7 @@ class Sources(NamedTuple):
 
     state: SharedState
     processes: Processes
+    tasks: TaskNode
     age: float
 
 
@@ -112,6 +118,8 @@ def _locks(state: SharedState) -> Callable[[], bytes]:
 
 
 def _held(node: Sources, kind: str, name: str, process: str, number: int, token: int, ttl: float) -> float | bool | None:
+    if kind == "task" and not node.tasks.allows(name, token):
+        return False
     return node.processes.seconds_left(Owned(kind, name, process, number), token, ttl)
 
 
@@ -124,6 +132,8 @@ QUERIES: Final[dict[str, Callable[..., Any]]] = {
     "jobs": lambda node, now, names=None: {
         name: job_document(job, now) for name, job in node.state.jobs.items() if names is None or name in names
     },
+    "task": lambda node, task_id: msgspec.Raw(msgspec.msgpack.encode(node.state.tasks.records.get(task_id))),
+    "task_counts": lambda node: {name: dict(+queue.counts) for name, queue in node.state.tasks.queues.items()},
     "held": _held,
     "lease": lambda node, ttl: node.processes.seconds_left_for_all(ttl),
     "age": lambda node: node.age,
@@ -156,4 +166,4 @@ def answer(node: Sources, op: str, data: bytes) -> bytes | Callable[[], bytes]:
         found = query(node, *msgpack.unpackb(data))
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise InvalidRequest(f"{op}: the data is not valid: {error}") from None
-    return found if callable(found) else pack(found)
+    return found if callable(found) else bytes(found) if isinstance(found, msgspec.Raw) else pack(found)

@@ -14,6 +14,8 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final
 
+import msgspec
+
 from coterie.actors.errors import CoterieError, DiskFull, HandlerFailed, Indeterminate, InvalidRequest, NoQuorum, Overloaded, describe
 from coterie.actors.replication.messages import Topology
 from coterie.actors.replication.publish_queue import check_data, check_timeout
@@ -42,6 +44,8 @@ from coterie.actors.state.progress import CommandProgress
 from coterie.actors.state.proposals import Request, StateProposals, outcome_again, outcome_of
 from coterie.actors.state.reads import StateReads, WaitingRead
 from coterie.actors.state.state import SharedState
+from coterie.actors.state.task_commands import TASK_OPS
+from coterie.actors.state.task_node import TaskNode
 from coterie.actors.state.watches import StateWatches
 from coterie.proto.command import UnknownCommand, decode_command
 from coterie.proto.errors import WireError
@@ -76,6 +80,7 @@ class Replica:
         self._processes = Processes(node, self.state, ports, self._propose, origin.hex())
         self._leading = Leading(self.state, ports, self._propose)
         self._watches = StateWatches(node, self.state, ports, self.progress)
+        self._tasks = TaskNode(node, self.state, ports, self._propose)
         self._bulk_reads: deque[tuple[StateRead, LightFuture]] = deque()  # the first one is being answered
 
     # -- messages ---------------------------------------------------------------------------------------------------------------
@@ -128,7 +133,8 @@ class Replica:
 
     @property
     def wake_at(self) -> float:
-        return min(self._proposals.wake_at, self._reads.wake_at, self._processes.wake_at, self._leading.wake_at, self._watches.wake_at)
+        parts = self._proposals, self._reads, self._processes, self._leading, self._watches, self._tasks
+        return min([part.wake_at for part in parts])
 
     def wake(self) -> None:
         """Do the timed work. Call `flush` next."""
@@ -137,12 +143,15 @@ class Replica:
         self._reads.expire(now)
         if now >= self._leading.wake_at:
             self._leading.check(now)
+        if now >= self._tasks.wake_at:
+            self._tasks.check(now)
         if now >= self._processes.wake_at:
             self._processes.check(now, not self._processes.settled and self.progress.replaying(now))
 
     def stop(self) -> None:
         self._proposals.fail_all(Indeterminate("the node stopped before the outcome was known"))
         self._reads.fail_all(NoQuorum("the node is stopping; nothing was read"))
+        self._tasks.stop()
         for _, reply in tuple(self._bulk_reads):
             reply.fail(NoQuorum("the node is stopping; nothing was read"))
         self._bulk_reads.clear()
@@ -156,6 +165,7 @@ class Replica:
                 raise HandlerFailed(f"{message.op}: the change was not applied, because {self.progress.error}")
             if not request.ops.isdisjoint(ACQUIRING):
                 self._check_able_to_own()
+        request.newer = not self.state.tasks.used and not request.ops.isdisjoint(TASK_OPS)
         self._proposals.add(request, message)
 
     def _check_able_to_own(self) -> None:
@@ -193,6 +203,8 @@ class Replica:
         now = self._ports.now()
         self.progress.advance(index, now)
         self._leading.applied(state.changes, now)
+        if state.tasks.used:
+            self._tasks.applied(state.changes, now)
         self._watches.take(state.changes)
         state.changes.clear()
         if state.ownership.version != version:
@@ -244,6 +256,7 @@ class Replica:
         self._processes.wake_at = -math.inf
         self._leading.restored(state)
         self._watches.restored(state)
+        self._tasks.restored(state)
         self._proposals.restored()
 
     def fail(self, why: str) -> None:
@@ -265,10 +278,12 @@ class Replica:
 
     def _query(self, message: StateRead) -> bytes | Callable[[], bytes]:
         age = self._ports.now() - self.progress.confirmed_at
-        return queries.answer(queries.Sources(self.state, self._processes, age), message.op, message.data)
+        return queries.answer(queries.Sources(self.state, self._processes, self._tasks, age), message.op, message.data)
 
     def _answer(self, message: StateRead, reply: LightFuture) -> None:
-        if not queries.is_bulk(self.state, message.op, message.data):
+        if message.op == "await_task":
+            self._await_task(message.data, reply)
+        elif not queries.is_bulk(self.state, message.op, message.data):
             _resolve(reply, lambda: _finished(self._query(message)))
         elif len(self._bulk_reads) >= MAX_BULK_READS:
             reply.fail(Overloaded(f"read {message.op!r}: {MAX_BULK_READS} such reads wait on this node; use a view for large maps"))
@@ -276,6 +291,14 @@ class Replica:
             self._bulk_reads.append((message, reply))
             if len(self._bulk_reads) == 1:
                 self._begin_bulk_read()
+
+    def _await_task(self, data: bytes, reply: LightFuture) -> None:
+        try:
+            task_id, wait = msgspec.msgpack.decode(data, type=tuple[str, float])
+        except msgspec.DecodeError as error:
+            reply.fail(InvalidRequest(f"await_task: the data is not valid: {error}"))
+        else:
+            self._tasks.wait(task_id, self._ports.now() + wait, reply)
 
     def _begin_bulk_read(self) -> None:
         """Copy what the next read needs, and let another thread do the rest."""

@@ -1,4 +1,4 @@
-"""The shared state: maps, locks and jobs as one deterministic state machine.
+"""The shared state: maps, locks, jobs and tasks in one state machine.
 
 Every node applies the same commands in the same order, so all nodes have the same state and give the same results.
 The code uses no clock: the leader times leases and expiries (`leases`, `expiry`), and proposes commands when they end.
@@ -46,16 +46,18 @@ from coterie.actors.state.jobs import JobChanged, JobRecord, JobTable
 from coterie.actors.state.locks import LockGranted, LockRequest, LockTable
 from coterie.actors.state.maps import KeyChanged, MapTable, StoredValue, sorted_keys
 from coterie.actors.state.ownership import Lost, Owned, Ownership
+from coterie.actors.state.task_commands import AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, Work
+from coterie.actors.state.tasks import TaskAssigned, TaskEnded, TaskTable
 from coterie.proto.command import UnknownCommand
 
 SNAPSHOT: Final = 1  # version of the snapshot's format; a later one may append values to rows that earlier versions can ignore
 CHUNK_BYTES: Final = 1 << 20
 
-Change = KeyChanged | LockGranted | Lost | JobChanged
+Change = KeyChanged | LockGranted | Lost | JobChanged | TaskAssigned | TaskEnded
 
 
 class SharedState:
-    """Maps, locks and jobs.
+    """Maps, locks, jobs and tasks.
 
     Attributes:
         revision: The revision after the last command: its index plus `skipped`.
@@ -72,6 +74,7 @@ class SharedState:
         self.maps = MapTable(self.changes.append)
         self.locks = LockTable(self.ownership, self.changes.append)
         self.jobs = JobTable(self.ownership, self.changes.append)
+        self.tasks = TaskTable(self.ownership, self.changes.append)
         self._commands: dict[type[Command], Callable[[Any, int], Result]] = {
             Put: self.maps.put,
             Delete: self.maps.delete,
@@ -89,6 +92,11 @@ class SharedState:
             ExpireLeases: self._expire_leases,
             SkipRevisions: self._skip_revisions,
             SkipTo: self._skip_to,
+            Enqueue: self.tasks.enqueue,
+            Work: self.tasks.work,
+            EndAttempt: self.tasks.end_attempt,
+            AdvanceTasks: self.tasks.advance,
+            ChangeTasks: self.tasks.change,
         }
 
     def apply(self, index: int, op: str, data: bytes) -> bytes:
@@ -102,6 +110,8 @@ class SharedState:
             result: Result = Refused(str(error))
         else:
             result = self._commands[type(command)](command, index + self.skipped)
+            if self.tasks.stirred:
+                self.tasks.assign(index + self.skipped, getattr(command, "time", 0))
         self.applied(index)
         return encode_result(result)
 
@@ -133,11 +143,19 @@ class SharedState:
     # -- items ------------------------------------------------------------------------------------------------------------------
 
     def token(self, node: str, owned: Owned) -> int:
-        """Return the token with which a process holds a lock or a run, or 0."""
+        """Return the token with which a process holds an item, or 0."""
         kind, name, process, number = owned
         if kind == "lock":
             request = self.locks.request(name, Owner(node, process, number))
             return request.token if request is not None else 0
+        if kind == "task":
+            task = self.tasks.running.get(name)
+            return (
+                task.run.token if task is not None and task.run is not None and (task.run.node, task.run.process) == (node, process) else 0
+            )
+        if kind == "worker":
+            worker = self.tasks.queues[name].workers.get((node, process)) if name in self.tasks.queues else None
+            return worker.revision if worker is not None else 0
         run = self.jobs[name].running if kind == "run" and name in self.jobs else None
         return run.token if run is not None and (run.node, run.process, run.due) == (node, process, number) else 0
 
@@ -150,7 +168,7 @@ class SharedState:
 
     def _end_process(self, command: EndProcess, index: int) -> Result:
         owned = [(command.node, each) for each in self.ownership.of_process(command.node, command.process)]
-        self._end(owned, index, command.time)
+        self._end(owned, index, command.time, died=True)
         return Done(index) if owned else NOTHING
 
     def _begin_term(self, command: BeginTerm, index: int) -> Result:
@@ -167,7 +185,7 @@ class SharedState:
         self._end(owned, index, command.time)
         return Done(index) if owned else NOTHING
 
-    def _end(self, ended: list[tuple[str, Owned]], index: int, time: int) -> None:
+    def _end(self, ended: list[tuple[str, Owned]], index: int, time: int, died: bool = False) -> None:
         """Release locks, runs and registrations, and give the locks to the next waiters.
 
         All places are removed before any lock is granted, so that no lock goes to a process that is being removed.
@@ -178,6 +196,10 @@ class SharedState:
             if kind == "lock":
                 self.locks.leave(name, self.locks[name][Owner(node, process, number)])
                 locks.append(name)
+            elif kind == "task":
+                self.tasks.interrupt(name, died, time)
+            elif kind == "worker":
+                self.tasks.dismiss(name, node, process)
             else:
                 job = self.jobs[name]
                 jobs.append(job)
@@ -205,7 +227,7 @@ class SharedState:
         keys = (("key", name, key, *entry) for name, entries in maps for key, entry in entries.items())
         locks = [("lock", name, list(requests.values())) for name, requests in self.locks.items()]
         jobs = [("job", *job.row()) for job in self.jobs.values()]
-        return _chunks(chain(head, keys, locks, jobs))
+        return _chunks(chain(head, keys, locks, jobs, self.tasks.rows()))
 
     @classmethod
     def restored(cls, chunks: Iterable[bytes]) -> Self:
@@ -220,6 +242,7 @@ class SharedState:
             unpacker.feed(chunk)
             for kind, *row in unpacker:
                 state._load(kind, row)
+        state.tasks.loaded()
         state.ownership.sort()
         return state
 
@@ -238,6 +261,8 @@ class SharedState:
             self.locks.load(name, [of_row(LockRequest, values) for values in requests])
         elif kind == "job":
             self.jobs.load(JobRecord.load(row))
+        elif kind in ("task_order", "task_queue", "tasks"):
+            self.tasks.load(kind, row)
         else:
             raise UnknownCommand(f"shared state: the snapshot contains {kind!r} in a format that this version does not know")
 

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Any, Final
 
+import msgspec
 import pykka
 
 from coterie.actors.errors import describe
@@ -19,11 +20,12 @@ from coterie.actors.state.commands import RETRY
 from coterie.actors.state.jobs import JobChanged
 from coterie.actors.state.locks import LockGranted
 from coterie.actors.state.maps import KeyChanged, StoredValue, sorted_keys
-from coterie.actors.state.messages import KeyRow, MapChanges, OwnedChanges, WatchMap, WatchOwned
+from coterie.actors.state.messages import KeyRow, MapChanges, OwnedChanges, TaskChanges, WatchMap, WatchOwned
 from coterie.actors.state.ownership import Lost, Owned
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.progress import CommandProgress
 from coterie.actors.state.state import Change, SharedState
+from coterie.actors.state.tasks import TaskAssigned
 from coterie.proto.packing import pack
 
 MAX_WAITING: Final = 10_000  # changes that may wait for a receiver, before it gets the whole content again
@@ -113,7 +115,7 @@ class WatchQueue(abc.ABC):
         return waiting
 
     @abc.abstractmethod
-    def message(self, watches: StateWatches) -> MapChanges | OwnedChanges | None:
+    def message(self, watches: StateWatches) -> MapChanges | OwnedChanges | TaskChanges | None:
         """Return the next message, or None if there is nothing to send now."""
 
 
@@ -197,13 +199,45 @@ class OwnedWatch(WatchQueue):
         return OwnedChanges(owned, lost, jobs, state.index, whole, state.skipped, rows)
 
 
+class TaskWatch(WatchQueue):
+    def __init__(self, request: WatchOwned, node: str, now: float) -> None:
+        super().__init__(request.ref, now)
+        self._place = node, request.process
+        self.subjects = (("tasks", *self._place),)
+        self._ids: dict[str, None] = {}  # of tasks that did not fit into the last message
+        self._doubtful = self._rest = False  # whether that was part of a snapshot, and whether more follows
+
+    def message(self, watches: StateWatches) -> TaskChanges | None:
+        if not (self._whole or self._waiting or self._ids):
+            return None
+        state, whole, changes = watches.state, self._whole, self._taken()
+        if whole:
+            self._ids = {each.name: None for each in state.ownership.of_process(*self._place) if each.kind == "task"}
+        self._ids |= {each.id: None for each in changes if isinstance(each, TaskAssigned)}
+        self._doubtful = whole or (self._doubtful and self._rest)
+        tasks, size = [], 0
+        while self._ids and size < MAX_WAITING_BYTES:
+            del self._ids[task_id := next(iter(self._ids))]
+            task = state.tasks.running.get(task_id)
+            if task is not None and task.run is not None and (task.run.node, task.run.process) == self._place:
+                tasks.append(task)
+                size += task.size
+        self._rest = bool(self._ids)
+        lost = tuple((each.owned.kind, each.owned.name) for each in changes if isinstance(each, Lost))
+        return TaskChanges(msgspec.msgpack.encode(sorted(tasks)), lost, self._doubtful)
+
+
 def _subject(change: Change) -> Subject:
     """Return the key under which watches wait for a change."""
     if isinstance(change, KeyChanged):
         return "map", change.map
     if isinstance(change, LockGranted):
         return "owner", change.owner.node, change.owner.process
-    return ("owner", change.node, change.owned.process) if isinstance(change, Lost) else ("jobs",)
+    if isinstance(change, TaskAssigned):
+        return "tasks", change.node, change.process
+    if isinstance(change, Lost):
+        return "tasks" if change.owned.kind in ("task", "worker") else "owner", change.node, change.owned.process
+    return ("jobs",) if isinstance(change, JobChanged) else ()
 
 
 class StateWatches:
@@ -232,7 +266,10 @@ class StateWatches:
 
     def open(self, request: WatchMap | WatchOwned) -> None:
         now = self._ports.now()
-        watch = MapWatch(request, now) if isinstance(request, WatchMap) else OwnedWatch(request, self._node, now)
+        if isinstance(request, WatchMap):
+            watch: WatchQueue = MapWatch(request, now)
+        else:
+            watch = (TaskWatch if request.kind == "task" else OwnedWatch)(request, self._node, now)
         self._keep([*(other for other in self._all if other.ref.is_alive()), watch])
         self._due[watch] = None
 

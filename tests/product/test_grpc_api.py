@@ -501,7 +501,7 @@ def test_a_node_renews_its_lease_while_writes_occupy_all_worker_threads() -> Non
             rpc.client.write(rpc.address, "slow", b"", 10 * TIMEOUT)
         rpc.cluster.wait_asked(threads)
         with pytest.raises(NotLeader):  # the answer of this node, which has no state
-            rpc.ask("renew_lease", timeout=5)
+            rpc.ask("renew_lease", ("p",), timeout=5)
     finally:
         slow.set()
         rpc.close()

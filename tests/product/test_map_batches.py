@@ -130,12 +130,12 @@ async def test_changes_before_the_start_say_what_to_do(tmp_path: Path) -> None:
 async def test_deletes_take_effect_in_their_time_when_their_batch_is_refused(tmp_path: Path) -> None:
     add, timeouts = PublishQueue.add_state, []
 
-    def refuse_first(queue: PublishQueue, records: Any, timeout: float, forced: bool, reply: Any) -> None:
+    def refuse_first(queue: PublishQueue, records: Any, timeout: float, forced: bool, newer: bool, reply: Any) -> None:
         timeouts.append(timeout)
         if len(timeouts) == 1:
             reply.fail(DiskFull("the disks are below their reserve"))
         else:
-            add(queue, records, timeout, forced, reply)
+            add(queue, records, timeout, forced, newer, reply)
 
     async with alone(tmp_path) as cluster:
         numbers = cluster.map("numbers", int)

@@ -73,7 +73,7 @@ class Driven:
         return self.replica.state
 
     def _propose(self, message):
-        for records, _, _, reply in message.requests:
+        for records, _, _, _, reply in message.requests:
             self.proposed += [decode(each.op, each.data) for each in map(decode_command, records)]
             if self.commits:
                 self._later.append(lambda records=records: self.replica.apply(records))

@@ -1,0 +1,217 @@
+"""`Task`: a decorated function of the application, and the way to enqueue it."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import functools
+import inspect
+import math
+import time
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
+from datetime import UTC, datetime, timedelta
+from typing import Any, Generic, ParamSpec, Protocol, Self, TypeVar, overload
+from uuid import UUID
+
+from opentelemetry.trace import SpanKind
+
+from coterie.actors.errors import InvalidRequest, Overloaded
+from coterie.actors.runtime import clock
+from coterie.actors.runtime.arguments import plain
+from coterie.actors.runtime.durations import seconds
+from coterie.actors.runtime.imports import IMPORTING
+from coterie.actors.service.holder import Flag, Item
+from coterie.actors.service.run import CURRENT, Run
+from coterie.actors.service.signatures import body_runs, name_of, signature_of
+from coterie.actors.service.task_codec import TaskCodec
+from coterie.actors.service.task_results import TaskResult
+from coterie.actors.service.task_runs import TaskOptions
+from coterie.actors.state import commands
+from coterie.actors.state.messages import random_id, request
+from coterie.actors.state.ownership import Owned
+from coterie.actors.state.task_commands import Enqueue, Work
+from coterie.actors.tracing import TRACING, to_text
+
+P = ParamSpec("P")
+R = TypeVar("R")  # what a plain call returns
+T = TypeVar("T")  # the result of the task: for an `async` function, what awaiting it gives
+
+Duration = str | float | timedelta
+
+
+def options_of(name: Any, **given: Any) -> TaskOptions:
+    """Check the arguments of the decorator. Raises InvalidRequest."""
+    values: dict[str, Any] = {}
+    for option, value in given.items():
+        least = {"concurrency": 1, "limit": 1, "retries": 0}.get(option)
+        try:
+            if value is None and option in ("limit", "timeout"):
+                values[option] = 0
+            elif least is None:
+                values[option] = seconds(value)
+                if option == "timeout" and not values[option]:
+                    raise ValueError("give a time above zero, or None for no limit")
+            elif isinstance(value, int) and not isinstance(value, bool) and least <= value <= 1_000_000:
+                values[option] = int(value)
+            else:
+                raise ValueError(f"give a whole number from {least} to 1000000")
+        except ValueError as error:
+            raise InvalidRequest(f"task {name!r}: {option}={value!r}: {error}") from None
+    options = TaskOptions(plain(name), **values)
+    commands.check(Work(options.name, "node", "process", options.concurrency, options.ttl))
+    return options
+
+
+class Task(Generic[P, R, T]):
+    """A function that can run in the background, somewhere in the cluster.
+
+    Create it with `@cluster.task`. A plain call still runs the function here.
+
+    Attributes:
+        name: The name under which the cluster knows it.
+        defined: The application's function.
+    """
+
+    def __init__(self, function: Callable[P, R], options: TaskOptions, node: Callable[[], Any], names: Mapping[str, Any]) -> None:
+        signature_of(function)
+        functools.update_wrapper(self, function, updated=())
+        self.defined, self.function, self.options, self.name = function, body_runs(function), options, options.name
+        self._node = node
+        self.codec = functools.cache(lambda: TaskCodec(options.name, function, names))  # annotations may name classes that follow
+        self._id, self._key = "", ""
+        self._delay, self._run_after = 0.0, 0.0
+        self._batcher: list[Any] = []  # created at the first `aenqueue`, and shared with the results of `using`
+
+    def __str__(self) -> str:
+        return f"the task {name_of(self.defined)}"
+
+    def __repr__(self) -> str:
+        return f"Task({self.name!r})"
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Run the function here, without the cluster. `current_run()` works in it."""
+        run = CURRENT.get(None) or _local_run()
+        with _as_current(run):
+            result = self.defined(*args, **kwargs)
+        return _awaited_in(run, result) if inspect.iscoroutine(result) else result  # type: ignore[return-value]
+
+    def using(
+        self,
+        *,
+        id: str | int | UUID | None = None,  # noqa: A002 - the name that `django.tasks` uses
+        key: str | int | UUID | None = None,
+        delay: Duration | None = None,
+        run_after: datetime | None = None,
+    ) -> Self:
+        """Return this task with options for `enqueue`.
+
+        Args:
+            id: Makes `enqueue` safe to repeat. It returns the existing task while that waits, runs or has failed, and while its result is kept.
+            key: Tasks with the same key run one at a time and in order, even if their functions differ.
+            delay: The time after `enqueue` at which the task is due, such as "24h".
+            run_after: The same as a moment, with a time zone.
+        """
+        if delay is not None and run_after is not None:
+            raise InvalidRequest(f"task {self.name!r} has delay={delay!r} and run_after={run_after!r}; use one of them")
+        other = copy.copy(self)
+        other._id, other._key = self._text("id", id, self._id), self._text("key", key, self._key)
+        if run_after is not None:
+            if not isinstance(run_after, datetime) or run_after.utcoffset() is None:
+                raise InvalidRequest(f"task {self.name!r}: run_after={run_after!r}: give a datetime with a time zone, or use delay")
+            other._delay, other._run_after = 0.0, run_after.timestamp()
+        elif delay is not None:
+            try:
+                other._delay, other._run_after = seconds(delay), 0.0
+            except ValueError as error:
+                raise InvalidRequest(f"task {self.name!r}: delay={delay!r}: {error}") from None
+        return other
+
+    def _text(self, option: str, value: Any, default: str) -> str:
+        if value is None:
+            return default
+        text = plain(value) if isinstance(value, str) else str(value) if type(value) is int or isinstance(value, UUID) else None
+        if not text:
+            raise InvalidRequest(f"task {self.name!r}: {option}={value!r:.80}: give a string that is not empty, a whole number or a UUID")
+        return str(text)
+
+    def enqueue(self, *args: P.args, **kwargs: P.kwargs) -> TaskResult[T]:
+        """Let the cluster run the function. Returns when a quorum has the task on disk.
+
+        Raises:
+            TypeError, InvalidRequest, PayloadTooLarge: The arguments don't fit the function, or a limit.
+            NoQuorum, Overloaded, DiskFull: The task was not enqueued.
+            Indeterminate: The task may or may not run. With `using(id=…)`, you can safely enqueue it again.
+        """
+        with self._command(args, kwargs) as command:
+            (outcome,) = self._node().ask(request(command)).outcomes
+            return self._enqueued(command, outcome)
+
+    async def aenqueue(self, *args: P.args, **kwargs: P.kwargs) -> TaskResult[T]:
+        """Let the cluster run the function, from asyncio. See `enqueue`."""
+        if not self._batcher:
+            with IMPORTING:  # a service without coroutines never imports asyncio
+                from coterie.actors.service.batching import Batcher
+            self._batcher.append(Batcher(self._node))
+        with self._command(args, kwargs) as command:
+            return self._enqueued(command, await self._batcher[0].apply(command, None))
+
+    def get_result(self, id: str) -> TaskResult[T]:  # noqa: A002
+        """Return an earlier task of this function. Like `Cluster.task_result`, but typed."""
+        return TaskResult(id, self._node, lambda name, data: self.codec().decode_result(data))
+
+    @contextlib.contextmanager
+    def _command(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Iterator[Enqueue]:
+        """Create the command, and trace the block that sends it."""
+        now = int(time.time() * 1000)
+        due = max(now + math.ceil(self._delay * 1000), math.ceil(self._run_after * 1000))
+        command = Enqueue(self._id or random_id(), self.name, self.codec().encode(args, kwargs), self._key, due, now)
+        if not TRACING.refresh():
+            yield command
+            return
+        with TRACING.current(TRACING.start(f"enqueue {self.name}", SpanKind.PRODUCER, None, attributes(self.name, command.id))) as span:
+            context = span.get_span_context()
+            yield command._replace(trace=to_text(context)) if context.is_valid else command
+
+    def _enqueued(self, command: Enqueue, outcome: bytes | BaseException) -> TaskResult[T]:
+        if isinstance(outcome, BaseException):
+            raise outcome
+        result = commands.decode_result(outcome)
+        if isinstance(result, commands.Refused):
+            raise Overloaded(f"task {self.name!r} was not enqueued: {result.text}", reason="tasks_full")
+        if isinstance(result, commands.Taken):
+            raise InvalidRequest(f"task {self.name!r}: id={command.id!r} belongs to a task of {result.node!r}; use another id")
+        return self.get_result(command.id)
+
+
+class TaskDecorator(Protocol):
+    """What `cluster.task(…)` returns."""
+
+    @overload
+    def __call__(self, function: Callable[P, Coroutine[Any, Any, T]], /) -> Task[P, Coroutine[Any, Any, T], T]: ...
+
+    @overload
+    def __call__(self, function: Callable[P, T], /) -> Task[P, T, T]: ...
+
+
+def attributes(name: str, task_id: str) -> dict[str, Any]:
+    """Return the attributes of a task's spans."""
+    return {"messaging.system": "coterie", "messaging.destination.name": name, "messaging.message.id": task_id}
+
+
+def _local_run() -> Run:
+    item = Item(Owned("task", random_id(), ""), 1.0, clock.now, Flag())
+    return Run(item.owned.name, datetime.now(UTC), 1, 0, item, lambda item: True)
+
+
+@contextlib.contextmanager
+def _as_current(run: Run) -> Iterator[None]:
+    before = CURRENT.set(run)
+    try:
+        yield
+    finally:
+        CURRENT.reset(before)
+
+
+async def _awaited_in(run: Run, coroutine: Awaitable[T]) -> T:
+    with _as_current(run):
+        return await coroutine

@@ -1,0 +1,149 @@
+"""`TaskResult`: follows one task from any process."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any, Final, Generic, TypeVar
+
+from coterie.actors.errors import InvalidRequest, NoQuorum, TaskCancelled, TaskFailed, TaskTimeout, UndecodablePayload, UnknownTask
+from coterie.actors.runtime.arguments import plain
+from coterie.actors.runtime.durations import seconds
+from coterie.actors.runtime.imports import IMPORTING
+from coterie.actors.state.commands import Counted, check, decode_result
+from coterie.actors.state.messages import StateCommand, StateRead, outcomes_of, request
+from coterie.actors.state.task_commands import ENDED, ChangeTasks, Enqueue, TaskRecord, TaskState, decode_task
+from coterie.proto.packing import pack
+
+R = TypeVar("R", covariant=True)
+
+LONGEST_WAIT: Final = 5.0  # seconds that the node holds one request for a result
+LEADER_PATIENCE: Final = 2.0  # seconds that a read may take, even if the caller waits for less
+
+
+async def ask_async(node: Any, message: Any) -> Any:
+    """Send a request without blocking the event loop. Returns its resolved future."""
+    with IMPORTING:  # a service without coroutines never imports asyncio
+        from coterie.actors.service.futures import resolved
+    answer = node.ask(message, block=False)
+    await resolved(answer)
+    return answer
+
+
+class TaskResult(Generic[R]):
+    """A task in the cluster. `enqueue` and `cluster.task_result(id)` return one.
+
+    Each method asks the cluster. Those that begin with `a` are the same for asyncio.
+
+    Attributes:
+        id: The id of the task.
+    """
+
+    def __init__(self, task_id: str, node: Callable[[], Any], decode: Callable[[str, bytes], R]) -> None:
+        self.id: str = plain(task_id)
+        check(Enqueue(self.id, "task", b""))
+        self._node, self._decode = node, decode
+
+    def __repr__(self) -> str:
+        return f"TaskResult({self.id!r})"
+
+    def result(self, timeout: str | float | timedelta | None = None) -> R:
+        """Wait until the task has ended, and return what its function returned.
+
+        Args:
+            timeout: How long to wait. None: without a limit.
+
+        Raises:
+            TaskFailed: The task has failed for good. `TaskCancelled` is a subclass.
+            TaskTimeout: The task has not ended in time. It continues.
+            UnknownTask: The cluster has no such task, or no longer keeps its result.
+        """
+        until = _deadline(timeout)
+        while True:
+            try:
+                task = self._found(self._node().ask(self._wait(until)))
+            except NoQuorum:  # an election, or a restart of the node
+                if time.monotonic() >= until:
+                    raise
+            else:
+                if task.state in ENDED or time.monotonic() >= until:
+                    return self._value(task)
+
+    async def aresult(self, timeout: str | float | timedelta | None = None) -> R:
+        """Wait until the task has ended, and return its result. See `result`."""
+        until = _deadline(timeout)
+        while True:
+            try:
+                task = self._found((await ask_async(self._node(), self._wait(until))).get())
+            except NoQuorum:
+                if time.monotonic() >= until:
+                    raise
+            else:
+                if task.state in ENDED or time.monotonic() >= until:
+                    return self._value(task)
+
+    def status(self) -> TaskState:
+        """Return `delayed`, `waiting`, `running`, `succeeded`, `failed` or `cancelled`.
+
+        Raises UnknownTask.
+        """
+        return self._found(self._node().ask(StateRead("task", pack((self.id,))))).state
+
+    async def astatus(self) -> TaskState:
+        """Return the state of the task. See `status`."""
+        return self._found((await ask_async(self._node(), StateRead("task", pack((self.id,))))).get()).state
+
+    def cancel(self) -> bool:
+        """Cancel the task. Returns False if it is already running, or has ended.
+
+        A running function is asked to stop: `run.stopping` is set, and a coroutine is cancelled. It is not retried.
+        """
+        answer = self._node().ask(self._cancellation(), block=False)
+        answer.get()
+        return _counted(answer)
+
+    async def acancel(self) -> bool:
+        """Cancel the task. See `cancel`."""
+        return _counted(await ask_async(self._node(), self._cancellation()))
+
+    def _cancellation(self) -> StateCommand:
+        return request(ChangeTasks("cancel", self.id, time=int(time.time() * 1000)))
+
+    def _wait(self, until: float) -> StateRead:
+        wait = max(0.0, min(until - time.monotonic(), LONGEST_WAIT))
+        return StateRead("await_task", pack((self.id, wait)), wait + LEADER_PATIENCE)
+
+    def _found(self, answer: bytes) -> TaskRecord:
+        task: TaskRecord | None = decode_task(answer)
+        if task is None:
+            raise UnknownTask(f"task {self.id!r} is unknown: it was never enqueued, was deleted, or ended longer ago than its `keep`")
+        return task
+
+    def _value(self, task: TaskRecord) -> R:
+        what = f"task {task.name} ({task.id})"
+        if task.state == "cancelled":
+            raise TaskCancelled(f"{what} was cancelled")
+        if task.state == "failed":
+            raise TaskFailed(f"{what} failed in attempt {task.attempt}: {task.error}; `clusterctl tasks retry` runs it again")
+        if task.state != "succeeded":
+            last = f" (last error: {task.error})" if task.error else ""
+            raise TaskTimeout(f"{what} is still {task.state}{last}; wait longer, or see `clusterctl tasks` for why")
+        if task.error:
+            raise UndecodablePayload(f"{what} has succeeded, but its result was not stored: {task.error}")
+        return self._decode(task.name, task.result)
+
+
+def _deadline(timeout: Any) -> float:
+    try:
+        return math.inf if timeout is None else time.monotonic() + seconds(timeout)
+    except ValueError as error:
+        raise InvalidRequest(f"timeout={timeout!r}: {error}") from None
+
+
+def _counted(answer: Any) -> bool:
+    (outcome,) = outcomes_of(answer, 1)
+    if isinstance(outcome, BaseException):
+        raise outcome
+    return decode_result(outcome) == Counted(1)

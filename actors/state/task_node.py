@@ -1,0 +1,117 @@
+"""A node's own work for tasks: it answers those who wait, and ends hung attempts.
+
+A process ends its attempts itself when their `timeout` has passed. The node steps in if the process can't, because it is paused.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from typing import Final
+
+import attrs
+import msgspec
+
+from coterie.actors.errors import NoQuorum, Overloaded
+from coterie.actors.runtime import LightFuture
+from coterie.actors.state.commands import RETRY
+from coterie.actors.state.ports import Ports
+from coterie.actors.state.processes import Propose
+from coterie.actors.state.state import Change, SharedState
+from coterie.actors.state.task_commands import ENDED, EndAttempt
+from coterie.actors.state.tasks import TaskAssigned, TaskEnded
+
+HUNG_AFTER: Final = 1.0  # seconds after a `timeout`, and a tenth of it for clocks of different speed
+MAX_WAITERS: Final = 65_536
+TICK: Final = 0.05  # least seconds between two checks
+
+
+@attrs.define(eq=False)
+class _Timer:
+    """Times an attempt. Its process counts from before its first question."""
+
+    since: float
+    asked: bool = False
+    proposed_at: float = -math.inf
+
+
+class TaskNode:
+    """Call `applied` after commands, and `check` at `wake_at`."""
+
+    def __init__(self, node: str, state: SharedState, ports: Ports, propose: Propose) -> None:
+        self._node, self._state, self._ports, self._propose = node, state, ports, propose
+        self._waiters: dict[str, list[tuple[float, LightFuture]]] = {}  # {id of a task: [(deadline, reply)]}
+        self._count = 0
+        self._timers: dict[tuple[str, int], _Timer] = {}  # by id and token
+        self.wake_at = math.inf
+
+    def restored(self, state: SharedState) -> None:
+        self._state, self.wake_at = state, -math.inf
+        self._answer(list(self._waiters))
+
+    def applied(self, changes: Iterable[Change], now: float) -> None:
+        for change in changes:
+            if change.__class__ is TaskEnded:
+                for _, reply in self._take(change.task.id):
+                    reply.set(msgspec.msgpack.encode(change.task))  # the state may keep no results
+            elif change.__class__ is TaskAssigned and change.node == self._node:
+                task = self._state.tasks.running.get(change.id)
+                if task is not None and task.run is not None and task.run.timeout:
+                    self.wake_at = min(self.wake_at, now + TICK)
+
+    # -- those who wait ---------------------------------------------------------------------------------------------------------
+
+    def wait(self, task_id: str, deadline: float, reply: LightFuture) -> None:
+        """Answer with the record of a task when it has ended, or at `deadline`."""
+        task = self._state.tasks.records.get(task_id)
+        if task is None or task.state in ENDED:
+            reply.set(msgspec.msgpack.encode(task))
+        elif self._count >= MAX_WAITERS:
+            reply.fail(Overloaded(f"{MAX_WAITERS} callers already wait for tasks on this node, which is the limit; wait for fewer at once"))
+        else:
+            self._waiters.setdefault(task_id, []).append((deadline, reply))
+            self._count += 1
+            self.wake_at = min(self.wake_at, deadline)
+
+    def _take(self, task_id: str) -> list[tuple[float, LightFuture]]:
+        waiters = self._waiters.pop(task_id, [])
+        self._count -= len(waiters)
+        return waiters
+
+    def _answer(self, task_ids: Iterable[str]) -> None:
+        for task_id in task_ids:
+            for _, reply in self._take(task_id):
+                reply.set(msgspec.msgpack.encode(self._state.tasks.records.get(task_id)))
+
+    def stop(self) -> None:
+        for task_id in tuple(self._waiters):
+            for _, reply in self._take(task_id):
+                reply.fail(NoQuorum("the node is stopping; nothing was read"))
+
+    # -- timeouts ---------------------------------------------------------------------------------------------------------------
+
+    def allows(self, task_id: str, token: int) -> bool:
+        """Return whether a process that asks about its attempt may continue with it."""
+        task = self._state.tasks.running.get(task_id)
+        if task is None or task.run is None or task.run.token != token or not task.run.timeout:
+            return True
+        timer = self._timers.setdefault((task_id, token), _Timer(0.0))
+        if not timer.asked and timer.proposed_at == -math.inf:
+            timer.since, timer.asked = self._ports.now(), True
+        return timer.proposed_at == -math.inf
+
+    def check(self, now: float) -> None:
+        self._answer([task_id for task_id, waiters in self._waiters.items() if any(deadline <= now for deadline, _ in waiters)])
+        times = [deadline for waiters in self._waiters.values() for deadline, _ in waiters]
+        before, self._timers = self._timers, {}
+        for task in self._state.tasks.running.values():
+            if (run := task.run) is None or run.node != self._node or not run.timeout:
+                continue
+            timer = self._timers[task.id, run.token] = before.get((task.id, run.token)) or _Timer(now)
+            due = max(timer.since + 1.1 * run.timeout + HUNG_AFTER, timer.proposed_at + RETRY)
+            if now >= due:
+                timer.proposed_at, due = now, now + RETRY
+                error = f"its process on {self._node} did not end the attempt after timeout={run.timeout:g} s"
+                self._propose(EndAttempt(task.id, run.token, "hung", error=error, time=int(self._ports.wall() * 1000)), None)
+            times.append(due)
+        self.wake_at = max(now + TICK, min(times, default=math.inf))
