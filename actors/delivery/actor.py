@@ -41,8 +41,6 @@ from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.runtime import Actor, Crash, LightFuture, Ref
 from coterie.proto.command import CHANNELS
 
-__all__ = ["CommandsMoved", "Delivery", "DeliveryMessage", "DeliverySettings", "HandlerPositions", "OldRecords"]
-
 STOP_TIMEOUT: Final = 2.0  # seconds to wait for the handler when the node stops
 REPORT_INTERVAL: Final = 1.0  # seconds; if the disk is lost, the handler gets the records since the last report again
 RECALL_PAUSE: Final = 0.5  # seconds before the node asks the other nodes again for its handler's position
@@ -94,6 +92,7 @@ class Delivery(Actor[DeliveryMessage]):
         to_subscriber, send_acks: See `AckSender`.
         publish: Sends a `Publish` to this node's publisher.
         positions: Stores the main handler's position on other nodes. None: they don't store it.
+        cursors: Stores the positions of the additional handlers with `each="node"`.
     """
 
     concern: ClassVar[str] = "delivery"
@@ -110,6 +109,7 @@ class Delivery(Actor[DeliveryMessage]):
         publish: Callable[[Publish], LightFuture],
         settings: DeliverySettings,
         positions: HandlerPositions | None,
+        cursors: HandlerCursors,
         *,
         metrics: ReplicationMetrics,
         on_crash: Callable[[Crash], None] | None = None,
@@ -133,7 +133,12 @@ class Delivery(Actor[DeliveryMessage]):
         self._others: dict[tuple[str | None, str | None], AdditionalConsumer] = {}  # by (name, each)
         self._by_topic: PatternIndex[AdditionalConsumer] = PatternIndex()
         self._old: OldRecords | None = None
-        self._unregistered: dict[str, dict[str, int]] = {}  # the stored positions of the handlers that are not registered yet
+        self._cursors = cursors
+        # The stored positions of the handlers that are not registered yet. The buffer keeps their records meanwhile.
+        self._unregistered = cursors.everything()
+        for name, known in self._unregistered.items():
+            writer.send(CursorsMoved(known, name))
+            writer.send(HandlerPresent(False, name))
         self._unstored: dict[Consumer, None] = {}  # consumers with `unreported` positions
         self._store_at: float | None = None
         self._sweep_from = 1  # the number of handlers at which the actor next looks for ended ones
@@ -147,12 +152,6 @@ class Delivery(Actor[DeliveryMessage]):
         self._recall_at: float | None = None
         self._recall_until: float | None = None
         self._report_at: float | None = None
-
-    def use_cursors(self, cursors: HandlerCursors) -> None:
-        """Set the store for the positions of additional handlers, before the first one."""
-        if not hasattr(self, "_cursors"):
-            self._unregistered = {name: dict(known) for name, known in cursors.everything().items()}
-            self._cursors = cursors
 
     def on_receive(self, message: DeliveryMessage) -> Any:
         if isinstance(message, NewBatches):
@@ -169,7 +168,7 @@ class Delivery(Actor[DeliveryMessage]):
         elif isinstance(message, SetHandler):
             self._main.set_handler(message.ref)
         elif isinstance(message, AddHandler):
-            return self._add_handler(message)
+            self._add_handler(message)
         elif isinstance(message, OldRecords):
             self._set_old(message)
         elif isinstance(message, Topology):
@@ -256,8 +255,7 @@ class Delivery(Actor[DeliveryMessage]):
 
     # -- the additional handlers ----------------------------------------------------------------------------------------------
 
-    def _add_handler(self, message: AddHandler) -> bool:
-        """Deliver to an additional handler. A new one's position is stored on return."""
+    def _add_handler(self, message: AddHandler) -> None:
         handler = message.handler
         place, ends = (handler.name, handler.each), self._ends(handler.topics or ALL_TOPICS)
         consumer = self._others.get(place)
@@ -269,17 +267,15 @@ class Delivery(Actor[DeliveryMessage]):
             self._sweep()
             known = self._unregistered.pop(handler.name or "", None) if handler.each == "node" else handler.seen
             consumer = self._others[place] = AdditionalConsumer(self._context, handler, self._acks, self._metrics.additional_handler())
-            consumer.begin(handler, known, ends, self._old)
+            consumer.begin(handler, message.accepted, known, ends, self._old)
             if known is None and consumer.durable:  # otherwise it would count as new after a crash, and miss the records in between
                 self._store(consumer)
         self._by_topic.set(consumer, consumer.pattern)
-        return True
 
     def _set_old(self, old: OldRecords) -> None:
-        if old is not self._old:
-            self._old = old
-            for other in self._others.values():
-                other.set_old(old)
+        self._old = old
+        for other in self._others.values():
+            other.set_old(old)
 
     def _ends(self, pattern: str) -> dict[str, int]:
         """Return {topic: last record so far} for the topics that match a pattern."""

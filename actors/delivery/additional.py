@@ -18,10 +18,9 @@ from coterie.actors.buffer.messages import NewBatch
 from coterie.actors.delivery.ack_sender import Acks, AckSender
 from coterie.actors.delivery.consumer import Consumer, DeliveryContext
 from coterie.actors.delivery.topic_queue import TopicQueue
-from coterie.actors.handler import ALL_TOPICS, BeginRecords, SetHandler
+from coterie.actors.handler import ALL_TOPICS, BeginRecords
 from coterie.actors.messages import RegisterHandler
 from coterie.actors.replication.metrics import ReplicationMetrics
-from coterie.actors.runtime import LightFuture
 
 # Stored positions have the time of the registration under this key, in milliseconds since the epoch. No topic has this name, so 0.1.0
 # passes it on like any position.
@@ -44,13 +43,15 @@ class HandlerCursors(Protocol):
 
 @attrs.define(eq=False)
 class AddHandler:
-    """Deliver to an additional handler. Returns True once the node has its position.
+    """Deliver to an additional handler.
 
     Attributes:
         handler: Its registration, with all fields set.
+        accepted: When the node accepted it, in seconds since the epoch. `start()` may return before the actor gets this message.
     """
 
     handler: RegisterHandler
+    accepted: float = attrs.field(factory=time.time)
 
 
 @attrs.define(eq=False)
@@ -98,10 +99,13 @@ class AdditionalConsumer(Consumer):
         """Whether the handler fails or has ended."""
         return bool(self._failing) or self.handler_died or self.letters.pending
 
-    def begin(self, handler: RegisterHandler, known: Mapping[str, int] | None, ends: Mapping[str, int], old: OldRecords | None) -> None:
+    def begin(
+        self, handler: RegisterHandler, accepted: float, known: Mapping[str, int] | None, ends: Mapping[str, int], old: OldRecords | None
+    ) -> None:
         """Start to deliver.
 
         Args:
+            accepted: See `AddHandler`.
             known: The handler's stored positions. None if it is new.
             ends: {topic: last record so far}.
         """
@@ -112,9 +116,9 @@ class AdditionalConsumer(Consumer):
         elif handler.start_at == "oldest":
             cursors = {}
         elif handler.since is not None:  # the node may have some of its records already
-            cursors, self._since, self._present = {}, min(handler.since, now), ends
+            cursors, self._since, self._present = {}, min(handler.since, accepted), ends
         else:
-            cursors, self._since = {name: last + 1 for name, last in ends.items()}, now
+            cursors, self._since = {name: last + 1 for name, last in ends.items()}, accepted
         positions = self._add_topics(ends, cursors)
         if self._since is not None:
             self._since_monotonic = time.monotonic() - max(0.0, now - self._since)
@@ -233,28 +237,3 @@ class AdditionalConsumer(Consumer):
         super()._skip_missing(topic, first, last)
         if self._new and first == 1:  # it begins at the oldest record that the node still has, so it has missed nothing
             self._context.gaps -= 1
-
-
-class AdditionalDelivery:
-    """Passes the node's messages for one additional handler to the `Delivery` actor."""
-
-    def __init__(self, main: Any, handler: RegisterHandler) -> None:
-        self._main, self._handler = main, handler
-
-    @classmethod
-    def start(cls, node: str, buffer: object, handler: RegisterHandler, main: Any, writer: object, cursors: HandlerCursors, *_: Any) -> Any:
-        main.actor.use_cursors(cursors)
-        if _[3] is not None:
-            main.send(_[3])
-        main.send(AddHandler(handler))
-        return cls(main, handler)
-
-    def send(self, message: SetHandler | OldRecords) -> bool:
-        return bool(
-            self._main.send(message if isinstance(message, OldRecords) else AddHandler(attrs.evolve(self._handler, ref=message.ref)))
-        )
-
-    def stop(self, block: bool = True, timeout: float | None = None) -> LightFuture:
-        stopped = LightFuture()
-        stopped.set()
-        return stopped

@@ -16,9 +16,10 @@ import pykka
 
 from coterie.actors.buffer.contract import BufferState, Gap, NewState, ReplicationBuffer, StateHead
 from coterie.actors.buffer.messages import CommandsDone, KeepState
-from coterie.actors.delivery.actor import CommandsMoved, DeliverySettings
+from coterie.actors.delivery.actor import CommandsMoved
 from coterie.actors.delivery.command_log import CommandLog
 from coterie.actors.delivery.proposals import PendingCommand, Proposals
+from coterie.actors.delivery.settings import DeliverySettings
 from coterie.actors.delivery.topic_queue import TopicQueue
 from coterie.actors.errors import CoterieError, HandlerFailed, Indeterminate, InvalidRequest, describe
 from coterie.actors.handler import (

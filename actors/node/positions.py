@@ -151,11 +151,6 @@ class KeptPositions:
         with self._lock:
             return self._read().get(node)
 
-    def names(self) -> list[str]:
-        """Return the nodes or handlers whose positions are stored."""
-        with self._lock:
-            return list(self._read())
-
     def everything(self) -> dict[str, dict[str, int]]:
         """Return all positions. Raises StorageError."""
         try:

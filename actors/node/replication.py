@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import takewhile
@@ -17,11 +16,12 @@ from coterie.actors.buffer.snapshots import StateTransfer
 from coterie.actors.buffer.writer import BufferWriter, BufferWriterMessage
 from coterie.actors.config import Config
 from coterie.actors.delivery.ack_sender import SendAcks
-from coterie.actors.delivery.actor import CommandsMoved, Delivery, DeliveryMessage, DeliverySettings, HandlerPositions, OldRecords
-from coterie.actors.delivery.additional import AdditionalDelivery
+from coterie.actors.delivery.actor import CommandsMoved, Delivery, DeliveryMessage, HandlerPositions
+from coterie.actors.delivery.additional import AddHandler, OldRecords
 from coterie.actors.delivery.commands import Commands, CommandsMessage
 from coterie.actors.delivery.dead_letters import DeadLetterService
 from coterie.actors.delivery.reads import Reads, read_from
+from coterie.actors.delivery.settings import DeliverySettings
 from coterie.actors.disk.data_dir import HANDLERS_FILE
 from coterie.actors.errors import StorageError
 from coterie.actors.handler import AwaitCommands, CommandSupport, SetHandler
@@ -33,7 +33,7 @@ from coterie.actors.raft.messages import EntriesApplied, Propose, ReadIndex
 from coterie.actors.replication.administration import Report
 from coterie.actors.replication.following import FollowHub, OpenStream, StreamFollower
 from coterie.actors.replication.forwarding import LeaderLink
-from coterie.actors.replication.messages import CursorsMoved, HandlerPresent, OwnPublish, Stored, Topology
+from coterie.actors.replication.messages import OwnPublish, Stored, Topology
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.replication.publish_queue import Limits
 from coterie.actors.replication.publisher import Collaborators, Publisher, PublisherMessage
@@ -147,8 +147,6 @@ class Replication:
         self._lacks_room, self._metrics, self._on_crash = lacks_room, metrics or ReplicationMetrics(), on_crash
         self._can_store, self._state_position = can_store, 0
         self._actors: dict[str, Ref[Any]] = {}  # {concern: actor}, in the order in which the actors stop
-        self._additional: dict[tuple[str, str], tuple[Ref[Any], RegisterHandler]] = {}  # {(name, each): (actor, registration)}
-        self._old_records: OldRecords | None = None
         directory = settings.delivery.directory
         self._cursors = KeptPositions(directory / HANDLERS_FILE if directory is not None else None)
         self._machine, self._state = recovered(buffer, past)
@@ -202,6 +200,7 @@ class Replication:
             self._publish,
             delivery,
             links.positions,
+            self._cursors,
             **common,
         )
         fetch = partial(links.fetch_state, COMMANDS_TOPIC) if links.fetch_state is not None else None
@@ -242,9 +241,6 @@ class Replication:
             "delivery": self.delivery,
             "buffer": self.writer,
         }
-        for name in self._cursors.names():  # keep their records until they are registered again
-            self.writer.send(CursorsMoved(self._cursors.of(name) or {}, name))
-            self.writer.send(HandlerPresent(False, name))
         return self.publisher
 
     def _start_state(self, state: BufferState) -> Ref[StateMessage]:
@@ -295,38 +291,11 @@ class Replication:
 
     def add_handler(self, handler: RegisterHandler) -> None:
         """Deliver records to an additional handler. `handler` must be complete."""
-        place = handler.name or "", handler.each or "node"
-        for other, (delivery, before) in tuple(self._additional.items()):
-            if before.each == "node":
-                if other == place and before.topics == handler.topics and delivery.send(SetHandler(handler.ref)):
-                    return
-                if other == place:
-                    with contextlib.suppress(pykka.Timeout):
-                        delivery.stop(timeout=STOP_PATIENCE)  # it stores its positions, with which the next one begins
-            elif other == place or not before.ref.is_alive():  # without a new record, the actor doesn't notice the end of its handler
-                delivery.stop(block=False)
-                del self._additional[other]
-        started = AdditionalDelivery.start(
-            self._node,
-            self._buffer,
-            handler,
-            self.delivery,
-            self.writer,
-            self._cursors,
-            self._emit,
-            self._publish,
-            self._settings.delivery,
-            self._old_records,
-            self._metrics.additional_handler(),
-            self._on_crash,
-        )
-        self._additional[place] = started, handler
+        self.delivery.send(AddHandler(handler))
 
     def set_old_records(self, old: OldRecords) -> None:
         """Tell the additional handlers which records predate this start of the node."""
-        self._old_records = old
-        for delivery, _ in self._additional.values():
-            delivery.send(old)
+        self.delivery.send(old)
 
     def set_handler(self, handler: Any) -> SetHandler:
         """Make `handler` the main handler. None: deliver to no handler.
@@ -394,13 +363,6 @@ class Replication:
         self.hub.stop()
         self.subscriptions.stop()
         late = []
-        # All at the same time, because each of them waits for its handler.
-        additional = [(f"delivery to {name}", delivery.stop(block=False)) for (name, _), (delivery, _) in self._additional.items()]
-        for name, stopped in additional:
-            try:
-                stopped.get(timeout=STOP_PATIENCE)
-            except pykka.Timeout:
-                late.append(name)
         for name, ref in self._actors.items():
             try:
                 ref.stop(timeout=STOP_PATIENCE)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import threading
 import time
 from types import SimpleNamespace
 
@@ -47,6 +48,20 @@ def test_a_new_handler_skips_only_what_is_older_on_the_slowest_clock(register, s
             arrive(n1, "t", now + offset, b"x")
         eventually(lambda: numbers(seen)[-1:] == [5])
         assert numbers(seen) == expected
+
+
+def test_a_busy_delivery_actor_does_not_move_the_start_of_a_handler(register):
+    with cluster("n1") as (n1, _):
+        n1.replication.set_old_records(OldRecords(100, {}, time.time() - time.monotonic() + 60))
+        free, now = threading.Event(), LightFuture()
+        now.set()
+        actor_of(n1.replication.delivery).when_done(now, lambda _: free.wait(30))
+        seen = register(n1)
+        written = time.time() + 0.002
+        arrive(n1, "t", written, b"x")
+        eventually(lambda: time.time() > written + 0.01)
+        free.set()
+        eventually(lambda: numbers(seen) == [1])
 
 
 def test_the_time_of_a_record_is_irrelevant_once_the_node_has_caught_up(register):
