@@ -7,7 +7,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
 from os import getpid
-from typing import Any, Final, Generic, Self, TypeVar
+from typing import Any, Final, Generic, Self, TypeVar, overload
 
 import attrs
 
@@ -17,6 +17,7 @@ from coterie.actors.runtime import Ref, clock, forks
 from coterie.actors.runtime.durations import Duration
 
 T = TypeVar("T")
+D = TypeVar("D")
 
 RESOLUTION: Final = 1.0  # seconds below which `View.age` is 0; the node confirms its copy twice in this time
 MAX_WAITING: Final = 10_000  # changes that may wait for the reader of a watch, before it gets a Snapshot instead
@@ -40,7 +41,13 @@ class Values(Mapping[str, T]):
         value: T = _checked(self._values[key])
         return value
 
-    def get(self, key: str, default: Any = None) -> T | Any:
+    @overload
+    def get(self, key: str) -> T | None: ...
+
+    @overload
+    def get(self, key: str, default: D) -> T | D: ...
+
+    def get(self, key: str, default: Any = None) -> Any:
         """Return the value of a key, or `default` if it is absent or has the wrong type."""
         try:
             return self[key]

@@ -12,8 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
-from coterie.cli.addresses import Address as Address
-from coterie.cli.addresses import format_address as format_address
+from coterie.cli.addresses import Address, format_address
 from coterie.cli.output import REFUSED, CommandError, Document, NoAnswer, print_note
 
 if TYPE_CHECKING:

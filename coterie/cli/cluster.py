@@ -12,7 +12,9 @@ from typing import Any, Final
 
 import click
 
-from coterie.cli.client import Address, StreamedAnswer, Target, exchange, format_address, parse_duration, parse_object, request, stream
+from coterie.cli.addresses import Address, format_address
+from coterie.cli.answers import print_answer
+from coterie.cli.client import StreamedAnswer, Target, exchange, parse_duration, parse_object, request, stream
 from coterie.cli.flags import ID, OUTPUT, Size, combine, command, examples, flag, target_options
 from coterie.cli.output import (
     FAILED,
@@ -25,7 +27,6 @@ from coterie.cli.output import (
     exit_with,
     for_table,
     output_closed,
-    print_answer,
     print_json,
     print_line,
     print_note,

@@ -11,10 +11,11 @@ from typing import Any, Final
 
 import click
 
+from coterie.cli.answers import print_answer
 from coterie.cli.client import Target
 from coterie.cli.cluster import FOLLOW, follow, refusal
 from coterie.cli.flags import OUTPUT, command, flag, target_options
-from coterie.cli.output import REFUSED, CommandError, Document, as_table, print_answer, print_json, print_line, print_result, printable
+from coterie.cli.output import REFUSED, CommandError, Document, as_table, print_json, print_line, print_result, printable
 
 PAGE: Final = 1000  # maximum number of dead letters in a request
 MAX_INPUT: Final = 16 << 20  # bytes; the highest `max_payload` that a node can have

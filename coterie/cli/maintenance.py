@@ -15,22 +15,11 @@ from typing import IO, TYPE_CHECKING, Any, Final
 
 import click
 
-from coterie.cli.client import Address, Target, stream
+from coterie.cli.addresses import Address
+from coterie.cli.answers import print_answer
+from coterie.cli.client import Target, stream
 from coterie.cli.flags import ID, OUTPUT, PATH, command, flag, target_options
-from coterie.cli.output import (
-    FAILED,
-    OK,
-    REFUSED,
-    CommandError,
-    Document,
-    NoAnswer,
-    as_table,
-    exit_with,
-    print_answer,
-    print_json,
-    print_line,
-    progress,
-)
+from coterie.cli.output import FAILED, OK, REFUSED, CommandError, Document, NoAnswer, as_table, exit_with, print_json, print_line, progress
 
 if TYPE_CHECKING:
     from coterie.actors.maintenance.backup import Verified

@@ -69,20 +69,6 @@ def print_note(text: str) -> None:
     sys.stderr.write(f"clusterctl: {escaped(text)}\n")
 
 
-def print_answer(document: Document, view: str, output: str | None) -> None:
-    """Print the answer as JSON or as a table.
-
-    Args:
-        view: The name of the function in `tables` that creates the table.
-    """
-    if not as_table(output):
-        print_json(document)
-        return
-    from coterie.cli import tables  # imports rich, which takes longer than the request
-
-    tables.show(getattr(tables, view)(for_table(document)))
-
-
 def for_table(part: Any) -> Any:
     """Return a document with all its text escaped.
 

@@ -16,11 +16,12 @@ from typing import Any, Final
 
 import click
 
+from coterie.cli.answers import print_answer
 from coterie.cli.client import Target, parse_duration
 from coterie.cli.cluster import follow, refusal
 from coterie.cli.data import MAX_INPUT, read_argument
 from coterie.cli.flags import LOCAL_TIMEOUT, OUTPUT, PATH, ask_node, command, examples, flag, target_options
-from coterie.cli.output import REFUSED, CommandError, Document, as_table, format_value, print_answer, print_json, print_line, print_result
+from coterie.cli.output import REFUSED, CommandError, Document, as_table, format_value, print_json, print_line, print_result
 
 # Exit codes of `clusterctl lock` besides those of the command; `timeout` and shells use the same.
 NOT_FREE: Final = 124

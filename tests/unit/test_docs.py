@@ -20,10 +20,11 @@ from tools import generate_cli_reference, generate_configuration, generate_impor
 ROOT = Path(__file__).parents[2]
 PAGES = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md"))]
 FOLDERS = ("actors", "benchmarks", "coterie", "deploy", "docs", "examples", "proto", "tests", "tools", "transport")
-# These look like paths of the repository, but nodes and commands create them. Two are names of threads.
+# These look like paths of the repository, but nodes and commands create them. Three are names of threads.
 ELSEWHERE = {
     "coterie/log",
     "coterie/trace",
+    "coterie/unstarted",
     "data.mdb",
     "lock.mdb",
     "node.json",

@@ -40,6 +40,7 @@ names = cluster.map("names", str)
 names.get("k").upper()  # wrong
 names.get("k", None).upper()  # wrong
 names.get("k", "").upper()
+names.view.get("k").upper()  # wrong
 names.view.get("k", "").upper()
 cluster.map("untyped").get("k").upper()  # wrong
 
