@@ -434,6 +434,12 @@ def test_a_row_of_sqlmodel_keeps_its_values_after_a_commit():
     assert (back.id, back.born, back.key) == (1, NOON.date(), KEY)
 
 
+def test_a_row_of_sqlmodel_may_lack_values_that_the_database_fills_in():
+    for row in (Hero(born=NOON.date()), Hero(born=NOON.date(), key=None)):
+        back = decoder(Hero)(encode(row))
+        assert (back.id, back.born, back.key) == (None, NOON.date(), None)
+
+
 def test_an_ordered_dict_keeps_its_order_or_is_refused():
     holder, items = HOLDERS["dataclass"](collections.OrderedDict[str, int]), collections.OrderedDict(a=1, b=2)
     items.move_to_end("a")

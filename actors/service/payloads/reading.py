@@ -289,9 +289,26 @@ def _complete(values: dict[str, Any], defaults: dict[str, Callable[[], Any] | No
 
 @functools.lru_cache(maxsize=1024)
 def _model_reader(cls: Any) -> Reader:
-    if is_table(cls):  # SQLModel validates a table only in `model_validate`, so that a date would stay text
-        return _validating(Shape(cls), lambda data: cls.model_validate(read_json(data)))
+    if is_table(cls):
+        return _validating(Shape(cls), functools.partial(_read_row, cls))
     return _validating(Shape(cls), functools.partial(cls.model_validate_json, **_by_name()))
+
+
+def _read_row(cls: Any, data: bytes) -> Any:
+    """Read a table of SQLModel, whose `model_validate_json` would leave a date as text."""
+    from pydantic import TypeAdapter, ValidationError
+
+    try:
+        return cls.model_validate(read_json(data))
+    except ValidationError as error:
+        if not all(each["loc"] and (each["type"] == "missing" or each["input"] is None) for each in error.errors()):
+            raise
+    # A row may lack values that the database fills in, such as its id. The constructor of a table accepts that.
+    given, row = read_json(data), cls()
+    for name, info in cls.model_fields.items():
+        for key in given.keys() & {name, info.alias}:
+            setattr(row, name, None if given[key] is None else TypeAdapter(info.annotation).validate_python(given[key]))
+    return row
 
 
 @functools.cache
@@ -345,7 +362,8 @@ def _renames(shape: Shape) -> dict[str, str]:
     renames = {}
     for name, info in (shape.cls.model_fields if is_model(shape.cls) else getattr(shape.cls, "__pydantic_fields__", {})).items():
         read = info.validation_alias if isinstance(info.validation_alias, str) else name
-        if info.serialization_alias not in (None, read):
+        is_shared = sum(field.key == info.serialization_alias for field in shape.fields.values()) > 1  # then it may be the other's value
+        if info.serialization_alias not in (None, read) and not is_shared:
             renames[info.serialization_alias] = read
     return renames
 
