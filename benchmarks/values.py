@@ -1,9 +1,9 @@
 """Measures the processor time of publishing typed values, beside another version of coterie.
 
-    python -m benchmarks.values OTHER_PYTHON [ROUNDS]
+    python -m benchmarks.values OTHER_PYTHON [ROUNDS [ISOLATION]]
 
 OTHER_PYTHON is an interpreter that has the other version and pydantic. Both versions take turns, and each ratio is the median of the rounds.
-Only the application's process counts, so the work of the node doesn't hide the cost of encoding. Bytes need none, and show what else has changed.
+Only the application's process counts. With the isolation `thread`, that includes the node. Bytes are not encoded, and show what else has changed.
 """
 
 import datetime as dt
@@ -57,12 +57,13 @@ VALUES = {
 }
 
 
-def serve() -> None:
+def serve(isolation: str) -> None:
     """Answer each line `CALL VALUE` with the microseconds for one record."""
     from coterie import Cluster
 
     addresses = dict.fromkeys(("raft_addr", "mem_bind", "mgmt_addr"), "127.0.0.1:0")
-    with tempfile.TemporaryDirectory() as directory, Cluster(node_id="n1", bootstrap=True, data_dir=directory, **addresses) as cluster:
+    settings = {"node_id": "n1", "bootstrap": True, "isolation": isolation, **addresses}
+    with tempfile.TemporaryDirectory() as directory, Cluster(data_dir=directory, **settings) as cluster:
         for line in sys.stdin:
             call, name = line.split()
             size = 1 if call == "publish" else BATCH
@@ -73,10 +74,10 @@ def serve() -> None:
             print(1e6 * (time.process_time() - began) / CALLS[call] / size, flush=True)
 
 
-def main(other: str, rounds: str = "30") -> None:
+def main(other: str, rounds: str = "100", isolation: str = "process") -> None:
     from benchmarks.common import Process
 
-    old, new = (Process(python, [python, "-P", __file__, "--serve"]) for python in (other, sys.executable))
+    old, new = (Process(python, [python, "-P", __file__, "--serve", isolation]) for python in (other, sys.executable))
     try:
         print(f"{'µs per record':24}{'other':>8}{'this':>8}{'ratio':>8}")
         for call, name in product(CALLS, VALUES):
@@ -91,4 +92,4 @@ def main(other: str, rounds: str = "30") -> None:
 
 
 if __name__ == "__main__":
-    serve() if sys.argv[1:] == ["--serve"] else main(*sys.argv[1:])
+    serve(sys.argv[2]) if sys.argv[1] == "--serve" else main(*sys.argv[1:])
