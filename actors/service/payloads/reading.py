@@ -295,7 +295,7 @@ def _model_reader(cls: Any) -> Reader:
 
 
 def _read_row(cls: Any, data: bytes) -> Any:
-    """Read a table of SQLModel, whose `model_validate_json` would leave a date as text."""
+    """Read a table of SQLModel, whose `model_validate_json` validates nothing."""
     from pydantic import TypeAdapter, ValidationError
 
     try:
