@@ -23,9 +23,9 @@ import pykka
 import coterie.actors.gocluster  # noqa: F401 - plugs in support for nodes of go-cluster
 from coterie import deprecated
 from coterie.actors.config import Config
-from coterie.actors.disk.data_dir import storage_errors
 from coterie.actors.disk.disk_watch import DiskWatch
 from coterie.actors.disk.lmdb_env import DATA_FILE, Damaged
+from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.disk.presence import OpenFiles, RunningFile
 from coterie.actors.errors import BindFailed, CoterieError, InvalidRequest, StorageError, describe
 from coterie.actors.event_bus import Emit
@@ -322,9 +322,9 @@ class Supervisor(Actor[SupervisorMessage]):
 
     # -- inbox ----------------------------------------------------------------------------------------------------------------
 
-    def on_receive(self, message: Any) -> Any:
+    def on_receive(self, message: SupervisorMessage) -> Any:
         kind = message.__class__
-        if kind is Traced:
+        if type(message) is Traced:
             with message.attached() as inner:
                 return self.on_receive(inner)
         if (handle := _INTERNAL.get(kind)) is not None:

@@ -22,7 +22,7 @@ from coterie.actors.runtime import LightFuture, Ref, forks
 from coterie.actors.runtime.arguments import plain, warn_once
 from coterie.actors.runtime.durations import LONGEST, seconds
 from coterie.actors.service.futures import resolved
-from coterie.actors.service.keeper import Confirm, Leave, Locks, Take, TaskLock, taken_here
+from coterie.actors.service.keeper import Confirm, LeaveLock, Locks, Take, TaskLock, taken_here
 from coterie.actors.state.commands import Acquire, check
 
 __all__ = ["AsyncHeld", "AsyncLock", "Held", "Lock", "Locks"]
@@ -157,7 +157,7 @@ class Lock(_Lock[Held]):
             _ask(item.keeper, Take(item))
         except BaseException:
             item.over = True
-            item.keeper.send(Leave(item))
+            item.keeper.send(LeaveLock(item))
             raise
         held = Held(item)
         self._inside.append(held)
@@ -177,7 +177,7 @@ def _leave(item: TaskLock) -> LightFuture:
     if item.keeper.started_before_fork:
         left.set(False)
         return left
-    item.keeper.ask_for(Leave(item), left)
+    item.keeper.ask_for(LeaveLock(item), left)
     return left
 
 
@@ -209,7 +209,7 @@ class AsyncLock(_Lock[AsyncHeld]):
             await resolved(item.keeper.ask(Take(item), block=False))
         except BaseException:
             item.over = True
-            item.keeper.send(Leave(item))
+            item.keeper.send(LeaveLock(item))
             raise
         held = AsyncHeld(item, _Canceller(item, task))
         self._inside.append(held)

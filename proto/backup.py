@@ -49,7 +49,7 @@ class BackupHeader:
         configuration_index: Index of the log entry with `configuration`.
         configuration: The Raft configuration that is valid at the end of the backup.
         cursors: The position of the node's handler, {topic: next sequence number}.
-        handlers: The attributes of `node.backup_header.Handlers`, which checks them. Backups of earlier versions have none.
+        handlers: The attributes of `backup_header.BackupPositions`, which checks them. Backups of earlier versions have none.
     """
 
     node_id: str

@@ -26,7 +26,7 @@ EXIT_TIMEOUT: Final = 1.0  # seconds to write the queued records when the interp
 Item = tuple[logging.Logger, logging.LogRecord]
 
 
-class Backlog:
+class LogBacklog:
     """The queue of log records, and the thread that writes them.
 
     Attributes:
@@ -151,13 +151,13 @@ def _exception(given: Any) -> Any:
     return given or None
 
 
-backlog = Backlog()
+backlog = LogBacklog()
 
 
 def forget_parent() -> None:
     """Give a forked child its own queue."""
     global backlog  # noqa: PLW0603 - the thread exists only in the parent process, which writes the queued records
-    backlog = Backlog()
+    backlog = LogBacklog()
 
 
 os.register_at_fork(after_in_child=forget_parent)

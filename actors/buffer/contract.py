@@ -433,7 +433,7 @@ def window_change(known: Collection[bytes], change: BufferWrite) -> tuple[list[b
 REMEMBERED: Final = 1024  # topics whose limits are cached
 
 
-class Kept(NamedTuple):
+class TopicLimits(NamedTuple):
     """The retention limits of a topic. `size` is in bytes, `age` in seconds.
 
     An `age` of 0 means no limit.
@@ -444,7 +444,7 @@ class Kept(NamedTuple):
     age: float
 
 
-DEFAULT: Final = Kept(100_000, 256 << 20, 0.0)
+DEFAULT: Final = TopicLimits(100_000, 256 << 20, 0.0)
 
 
 class RetentionPolicy:
@@ -456,7 +456,7 @@ class RetentionPolicy:
         total: The limit for all topics together, in bytes. 0: no limit.
     """
 
-    def __init__(self, kept: Kept = DEFAULT, rules: Iterable[Retention] = (), total: int = 0) -> None:
+    def __init__(self, kept: TopicLimits = DEFAULT, rules: Iterable[Retention] = (), total: int = 0) -> None:
         self._kept, self._rules, self.total = kept, _longest_first(rules), total
         self._of = lru_cache(REMEMBERED)(self._find)
         self.set_overrides(())
@@ -467,12 +467,12 @@ class RetentionPolicy:
         self._of.cache_clear()
         self.ages = bool(self._kept.age) or any(rule.age for rule in (*self._overrides, *self._rules))
 
-    def of(self, topic: str) -> Kept:
+    def of(self, topic: str) -> TopicLimits:
         return self._of(topic)
 
-    def _find(self, topic: str) -> Kept:
+    def _find(self, topic: str) -> TopicLimits:
         rules = [rule for rule in (*self._overrides, *self._rules) if fnmatchcase(topic, rule.pattern)]
-        return Kept(
+        return TopicLimits(
             next((rule.records for rule in rules if rule.records is not None), self._kept.records),
             next((rule.size for rule in rules if rule.size is not None), self._kept.size),
             next((rule.age for rule in rules if rule.age is not None), self._kept.age),

@@ -15,7 +15,7 @@ from typing import Any, ClassVar, Final
 import pykka
 
 from coterie.actors.buffer.contract import BufferState, Gap, NewState, ReplicationBuffer, StateHead
-from coterie.actors.buffer.messages import CommandsDone, KeepState
+from coterie.actors.buffer.messages import CommandsDone, KeepState, Stored
 from coterie.actors.delivery.actor import CommandsMoved
 from coterie.actors.delivery.command_log import CommandLog
 from coterie.actors.delivery.proposals import PendingCommand, Proposals
@@ -34,7 +34,7 @@ from coterie.actors.handler import (
 )
 from coterie.actors.messages import Apply, ReplicationGap
 from coterie.actors.replication.command_snapshots import FETCH_PAUSE, FetchState, Replaced, Snapshots
-from coterie.actors.replication.messages import NewBatches, ProposeCommands, Restored, Stored, Topology
+from coterie.actors.replication.messages import NewBatches, ProposeCommands, Restored, Topology
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.replication.publish_queue import PublishStatistics
 from coterie.actors.replication.sessions import Sessions

@@ -237,7 +237,10 @@ def _fail(reads: Iterable[Asked], error: CoterieError) -> None:
         read.reply.fail(error)
 
 
-class Reads(Actor[Read | Traced | Topology | SetHandler]):
+ReadsMessage = Read | Traced | Topology | SetHandler
+
+
+class Reads(Actor[ReadsMessage]):
     """The actor that answers reads with a `consistency`.
 
     Args:
@@ -273,16 +276,16 @@ class Reads(Actor[Read | Traced | Topology | SetHandler]):
         self._batch: LightFuture | None = None  # the handler's answer to the current reads
         self.counters = {"linearizable": 0, "lease": 0, "local": 0, "by round": 0, "by lease": 0, "questions": 0, "not answered": 0}
 
-    def on_receive(self, message: Any) -> Any:
+    def on_receive(self, message: ReadsMessage) -> Any:
         kind = message.__class__
         if isinstance(message, (Read, Traced)):
             if self.reply_to is None:
                 return None  # sent with `tell`, so nobody needs the answer, and an error would restart this actor
             read, trace = (message.message, message.context) if isinstance(message, Traced) else (message, None)
             return self._read(read, trace, self.reply_to)
-        if kind is Topology:
+        if type(message) is Topology:
             self._set_topology(message)
-        elif kind is SetHandler:
+        elif type(message) is SetHandler:
             self._handler, self._in_inbox = message.ref, Quota(MAX_WAITING, MAX_WAITING_BYTES)
             self._changes += 1
             self._queue.handler_replaced()

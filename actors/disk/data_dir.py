@@ -26,7 +26,7 @@ from typing import Final
 
 from coterie.actors.disk.flush import flush
 from coterie.actors.disk.lmdb_env import Identity, sync_directory
-from coterie.actors.disk.os_errors import storage_errors as storage_errors
+from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.errors import StorageError
 from coterie.actors.runtime.forks import reset_after_fork
 from coterie.transport.logs import Log

@@ -1,1 +1,1 @@
-"""Check, back up, restore and recover the data directories of stopped nodes."""
+"""Checks, repairs, backs up, restores and recovers the stores of a node."""

@@ -21,15 +21,15 @@ from coterie.actors.buffer import snapshots
 from coterie.actors.buffer.contract import BufferWrite
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.buffer.snapshot_check import Content
+from coterie.actors.delivery.positions import KeptPositions
 from coterie.actors.disk.data_dir import HANDLERS_FILE, keep_owner, make_directory, new_node_directory
 from coterie.actors.disk.lmdb_env import HARMLESS
 from coterie.actors.errors import StorageError
+from coterie.actors.maintenance.backup_header import BackupPositions
 from coterie.actors.maintenance.configuration import forced_entries, forced_state
 from coterie.actors.maintenance.findings import Tell
 from coterie.actors.maintenance.stopped import StoppedNode, stopped_node
-from coterie.actors.node.backup_header import Handlers
-from coterie.actors.node.positions import KeptPositions
-from coterie.actors.node.storage import read_entries
+from coterie.actors.maintenance.stores import read_entries
 from coterie.actors.raft.follower import KNOWN_KINDS
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.raft.log import HardState, SnapshotMark
@@ -68,7 +68,7 @@ def take(directory: Path, buffer_path: Path | None, out: IO[bytes], tell: Tell) 
             node.configuration_index,
             node.configuration,
             cursors,
-            attrs.asdict(Handlers.of(KeptPositions(directory / HANDLERS_FILE), node.buffer)),
+            attrs.asdict(BackupPositions.of(KeptPositions(directory / HANDLERS_FILE), node.buffer)),
         )
         done = 0
         for frame in backup.frames(header, cast(IO[bytes], content), _counted(node, tell)):
@@ -106,7 +106,7 @@ class Verified:
     content: Content
     records: int
     entries: int
-    handlers: Handlers
+    handlers: BackupPositions
 
     @property
     def header(self) -> backup.BackupHeader:
@@ -139,7 +139,7 @@ def verify(stream: IO[bytes]) -> Verified:
     if end != header.last:
         raise WireError(f"backup: its entries end at {end}, but its header says {header.last}")
     records = sum(next_seq - first_seq for next_seq, first_seq in content.topics.values())
-    return Verified(found, content, records, count, Handlers.read(header))
+    return Verified(found, content, records, count, BackupPositions.read(header))
 
 
 @attrs.define(frozen=True)

@@ -29,7 +29,7 @@ from coterie.actors.maintenance.configuration import peers_document
 from coterie.actors.maintenance.findings import REMEDY, Finding, Reporter, Tell
 from coterie.actors.maintenance.log_check import LogCheck, LogSummary
 from coterie.actors.maintenance.stopped import stopped_node
-from coterie.actors.node.storage import check_return
+from coterie.actors.maintenance.stores import check_return
 from coterie.actors.quorum.identities import read_quorum_file
 from coterie.actors.quorum.topology import SOME_CLUSTER
 from coterie.actors.raft import lmdb_log

@@ -12,14 +12,14 @@ from pathlib import Path
 import attrs
 
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
+from coterie.actors.delivery.positions import KeptPositions
 from coterie.actors.disk.data_dir import HANDLERS_FILE, POSITIONS_FILE, RESERVE, DataDir
 from coterie.actors.disk.flush import flush
 from coterie.actors.errors import StorageError
 from coterie.actors.maintenance.configuration import check_among, forced_entries, forced_state
 from coterie.actors.maintenance.findings import Tell
 from coterie.actors.maintenance.stopped import stopped_node
-from coterie.actors.node.positions import KeptPositions
-from coterie.actors.node.storage import read_entries
+from coterie.actors.maintenance.stores import read_entries
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.raft.log import Doubt, HardState
 from coterie.actors.raft.recovery import finish_installation

@@ -13,7 +13,7 @@ from typing import Final
 
 from coterie.actors.membership.effects import Effects, MetaTooLarge, PeerView
 from coterie.actors.membership.members import Awareness, Members, Peer
-from coterie.actors.membership.outbox import Outbox
+from coterie.actors.membership.outbox import GossipOutbox
 from coterie.actors.membership.probe import Prober
 from coterie.actors.membership.settings import GossipSettings
 from coterie.actors.membership.updates import Updates
@@ -64,7 +64,7 @@ class MembershipCore:
         self._settings = settings
         self._me = Peer(Alive(max(incarnation, 1), name, ip, port, meta), now)
         self._members = Members(self._me, rng)
-        self._out = Outbox(settings, self._members, encode)
+        self._out = GossipOutbox(settings, self._members, encode)
         self._awareness = Awareness(settings.awareness_max)
         self._updates = Updates(settings, self._members, self._out, self._awareness)
         self._prober = Prober(settings, self._members, self._out, self._awareness, self._updates, now)

@@ -80,7 +80,7 @@ class Broadcasts:
         return chosen
 
 
-class Outbox:
+class GossipOutbox:
     """Collects packets, streams and events until `take` is called.
 
     Attributes:

@@ -13,7 +13,7 @@ import attrs
 
 from coterie.actors.membership.effects import StreamPing
 from coterie.actors.membership.members import Awareness, Members, Peer
-from coterie.actors.membership.outbox import Outbox
+from coterie.actors.membership.outbox import GossipOutbox
 from coterie.actors.membership.settings import GossipSettings
 from coterie.actors.membership.updates import Updates
 from coterie.proto.gossip_messages import ALIVE, DEAD, SUSPECT, Ack, IndirectPing, Nack, Ping, Suspect
@@ -59,7 +59,7 @@ class _Relay:
 
 class Prober:
     def __init__(
-        self, settings: GossipSettings, members: Members, outbox: Outbox, awareness: Awareness, updates: Updates, now: float
+        self, settings: GossipSettings, members: Members, outbox: GossipOutbox, awareness: Awareness, updates: Updates, now: float
     ) -> None:
         self._settings, self._members, self._out, self._awareness, self._updates = settings, members, outbox, awareness, updates
         self._counters = outbox.counters

@@ -23,7 +23,7 @@ from coterie.actors.membership.effects import (
     SelfRefuted,
 )
 from coterie.actors.membership.members import Awareness, Members, Peer, Suspicion
-from coterie.actors.membership.outbox import Outbox
+from coterie.actors.membership.outbox import GossipOutbox
 from coterie.actors.membership.settings import GossipSettings
 from coterie.proto.gossip_messages import ALIVE, DEAD, LEFT, SUSPECT, VSN, Alive, Dead, NodeState, Suspect
 
@@ -48,7 +48,7 @@ class Updates:
       that a member can refute every credible accusation. After a larger jump, this node asks the member itself and accepts its answer.
     """
 
-    def __init__(self, settings: GossipSettings, members: Members, outbox: Outbox, awareness: Awareness) -> None:
+    def __init__(self, settings: GossipSettings, members: Members, outbox: GossipOutbox, awareness: Awareness) -> None:
         self._settings, self._members, self._out, self._awareness = settings, members, outbox, awareness
         self._counters = outbox.counters
         self._suspects: dict[str, Peer] = {}

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from coterie.actors.buffer.contract import ReplicationBuffer, StateHead, StoredBatch
+from coterie.actors.delivery.positions import KeptPositions, RemotePositions
 from coterie.actors.disk.data_dir import POSITIONS_FILE
 from coterie.actors.errors import CoterieError, InvalidRequest, NotLeader
 from coterie.actors.handler import StateFile
@@ -20,7 +21,6 @@ from coterie.actors.management.messages import StateReach, WholeState
 from coterie.actors.management.node_api import NodePorts, State, StoredPosition
 from coterie.actors.management.service import refused, then
 from coterie.actors.management.subscriptions import ReplicationPorts, Subscription, Tail
-from coterie.actors.node.positions import KeptPositions, RemotePositions
 from coterie.actors.node.replication import PeerLinks, Replication
 from coterie.actors.node.warnings import MemberWarnings
 from coterie.actors.raft.log import RaftLog

@@ -11,7 +11,8 @@ from typing import Any, Final
 import attrs
 import pykka
 
-from coterie.actors.buffer.contract import BufferState, Kept, ReplicationBuffer, RetentionPolicy, StateHead
+from coterie.actors.buffer.contract import BufferState, ReplicationBuffer, RetentionPolicy, StateHead, TopicLimits
+from coterie.actors.buffer.messages import Stored
 from coterie.actors.buffer.snapshots import StateTransfer
 from coterie.actors.buffer.writer import BufferWriter, BufferWriterMessage
 from coterie.actors.config import Config
@@ -20,23 +21,24 @@ from coterie.actors.delivery.actor import CommandsMoved, Delivery, DeliveryMessa
 from coterie.actors.delivery.additional import AddHandler, OldRecords
 from coterie.actors.delivery.commands import Commands, CommandsMessage
 from coterie.actors.delivery.dead_letters import DeadLetterService
+from coterie.actors.delivery.positions import KeptPositions
 from coterie.actors.delivery.reads import Reads, read_from
 from coterie.actors.delivery.settings import DeliverySettings
 from coterie.actors.disk.data_dir import HANDLERS_FILE
 from coterie.actors.errors import StorageError
 from coterie.actors.handler import AwaitCommands, CommandSupport, SetHandler
+from coterie.actors.maintenance.backup_header import BackupPositions
 from coterie.actors.management.subscriptions import Subscriptions
 from coterie.actors.messages import DeadLetters, Publish, Read, RegisterHandler, Requeue
-from coterie.actors.node.backup_header import Handlers
-from coterie.actors.node.positions import KeptPositions
 from coterie.actors.raft.messages import EntriesApplied, Propose, ReadIndex
 from coterie.actors.replication.administration import Report
+from coterie.actors.replication.applier import Collaborators
 from coterie.actors.replication.following import FollowHub, OpenStream, StreamFollower
 from coterie.actors.replication.forwarding import LeaderLink
-from coterie.actors.replication.messages import OwnPublish, Stored, Topology
+from coterie.actors.replication.messages import OwnPublish, Topology
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.replication.publish_queue import Limits
-from coterie.actors.replication.publisher import Collaborators, Publisher, PublisherMessage
+from coterie.actors.replication.publisher import Publisher, PublisherMessage
 from coterie.actors.replication.state_machine import Past, recovered
 from coterie.actors.replication.subscriber import Subscribers
 from coterie.actors.runtime import Crash, LightFuture, Ref
@@ -80,7 +82,9 @@ class ReplicationSettings:
                 snapshot_bytes=config.command_snapshot_bytes,
             ),
             retention=RetentionPolicy(
-                Kept(config.retain_records, config.retain_bytes, config.retain_age), config.retention_rules(), config.retain_total_bytes
+                TopicLimits(config.retain_records, config.retain_bytes, config.retain_age),
+                config.retention_rules(),
+                config.retain_total_bytes,
             ),
         )
 
@@ -335,9 +339,9 @@ class Replication:
         blocks = (self._buffer.block(head.index, number, channel) for number in range(head.blocks))
         return head, takewhile(lambda block: block is not None, blocks)  # type: ignore[arg-type]
 
-    def handlers(self) -> Handlers:
+    def handlers(self) -> BackupPositions:
         """Return the handlers' stored positions, up to 1 s old. Raises StorageError."""
-        return Handlers.of(self._cursors, self._buffer)
+        return BackupPositions.of(self._cursors, self._buffer)
 
     def maps_bytes(self) -> int:
         """Return the size of all maps, as their limit counts it."""

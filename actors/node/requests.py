@@ -30,10 +30,10 @@ from coterie.actors.errors import (
     Unreachable,
 )
 from coterie.actors.handler import HandleRead, HandleWrite, complete
+from coterie.actors.maintenance.backup_header import BackupPositions
 from coterie.actors.management.messages import TakenBackup
 from coterie.actors.management.service import refused, then
 from coterie.actors.messages import DeleteTopics, Join, Joined, Leave, Left, Read, RegisterHandler, SetRetention, TransferLeadership, Write
-from coterie.actors.node.backup_header import Handlers
 from coterie.actors.node.start import Components
 from coterie.actors.quorum.topology import (
     META_CLUSTER,
@@ -409,7 +409,7 @@ def _check_id(server: Any, what: str) -> None:
         raise InvalidRequest(f"id={server!r}: give the node_id of {what}")
 
 
-def _backup(me: str, replication: ReplicationView, raft: RaftReport, snapshot: RaftSnapshot, handlers: Handlers) -> TakenBackup:
+def _backup(me: str, replication: ReplicationView, raft: RaftReport, snapshot: RaftSnapshot, handlers: BackupPositions) -> TakenBackup:
     servers = tuple(Server(s.id, s.address, _SUFFRAGE[s.suffrage]) for s in raft.servers if s.suffrage in _SUFFRAGE)
     end = (snapshot.index, snapshot.term)
     cursors = {topic.topic: max(1, topic.delivered + 1) for topic in replication.topics}

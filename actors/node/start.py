@@ -29,6 +29,7 @@ from coterie.actors.disk.lmdb_env import Damaged
 from coterie.actors.errors import BindFailed, CoterieError, NoQuorum, StorageError, UnknownMember, Unreachable
 from coterie.actors.event_bus import Callbacks, Emit, EventBus, GetMissed
 from coterie.actors.handler import SetHandler, start_handlers
+from coterie.actors.maintenance.stores import leave_second_cluster, note_damage, open_stores, read_entries
 from coterie.actors.management.client import NodeClient
 from coterie.actors.management.server import ManagementAddresses, ManagementServer, ManagementSettings, OpenServers
 from coterie.actors.management.service import ClusterService
@@ -43,7 +44,6 @@ from coterie.actors.node.messages import LeaderReported, MembershipChanged, Quor
 from coterie.actors.node.peers import Peers
 from coterie.actors.node.reference import ClusterRef
 from coterie.actors.node.replication import Replication, ReplicationSettings
-from coterie.actors.node.storage import leave_second_cluster, note_damage, open_stores, read_entries
 from coterie.actors.quorum.identities import QuorumFile
 from coterie.actors.quorum.topology import SOME_CLUSTER, members_by_host, own_meta
 from coterie.actors.raft.actor import RaftActor

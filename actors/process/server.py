@@ -27,7 +27,7 @@ from pykka.messages import ProxyGetAttr
 import coterie
 from coterie import __version__
 from coterie.actors.config import Config
-from coterie.actors.disk.data_dir import storage_errors
+from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.errors import ConfigError, HandlerFailed, Indeterminate, InvalidRequest
 from coterie.actors.event_bus import MOST_PAST, CurrentState
 from coterie.actors.handler import (

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from opentelemetry.trace import Span
 
-from coterie.actors.buffer.messages import Changes, MakeSafe, NewBatch, Restore, RestoreRoster
+from coterie.actors.buffer.messages import Changes, MakeSafe, NewBatch, Restore, RestoreRoster, Stored
 from coterie.actors.buffer.snapshot_check import Content
 from coterie.actors.errors import NotLeader
 from coterie.actors.raft.messages import (
@@ -21,16 +21,7 @@ from coterie.actors.raft.messages import (
 from coterie.actors.replication import spans
 from coterie.actors.replication.entries import EntryReader
 from coterie.actors.replication.forwarding import LeaderLink
-from coterie.actors.replication.messages import (
-    CommandsUpTo,
-    GetDeliveryView,
-    NewBatches,
-    Restored,
-    Stored,
-    StreamedBatches,
-    TopicsMoved,
-    Topology,
-)
+from coterie.actors.replication.messages import CommandsUpTo, GetDeliveryView, NewBatches, Restored, StreamedBatches, TopicsMoved, Topology
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.replication.state_machine import StateMachine
 from coterie.actors.replication.subscriber import Subscribers

@@ -8,10 +8,7 @@ from typing import Any, Final, NamedTuple
 import attrs
 
 from coterie.actors.buffer.contract import StoredBatch
-from coterie.actors.buffer.messages import CursorsMoved as CursorsMoved
-from coterie.actors.buffer.messages import HandlerPresent as HandlerPresent
 from coterie.actors.buffer.messages import NewBatch
-from coterie.actors.buffer.messages import Stored as Stored
 from coterie.actors.messages import Failing, Publish, RosterMember, TopicStatus
 from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.record_batch import Record

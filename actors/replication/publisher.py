@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable
 from typing import Any, ClassVar, Final
 
+from coterie.actors.buffer.messages import Stored
 from coterie.actors.buffer.snapshots import Installed, StateTransfer
 from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, NoQuorum, NotLeader, Overloaded
 from coterie.actors.messages import DeleteTopics, Publish, PublishMany, SetRetention
@@ -31,8 +32,8 @@ from coterie.actors.replication.ack_window import AckReports, AllAcks, Window
 from coterie.actors.replication.administration import PublisherPart, Report, TopicCommands
 from coterie.actors.replication.applier import (
     Applier,
+    Collaborators,
 )
-from coterie.actors.replication.applier import Collaborators as Collaborators
 from coterie.actors.replication.entries import EntryReader
 from coterie.actors.replication.formats import Formats
 from coterie.actors.replication.forwarding import Forwarding, Reception
@@ -47,7 +48,6 @@ from coterie.actors.replication.messages import (
     ProposeCommands,
     ProposeState,
     SessionClosed,
-    Stored,
     StreamedBatches,
     Topology,
 )

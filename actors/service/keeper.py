@@ -31,7 +31,7 @@ class Take(NamedTuple):
     item: LockItem
 
 
-class Leave(NamedTuple):
+class LeaveLock(NamedTuple):
     """Release a lock, or leave its queue. Returns whether it was held until now."""
 
     item: LockItem
@@ -43,7 +43,7 @@ class Confirm(NamedTuple):
     item: LockItem
 
 
-KeeperMessage = Take | Leave | Confirm | OwnedChanges
+KeeperMessage = Take | LeaveLock | Confirm | OwnedChanges
 
 
 class Keeper(Actor[KeeperMessage]):
@@ -73,7 +73,7 @@ class Keeper(Actor[KeeperMessage]):
         reply = self.reply_to or LightFuture()
         if isinstance(message, Take):
             self._requests.take(message.item, reply)
-        elif isinstance(message, Leave):
+        elif isinstance(message, LeaveLock):
             self._requests.leave(message.item, reply)
         else:
             self._requests.holder.confirm(message.item, reply)

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from coterie.actors.delivery.positions import KeptPositions
 from coterie.actors.disk.data_dir import POSITIONS_FILE
-from coterie.actors.node.positions import KeptPositions
 from tests.product.nodes import Node, process_cluster
 from tests.waiting import eventually
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from contextlib import contextmanager
 
-from coterie.actors.buffer.contract import DEFAULT, Kept, RetentionPolicy
+from coterie.actors.buffer.contract import DEFAULT, RetentionPolicy, TopicLimits
 from coterie.actors.buffer.memory_buffer import MemoryBuffer
 from coterie.actors.delivery.additional import OldRecords
 from coterie.actors.delivery.settings import DeliverySettings
@@ -210,7 +210,7 @@ def settings(
     """The settings of a node, by the names that the tests use."""
     return ReplicationSettings(
         delivery=DeliverySettings(limits=limits or Limits(), snapshot_every=every, snapshot_bytes=every_bytes, **delivery),
-        retention=RetentionPolicy(Kept(retain_records, retain_bytes, DEFAULT.age), retain_topics, retain_total_bytes),
+        retention=RetentionPolicy(TopicLimits(retain_records, retain_bytes, DEFAULT.age), retain_topics, retain_total_bytes),
         write_pause=gap,
     )
 

@@ -16,7 +16,7 @@ from coterie.actors.errors import loggable
 from coterie.logs import JsonFormatter, QuietLibraries, TextFormatter, configure
 from coterie.transport import logs
 from coterie.transport.limits import Complaints, Counters, Repeats
-from coterie.transport.logs import Backlog, Log
+from coterie.transport.logs import Log, LogBacklog
 from tests.campaigns import share
 from tests.waiting import eventually
 
@@ -35,7 +35,7 @@ class Sink(logging.Handler):
 @pytest.fixture
 def logged(monkeypatch):
     """Return (log, sink, backlog) for a logger of this test."""
-    backlog, sink = Backlog(most=5), Sink()
+    backlog, sink = LogBacklog(most=5), Sink()
     monkeypatch.setattr(logs, "backlog", backlog)
     logger = logging.getLogger("coterie.test.logs")
     logger.setLevel(logging.INFO)

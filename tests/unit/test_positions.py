@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from coterie.actors.delivery.positions import COMPACT_FROM, KeptPositions
 from coterie.actors.errors import StorageError
-from coterie.actors.node.positions import COMPACT_FROM, KeptPositions
 
 
 @pytest.mark.parametrize("on_disk", [True, False])

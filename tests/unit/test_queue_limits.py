@@ -228,7 +228,7 @@ def large_record():
 @pytest.mark.parametrize("queue", ["log", "log writer", "spans"])
 def test_large_log_records_and_spans_are_dropped_and_counted(monkeypatch, gate, queue):
     monkeypatch.setattr(background, "MAX_BYTES", 3 * MIB)
-    monkeypatch.setattr(logs, "backlog", logs.Backlog())
+    monkeypatch.setattr(logs, "backlog", logs.LogBacklog())
     busy = threading.Event()
 
     def hang(*_):
@@ -236,7 +236,7 @@ def test_large_log_records_and_spans_are_dropped_and_counted(monkeypatch, gate, 
         gate.wait(WAIT)
 
     if queue == "log":
-        made = logs.Backlog()
+        made = logs.LogBacklog()
         item, put = (SimpleNamespace(handle=hang, warning=lambda *_: None), large_record()), made.put
     elif queue == "log writer":
         made = BackgroundHandler(SimpleNamespace(write=hang, flush=lambda: None))

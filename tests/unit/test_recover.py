@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from coterie.actors.buffer.contract import BufferWrite
 from coterie.actors.buffer.format import pack_applied, pack_document
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
+from coterie.actors.delivery.positions import KeptPositions
 from coterie.actors.disk.data_dir import DataDir
 from coterie.actors.disk.lmdb_env import seal
 from coterie.actors.errors import InvalidRequest, StorageError
@@ -21,8 +22,7 @@ from coterie.actors.maintenance.check import inspect
 from coterie.actors.maintenance.configuration import check_among, forced_entries, forced_state, parse_peers
 from coterie.actors.maintenance.recover import plan, recover
 from coterie.actors.maintenance.stopped import stopped_node
-from coterie.actors.node.positions import KeptPositions
-from coterie.actors.node.storage import read_entries
+from coterie.actors.maintenance.stores import read_entries
 from coterie.actors.raft.log import FORCED_TERMS, Doubt, HardState, SnapshotMark
 from coterie.actors.raft.log_format import pack_doubt, pack_mark
 from coterie.proto.command import STATE_TOPIC

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.actors.buffer.contract import BufferWrite, Kept, RetentionPolicy, StoredBatch, Trim, level
+from coterie.actors.buffer.contract import BufferWrite, RetentionPolicy, StoredBatch, TopicLimits, Trim, level
 from coterie.actors.buffer.memory_buffer import MemoryBuffer
 from coterie.actors.buffer.messages import NewBatch
 from coterie.actors.delivery.topic_queue import TopicQueue
@@ -439,7 +439,7 @@ def test_total_limit_shrinks_the_largest_topics_first():
 
 def test_longest_pattern_wins_and_cluster_rules_win_over_the_configuration():
     policy = RetentionPolicy(
-        Kept(100, 1000, 0.0), [Retention("logs.*", records=10), Retention("logs.debug.*", size=50), Retention("*", age=9.0)]
+        TopicLimits(100, 1000, 0.0), [Retention("logs.*", records=10), Retention("logs.debug.*", size=50), Retention("*", age=9.0)]
     )
     assert policy.of("logs.a") == (10, 1000, 9.0)
     assert policy.of("logs.debug.a") == (10, 50, 9.0)

@@ -307,7 +307,11 @@ def test_keys_expire_after_their_last_put() -> None:
     state = SharedState()
     do(state, Put("cache", "a", b"", ttl=5))
     timers = KeyTimers(state.maps, state.elapsed, 100, 100)
-    for now, command in ((101, Put("cache", "b", b"", ttl=1)), (102, Put("cache", "a", b"", ttl=5)), (103, Put("cache", "c", b"", ttl=60))):
+    for now, command in (
+        (101, Put("cache", "b", b"", ttl=1)),
+        (102, Put("cache", "a", b"", ttl=5)),
+        (103, Put("cache", "c", b"", ttl=60)),
+    ):
         state.changes.clear()
         do(state, command)
         for change in state.changes:

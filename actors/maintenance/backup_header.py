@@ -10,7 +10,7 @@ from collections.abc import Mapping
 import attrs
 
 from coterie.actors.buffer.contract import ReplicationBuffer
-from coterie.actors.node.positions import KeptPositions
+from coterie.actors.delivery.positions import KeptPositions
 from coterie.proto import backup
 from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.command_state import ROWS, decode_block, row_blocks, unpack_row
@@ -19,7 +19,7 @@ from coterie.proto.packing import pack
 
 
 @attrs.define(frozen=True)
-class Handlers:
+class BackupPositions:
     """The positions of the handlers, except the main one's position in the topics.
 
     Attributes:
@@ -34,7 +34,7 @@ class Handlers:
     sessions: list[bytes] = attrs.field(factory=list)
 
     @classmethod
-    def of(cls, positions: KeptPositions, buffer: ReplicationBuffer) -> Handlers:
+    def of(cls, positions: KeptPositions, buffer: ReplicationBuffer) -> BackupPositions:
         """Read the positions of a node. Raises StorageError."""
         next_command = buffer.state(COMMANDS_TOPIC).cursor  # first, because the rows of later commands do no harm
         rows = [unpack_row(data) for _, data in buffer.results()]
@@ -42,7 +42,7 @@ class Handlers:
         return cls(positions.everything(), next_command if rows else 0, blocks)
 
     @classmethod
-    def read(cls, header: backup.BackupHeader) -> Handlers:
+    def read(cls, header: backup.BackupHeader) -> BackupPositions:
         """Read the handlers from a backup's header. Raises WireError."""
         try:
             handlers = cls(**header.handlers)
