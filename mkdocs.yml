@@ -61,6 +61,8 @@ nav:
       - Django: setups/django.md
       - Celery: setups/celery.md
   - Develop:
+      - Tasks: tasks.md
+      - From Celery: from-celery.md
       - Jobs: jobs.md
       - Typed topics: topics.md
       - Maps: maps.md

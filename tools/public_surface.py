@@ -76,7 +76,8 @@ def _described(path: str, value: Any) -> Iterator[str]:
         yield from _parameters(path, value)
     if not isinstance(value, type):
         return
-    if inspect.isfunction(value.__init__) and path.count(".") == 1 + path.startswith("coterie.testing"):  # coterie creates the others
+    top_level = path.count(".") == 1 + path.startswith("coterie.testing") and value.__name__ not in ("Run", "Task", "TaskResult")
+    if inspect.isfunction(value.__init__) and top_level:  # coterie creates the others
         yield from _parameters(path, value)
     for base in value.__mro__[1:-1]:
         if base.__name__ in coterie.__all__ or base.__module__ == "builtins":

@@ -207,3 +207,25 @@ def test_coroutines_run_on_the_loop_of_the_application():
             assert (await later.acancel(), await later.astatus()) == (True, "cancelled")
 
     asyncio.run(main())
+
+
+TRACED = """
+@cluster.task(backoff=0)
+def flaky() -> int:
+    assert current_run().attempt == 2
+    return trace.get_current_span().get_span_context().trace_id
+
+with cluster, trace.get_tracer("app").start_as_current_span("request") as request:
+    same_trace = flaky.enqueue().result(60) == request.get_span_context().trace_id
+
+def tree():
+    names = {span.context.span_id: span.name for span in spans.get_finished_spans()}
+    return sorted((names.get(span.parent.span_id), span.name) for span in spans.get_finished_spans() if "flaky" in span.name)
+"""
+
+
+@pytest.mark.usefixtures("forked_nodes")
+def test_a_trace_leads_from_enqueue_to_every_attempt(services):
+    service = services()
+    assert service(f"exec(TELEMETRY + {TRACED!r}, globals()) or same_trace") is True
+    eventually(lambda: service("tree()") == [("enqueue flaky", "run flaky")] * 2 + [("request", "enqueue flaky")])

@@ -180,7 +180,7 @@ def test_errors_and_messages_exist(page: Path) -> None:
 def test_known_failures_name_existing_tests() -> None:
     lines = text_of(ROOT / "docs/known-failures.md").splitlines()
     rows = [line for line in lines if line.startswith("| ") and not line.startswith("| failure |")]
-    assert len(rows) == 34
+    assert len(rows) == 40
     for row in rows:
         last = row.strip("| ").rpartition(" | ")[2]
         tests = re.findall(r"`(test_\w+\.py)::(\w+)`", last)
