@@ -202,7 +202,7 @@ def test_troubleshooting_lists_every_public_error() -> None:
 def test_api_page_lists_every_public_name() -> None:
     """Either by itself (`::: path.Name`), or among the members of its module."""
     page = text_of(ROOT / "docs/api.md")
-    shown = re.findall(r"^::: [\w.]+\.([A-Z]\w+)$", page, re.M) + re.findall(r"\w+", " ".join(re.findall(r"members: \[(.*?)\]", page)))
+    shown = re.findall(r"^::: [\w.]+\.(\w+)$", page, re.M) + re.findall(r"\w+", " ".join(re.findall(r"members: \[(.*?)\]", page)))
     assert set(coterie.__all__) - set(shown) == set()
 
 
