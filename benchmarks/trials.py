@@ -39,6 +39,7 @@ SYSTEMS: Final = (
 TRIALS: Final = (
     System("reads", ("benchmarks.reads",)),
     System("maps", ("benchmarks.maps",)),
+    System("state", ("benchmarks.state",)),
     System("isolation", ("benchmarks.isolation",), seconds=600.0),
     System("workers", ("benchmarks.workers",)),
     System("payload", ("benchmarks.payload",)),
