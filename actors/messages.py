@@ -724,6 +724,33 @@ class JobStatus:
 
 
 @attrs.define(frozen=True)
+class TaskQueueStatus:
+    """The tasks of one function in the status.
+
+    Attributes:
+        waiting: Tasks that are due, and wait for a slot or for an earlier task of their key.
+        delayed: Tasks that are not due yet, including those that wait for a retry.
+        failed: Tasks that have failed for good, until somebody retries or deletes them.
+        oldest: Seconds for which the oldest waiting task has been due. None if none waits.
+        workers: Number of processes that run this task.
+        slots: How many of these tasks can run at a time, by `concurrency` and `limit`.
+        succeeded, dropped: Since the first task: those that succeeded, and failed ones that were dropped for lack of space.
+    """
+
+    name: str
+    waiting: int = 0
+    delayed: int = 0
+    running: int = 0
+    failed: int = 0
+    oldest: float | None = None
+    workers: int = 0
+    slots: int = 0
+    paused: bool = False
+    succeeded: int = 0
+    dropped: int = 0
+
+
+@attrs.define(frozen=True)
 class ClusterStatus:
     """The state of the cluster as the node `answered_by` sees it.
 
@@ -741,6 +768,7 @@ class ClusterStatus:
         commits: Time from packing records to their commit. Only the leader measures it.
         syncs: Time of the synced transactions of the Raft log, on the disk of `answered_by`.
         jobs: All jobs, as the node that received the request knows them.
+        tasks: The queue of each task, sorted by name.
     """
 
     healthy: bool
@@ -766,6 +794,7 @@ class ClusterStatus:
     commits: Durations = attrs.field(factory=Durations)
     syncs: Durations = attrs.field(factory=Durations)
     jobs: tuple[JobStatus, ...] = ()
+    tasks: tuple[TaskQueueStatus, ...] = ()
 
 
 NO_LEADER: Final = "no leader is known"  # the reason why a node without a leader is not ready

@@ -45,7 +45,7 @@ _NAMES = {
         "JobStatus Join Joined "
         "LeaderChanged LeaderInfo Leave Left LetterPage MemberEvent MemberFailed MemberJoin MemberLeave MemberStatus Publish PublishMany Published PublishedMany "
         "Read RegisterHandler ReplicationGap Requeue Retention RosterMember SetRetention Status Subscribe "
-        "TopicStatus TransferLeadership Write"
+        "TaskQueueStatus TopicStatus TransferLeadership Write"
     ),
     "coterie.actors.service.isolation": "ClusterSupervisor",
     "coterie.aio": "AsyncCluster",

@@ -73,6 +73,7 @@ from coterie.actors.messages import RosterMember as RosterMember
 from coterie.actors.messages import SetRetention as SetRetention
 from coterie.actors.messages import Status as Status
 from coterie.actors.messages import Subscribe as Subscribe
+from coterie.actors.messages import TaskQueueStatus as TaskQueueStatus
 from coterie.actors.messages import TopicStatus as TopicStatus
 from coterie.actors.messages import TransferLeadership as TransferLeadership
 from coterie.actors.messages import Write as Write

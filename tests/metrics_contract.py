@@ -11,9 +11,11 @@ from typing import Any
 
 from prometheus_client.parser import text_string_to_metric_families
 
+from coterie.actors.messages import TaskQueueStatus
 from coterie.actors.metrics.metrics import Metrics
 from coterie.actors.raft.messages import RaftView, ServerView
 from coterie.actors.runtime import LightFuture
+from coterie.actors.state.task_reports import TaskReport
 
 TOPIC = ("topic",)
 NODE = ("node", "topic")
@@ -93,6 +95,18 @@ OURS: dict[str, Shape] = {
     "coterie_gossip_packets_dropped_total": ("counter", ("reason",)),
     "coterie_maps_bytes": ("gauge", ()),
     "coterie_maps_limit_bytes": ("gauge", ()),
+    "coterie_tasks": ("gauge", ("state", "task")),
+    "coterie_tasks_bytes": ("gauge", ()),
+    "coterie_tasks_limit_bytes": ("gauge", ()),
+    "coterie_task_oldest_seconds": ("gauge", ("task",)),
+    "coterie_task_workers": ("gauge", ("task",)),
+    "coterie_task_paused": ("gauge", ("task",)),
+    "coterie_task_dropped_timestamp_seconds": ("gauge", ("task",)),
+    "coterie_task_attempts_total": ("counter", ("task",)),
+    "coterie_task_wait_seconds_total": ("counter", ("task",)),
+    "coterie_task_run_seconds_total": ("counter", ("task",)),
+    "coterie_task_outcomes_total": ("counter", ("outcome", "task")),
+    "coterie_lock_oldest_seconds": ("gauge", ()),
     "coterie_problem": ("gauge", ("kind",)),
     "coterie_incomplete_statuses_total": ("counter", ()),
     "coterie_inbox_depth": ("gauge", ("concern",)),
@@ -182,12 +196,14 @@ def full() -> Metrics:
     metrics.stalled.labels("raft").set(0.0)
     metrics.certificates.labels("node").set(1.0)
     metrics.certificate_starts.labels("node").set(0.0)
+    metrics.tasks.show(TaskReport((TaskQueueStatus("mail", workers=1),), {"mail": {"started": 1}}))
     metrics.inboxes.sample([("events", FakeActor())])
     return metrics
 
 
 # metrics without a series in a healthy cluster
 RARE = {
+    *(name for name, (_, labels) in OURS.items() if "task" in labels),
     "coterie_actor_restarts_total",
     "coterie_dead_letters_total",
     "coterie_dropped_total",

@@ -21,6 +21,7 @@ from starlette.routing import Route
 
 from coterie.actors.errors import InvalidRequest, NotLeader, Overloaded, PayloadTooLarge
 from coterie.actors.management.access import Access, NoToken, describe_caller, role_of, shown_error, shown_status
+from coterie.actors.management.audit import log_act
 from coterie.actors.management.failures import http_status, to_coterie_error
 from coterie.actors.management.http_streams import Backups, EventFeed, RecordFeed
 from coterie.actors.management.requests import (
@@ -48,6 +49,7 @@ from coterie.actors.management.state_api import (
 )
 from coterie.actors.management.status_page import status_page
 from coterie.actors.management.subscriptions import ReplicationPorts
+from coterie.actors.management.tasks_api import TASK_OPERATIONS, read_task, read_tasks, task_document, tasks_document
 from coterie.actors.management.web_pages import RefuseWebPages
 from coterie.actors.messages import NO_LEADER, Join, Leave, Status, TransferLeadership
 from coterie.actors.raft.messages import GetRaftReport
@@ -99,10 +101,12 @@ def http_app(
         route("/map", Role.READ, endpoints.map),
         route("/map-changes", Role.READ, feed.map_changes),
         route("/locks", Role.READ, endpoints.locks),
+        route("/tasks", Role.READ, endpoints.tasks),
+        route("/task", Role.READ, endpoints.task),
         route("/backup", Role.ADMIN, endpoints.backup),
         *(
             route(f"/{name}", operation.role, traced_endpoint(service.node_id, f"/{name}", endpoints.post(name, operation)), "POST")
-            for name, operation in (OPERATIONS | STATE_OPERATIONS).items()
+            for name, operation in (OPERATIONS | STATE_OPERATIONS | TASK_OPERATIONS).items()
         ),
     ]
     return Starlette(routes=routes, middleware=[Middleware(RefuseWebPages, hosts=hosts)], exception_handlers={HTTPException: _http_error})
@@ -187,6 +191,14 @@ class _Endpoints:
     async def locks(self, request: Request) -> Response:
         return _json(locks_document(await self._service.answer(READ_LOCKS)))
 
+    async def tasks(self, request: Request) -> Response:
+        read, limit = read_tasks(request.query_params)
+        return _json(tasks_document(await self._service.answer(read), limit, role_of(request)))
+
+    async def task(self, request: Request) -> Response:
+        answer = await self._service.answer(read_task(request.query_params))
+        return _json(await asyncio.to_thread(task_document, answer, role_of(request)))  # its arguments may have 1 MiB
+
     async def backup(self, request: Request) -> Response:
         if request.method == "HEAD":  # the caller gets no content, so it must not count as a backup
             return StreamingResponse(iter(()), media_type="application/octet-stream")
@@ -199,13 +211,14 @@ class _Endpoints:
             bodies, limit = self._bodies, f"data may have max_payload={self._service.max_payload} bytes"
 
         async def serve(request: Request) -> Response:
+            message = None
             try:
                 # The request may wait a long time for its reply. Keep only the message in memory until then, not the body.
                 async with bodies.read(request.receive, request.headers.get("content-length")) as body:
                     message = _with_caller(_message(name, operation, parse_object(body), request), request)
                     message = keep_trace(message, request.headers, self._service.max_payload)
                 del body
-                reply = await self._service.answer(message)
+                answer = operation.answer(await self._service.answer(message))
             except BodyTooLarge as error:
                 return _json(operation.refuse(PayloadTooLarge(f"{error}: {limit}")), 413)
             except BodyTooSlow as error:
@@ -213,8 +226,10 @@ class _Endpoints:
             except BodiesFull as error:
                 return _json(operation.refuse(Overloaded(f"{error}; publish slower")), 429, close=True)
             except Exception as error:  # noqa: BLE001 - sent to the caller
+                log_act(self._service.node_id, name, message, _caller(request), {"error": str(error)})  # it may have taken effect
                 return _refusal(operation, error, role_of(request))
-            return _json(operation.answer(reply))
+            log_act(self._service.node_id, name, message, _caller(request), answer)
+            return _json(answer)
 
         return serve
 
@@ -233,7 +248,11 @@ def _with_caller(message: Any, request: Request) -> Any:
     """Add the caller, for the log, to messages that change the quorum or its leader."""
     if not isinstance(message, (Join, Leave, TransferLeadership)) or request.client is None:
         return message
-    return attrs.evolve(message, by=describe_caller(f"{request.client.host}:{request.client.port}", role_of(request)))
+    return attrs.evolve(message, by=_caller(request))
+
+
+def _caller(request: Request) -> str:
+    return describe_caller(f"{request.client.host}:{request.client.port}" if request.client else "a client", role_of(request))
 
 
 def _message(name: str, operation: Operation, document: dict[str, Any], request: Request) -> Any:

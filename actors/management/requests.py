@@ -40,6 +40,7 @@ from coterie.actors.messages import (
     RosterMember,
     SetRetention,
     Status,
+    TaskQueueStatus,
     TopicStatus,
     TransferLeadership,
     Write,
@@ -347,6 +348,7 @@ _KEYS: Final[dict[type, dict[str, str]]] = {
         Durations,
         JobRun,
         JobStatus,
+        TaskQueueStatus,
         RaftReport,
         ServerReport,
     )
@@ -404,6 +406,7 @@ def parse_status(document: Document) -> ClusterStatus:
             "Silent": None if document.get("Silent") is None else tuple(document["Silent"]),
             **{name: _parse(Durations, document.get(name) or {}) for name in ("Commits", "Syncs")},
             "Jobs": tuple(map(_parse_job, document.get("Jobs") or ())),
+            "Tasks": tuple(_parse(TaskQueueStatus, row) for row in document.get("Tasks") or ()),
         }
         return _parse(ClusterStatus, document | rows)
     except (KeyError, TypeError, ValueError, AttributeError) as error:

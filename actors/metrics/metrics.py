@@ -21,6 +21,7 @@ from coterie.actors.metrics.inboxes import Inboxes
 from coterie.actors.metrics.peers import MOST_TOPICS
 from coterie.actors.metrics.replication import LATENCY_BUCKETS, ReplicationSeries
 from coterie.actors.metrics.series import Counter, Gauge, Histogram
+from coterie.actors.metrics.tasks import TaskMetrics
 from coterie.actors.metrics.views import Views
 from coterie.actors.raft.messages import DiskTimes, RaftView
 from coterie.actors.replication.messages import ReplicationView
@@ -57,6 +58,8 @@ class Metrics(ReplicationSeries):
         self._views = Views(node_id)
         self.registry.register(self._views)
         self.registry.register(self.inboxes)
+        self.tasks = TaskMetrics()
+        self.registry.register(self.tasks)
         ProcessCollector(registry=self.registry)
 
     def text(self) -> bytes:

@@ -27,7 +27,8 @@ from coterie.actors.replication.messages import GetReplicationView, ReplicationV
 from coterie.actors.replication.publish_queue import check_timeout
 from coterie.actors.runtime import LightFuture, WhenDone, gather
 from coterie.actors.state.commands import MAX_TOTAL
-from coterie.actors.state.messages import GetJobs
+from coterie.actors.state.messages import GetJobs, GetTasks
+from coterie.actors.state.task_reports import TaskReport
 from coterie.actors.tracing import TRACING
 from coterie.transport import logs
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
@@ -79,6 +80,7 @@ REPORT_TIMEOUT: Final = 2.0  # seconds for sending them
 
 # The parts of a status, as the warning about an incomplete one names them.
 _RAFT, _MEMBERS, _TOPICS, _HANDLERS, _EVENTS, _JOBS = "Raft state", "members", "topics", "handlers", "missed events", "jobs"
+_TASKS = "tasks"
 
 
 def combine(
@@ -434,6 +436,7 @@ class StatusReporter:
             _TOPICS: self._ask_publisher(MOST_TOPICS),
             _EVENTS: components.events.ask(GetMissed(), block=False),
             _JOBS: components.replication.state.ask(GetJobs(), block=False),
+            _TASKS: components.replication.state.ask(GetTasks(), block=False),
         }
 
         def answer(views: Mapping[str, Any], late: list[str]) -> None:
@@ -458,6 +461,8 @@ class StatusReporter:
             members = {member.id for member in status.members}
             reported = components.peers.warnings.warnings(members, status.warnings, time.monotonic()) if raft.role == "leader" else []
             commits, syncs = components.metrics.commits(), components.metrics.syncs()
-            reply.set(attrs.evolve(status, warnings=(*status.warnings, *reported), commits=commits, syncs=syncs))
+            tasks: TaskReport = views.get(_TASKS, TaskReport())
+            warnings, queues = (*status.warnings, *reported, *tasks.warnings), tuple(sorted(tasks.queues, key=lambda queue: queue.name))
+            reply.set(attrs.evolve(status, warnings=warnings, commits=commits, syncs=syncs, tasks=queues))
 
         self._collect(asks, answer)

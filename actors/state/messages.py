@@ -263,6 +263,11 @@ class GetJobs:
 
 
 @attrs.define(frozen=True)
+class GetTasks:
+    """Return a `task_reports.TaskReport`."""
+
+
+@attrs.define(frozen=True)
 class ReleaseEnded:
     """Release everything that ended processes own, because the node is stopping.
 

@@ -11,6 +11,8 @@
                             seconds for which a holder can rely on this item; false if it is lost; nil if the node can't say now
     task    [id]            the task's `TaskRecord`, or nil
     await_task [id, seconds]  the same, as soon as the task has ended, or after that time
+    tasks   [name, state, after, limit]
+                            [`TaskRecord`, …], see `task_reports.listing`
     task_counts []          {name: {state: number of tasks}}
     lease   [ttl]           the same for any item of the node; processes of version 0.1.0 ask this
     age     []              seconds since the node's copy was last known to be current
@@ -34,6 +36,7 @@ from coterie.actors.state.ownership import Owned
 from coterie.actors.state.processes import Processes
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.task_node import TaskNode
+from coterie.actors.state.task_reports import listing
 from coterie.proto.packing import pack
 
 SHOWN_RUNS: Final = 5  # runs of each job in the status
@@ -133,6 +136,7 @@ QUERIES: Final[dict[str, Callable[..., Any]]] = {
         name: job_document(job, now) for name, job in node.state.jobs.items() if names is None or name in names
     },
     "task": lambda node, task_id: msgspec.Raw(msgspec.msgpack.encode(node.state.tasks.records.get(task_id))),
+    "tasks": lambda node, name, state, after, limit: listing(node.state.tasks, name, state, after, limit),
     "task_counts": lambda node: {name: dict(+queue.counts) for name, queue in node.state.tasks.queues.items()},
     "held": _held,
     "lease": lambda node, ttl: node.processes.seconds_left_for_all(ttl),
@@ -142,6 +146,8 @@ QUERIES: Final[dict[str, Callable[..., Any]]] = {
 
 def is_bulk(state: SharedState, op: str, data: bytes) -> bool:
     """Return whether the answer to a read takes long."""
+    if op == "tasks":
+        return len(state.tasks.records) > FEW
     if op == "locks":
         return sum(map(len, state.locks.values())) > FEW
     if op not in ("items", "keys"):

@@ -21,12 +21,13 @@ from coterie.actors.replication.messages import Topology
 from coterie.actors.replication.publish_queue import check_data, check_timeout
 from coterie.actors.replication.sessions import Result, Sessions, StateSessions
 from coterie.actors.runtime import LightFuture
-from coterie.actors.state import queries
+from coterie.actors.state import queries, task_reports
 from coterie.actors.state.commands import ACQUIRING, Command, encode
 from coterie.actors.state.leading import DELAY, Leading
 from coterie.actors.state.locks import LockGranted
 from coterie.actors.state.messages import (
     GetJobs,
+    GetTasks,
     ProcessEnded,
     ProcessStarted,
     ReleaseEnded,
@@ -55,7 +56,7 @@ PROPOSAL_TIMEOUT: Final = 5.0  # seconds for the node's own commands; it propose
 MAX_BULK_READS: Final = 1024  # reads of whole maps that may wait for the thread that answers them
 CONSISTENCIES: Final = ("linearizable", "lease", "local")  # a read for `lease` gets the stronger guarantee
 
-ReplicaMessage = StateRequest | Topology | ReleaseEnded | GetJobs | RenewLease
+ReplicaMessage = StateRequest | Topology | ReleaseEnded | GetJobs | GetTasks | RenewLease
 
 
 class Replica:
@@ -97,6 +98,8 @@ class Replica:
             self._processes.release_ended(message.process).pass_to(reply)
         elif isinstance(message, GetJobs):
             reply.set(queries.jobs_status(self.state, int(self._ports.wall() * 1000)))
+        elif isinstance(message, GetTasks):
+            reply.set(task_reports.report(self.state, int(self._ports.wall() * 1000)))
         else:
             self._note(message)
             reply.set(True)

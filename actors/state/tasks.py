@@ -82,10 +82,11 @@ class TaskQueue:
         limit, retries, keep: See `Work`.
         workers: By node and process. The one that has waited longest for a task comes first.
         totals: Since the first task: attempts `started`, `retried`, tasks by their last state, `dropped` failed tasks, and the
-            milliseconds that attempts have `waited` and `ran`.
+            milliseconds that attempts have `waited` and `ran`. Also `dropped_at`, the time of the latest drop.
         counts: Its tasks, by state.
         busy: The running tasks of each process, by node and process.
         ready: A heap of the waiting tasks that no key holds back. It may also have outdated records.
+        held: The ids of the other waiting tasks, oldest first.
         results, failed: The ids of ended tasks, oldest first.
     """
 
@@ -99,6 +100,7 @@ class TaskQueue:
     counts: Counter[str] = attrs.field(factory=Counter)
     busy: dict[tuple[str, str], int] = attrs.field(factory=dict)
     ready: list[TaskRecord] = attrs.field(factory=list)
+    held: dict[str, None] = attrs.field(factory=dict)
     results: OrderedDict[str, None] = attrs.field(factory=OrderedDict)
     failed: OrderedDict[str, None] = attrs.field(factory=OrderedDict)
 
@@ -173,6 +175,8 @@ class TaskTable:
             heapq.heappush(self._delayed, (task.due, task))
         elif state == "waiting" and (not task.key or self._lines[task.key][0] == task.id):
             self._make_ready(task)
+        elif state == "waiting":
+            queue.held[task.id] = None
         elif (run := task.run) is not None:
             self.running[task.id] = task
             queue.busy[run.node, run.process] = queue.busy.get((run.node, run.process), 0) + 1
@@ -186,6 +190,8 @@ class TaskTable:
             del (queue.failed if task.state == "failed" else queue.results)[task.id]
             return
         self.open_bytes -= task.size
+        if task.key:
+            queue.held.pop(task.id, None)
         if (run := task.run) is not None:
             del self.running[task.id]
             queue.busy[run.node, run.process] -= 1
@@ -200,6 +206,8 @@ class TaskTable:
     def _make_ready(self, task: TaskRecord) -> None:
         queue = self.stirred[task.name] = self.queues[task.name]
         heapq.heappush(queue.ready, task)
+        if task.key:
+            queue.held.pop(task.id, None)
 
     def _become_due(self, task: TaskRecord) -> None:
         """Let a task wait for a slot, behind the earlier tasks of its key."""
@@ -354,15 +362,16 @@ class TaskTable:
         if state != "failed" and not queue.keep:
             self._remove(task.id)
         while self.ended_bytes > MAX_ENDED_BYTES:
-            self._evict()
+            self._evict(time)
 
-    def _evict(self) -> None:
+    def _evict(self, time: int) -> None:
         """Forget the oldest result, or if there is none, the oldest failed task."""
         queues = self.queues.values()
         lists = [queue.results for queue in queues if queue.results] or [queue.failed for queue in queues if queue.failed]
         oldest = min(self.records[next(iter(ids))] for ids in lists)
         if oldest.state == "failed":
             self.queues[oldest.name].totals["dropped"] += 1
+            self.queues[oldest.name].totals["dropped_at"] = time
         self._remove(oldest.id)
 
     # -- time -------------------------------------------------------------------------------------------------------------------
@@ -464,6 +473,7 @@ class TaskTable:
         for task in tasks:
             self._put(task)
         for queue in self.queues.values():
+            queue.held = dict.fromkeys(sorted(queue.held, key=lambda each: self.records[each].order))
             for ids in (queue.results, queue.failed):
                 for task_id in sorted(ids, key=lambda each: self.records[each].order):
                     ids.move_to_end(task_id)

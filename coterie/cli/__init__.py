@@ -16,7 +16,7 @@ from typing import Any, TextIO
 import click
 
 from coterie import __version__
-from coterie.cli import cluster, data, maintenance, state, ui
+from coterie.cli import cluster, data, maintenance, state, tasks, ui
 from coterie.cli.flags import LOG, OUTPUT, PATH, PATH_TEXT, SETTINGS, ask_node, command, examples, flag, variable_of
 from coterie.cli.output import FAILED, REFUSED, as_table, print_json, print_note
 
@@ -144,6 +144,7 @@ for each in (
     ui.ui,
     *data.COMMANDS,
     *state.COMMANDS,
+    tasks.tasks,
     *maintenance.COMMANDS,
     version,
     completion,

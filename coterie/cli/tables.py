@@ -10,11 +10,12 @@ from __future__ import annotations
 import base64
 import time
 from collections.abc import Iterable
+from datetime import timedelta
 
 from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
 from rich.measure import Measurement
 from rich.padding import Padding
-from rich.table import Table
+from rich.table import Column, Table
 from rich.text import Text
 
 from coterie.cli.output import FAILED, OK, REFUSED, Document, format_value, printable, status_code
@@ -24,7 +25,7 @@ _COLOURS = {"alive": "green", "suspect": "yellow", "failed": "red", "unknown": "
 _ADDRESSES = ("raft", "gossip", "mgmt")
 _UNLIMITED = 100_000  # columns
 _SEED_STATES_OK = ("reached", "this node", "not dialled yet")
-_SHOWN_JOBS = 10  # in a status
+_SHOWN_JOBS = _SHOWN_QUEUES = 10  # in a status
 _INTERNAL = "coterie."  # how the names of coterie's own topics begin
 _PREVIEW = 40  # characters of a dead letter's data
 
@@ -74,6 +75,8 @@ def status_view(document: Document) -> RenderableType:
         parts.append(_delivered(topics, _answered_by(document)))
     if jobs := document.get("Jobs"):
         parts.append(_jobs(jobs))
+    if queues := document.get("Tasks"):
+        parts.append(_busiest_queues(queues))
     # A seed that is alive again still has the error of the last attempt to reach it, so don't show that error.
     live = {member.get("Addr") for member in document.get("Members") or () if member.get("State", "alive") == "alive"}
     seeds = document.get("Seeds") or {}
@@ -156,7 +159,7 @@ def _run(run: Document) -> Text:
 
 
 def _moment(seconds: float | None) -> str:
-    return "never" if seconds is None else time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(seconds))
+    return "never" if seconds is None else time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(seconds))
 
 
 def _limits(limits: Document) -> str:
@@ -358,6 +361,78 @@ def _preview(data: bytes) -> str:
     """Return the start of the data as text, without control characters."""
     text = printable(data[: 4 * _PREVIEW].decode(errors="replace"))
     return text if len(data) <= _PREVIEW and len(text) <= _PREVIEW else text[: _PREVIEW - 1] + "…"
+
+
+# -- tasks ----------------------------------------------------------------------------------------------------------------------------
+
+
+def _busiest_queues(queues: list[Document]) -> RenderableType:
+    chosen = sorted(queues, key=lambda queue: (-(queue["Oldest"] or 0), -queue["Failed"], -queue["Running"]))[:_SHOWN_QUEUES]
+    table, more = queues_view({"Tasks": [queue for queue in queues if queue in chosen]}), len(queues) - len(chosen)
+    return Group(table, Text(f"and {more} more; see clusterctl tasks", "dim")) if more else table
+
+
+def queues_view(document: Document) -> RenderableType:
+    """Format the document of `clusterctl tasks`."""
+    if not document["Tasks"]:
+        return Text("no tasks")
+    table = _table("task", "waiting", "oldest", "delayed", "running", "failed", "workers")
+    for queue in document["Tasks"]:
+        workers = Text(str(queue["Workers"]), "" if queue["Workers"] or not queue["Waiting"] else "red")
+        table.add_row(
+            Text(queue["Name"]),
+            str(queue["Waiting"]),
+            "" if queue["Oldest"] is None else str(timedelta(seconds=round(queue["Oldest"]))),
+            str(queue["Delayed"]),
+            str(queue["Running"]),
+            Text(str(queue["Failed"]), "red" if queue["Failed"] else ""),
+            Text.assemble(workers, (", paused" if queue["Paused"] else "", "yellow")),
+        )
+    return table
+
+
+def tasks_view(document: Document) -> RenderableType:
+    """Format the answer of GET /tasks."""
+    if not document["tasks"]:
+        return Text("no tasks")
+    table = _table("id", "task", "state", "attempts", "when", "key", "error")
+    lines: list[RenderableType] = []
+    for task in document["tasks"]:
+        state, when, error = _task_state(task), _task_time(task), task["error"] or ""
+        table.add_row(Text(task["id"]), Text(task["name"]), state, str(task["attempts"]), *map(Text, (when, task["key"] or "", error)))
+        details = (f"{when}, attempts: {task['attempts']}" + (f", key: {task['key']}" if task["key"] else ""), error)
+        lines.append(Text.assemble((task["id"], "bold"), f"  {task['name']}  ", state))
+        lines += [Padding(Text(text), (0, 0, 0, 2), expand=False) for text in details if text]
+    tasks = FirstFit(table, Group(*lines))
+    return Group(tasks, Text(f"there are more: add --after {document['next']}", "dim")) if document["next"] else tasks
+
+
+def _task_state(task: Document) -> Text:
+    return Text(task["state"], {"succeeded": "green", "running": "cyan", "failed": "red", "cancelled": "dim"}.get(task["state"], ""))
+
+
+def _task_time(task: Document) -> str:
+    if run := task["run"]:
+        return f"since {_moment(run['started'])} on {run['node']}, process {run['pid']}{', asked to stop' if run['cancelled'] else ''}"
+    return f"ended {_moment(task['ended'])}" if task["ended"] else f"due {_moment(task['due'])}"
+
+
+def task_view(task: Document) -> RenderableType:
+    """Format the answer of GET /task."""
+    rows = [
+        ("task", task["name"]),
+        ("key", task["key"]),
+        ("enqueued", _moment(task["enqueued"])),
+        ("attempts", str(task["attempts"])),
+        *(("argument", f"{each['name']} = {format_value(each)}") for each in task["arguments"] or ()),
+        ("result", task["result"] and format_value(task["result"])),
+        ("error", task["error"]),
+    ]
+    facts = Table.grid(Column(style="dim"), Column(overflow="fold"), padding=(0, 2))  # unlike `_facts`, it never cuts a value
+    for name, text in rows:
+        if text:
+            facts.add_row(name, Text(text))
+    return Group(Text.assemble((task["id"], "bold"), "  ", _task_state(task), f"  {_task_time(task)}"), facts)
 
 
 # -- a stopped node -------------------------------------------------------------------------------------------------------------------

@@ -350,6 +350,83 @@ groups:
           description: "In the last 10 minutes a publish failed that nobody waited for, a response had no recipient, or an entry was unknown."
           runbook: docs/monitoring.md#coteriepublisheslost
 
+  # All nodes have these series. The rules use the leader's, because a node that is cut off keeps old values.
+  - name: coterie-tasks
+    rules:
+      - alert: CoterieTaskQueueNearlyFull
+        expr: max by (job) (coterie_tasks_bytes / coterie_tasks_limit_bytes and on (job, instance) go_cluster_is_leader == 1) >= 0.8
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The tasks of {{ $labels.job }} use {{ $value | humanizePercentage }} of their limit"
+          description: "At the limit, enqueue raises Overloaded for all tasks."
+          runbook: docs/monitoring.md#coterietaskqueuenearlyfull
+
+      - alert: CoterieTasksDropped
+        expr: max by (job, task) (coterie_task_dropped_timestamp_seconds > 0 and on (job, instance) go_cluster_is_leader == 1) > time() - 900
+        labels:
+          severity: critical
+        annotations:
+          summary: "Failed tasks of {{ $labels.task }} were dropped"
+          description: "Failed tasks have filled their space. Each further failure drops the oldest one, with its arguments."
+          runbook: docs/monitoring.md#coterietasksdropped
+
+      - alert: CoterieTasksWithoutWorker
+        expr: >-
+          max by (job, task) (coterie_tasks{state="waiting"} > 0 and on (job, instance) go_cluster_is_leader == 1
+          and on (job, instance, task) coterie_task_workers == 0 unless on (job, instance, task) coterie_task_paused == 1)
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "No process runs {{ $labels.task }}, and {{ $value }} tasks wait"
+          description: "For 5 minutes no process has registered this task. Nothing is lost."
+          runbook: docs/monitoring.md#coterietaskswithoutworker
+
+      - alert: CoterieTasksWaitLong
+        expr: >-
+          max by (job, task) (coterie_task_oldest_seconds >= 300 and on (job, instance) go_cluster_is_leader == 1
+          and on (job, instance, task) coterie_task_workers > 0 unless on (job, instance, task) coterie_task_paused == 1)
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A task of {{ $labels.task }} has waited for {{ $value | humanizeDuration }}"
+          description: "All slots are busy, or an earlier task of its key hangs or is retried."
+          runbook: docs/monitoring.md#coterietaskswaitlong
+
+      - alert: CoterieTasksFailed
+        expr: max by (job, task) (coterie_tasks{state="failed"} and on (job, instance) go_cluster_is_leader == 1) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} tasks of {{ $labels.task }} have failed for good"
+          description: "They keep their arguments until somebody retries or deletes them."
+          runbook: docs/monitoring.md#coterietasksfailed
+
+      - alert: CoterieTasksPaused
+        expr: >-
+          max by (job, task) (coterie_task_oldest_seconds >= 3600 and on (job, instance) go_cluster_is_leader == 1
+          and on (job, instance, task) coterie_task_paused == 1)
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.task }} is paused, and a task has waited for {{ $value | humanizeDuration }}"
+          description: "No task of this name starts until somebody resumes it."
+          runbook: docs/monitoring.md#coterietaskspaused
+
+      - alert: CoterieLockHeldLong
+        expr: max by (job) (coterie_lock_oldest_seconds and on (job, instance) go_cluster_is_leader == 1) >= 3600
+        for: 1m
+        labels:
+          severity: info
+        annotations:
+          summary: "A lock of {{ $labels.job }} has had its holder for {{ $value | humanizeDuration }}"
+          description: "A process that hangs keeps its locks, because its node renews them."
+          runbook: docs/monitoring.md#coterielockheldlong
+
   - name: coterie-node
     rules:
       - alert: CoterieActorStalled

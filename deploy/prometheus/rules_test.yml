@@ -1014,6 +1014,166 @@ tests:
         eval_time: 70m
         exp_samples: []
 
+  - name: a deploy brings the worker of one task in time, and of another one late
+    interval: 15s
+    input_series:
+      - series: 'go_cluster_is_leader{job="orders", instance="n1:17946"}'
+        values: "1x99"
+      - series: 'coterie_tasks{job="orders", instance="n1:17946", task="mail", state="waiting"}'
+        values: "3x12 0x80"
+      - series: 'coterie_task_oldest_seconds{job="orders", instance="n1:17946", task="mail"}'
+        values: "0+15x12 0x80"
+      - series: 'coterie_task_workers{job="orders", instance="n1:17946", task="mail"}'
+        values: "0x12 2x80"
+      - series: 'coterie_task_paused{job="orders", instance="n1:17946", task="mail"}'
+        values: "0x99"
+      - series: 'coterie_tasks{job="orders", instance="n1:17946", task="resize", state="waiting"}'
+        values: "3x40 0x50"
+      - series: 'coterie_task_oldest_seconds{job="orders", instance="n1:17946", task="resize"}'
+        values: "0+15x40 0x50"
+      - series: 'coterie_task_workers{job="orders", instance="n1:17946", task="resize"}'
+        values: "0x40 2x50"
+      - series: 'coterie_task_paused{job="orders", instance="n1:17946", task="resize"}'
+        values: "0x99"
+    promql_expr_test:
+      - expr: count by (alertname, task) (ALERTS{alertstate="firing", alertname=~"Coterie(Task|Lock).*"})
+        eval_time: 4m
+        exp_samples: []
+      - expr: count by (alertname, task) (ALERTS{alertstate="firing", alertname=~"Coterie(Task|Lock).*"})
+        eval_time: 8m
+        exp_samples:
+          - labels: '{alertname="CoterieTasksWithoutWorker", task="resize"}'
+            value: 1
+      - expr: count by (alertname, task) (ALERTS{alertstate="firing", alertname=~"Coterie(Task|Lock).*"})
+        eval_time: 12m
+        exp_samples: []
+
+  - name: tasks wait for a slot, and others are paused
+    interval: 15s
+    input_series:
+      - series: 'go_cluster_is_leader{job="orders", instance="n1:17946"}'
+        values: "1x99"
+      - series: 'coterie_tasks{job="orders", instance="n1:17946", task="mail", state="waiting"}'
+        values: "9x99"
+      - series: 'coterie_task_oldest_seconds{job="orders", instance="n1:17946", task="mail"}'
+        values: "0+15x99"
+      - series: 'coterie_task_workers{job="orders", instance="n1:17946", task="mail"}'
+        values: "2x99"
+      - series: 'coterie_task_paused{job="orders", instance="n1:17946", task="mail"}'
+        values: "0x99"
+      - series: 'coterie_tasks{job="orders", instance="n1:17946", task="resize", state="waiting"}'
+        values: "9x99"
+      - series: 'coterie_task_oldest_seconds{job="orders", instance="n1:17946", task="resize"}'
+        values: "3000+15x99"
+      - series: 'coterie_task_workers{job="orders", instance="n1:17946", task="resize"}'
+        values: "0x99"
+      - series: 'coterie_task_paused{job="orders", instance="n1:17946", task="resize"}'
+        values: "1x99"
+    promql_expr_test:
+      - expr: count by (alertname, task) (ALERTS{alertstate="firing", alertname=~"Coterie(Task|Lock).*"})
+        eval_time: 5m
+        exp_samples: []
+      - expr: count by (alertname, task) (ALERTS{alertstate="firing", alertname=~"Coterie(Task|Lock).*"})
+        eval_time: 7m
+        exp_samples:
+          - labels: '{alertname="CoterieTasksWaitLong", task="mail"}'
+            value: 1
+      - expr: count by (alertname, task) (ALERTS{alertstate="firing", alertname=~"Coterie(Task|Lock).*"})
+        eval_time: 12m
+        exp_samples:
+          - labels: '{alertname="CoterieTasksWaitLong", task="mail"}'
+            value: 1
+          - labels: '{alertname="CoterieTasksPaused", task="resize"}'
+            value: 1
+
+  - name: a node that is cut off has old tasks
+    interval: 15s
+    input_series:
+      - series: 'go_cluster_is_leader{job="orders", instance="n1:17946"}'
+        values: "1x99"
+      - series: 'go_cluster_is_leader{job="orders", instance="n2:17946"}'
+        values: "0x99"
+      - series: 'coterie_tasks{job="orders", instance="n2:17946", task="mail", state="waiting"}'
+        values: "9x99"
+      - series: 'coterie_task_oldest_seconds{job="orders", instance="n2:17946", task="mail"}'
+        values: "0+15x99"
+      - series: 'coterie_task_workers{job="orders", instance="n2:17946", task="mail"}'
+        values: "2x99"
+      - series: 'coterie_task_paused{job="orders", instance="n2:17946", task="mail"}'
+        values: "0x99"
+    promql_expr_test:
+      - expr: count by (alertname, task) (ALERTS{alertstate="firing", alertname=~"Coterie(Task|Lock).*"})
+        eval_time: 20m
+        exp_samples: []
+
+  - name: tasks fail, one is dropped, and an operator retries the others
+    interval: 15s
+    input_series:
+      - series: 'go_cluster_is_leader{job="orders", instance="n1:17946"}'
+        values: "1x99"
+      - series: 'coterie_tasks{job="orders", instance="n1:17946", task="mail", state="failed"}'
+        values: "0x4 7x40 0x50"
+      - series: 'coterie_task_dropped_timestamp_seconds{job="orders", instance="n1:17946", task="mail"}'
+        values: "0x12 180x80"
+    promql_expr_test:
+      - expr: count by (alertname, task) (ALERTS{alertstate="firing", alertname=~"Coterie(Task|Lock).*"})
+        eval_time: 1m
+        exp_samples: []
+      - expr: count by (alertname, task) (ALERTS{alertstate="firing", alertname=~"Coterie(Task|Lock).*"})
+        eval_time: 2m
+        exp_samples:
+          - labels: '{alertname="CoterieTasksFailed", task="mail"}'
+            value: 1
+      - expr: count by (alertname, task) (ALERTS{alertstate="firing", alertname=~"Coterie(Task|Lock).*"})
+        eval_time: 4m
+        exp_samples:
+          - labels: '{alertname="CoterieTasksFailed", task="mail"}'
+            value: 1
+          - labels: '{alertname="CoterieTasksDropped", task="mail"}'
+            value: 1
+      - expr: count by (alertname, task) (ALERTS{alertstate="firing", alertname=~"Coterie(Task|Lock).*"})
+        eval_time: 19m
+        exp_samples: []
+
+  - name: the tasks grow to four fifths of their limit
+    interval: 15s
+    input_series:
+      - series: 'go_cluster_is_leader{job="orders", instance="n1:17946"}'
+        values: "1x99"
+      - series: 'coterie_tasks_bytes{job="orders", instance="n1:17946"}'
+        values: "79x12 80x12"
+      - series: 'coterie_tasks_limit_bytes{job="orders", instance="n1:17946"}'
+        values: "100x25"
+    promql_expr_test:
+      - expr: count by (alertname, task) (ALERTS{alertstate="firing", alertname=~"Coterie(Task|Lock).*"})
+        eval_time: 3m
+        exp_samples: []
+      - expr: count by (alertname, task) (ALERTS{alertstate="firing", alertname=~"Coterie(Task|Lock).*"})
+        eval_time: 5m
+        exp_samples:
+          - labels: '{alertname="CoterieTaskQueueNearlyFull"}'
+            value: 1
+
+  - name: a lock is held for more than an hour
+    interval: 15s
+    input_series:
+      - series: 'go_cluster_is_leader{job="orders", instance="n1:17946"}'
+        values: "1x99"
+      - series: 'coterie_lock_oldest_seconds{job="orders", instance="n1:17946"}'
+        values: "3400+15x30 0x20"
+    promql_expr_test:
+      - expr: count by (alertname, task) (ALERTS{alertstate="firing", alertname=~"Coterie(Task|Lock).*"})
+        eval_time: 3m
+        exp_samples: []
+      - expr: count by (alertname, task) (ALERTS{alertstate="firing", alertname=~"Coterie(Task|Lock).*"})
+        eval_time: 6m
+        exp_samples:
+          - labels: '{alertname="CoterieLockHeldLong"}'
+            value: 1
+      - expr: count by (alertname, task) (ALERTS{alertstate="firing", alertname=~"Coterie(Task|Lock).*"})
+        eval_time: 9m
+        exp_samples: []
+
   - name: the maps grow to four fifths of their limit
     interval: 15s
     input_series:

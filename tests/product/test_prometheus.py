@@ -15,6 +15,7 @@ import signal
 import socket
 import subprocess
 import threading
+import time
 import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -22,7 +23,10 @@ from typing import Any
 
 import pytest
 
-from coterie import Cluster, HandlerActor
+from coterie import Cluster, HandlerActor, RejectRecord
+from coterie.actors.state.commands import Acquire
+from coterie.actors.state.messages import request
+from coterie.actors.state.task_commands import Enqueue
 from tests.authority import HOUR, Authority
 from tests.http import fetch
 from tests.metrics_contract import CONTRACT, OURS, PROCESS, RARE, full
@@ -355,6 +359,49 @@ def test_alert_for_nearly_full_shared_maps(watched: Watched) -> Iterator[None]:
     yield
     large.delete("0")
     watched.prometheus.wait_quiet("service", "CoterieSharedMapsNearlyFull")
+
+
+def enqueue_earlier(worker: Cluster, name: str, seconds: float) -> None:
+    """Enqueue as of an earlier time, because the thresholds of the rules are not scaled."""
+    worker.ref.ask(request(Enqueue(name, name, b"\x80", time=int((time.time() - seconds) * 1000))))
+
+
+def clusterctl(watched: Watched, *arguments: str) -> None:
+    subprocess.run([CLUSTERCTL, *arguments, "--addr", watched.settings["mgmt_addr"]], check=True, capture_output=True)
+
+
+@fires("service", "CoterieTasksWithoutWorker", "CoterieTasksWaitLong", "CoterieTasksPaused", "CoterieLockHeldLong")
+def test_alerts_for_stuck_tasks_and_an_old_lock(watched: Watched) -> Iterator[None]:
+    worker, release = watched.worker, threading.Event()
+    worker.task(name="hangs", concurrency=1)(lambda: release.wait(300)).enqueue()
+    for name in ("unknown", "hangs", "paused"):
+        enqueue_earlier(worker, name, 4000)
+    clusterctl(watched, "tasks", "pause", "paused")
+    worker.ref.ask(request(Acquire("old", worker.status().answered_by, worker.ref.process, 1, 600.0, time=int(time.time() - 4000) * 1000)))
+    try:
+        yield
+    finally:
+        release.set()
+    clusterctl(watched, "tasks", "cancel", "--all")
+    clusterctl(watched, "locks", "break", "old")
+    for alert in ("CoterieTasksWithoutWorker", "CoterieTasksWaitLong", "CoterieTasksPaused", "CoterieLockHeldLong"):
+        watched.prometheus.wait_quiet("service", alert)
+
+
+@fires("service", "CoterieTaskQueueNearlyFull", "CoterieTasksFailed", "CoterieTasksDropped")
+def test_alerts_for_too_many_tasks(watched: Watched) -> Iterator[None]:
+    @watched.worker.task
+    def rejects(data: bytes) -> None:
+        raise RejectRecord("never")
+
+    for delay in [0] * 70 + [3600] * 270:
+        rejects.using(delay=delay).enqueue(bytes(1_000_000))
+    yield
+    warnings = " ".join(watched.worker.status().warnings)
+    assert "the task queue is 80 % full" in warnings and "task 'rejects': 3 failed and dropped" in warnings
+    for action, alert in (("cancel", "CoterieTaskQueueNearlyFull"), ("delete", "CoterieTasksFailed")):
+        clusterctl(watched, "tasks", action, "--all")
+        watched.prometheus.wait_quiet("service", alert)
 
 
 @fires("service", "CoterieHandlerEnded")

@@ -1,0 +1,151 @@
+"""Converts between JSON documents and messages for the API of tasks.
+
+Times are in seconds since the epoch. Arguments and results have the fields of a map's value: `value`, or `data` if they are not JSON.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final, get_args
+
+import msgpack
+
+from coterie.actors.errors import InvalidRequest
+from coterie.actors.management.access import HIDDEN
+from coterie.actors.management.field_names import named
+from coterie.actors.management.requests import Document, Operation, optional, refusal_document
+from coterie.actors.runtime.arguments import switch
+from coterie.actors.state.commands import Counted, decode_result, utf8
+from coterie.actors.state.messages import AppliedBatch, StateCommand, StateRead, request
+from coterie.actors.state.task_commands import MAX_STEP, ChangeTasks, TaskRecord, TaskState, decode_task, decode_tasks
+from coterie.actors.state.task_reports import MAX_PAGE
+from coterie.proto.packing import pack
+from coterie.proto.record_batch import MAX_NAME
+from coterie.proto.untrusted import encode_base64, shown
+from coterie.transport.tokens import Role
+
+PAGE: Final = 100  # tasks in a list without `limit`
+STATES: Final = get_args(TaskState)
+
+
+def _name(document: Mapping[str, Any], field: str) -> str:
+    """Return an id or a name, or "" if the field is missing."""
+    text = document.get(field)
+    if text is not None and not (isinstance(text, str) and 0 < len(utf8(field, text)) <= MAX_NAME):
+        raise InvalidRequest(f"{field}={shown(text)}: give a string of 1 to {MAX_NAME} bytes")
+    return text or ""
+
+
+def _whole(query: Mapping[str, str], field: str, default: int) -> int:
+    text = query.get(field) or str(default)
+    if not (text.isascii() and text.isdigit() and len(text) < 19):
+        raise InvalidRequest(f"{field}={shown(text)}: give a whole number")
+    return int(text)
+
+
+# -- reading ----------------------------------------------------------------------------------------------------------------------
+
+
+@named("name", "state", "limit", "after", task="name", status="state")
+def read_tasks(query: Mapping[str, str]) -> tuple[StateRead, int]:
+    """Convert the query of GET /tasks to a read, and the size of its page."""
+    state, limit = query.get("state", ""), _whole(query, "limit", PAGE)
+    if state and state not in STATES:
+        raise InvalidRequest(f"state={shown(state)}: give one of {', '.join(STATES)}")
+    if not 0 < limit <= MAX_PAGE:
+        raise InvalidRequest(f"limit={limit}: give 1 to {MAX_PAGE}, and ask for further pages with after")
+    return StateRead("tasks", pack((_name(query, "name"), state, _whole(query, "after", 0), limit + 1))), limit
+
+
+def tasks_document(answer: bytes, limit: int, role: Role) -> Document:
+    tasks = decode_tasks(answer)
+    return {"tasks": [_summary(task, role) for task in tasks[:limit]], "next": tasks[limit - 1].order if len(tasks) > limit else None}
+
+
+@named("id")
+def read_task(query: Mapping[str, str]) -> StateRead:
+    """Convert the query of GET /task."""
+    if not query.get("id"):
+        raise InvalidRequest("id is missing: give the id of a task, which GET /tasks lists")
+    return StateRead("task", pack((_name(query, "id"),)))
+
+
+def task_document(answer: bytes, role: Role) -> Document:
+    task = decode_task(answer)
+    if task is None:
+        raise InvalidRequest("there is no task with this id; it was deleted, its result is no longer kept, or it was never enqueued")
+    arguments = list(_arguments(task.arguments)) if task.arguments else None  # a task that has succeeded no longer has them
+    return _summary(task, role) | {"arguments": arguments, "result": _value(task.result) if task.result else None}
+
+
+def _summary(task: TaskRecord, role: Role) -> Document:
+    run = task.run
+    return {
+        "id": task.id,
+        "name": task.name,
+        "state": task.state,
+        "key": task.key or None,
+        "enqueued": task.enqueued / 1000,
+        "due": task.due / 1000,
+        "ended": task.ended / 1000 or None,
+        "attempts": task.attempt,
+        "error": (task.error if role >= Role.OPERATE else HIDDEN) if task.error else None,
+        "run": run and {"node": run.node, "pid": _pid(run.process), "started": run.started / 1000, "cancelled": run.cancelled},
+    }
+
+
+def _pid(process: str) -> int | None:
+    number = process.partition("-")[0]
+    return int(number) if number.isascii() and number.isdigit() else None
+
+
+def _arguments(data: bytes) -> Iterator[Document]:
+    """Yield each value with its name. See `service.task_codec` for the format."""
+    for name, value in msgpack.unpackb(data).items():
+        if isinstance(value, list):
+            yield from ({"name": f"{name}[{number}]", **_value(each)} for number, each in enumerate(value))
+        else:
+            yield from ({"name": key, **_value(each)} for key, each in (value if isinstance(value, dict) else {name: value}).items())
+
+
+def _value(data: bytes) -> Document:
+    try:
+        value = json.loads(data.decode())
+        json.dumps(value, ensure_ascii=False, allow_nan=False).encode()  # bytes may look like JSON that we can't write, such as NaN
+    except (ValueError, RecursionError):
+        return {"data": encode_base64(data)}
+    return {"value": value}
+
+
+# -- acting -----------------------------------------------------------------------------------------------------------------------
+
+
+def _parser(action: str) -> Callable[[Document], StateCommand]:
+    @named("id", "name", "all", any_of=("id",), task="name")  # an ignored filter, such as `key`, would change too many tasks
+    def parse(document: Document) -> StateCommand:
+        task_id, name, everything = _name(document, "id"), _name(document, "name"), bool(optional(document, "all", switch))
+        whole_queues = action in ("pause", "resume")
+        # To the state, a command without id and name means all tasks. A forgotten field must never mean that.
+        if bool(task_id) + bool(name) + everything != 1 or (task_id and whole_queues):
+            one = "" if whole_queues else "id for one task, "
+            raise InvalidRequest(f"give exactly one of these: {one}name for all tasks of a function, or all=true")
+        return request(ChangeTasks(action, task_id, name, int(time.time() * 1000)))
+
+    return parse
+
+
+def _counted(applied: AppliedBatch) -> Document:
+    (outcome,) = applied.outcomes
+    if isinstance(outcome, BaseException):
+        raise outcome
+    result = decode_result(outcome)
+    assert isinstance(result, Counted), result
+    return {"count": result.count, "more": result.count >= MAX_STEP}
+
+
+TASK_OPERATIONS: Final[dict[str, Operation]] = {
+    f"{action}-tasks": Operation(Role.OPERATE, _parser(action), _counted, refusal_document)
+    for action in ("retry", "cancel", "delete", "pause", "resume")
+}

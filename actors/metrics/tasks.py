@@ -1,0 +1,76 @@
+"""Turns the latest `TaskReport` into metrics for a scrape.
+
+The values come from the shared state, so all nodes show the same, and the counters survive restarts.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
+from typing import Final
+
+from prometheus_client.core import GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from coterie.actors.messages import TaskQueueStatus
+from coterie.actors.metrics.views import counter_family, gauge_family
+from coterie.actors.state.task_commands import MAX_OPEN_BYTES
+from coterie.actors.state.task_reports import TaskReport
+
+MOST_NAMES: Final = 256  # names of tasks that have their own series
+OTHERS: Final = "(other tasks)"
+STATES: Final = ("waiting", "delayed", "running", "failed")
+OUTCOMES: Final = ("succeeded", "retried", "failed", "cancelled")
+
+
+class TaskMetrics(Collector):
+    """The metrics of tasks and locks. Any thread may call the methods."""
+
+    def __init__(self) -> None:
+        self._report = TaskReport()
+
+    def show(self, report: TaskReport) -> None:
+        self._report = report
+
+    def collect(self) -> Iterable[Metric]:
+        report = self._report
+        groups: dict[str, list[TaskQueueStatus]] = {}
+        for number, queue in enumerate(report.queues):
+            groups.setdefault(queue.name if number < MOST_NAMES else OTHERS, []).append(queue)
+        yield from _gauges(groups, report.totals)
+        yield from _counters({label: sum((Counter(report.totals[each.name]) for each in groups[label]), Counter()) for label in groups})
+        yield GaugeMetricFamily("coterie_tasks_bytes", "Size of the tasks that wait or run, as their limit counts it", report.open_bytes)
+        yield GaugeMetricFamily("coterie_tasks_limit_bytes", "Limit for all tasks that wait or run", MAX_OPEN_BYTES)
+        yield GaugeMetricFamily("coterie_lock_oldest_seconds", "Longest time for which a lock has had its holder", report.oldest_lock)
+
+
+def _gauges(groups: Mapping[str, list[TaskQueueStatus]], totals: Mapping[str, Mapping[str, int]]) -> Iterable[Metric]:
+    def gauge(name: str, text: str, value: Callable[[list[TaskQueueStatus]], float]) -> Metric:
+        return gauge_family(f"coterie_task_{name}", text, ["task"], {label: value(queues) for label, queues in groups.items()})
+
+    counts = {(label, state): sum(getattr(each, state) for each in queues) for label, queues in groups.items() for state in STATES}
+    yield gauge_family("coterie_tasks", "Tasks by state", ["task", "state"], counts)
+    yield gauge("oldest_seconds", "Time for which the oldest due task has waited", lambda queues: max(each.oldest or 0 for each in queues))
+    # A group shows its worst queue among those with waiting tasks, so that the alerts also cover the other tasks.
+    yield gauge("workers", "Processes that run this task", lambda queues: min(each.workers for each in _waiting(queues)))
+    yield gauge("paused", "1 if an operator has paused this task", lambda queues: all(each.paused for each in _waiting(queues)))
+    yield gauge(
+        "dropped_timestamp_seconds",
+        "Time at which a failed task was last dropped for lack of space; 0 if none was",
+        lambda queues: max(totals[each.name].get("dropped_at", 0) for each in queues) / 1000,
+    )
+
+
+def _waiting(queues: list[TaskQueueStatus]) -> list[TaskQueueStatus]:
+    return [queue for queue in queues if queue.waiting] or queues
+
+
+def _counters(totals: Mapping[str, Counter[str]]) -> Iterable[Metric]:
+    def counter(name: str, text: str, key: str, unit: int = 1) -> Metric:
+        return counter_family(f"coterie_task_{name}", text, ["task"], {label: each[key] / unit for label, each in totals.items()})
+
+    yield counter("attempts", "Attempts that have started", "started")
+    yield counter("wait_seconds", "Time from being due to starting, summed over the attempts", "waited", 1000)
+    yield counter("run_seconds", "Time from starting to ending, summed over the attempts", "ran", 1000)
+    outcomes = {(label, outcome): each[outcome] for label, each in totals.items() for outcome in OUTCOMES}
+    yield counter_family("coterie_task_outcomes", "Tasks that have ended or were retried", ["task", "outcome"], outcomes)
