@@ -71,6 +71,7 @@ class Config:
         switch_interval: Time after which Python lets another thread run. Shorter times help a node in a thread beside threads that compute,
             and cost a little speed. 0: leave Python's value of 5 ms.
         worker: Whether this process runs tasks, jobs and topic functions. Without them, it can still enqueue, publish and use maps and locks.
+            If you don't set it, the environment variable `COTERIE_WORKER` does.
         linger: Time after which a node in a process of its own stops, if all processes that used it have ended without stopping it.
         bootstrap: Form a new cluster with this node as the only voter, if the node has no Raft state and finds no cluster. If the node has
             seeds, it first waits until each seed has answered that it knows no cluster. You can leave this on: a node that has lost its
@@ -171,7 +172,7 @@ class Config:
     data_dir: str = attrs.field(default="", validator=fields.text(4096), converter=fields.path)
     isolation: str = attrs.field(default="auto", validator=fields.one_of("auto", "process", "thread"), converter=fields.to_choice)
     switch_interval: float = attrs.field(default=0.0, converter=fields.duration)
-    worker: bool = attrs.field(default=True, validator=fields.flag, converter=fields.to_flag)
+    worker: bool = attrs.field(factory=fields.worker_by_default, validator=fields.flag, converter=fields.to_flag)
     linger: float = attrs.field(default=5.0, converter=fields.duration)
     bootstrap: bool = attrs.field(default=False, validator=fields.flag, converter=fields.to_flag)
     bootstrap_expect: int = attrs.field(default=0, validator=fields.integer(0, 99), converter=fields.to_integer)

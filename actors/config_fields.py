@@ -81,6 +81,15 @@ def to_flag(value: bool | int | str) -> bool:
     return if_valid(arguments.switch, value)  # type: ignore[no-any-return]
 
 
+def worker_by_default() -> bool:
+    """Return `Config.worker` for code that doesn't set it. Raises ConfigError."""
+    text = os.environ.get("COTERIE_WORKER", "")
+    works = to_flag(text) if trimmed(text) else True
+    if not isinstance(works, bool):
+        raise ConfigError("COTERIE_WORKER", text, "must be true or false")
+    return works
+
+
 def to_integer(value: int | float | str) -> int:
     return if_valid(arguments.whole, value)  # type: ignore[no-any-return]
 

@@ -107,6 +107,8 @@ def default_of(field: attrs.Attribute[Any]) -> str:
         return "required"
     if field.default is None:
         return "none"
+    if field.name == "worker":  # its default depends on the environment
+        return "on"
     if isinstance(field.default, bool):
         return "on" if field.default else "off"
     if field.converter is not None and isinstance(field.default, float):

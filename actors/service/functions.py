@@ -160,6 +160,7 @@ class Functions:
         self.jobs: dict[str, Any] = {}
         self.tasks: dict[str, Task[..., Any, Any]] = {}
         self.works = True
+        self._insists = False  # see `insist_on_work`
         self._task_runner: Any = None
         self._node = ""
         self._ref: Any = None  # of the node, while it runs
@@ -259,7 +260,7 @@ class Functions:
         config = attrs.evolve(config, **awaited) if awaited else config
         given = config.app_handlers
         self._given = list(given) if isinstance(given, (list, tuple)) else [] if given is None else [given]
-        self.works = config.worker
+        self.works = config.worker or self._insists
         self._configured = list(self.topics.values()) if self.works else []
         for task in self.tasks.values() if self.works else ():
             task.codec()
@@ -284,14 +285,28 @@ class Functions:
             _begun.add(self)
             if isinstance(ref, Ref):
                 _stop_at_exit()
-            for function in self.topics.values():
-                if self.works and function not in self._configured:
-                    function.prepare()
-                    self._register(function)
-            self._await_registrations()
+            self._register_others()
         elif self._given or self.topics:  # the child sends no request before the node has registered its handlers
             self._await_registrations(ref.ask(GetFailure(), block=False))
         self.forked = False
+        self._run_jobs_and_tasks()
+
+    def insist_on_work(self) -> None:
+        """Run the functions whatever `Config.worker` says, also if the node has started."""
+        idle = self._ref is not None and not self.works
+        self._insists = self.works = True
+        if idle:
+            self._register_others()
+            self._run_jobs_and_tasks()
+
+    def _register_others(self) -> None:
+        for function in self.topics.values():
+            if self.works and function not in self._configured:
+                function.prepare()
+                self._register(function)
+        self._await_registrations()
+
+    def _run_jobs_and_tasks(self) -> None:
         if self.jobs and self.works:
             self._run_jobs()
         if self.tasks and self.works:

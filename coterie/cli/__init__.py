@@ -53,6 +53,21 @@ def run_command(log_level: str, log_format: str, **settings: Any) -> None:
     run_node({name: value for name, value in settings.items() if value is not None}, log_level, log_format, variables())
 
 
+@command("worker", "app:cluster", "shop.tasks:cluster --log-format json")
+@click.argument("application", metavar="MODULE:NAME")
+@LOG
+def worker_command(application: str, log_level: str, log_format: str) -> None:
+    """Run the tasks, jobs and topic functions of an application.
+
+    NAME is a Cluster or an AsyncCluster in MODULE, which is imported from the current directory.
+    The process works even with worker=False or COTERIE_WORKER=false.
+    After SIGTERM or SIGINT, running functions have their grace period. A second signal ends the process immediately.
+    """
+    from coterie.cli.worker import run_worker
+
+    run_worker(application, log_level, log_format)
+
+
 def variables() -> set[str]:
     """Return the environment variables of all commands."""
     return {str(each.envvar) for command in commands.commands.values() for each in command.params if each.envvar}
@@ -138,6 +153,7 @@ def completion(shell: str) -> None:
 
 for each in (
     run_command,
+    worker_command,
     restart,
     token,
     *cluster.COMMANDS,

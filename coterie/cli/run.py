@@ -73,7 +73,8 @@ def configuration(given: Mapping[str, Any]) -> Config:
         given: {name of a flag, with underscores: value}.
     """
     try:
-        return Config(**{FIELDS.get(flag, flag): value for flag, value in given.items()})
+        # A bare node has no functions, so COTERIE_WORKER must not matter.
+        return Config(worker=True, **{FIELDS.get(flag, flag): value for flag, value in given.items()})
     except ConfigError as error:
         remedy = re.sub(
             r"\b([a-z]+(?:_[a-z]+)+)\b(=True)?", lambda word: flag_of(word[1]) if word[1] in FIELDS_IN_TEXTS else word[0], error.remedy
@@ -153,7 +154,7 @@ def _run(config: Config, manager: ServiceManager, log: Log) -> None:
     from coterie.actors.supervisor import Supervisor
 
     over = threading.Event()
-    with _signals(over) as stopped_by:
+    with stop_signals(over) as stopped_by:
         try:
             with replacing(Path(config.data_dir)) if config.data_dir else contextlib.nullcontext():
                 node = Supervisor.start(config)
@@ -230,7 +231,7 @@ def _failure(node: Any, manager: ServiceManager | None) -> object:
 
 
 @contextlib.contextmanager
-def _signals(over: threading.Event) -> Iterator[list[str]]:
+def stop_signals(over: threading.Event) -> Iterator[list[str]]:
     """Handle SIGTERM and SIGINT.
 
     The first signal adds its name to the list and sets `over`. The second signal ends the process.

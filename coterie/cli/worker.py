@@ -1,0 +1,124 @@
+"""Implements `clusterctl worker`, a process that only runs functions.
+
+The exit code is 2 if the application or its settings must be changed, and 1 if another attempt may succeed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import importlib
+import os
+import signal
+import sys
+import threading
+import traceback
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final
+
+import pykka
+
+from coterie.actors.errors import ConfigError, CoterieError, InvalidRequest, describe
+from coterie.actors.messages import GetFailure
+from coterie.actors.runtime import Ref, run_in_thread
+from coterie.actors.service.futures import resolved
+from coterie.aio import AsyncCluster
+from coterie.cli.output import FAILED, REFUSED, CommandError
+from coterie.cli.run import CHECK_INTERVAL, FILES, ServiceManager, stop_signals
+from coterie.cluster import Cluster
+from coterie.logs import FLUSH_TIMEOUT, configure
+from coterie.transport import logs
+
+LOG: Final = logs.Log("coterie.worker")
+
+
+def run_worker(target: str, log_level: str, log_format: str) -> None:
+    """Run the cluster object `target` until a signal arrives. Raises CommandError."""
+    handler = configure(log_level, log_format, sys.stderr)  # before the import, so that the application can replace it
+    try:
+        cluster, over = _load(target), threading.Event()
+        os.register_at_fork(after_in_child=_restore_signals)
+        with stop_signals(over), _start_errors(target):
+            cluster._functions.insist_on_work()
+            if isinstance(cluster, AsyncCluster):
+                asyncio.run(_work_async(cluster, target, over))
+            else:
+                with cluster:
+                    _work(cluster, target, over)
+    finally:
+        logs.backlog.drain(FLUSH_TIMEOUT)
+        handler.close()
+
+
+def _load(target: str) -> Cluster | AsyncCluster:
+    module_name, _, path = target.partition(":")
+    if not all(part.isidentifier() for part in (*module_name.split("."), *path.split("."))):
+        raise CommandError(f"{target!r} is not MODULE:NAME; for the variable `cluster` in shop/app.py, give shop.app:cluster")
+    sys.path.insert(0, str(Path.cwd()))
+    try:
+        found: Any = importlib.import_module(module_name)
+    except (Exception, SystemExit) as error:  # noqa: BLE001 - this is application code
+        if isinstance(error, ModuleNotFoundError) and f"{module_name}.".startswith(f"{error.name}."):
+            raise CommandError(f"there is no module {module_name!r} in {Path.cwd()} or on Python's path; change the directory") from None
+        traceback.print_exception(error)  # the fault is in the application, so its author needs the line
+        raise CommandError(f"importing {module_name} failed: {describe(error)}") from None
+    names = [name for name, value in vars(found).items() if issubclass(type(value), (Cluster, AsyncCluster))]
+    remedy = f"give {module_name}:{names[0]}" if names else "give a variable that holds a Cluster or an AsyncCluster"
+    try:
+        for name in path.split("."):
+            found = getattr(found, name)
+    except AttributeError:
+        raise CommandError(f"{module_name} has no {path!r}; {remedy}") from None
+    if not isinstance(found, (Cluster, AsyncCluster)):
+        raise CommandError(f"{target} has the type {type(found).__name__}; {remedy}")
+    return found
+
+
+def _restore_signals() -> None:
+    """Keep the signals of a forked child from stopping the worker.
+
+    A task may use `multiprocessing`, which ends its children with SIGTERM.
+    """
+    signal.set_wakeup_fd(-1)
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+@contextlib.contextmanager
+def _start_errors(target: str) -> Iterator[None]:
+    try:
+        yield
+    except CoterieError as error:
+        for_good = isinstance(error, InvalidRequest) or (isinstance(error, ConfigError) and error.field not in FILES)
+        raise CommandError(f"{target} did not start: {error}", FAILED if for_good else REFUSED) from None
+
+
+async def _work_async(cluster: AsyncCluster, target: str, over: threading.Event) -> None:
+    async with cluster:
+        await resolved(run_in_thread("cli-worker", lambda: _work(cluster, target, over)))
+
+
+def _work(cluster: Cluster | AsyncCluster, target: str, over: threading.Event) -> None:
+    """Wait until `over` is set. Raises CommandError if there is nothing to wait for."""
+    functions, manager, ref = cluster._functions, ServiceManager(), cluster.ref
+    kinds = {"tasks": functions.tasks, "jobs": functions.jobs, "topic functions": functions.topics}
+    if not any(kinds.values()) and not cluster._node_config().app_handlers:
+        raise CommandError(f"{target} has no tasks, jobs or topic functions; let its module import the modules that define them")
+    known = "; ".join(f"{kind}: {', '.join(names)}" for kind, names in kinds.items() if names) or "handlers"
+    LOG.info("worker %d is running (%s); SIGTERM or Ctrl+C stops it", os.getpid(), known)
+    manager.ready("running")
+    while not over.wait(min(CHECK_INTERVAL, manager.ping_interval or CHECK_INTERVAL)):
+        if failure := _failure(ref):
+            raise CommandError(f"the node of {target} failed: {failure}", REFUSED)
+        manager.ping()
+    manager.stopping("stopping")
+    LOG.info("worker %d is stopping, and its functions have their grace period; a second signal ends it at once", os.getpid())
+
+
+def _failure(ref: Any) -> object:
+    """Return why this process can't work any longer, or None."""
+    with contextlib.suppress(pykka.Timeout, pykka.ActorDeadError):
+        if isinstance(ref, Ref) and (failure := ref.ask(GetFailure(), timeout=CHECK_INTERVAL)):  # a shared node is restarted instead
+            return failure
+    return None if ref.is_alive() else "it has stopped"
