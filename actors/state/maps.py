@@ -55,24 +55,26 @@ class MapTable(dict[str, dict[str, StoredValue]]):
     Attributes:
         size: Bytes in all maps, as `MAX_TOTAL` limits them.
         expiring: The number of keys with a time to live.
+        has_positions: Whether this copy has applied a `MovePositions`, which shows that the log has format 5.
     """
 
     def __init__(self, changed: Callable[[KeyChanged], object]) -> None:
         super().__init__()
         self._changed = changed
         self.size = self.expiring = 0
+        self.has_positions = False
 
     def entry(self, name: str, key: str) -> StoredValue | None:
         entries = self.get(name)
         return entries.get(key) if entries is not None else None
 
-    def put(self, command: Put, index: int) -> Result:
+    def put(self, command: Put, index: int, limited: bool = True) -> Result:
         name, key, value, if_revision, ttl = command
         before = self.entry(name, key)
         if if_revision is not None and if_revision != (before.revision if before is not None else 0):
             return Conflict(before.revision if before is not None else 0)
         grows = len(value) - len(before.value) if before is not None else _size(name, key, value)
-        if grows > 0 and self.size + grows > MAX_TOTAL:
+        if limited and grows > 0 and self.size + grows > MAX_TOTAL:
             text = f"the maps have {self.size} bytes, and the limit for all maps together is {MAX_TOTAL}; delete keys, or store large values elsewhere"
             return Refused(text)
         self.size += grows

@@ -169,6 +169,7 @@ class Replica:
             if not request.ops.isdisjoint(ACQUIRING):
                 self._check_able_to_own()
         request.newer = not self.state.tasks.used and not request.ops.isdisjoint(TASK_OPS)
+        request.newer |= not self.state.maps.has_positions and "move_positions" in request.ops
         self._proposals.add(request, message)
 
     def _check_able_to_own(self) -> None:
