@@ -12,18 +12,22 @@ import json
 import os
 import re
 import threading
+import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import attrs
 import pytest
 
-from coterie.actors.errors import CoterieError
+from coterie.actors.errors import CoterieError, RejectRecord
 from coterie.actors.event_bus import EventStream
 from coterie.actors.management.access import Access
 from coterie.actors.management.http_app import http_app
 from coterie.actors.management.status_page import status_page
 from coterie.actors.messages import JobRun, JobStatus, Status, Subscribe
+from coterie.actors.state.messages import request
+from coterie.actors.state.task_commands import Enqueue
 from coterie.cli.client import Target
 from coterie.cli.ui import page_server
 from coterie.testing import LocalCluster
@@ -216,6 +220,57 @@ def test_the_page_shows_a_healthy_a_degraded_and_a_stopped_cluster(browser: Brow
             publisher.join()
     sizes = [path.stat().st_size for path in pictures.glob("status-page-*.webp")]
     assert (len(sizes), sum(sizes) < 1_000_000) == (len(STATES) * len(SIZES) * 2, True)
+
+
+@pytest.mark.long
+@in_a_browser
+def test_the_page_shows_a_healthy_and_a_stuck_queue(browser: Browser, tmp_path: Path) -> None:
+    """Checks the texts, and takes the pictures for the documentation."""
+    pictures, stop = Path(os.environ.get("SCREENSHOTS") or tmp_path), threading.Event()
+    browser.call("Page.addScriptToEvaluateOnNewDocument", source="const set = setTimeout; setTimeout = (run, ms) => set(run, ms / 20)")
+    with LocalCluster(directory=tmp_path / "data", **PATIENT) as cluster:
+
+        @cluster.task(concurrency=1)
+        def send_receipt(order: int) -> None:
+            if order < 0:
+                raise RejectRecord("no such order")
+            stop.wait(0.25)
+
+        def enqueue_orders() -> None:
+            while not stop.wait(1.5):
+                for order in range(12):
+                    send_receipt.enqueue(order)
+
+        def enqueue_unknown(name: str, task_id: str) -> None:
+            cluster["n1"].ref.ask(request(Enqueue(task_id, name, b"\x80", time=int((time.time() - 720) * 1000))))
+
+        def take(state: str) -> None:
+            eventually(lambda: browser.run("latest.Commits.length") == 90, "the charts are full", within=60)
+            for device, theme in (("phone", "light"), ("desktop", "dark"), ("desktop", "light")):
+                browser.show(*SIZES[device][:2], dark=theme == "dark", scale=SIZES[device][2])
+                assert browser.run("document.documentElement.scrollWidth <= innerWidth"), f"the page is too wide for a {device}"
+                into = pictures if device == "desktop" else tmp_path
+                (into / f"tasks-{state}-{device}-{theme}.webp").write_bytes(browser.picture())
+
+        cluster.task(name="remind_customer")(lambda: None).using(delay="24h").enqueue()
+        with ThreadPoolExecutor(1) as pool, contextlib.ExitStack() as stack:
+            stack.callback(stop.set)
+            pool.submit(enqueue_orders)
+            browser.open(f"http://{cluster['n2'].ref.addresses()['http']}/")
+            browser.wait_for("/s succeed", "#tasks")
+            assert "3 workers, 1 delayed" in browser.text("#tasks") and browser.text("h1") == "The cluster is healthy"
+            take("healthy")
+            send_receipt.enqueue(-1)
+            for count in range(1, 25):
+                enqueue_unknown("resize_image", str(count))
+                browser.wait_for(f" {count} waiting", "#warnings")
+            browser.wait_for("1 task of send_receipt failed for good.", "#verdict")
+            assert browser.text("h1") == "Tasks of resize_image are stuck"
+            assert re.search(r"resize_image has waited for 1\d\smin: no process runs it\.", browser.text("#verdict"))
+            take("stuck")
+            enqueue_unknown("<img src=x>", "markup")
+            browser.wait_for("<img src=x>", "#tasks")
+            assert browser.run("document.images.length") == 0
 
 
 def take_pictures(browser: Browser, directory: Path, state: str, headline: str) -> None:
