@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
-from itertools import groupby, takewhile
+from itertools import groupby, islice, takewhile
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -78,6 +78,7 @@ from coterie.actors.buffer.format import (
     unsealed_batches,
 )
 from coterie.actors.disk.lmdb_env import META, Layout, LmdbEnvironment, LmdbStore, seal
+from coterie.actors.errors import DiskFull
 from coterie.proto.command import COMMANDS_TOPIC, STATE_TOPIC
 from coterie.proto.record_batch import SHARED, TIMED, TOPICS
 
@@ -101,6 +102,8 @@ LAYOUT: Final = Layout(
         "remove this server from the quorum, move its data directory (and its repl_buffer_dir) away, and join it again: the leader sends it everything"
     ),
 )
+
+STEP_BLOCKS: Final = 8  # of a large state, in one transaction
 
 # The handlers' states: {command channel: (key of the head, table of the blocks)}.
 STATES: Final = {COMMANDS_TOPIC: (KEY_STATE, "blocks"), STATE_TOPIC: (KEY_SHARED, "shared")}
@@ -178,6 +181,12 @@ class LmdbBuffer(LmdbStore):
         return (0, TopicState()) if value is None else self._environment.unpack(f"topic {topic!r}", name, value, unpack_topic)
 
     def write(self, change: BufferWrite) -> bool:
+        if len(change.states) == 1 and change == BufferWrite(states=change.states):
+            ((channel, new),) = change.states.items()
+            stored = self.state_head(channel)
+            if new.head.blocks > STEP_BLOCKS and (stored is None or stored.index < new.head.index):
+                self._keep_in_steps(channel, new)
+                return False
         outcome = self._environment.write(lambda transaction: _Writer(self, transaction, change).run())
         outcome.adopt(self._mirror)
         recent = self._recent | outcome.states
@@ -229,6 +238,44 @@ class LmdbBuffer(LmdbStore):
         for item in items:
             give_way()
             yield item
+
+    def _keep_in_steps(self, channel: str, new: NewState) -> None:
+        """Replace a large state in several transactions, since LMDB keeps all that one of them writes in memory.
+
+        Readers find blocks through the head, so they see the old state until the last transaction.
+        """
+        stored, write = self.state_head(channel), self._environment.write
+        head, blocks, count = check_state(stored, new), iter(new.blocks), 0
+        try:
+            write(partial(self._use_blocks, channel, stored))  # a crash may have left others
+            while some := list(islice(blocks, STEP_BLOCKS)):
+                write(partial(self._put_blocks, channel, head.index, count, some))
+                count += len(some)
+            if count != head.blocks:
+                raise ValueError(f"state={head}: got {count} blocks")
+            write(partial(self._use_blocks, channel, head))
+        except (DiskFull, ValueError):
+            with suppress(DiskFull):
+                write(partial(self._use_blocks, channel, stored))
+            raise
+        self._mirror.states = self._mirror.states | {channel: head}
+
+    def _put_blocks(self, channel: str, index: int, first: int, blocks: Iterable[bytes], transaction: Transaction) -> int:
+        """Append blocks of the state as of command `index`. Returns their number."""
+        count = 0
+        for count, block in enumerate(blocks, 1):
+            key = block_key(index, first + count - 1)
+            transaction.put(key, seal(key, pack_document(block)), db=self._blocks(channel), append=True)
+        return count
+
+    def _use_blocks(self, channel: str, head: StateHead | None, transaction: Transaction) -> None:
+        """Store the head of a state, and remove the blocks of all other states."""
+        table, key_of_head = self._blocks(channel), STATES[channel][0]
+        own = {block_key(head.index, number) for number in range(head.blocks)} if head is not None else set()
+        for key in set(map(bytes, transaction.cursor(db=table).iternext(values=False))) - own:
+            transaction.delete(key, db=table)
+        if head is not None:
+            transaction.put(key_of_head, seal(key_of_head, pack_state(head)), db=self._meta)
 
     def state_head(self, channel: str = COMMANDS_TOPIC) -> StateHead | None:
         return self._mirror.states.get(channel)
@@ -446,10 +493,7 @@ class _Writer:
         self._heads[channel] = head = check_state(self._mirror.states.get(channel), new)
         key_of_head, blocks = STATES[channel][0], buffer._blocks(channel)
         transaction.drop(blocks, delete=False)
-        count = 0
-        for count, block in enumerate(new.blocks, 1):
-            key = block_key(head.index, count - 1)
-            transaction.put(key, seal(key, pack_document(block)), db=blocks, append=True)
+        count = buffer._put_blocks(channel, head.index, 0, new.blocks, transaction)
         if count != head.blocks:
             raise ValueError(f"state={head}: got {count} blocks")
         transaction.put(key_of_head, seal(key_of_head, pack_state(head)), db=buffer._meta)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from unittest import mock
 
@@ -18,6 +18,7 @@ from coterie.actors.buffer.writer import BufferWriter
 from coterie.actors.disk.lmdb_env import Identity
 from coterie.actors.errors import DiskFull, StorageError
 from coterie.actors.raft.lmdb_log import LmdbLog
+from coterie.proto.command import COMMANDS_TOPIC
 from tests.waiting import eventually
 
 ME = Identity("n1", "a" * 32)
@@ -76,6 +77,33 @@ def test_failed_write_of_a_large_state_does_not_leave_the_buffer_full(tmp_path: 
     finally:
         writer.stop()
         buffer.close()
+
+
+@pytest.mark.parametrize("interruption", [DiskFull("the disk is full"), KeyboardInterrupt()], ids=["full disk", "crash"])
+def test_large_state_replaces_the_stored_one_whole_or_not_at_all(tmp_path: Path, interruption: BaseException) -> None:
+    def keep(index: int, blocks: Iterable[bytes]) -> None:
+        buffer.write(BufferWrite(states={COMMANDS_TOPIC: NewState(StateHead(index, index, 30, 30), blocks)}))
+
+    def stored() -> list[bytes | None]:
+        return [buffer.block(buffer.state_head().index, number) for number in range(30)]
+
+    def interrupted() -> Iterator[bytes]:
+        yield from [b"b"] * 20
+        assert stored() == [b"a"] * 30
+        raise interruption
+
+    buffer = LmdbBuffer.open(tmp_path / "buffer", ME)
+    keep(1, [b"a"] * 30)
+    with pytest.raises(type(interruption)):
+        keep(3, interrupted())
+    buffer.close()
+    buffer = LmdbBuffer.open(tmp_path / "buffer", ME)
+    assert stored() == [b"a"] * 30
+    keep(2, [b"%d" % number for number in range(30)])
+    assert stored() == [b"%d" % number for number in range(30)]
+    buffer.close()
+    with lmdb.open(str(tmp_path / "buffer"), readonly=True, lock=False, max_dbs=16) as raw, raw.begin() as transaction:
+        assert transaction.stat(raw.open_db(b"blocks", transaction, create=False))["entries"] == 30
 
 
 def test_full_map_is_enlarged_and_the_write_repeated(tmp_path: Path) -> None:
