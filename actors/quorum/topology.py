@@ -15,6 +15,7 @@ from coterie.actors.membership.messages import Member, MembershipView
 from coterie.actors.messages import RosterMember
 from coterie.actors.raft.messages import RaftView, ServerView
 from coterie.actors.replication.messages import Topology
+from coterie.proto.record_batch import FORMAT
 from coterie.transport.addresses import Address, NodeAddress, host_of, parse_address
 from coterie.transport.errors import AddressError
 
@@ -22,6 +23,7 @@ META_MGMT = "mgmt"
 META_GRPC = "grpc"
 META_HTTP = "http"
 META_RAFT = "raft"
+META_READS = "reads"  # the newest format of the log that this member reads; missing up to version 0.1.0
 META_LEADS = "leads"  # the term in which this member leads; missing if it does not lead
 META_DIRECTORY = "dir"  # the id of the data directory
 META_CLUSTER = "cluster"  # the cluster of this member's log: NO_CLUSTER, SOME_CLUSTER, or an id
@@ -33,7 +35,9 @@ META_CUT_OFF = "cut_off"  # the term whose leader this member can't reach over g
 NO_CLUSTER = "new"
 SOME_CLUSTER = "?"
 # Metadata that the roster does not contain.
-TRANSIENT = frozenset({META_LEADS, META_DIRECTORY, META_CLUSTER, META_WANTS, META_EXPECT, META_FOUNDER, META_PROMISES, META_CUT_OFF})
+TRANSIENT = frozenset(
+    {META_READS, META_LEADS, META_DIRECTORY, META_CLUSTER, META_WANTS, META_EXPECT, META_FOUNDER, META_PROMISES, META_CUT_OFF}
+)
 LIVE = ("alive", "suspect")
 
 
@@ -80,6 +84,7 @@ def topology(
         live=frozenset(live) | {me},
         silent=raft.silent,
         foreign=frozenset(name for name, meta in live.items() if is_foreign(meta)),
+        older=frozenset(name for name, meta in live.items() if META_GRPC in meta and META_READS not in meta),
         voters=tuple(_voter(server, membership) for server in raft.servers if server.suffrage == "voter"),
         makes={m.id: META_GRPC in m.meta for m in membership.members if m.state != "left" and (META_GRPC in m.meta or is_foreign(m.meta))},
         servers=frozenset(servers),
@@ -171,7 +176,7 @@ def own_meta(addresses: Mapping[str, str], leads_in: int | None) -> dict[str, st
         addresses: See `Components.addresses`.
         leads_in: The term in which this node leads, None if it does not.
     """
-    meta = {META_MGMT: addresses["mgmt"], META_GRPC: addresses["grpc"], META_RAFT: addresses["raft"]}
+    meta = {META_MGMT: addresses["mgmt"], META_GRPC: addresses["grpc"], META_RAFT: addresses["raft"], META_READS: str(FORMAT)}
     if addresses["http"] != addresses["mgmt"]:  # the management address serves gRPC
         meta[META_HTTP] = addresses["http"]
     if leads_in is not None:

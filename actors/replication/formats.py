@@ -101,9 +101,12 @@ class Formats:
         return None if members <= self._reads.keys() else self._unheard(members)
 
     def refusal_of_tasks(self) -> CoterieError | None:
-        """Like `refusal_to_share`, for the first command for tasks."""
-        members = self._running()
-        if others := sorted(node for node in members if self._reads.get(node, BULK) < BULK):
+        """Like `refusal_to_share`, for the first command for tasks.
+
+        Gossip tells the versions of members that have not reported one, also of a server that is only paused.
+        """
+        members, unreported = self._running(), self._topology.older - self._reads.keys()
+        if others := sorted({node for node in members if self._reads.get(node, BULK) < BULK} | unreported):
             return too_old(others, "tasks")
         return None if members <= self._reads.keys() else self._unheard(members)
 

@@ -130,6 +130,7 @@ class Forwarding:
         self.link_id = 0
         self._linked_to = ""
         self._leader_id = ""
+        self.older: frozenset[str] = frozenset()  # see `Topology`; a leader among them can't name the others
         self.drained_by: float | None = None  # the end of the wait for a former leader's answers; until then, this node proposes nothing
         self._heard = 0.0  # when the leader last answered, or when a batch was sent while no other was unanswered
         self._open_after = 0.0
@@ -197,7 +198,7 @@ class Forwarding:
         elif error is not None:
             failure = error if isinstance(error, CoterieError) else Indeterminate(f"the leader {self._linked_to} failed: {error}")
             if sent.topic == STATE_TOPIC and "forward: format" in str(error) and not sent.chunks[0].forced:
-                failure = too_old([self._linked_to], "tasks") if sent.chunks[0].newer else too_old([self._linked_to])
+                failure = too_old(sorted({self._linked_to, *self.older}), "tasks") if sent.chunks[0].newer else too_old([self._linked_to])
             for chunk in sent.chunks:
                 chunk.fail(failure)
         else:

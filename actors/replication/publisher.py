@@ -326,6 +326,7 @@ class Publisher(Actor[PublisherMessage]):
         if topology.leader_id not in (self.node, before.leader_id):
             self._formats.new_leadership()
         self._formats.set_topology(topology)
+        self._forwarding.older = topology.older
         self._subscribers.set_topology(topology)
         self._window.keep(self._subscribers.refs)
         self._window.set_silent(topology.silent)

@@ -232,3 +232,14 @@ def test_format_matches_the_documentation():
     data = encode_entry([batch.data], 300)
     assert data == bytes.fromhex("93 02 cd012c 93 a1 74 07 91 c4 02 6162")
     assert decode_timed(data) == (300, [batch])
+
+
+def test_an_older_server_that_is_only_paused_holds_back_the_first_task() -> None:
+    everyone = frozenset({"n1", "n2", "n3"})
+    topology = Topology(leader_id="n1", leads=True, live=everyone, servers=everyone, silent=frozenset({"n3"}), older=frozenset({"n3"}))
+    formats = Formats("n1", StateMachine())
+    formats.set_topology(topology)
+    formats.heard("n2", 5)
+    assert "without tasks (n3)" in str(formats.refusal_of_tasks())
+    formats.heard("n3", 5)  # it was upgraded, and gossip is slower than its report
+    assert formats.refusal_of_tasks() is None
