@@ -39,6 +39,7 @@ class SharedRef(pykka.ActorRef[Any]):
 
     def __init__(self, config: Config, guest: bool = False) -> None:
         self._config = with_absolute_paths(config)
+        self.node = config.node_id
         self._lock = forks.ProcessLock()
         self._parent: Any = None  # in a child, the parent's actor, until the child has its own
         self._open(SharedNode.start(self._config, guest=guest))

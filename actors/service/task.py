@@ -20,14 +20,15 @@ from coterie.actors.runtime import clock
 from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.durations import seconds
 from coterie.actors.runtime.imports import IMPORTING
+from coterie.actors.service.combining import Combiner
 from coterie.actors.service.holder import Flag, Item
 from coterie.actors.service.run import CURRENT, Run
 from coterie.actors.service.signatures import body_runs, name_of, signature_of
 from coterie.actors.service.task_codec import TaskCodec
-from coterie.actors.service.task_results import TaskResult
+from coterie.actors.service.task_results import TaskResult, explain_old_node
 from coterie.actors.service.task_runs import TaskOptions
 from coterie.actors.state import commands
-from coterie.actors.state.messages import random_id, request
+from coterie.actors.state.messages import random_id
 from coterie.actors.state.ownership import Owned
 from coterie.actors.state.task_commands import Enqueue, Work
 from coterie.actors.tracing import TRACING, to_text
@@ -80,6 +81,7 @@ class Task(Generic[P, R, T]):
         self.codec = functools.cache(lambda: TaskCodec(options.name, function, names))  # annotations may name classes that follow
         self._id, self._key = "", ""
         self._delay, self._run_after = 0.0, 0.0
+        self._combiner = Combiner(node)
         self._batcher: list[Any] = []  # created at the first `aenqueue`, and shared with the results of `using`
 
     def __str__(self) -> str:
@@ -142,9 +144,8 @@ class Task(Generic[P, R, T]):
             NoQuorum, Overloaded, DiskFull: The task was not enqueued.
             Indeterminate: The task may or may not run. With `using(id=…)`, you can safely enqueue it again.
         """
-        with self._command(args, kwargs) as command:
-            (outcome,) = self._node().ask(request(command)).outcomes
-            return self._enqueued(command, outcome)
+        with self._command(args, kwargs) as command, explain_old_node(self._node):
+            return self._enqueued(command, self._combiner.apply(command))
 
     async def aenqueue(self, *args: P.args, **kwargs: P.kwargs) -> TaskResult[T]:
         """Let the cluster run the function, from asyncio. See `enqueue`."""
@@ -152,7 +153,7 @@ class Task(Generic[P, R, T]):
             with IMPORTING:  # a service without coroutines never imports asyncio
                 from coterie.actors.service.batching import Batcher
             self._batcher.append(Batcher(self._node))
-        with self._command(args, kwargs) as command:
+        with self._command(args, kwargs) as command, explain_old_node(self._node):
             return self._enqueued(command, await self._batcher[0].apply(command, None))
 
     def get_result(self, id: str) -> TaskResult[T]:  # noqa: A002

@@ -2,18 +2,28 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import timedelta
 from typing import Any, Final, Generic, TypeVar
 
-from coterie.actors.errors import InvalidRequest, NoQuorum, TaskCancelled, TaskFailed, TaskTimeout, UndecodablePayload, UnknownTask
+from coterie.actors.errors import (
+    InvalidRequest,
+    NoQuorum,
+    TaskCancelled,
+    TaskFailed,
+    TaskTimeout,
+    UndecodablePayload,
+    UnknownTask,
+    VersionMismatch,
+)
 from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.durations import seconds
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.state.commands import Counted, check, decode_result
-from coterie.actors.state.messages import StateCommand, StateRead, outcomes_of, request
+from coterie.actors.state.messages import AppliedBatch, StateCommand, StateRead, request
 from coterie.actors.state.task_commands import ENDED, ChangeTasks, Enqueue, TaskRecord, TaskState, decode_task
 from coterie.proto.packing import pack
 
@@ -21,6 +31,19 @@ R = TypeVar("R", covariant=True)
 
 LONGEST_WAIT: Final = 5.0  # seconds that the node holds one request for a result
 LEADER_PATIENCE: Final = 2.0  # seconds that a read may take, even if the caller waits for less
+
+
+@contextlib.contextmanager
+def explain_old_node(node: Callable[[], Any]) -> Iterator[None]:
+    """Replace the errors with which a node of version 0.1.0 answers requests for tasks."""
+    try:
+        yield
+    except (VersionMismatch, InvalidRequest) as error:
+        if isinstance(error, InvalidRequest) and "no such query" not in str(error):
+            raise
+        raise InvalidRequest(
+            f"the node of this host runs a version of coterie without tasks ({node().node}); nothing was changed: upgrade all nodes first"
+        ) from None
 
 
 async def ask_async(node: Any, message: Any) -> Any:
@@ -63,7 +86,7 @@ class TaskResult(Generic[R]):
         until = _deadline(timeout)
         while True:
             try:
-                task = self._found(self._node().ask(self._wait(until)))
+                task = self._found(self._ask(self._wait(until)))
             except NoQuorum:  # an election, or a restart of the node
                 if time.monotonic() >= until:
                     raise
@@ -76,7 +99,7 @@ class TaskResult(Generic[R]):
         until = _deadline(timeout)
         while True:
             try:
-                task = self._found((await ask_async(self._node(), self._wait(until))).get())
+                task = self._found(await self._aask(self._wait(until)))
             except NoQuorum:
                 if time.monotonic() >= until:
                     raise
@@ -89,24 +112,30 @@ class TaskResult(Generic[R]):
 
         Raises UnknownTask.
         """
-        return self._found(self._node().ask(StateRead("task", pack((self.id,))))).state
+        return self._found(self._ask(StateRead("task", pack((self.id,))))).state
 
     async def astatus(self) -> TaskState:
         """Return the state of the task. See `status`."""
-        return self._found((await ask_async(self._node(), StateRead("task", pack((self.id,))))).get()).state
+        return self._found(await self._aask(StateRead("task", pack((self.id,))))).state
 
     def cancel(self) -> bool:
         """Cancel the task. Returns False if it is already running, or has ended.
 
         A running function is asked to stop: `run.stopping` is set, and a coroutine is cancelled. It is not retried.
         """
-        answer = self._node().ask(self._cancellation(), block=False)
-        answer.get()
-        return _counted(answer)
+        return _counted(self._ask(self._cancellation()))
 
     async def acancel(self) -> bool:
         """Cancel the task. See `cancel`."""
-        return _counted(await ask_async(self._node(), self._cancellation()))
+        return _counted(await self._aask(self._cancellation()))
+
+    def _ask(self, message: StateCommand | StateRead) -> Any:
+        with explain_old_node(self._node):
+            return self._node().ask(message)
+
+    async def _aask(self, message: StateCommand | StateRead) -> Any:
+        with explain_old_node(self._node):
+            return (await ask_async(self._node(), message)).get()
 
     def _cancellation(self) -> StateCommand:
         return request(ChangeTasks("cancel", self.id, time=int(time.time() * 1000)))
@@ -142,8 +171,8 @@ def _deadline(timeout: Any) -> float:
         raise InvalidRequest(f"timeout={timeout!r}: {error}") from None
 
 
-def _counted(answer: Any) -> bool:
-    (outcome,) = outcomes_of(answer, 1)
+def _counted(applied: AppliedBatch) -> bool:
+    (outcome,) = applied.outcomes
     if isinstance(outcome, BaseException):
         raise outcome
     return decode_result(outcome) == Counted(1)

@@ -121,11 +121,11 @@ class TaskRuns:
         self._unsent: list[EndAttempt] = []  # to send again
         self._left: LightFuture | None = None
         self._stirred = False  # whether a registration may have to change
-        self._check_at = math.inf
+        self._check_at = self._flush_at = math.inf
 
     @property
     def wake_at(self) -> float:
-        return min(self._check_at, self.holder.wake_at)
+        return min(self._check_at, self._flush_at, self.holder.wake_at)
 
     def _wake(self, when: float) -> None:
         self._check_at = min(self._check_at, when)
@@ -153,7 +153,7 @@ class TaskRuns:
             for registration in self._registrations.values():
                 self._register(registration)
         self._work.flush()  # first, so that no task goes to a slot that an overdue function still uses
-        self._ends.flush()
+        self._flush_at = self._ends.flush_when_idle()
         left = self._left
         if left is not None and not (left.done or self._attempts or any(each.sending for each in self._registrations.values())):
             left.set(True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
@@ -229,3 +230,25 @@ def test_a_trace_leads_from_enqueue_to_every_attempt(services):
     service = services()
     assert service(f"exec(TELEMETRY + {TRACED!r}, globals()) or same_trace") is True
     eventually(lambda: service("tree()") == [("enqueue flaky", "run flaky")] * 2 + [("request", "enqueue flaky")])
+
+
+def test_threads_that_enqueue_together_each_get_their_own_outcome(cluster):
+    @cluster.task(concurrency=8)
+    def doubled(number: int) -> int:
+        return 2 * number
+
+    @cluster.task
+    def other() -> None: ...
+
+    def enqueue(number):
+        try:
+            return doubled.using(id=f"together-{number}").enqueue(number)
+        except InvalidRequest as error:
+            return str(error)
+
+    for number in range(0, 200, 10):
+        other.using(id=f"together-{number}").enqueue()
+    with ThreadPoolExecutor(16) as pool:
+        outcomes = list(pool.map(enqueue, range(200)))
+    for number, outcome in enumerate(outcomes):
+        assert outcome.result(30) == 2 * number if number % 10 else f"'together-{number}' belongs to a task of 'other'" in outcome
