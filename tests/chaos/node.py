@@ -88,6 +88,35 @@ class ChaosWorker(Worker):
         self.held.check()
         return self.held.token
 
+    def do_tasks_begin(self, path: str) -> Any:
+        from tests.chaos.task_clients import TaskClients  # earlier versions can't import it
+
+        self.service = self.service or Cluster(self.config).start()
+        self.tasks = TaskClients(self.service, Path(path))
+        return True
+
+    def do_tasks_allow(self, count: int, seconds: float) -> Any:
+        self.tasks.allow(count, seconds)
+        return True
+
+    def do_tasks_enqueued(self) -> Any:
+        self.tasks.wait_idle()
+        return True
+
+    def do_tasks_done(self, within: float) -> Any:
+        self.tasks.wait_ended(within)
+        return True
+
+    def do_task_results(self, ids: list[str]) -> Any:
+        return self.tasks.results(ids)
+
+    def do_enqueue(self, label: str) -> Any:
+        """Enqueue one task, and return its result."""
+        return self.tasks.task.using(id=label).enqueue(label, 0.0, "").result(timeout=20)
+
+    def do_task_status(self, label: str) -> Any:
+        return self.tasks.task.get_result(label).status()
+
     def do_registers(self) -> Any:
         return self.recorder.digest()
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.chaos import campaign
+from tests.chaos import campaign, tasks
 from tests.chaos.faults import WORKERS
 from tests.chaos.network import Network
 from tests.deploy.networks import missing_requirement
@@ -62,3 +62,13 @@ def test_each_fault_of_a_single_worker_or_node_loses_nothing(tmp_path: Path) -> 
     assert figures.outcomes["ok"] > 500
     assert figures.keys["ok"] > 50
     assert figures.locks["holders"] > 20
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_killed_workers_and_a_paused_node_lose_no_task(tmp_path: Path) -> None:
+    """A short `make chaos-tasks`."""
+    figures = tasks.run(tmp_path, 1000, 2, 46, print)
+    print(figures)
+    assert figures["acknowledged"] >= 1000
+    assert min(figures[kind] for kind in ("with a key", "with an id", "delayed", "repeated after raised")) > 0
