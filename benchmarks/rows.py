@@ -52,9 +52,9 @@ def absolute(what: str, figure: float, unit: str, bound: float, at_least: bool =
     return Row(what, figure, unit, figure, bound, at_least)
 
 
-def report(rows: Iterable[Row]) -> None:
-    """Print the rows of a trial as a JSON object, for `trials.run`."""
-    print(json.dumps({"rows": [row._asdict() for row in rows]}))
+def report(rows: Iterable[Row], comparison: list[list[str]] | None = None) -> None:
+    """Print the rows of a trial as a JSON object, for `trials.run`. `comparison` is a table of its own, with the headings first."""
+    print(json.dumps({"rows": [row._asdict() for row in rows], **({"comparison": comparison} if comparison else {})}))
 
 
 def as_json(row: Row) -> dict[str, Any]:

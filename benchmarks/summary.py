@@ -149,6 +149,11 @@ def show(result: dict[str, Any], console: Console) -> None:
         _show_levels(result, console, "rate", "per second, and as a share of the ceiling in the same round", lambda value: f"{value:,.0f}")
         _show_levels(result, console, "p50_ms", "p50, ms", lambda value: f"{value:.2f}")
         _show_levels(result, console, "p99_ms", "p99, ms", lambda value: f"{value:.2f}")
+    for headings, *lines in (trial["comparison"] for trial in result["trials"].values() if "comparison" in trial):
+        comparison = Table(*headings)
+        for line in lines:
+            comparison.add_row(*line)
+        console.print(comparison)
     if result["targets"]:
         console.print(table(Row(**{name: row[name] for name in Row._fields}) for row in result["targets"]))
     for name, why in result["skipped"].items():

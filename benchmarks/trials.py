@@ -40,6 +40,8 @@ TRIALS: Final = (
     System("reads", ("benchmarks.reads",)),
     System("maps", ("benchmarks.maps",)),
     System("state", ("benchmarks.state",)),
+    System("tasks", ("benchmarks.tasks",)),
+    System("backlog", ("benchmarks.backlog",), seconds=600.0),
     System("isolation", ("benchmarks.isolation",), seconds=600.0),
     System("workers", ("benchmarks.workers",)),
     System("payload", ("benchmarks.payload",)),

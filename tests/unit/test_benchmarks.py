@@ -46,7 +46,9 @@ def test_benchmark_measures_the_requested_levels(command: tuple[str, ...]) -> No
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", ["publish-many", "payload", "frozen", "restart", "catchup", "memory", "steady", "isolation", "workers"])
+@pytest.mark.parametrize(
+    "name", ["publish-many", "payload", "frozen", "restart", "catchup", "memory", "steady", "isolation", "workers", "tasks", "backlog"]
+)
 def test_each_trial_reports_its_rows(name: str, tmp_path: Path) -> None:
     file = tmp_path / "figures.json"
     done = benchmark("benchmarks", name, "--rounds", "1", "--scale", "0.01", "--json", str(file))

@@ -1,0 +1,235 @@
+"""Runs the same small tasks through coterie, Dramatiq and Celery. `python -m benchmarks.tasks [--systems coterie,dramatiq]`.
+
+Three workers have eight threads each. A producer has sixteen, and each waits for its acknowledgement. coterie runs three nodes.
+The others use one Redis that syncs every write, and need `pip install 'dramatiq[redis]' 'celery[redis]'` and `redis-server`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import importlib.util
+import json
+import os
+import shutil
+import signal
+import socket
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from benchmarks import common, hosts, rows
+from benchmarks.task_app import THREADS, VARIABLE
+from tests.ports import free_address
+from tests.product.nodes import node_of
+
+APP = "benchmarks.task_app"
+TASKS = 10_000
+SINGLES = 100  # tasks that find the queue idle
+PRODUCERS = 16
+PATIENCE = 30.0  # seconds for the task of a killed worker to start again
+TITLES = {"celery": "Celery, Redis", "dramatiq": "Dramatiq, Redis", "coterie": "coterie, three nodes"}
+WORKERS = {
+    "celery": ("celery", "--app", APP, "worker", "--pool", "threads", "--concurrency", str(THREADS), "--hostname", "w{number}"),
+    "dramatiq": ("dramatiq", APP, "--processes", "1", "--threads", str(THREADS)),
+    "coterie": (APP,),
+}
+
+
+class Start(NamedTuple):
+    sent: float
+    at: float
+    pid: int
+
+
+class Figures(NamedTuple):
+    """The figures of one system.
+
+    Attributes:
+        rate: Tasks per second, from the first call of enqueue to the last start.
+        cpu_ms: Processor time of all processes for one of these tasks.
+        start_ms: Median time from the call of enqueue to the start, on an idle queue.
+        rerun: Seconds from the SIGKILL of a worker until its task starts again. None: not within the patience.
+    """
+
+    rate: float
+    cpu_ms: float
+    start_ms: float
+    rerun: float | None
+
+
+class Starts:
+    """Follows the file in which the tasks note their starts."""
+
+    def __init__(self, path: str) -> None:
+        self._file, self._rest = os.open(path, os.O_RDONLY), b""
+        self._found: dict[str, list[Start]] = {}
+
+    def wait(self, label: str, count: int, seconds: float = common.TIMEOUT) -> list[Start]:
+        """Return the starts with this label, or raise TimeoutError if there are fewer than `count`."""
+        until = time.monotonic() + seconds
+        while len(self._found.get(label, ())) < count:
+            if time.monotonic() > until:
+                raise TimeoutError(f"{len(self._found.get(label, ()))} of {count} tasks {label!r} have started after {seconds:g} s")
+            time.sleep(0.05)
+            *lines, self._rest = (self._rest + os.read(self._file, 1 << 24)).split(b"\n")
+            for name, sent, at, pid in map(bytes.split, lines):
+                self._found.setdefault(name.decode(), []).append(Start(float(sent), float(at), int(pid)))
+        return self._found[label]
+
+
+def produce(scale: float, pids: Callable[[], set[int]]) -> Figures:
+    """Measure the system that the environment names."""
+    application = importlib.import_module(APP)
+    starts, count = Starts(application.settings["starts"]), max(1, round(TASKS * scale / PRODUCERS))
+
+    def send(label: str, times: int = 1, seconds: float = 0.0) -> None:
+        for _ in range(times):
+            application.enqueue(label, time.monotonic(), seconds)
+
+    sent, until = 0, time.monotonic() + common.TIMEOUT
+    while not sent or len({start.pid for start in starts.wait("warm", sent)}) < 3:
+        if time.monotonic() > until:
+            raise TimeoutError("not all workers take tasks")
+        send("warm", 200, 0.02)
+        sent += 200
+    singles = max(5, round(SINGLES * scale))
+    for _ in range(singles):
+        time.sleep(0.05)
+        send("single")
+    latency = statistics.median(start.at - start.sent for start in starts.wait("single", singles))
+
+    processes = pids()
+    used, began = hosts.processor_seconds(processes), time.monotonic()
+    with ThreadPoolExecutor(PRODUCERS) as pool:
+        list(pool.map(send, ["many"] * PRODUCERS, [count] * PRODUCERS))
+    many = starts.wait("many", count * PRODUCERS)
+    used, took = hosts.processor_seconds(processes) - used, max(start.at for start in many) - began
+
+    send("slow", seconds=5.0)
+    os.kill(starts.wait("slow", 1)[0].pid, signal.SIGKILL)
+    killed, rerun = time.monotonic(), None
+    with contextlib.suppress(TimeoutError):
+        rerun = starts.wait("slow", 2, patience(scale))[1].at - killed
+    return Figures(len(many) / took, 1e3 * used / len(many), 1e3 * latency, rerun)
+
+
+def patience(scale: float) -> float:
+    return max(3.0, PATIENCE * min(1.0, scale))
+
+
+def producer(scale: float) -> None:
+    """Run in a process of its own, which reads the ids of the others from its input."""
+    application, others = importlib.import_module(APP), json.loads(input())
+    directories = [Path(each) for each in others["directories"]]
+    with application.app if directories else contextlib.nullcontext():
+        figures = produce(scale, lambda: hosts.with_descendants([os.getpid(), *others["pids"], *map(node_of, directories)]))
+        print(json.dumps(figures), flush=True)
+
+
+def measure(system: str, scale: float) -> Figures:
+    with tempfile.TemporaryDirectory(prefix="tasks-") as name, contextlib.ExitStack() as stack:
+        home = Path(name)
+        (home / "starts").touch()
+        log = stack.enter_context((home / "log").open("wb"))
+        settings: dict[str, Any] = {"system": system, "starts": str(home / "starts"), "redis": free_address()}
+        configs = hosts.three_hosts(home)
+        directories = [config["data_dir"] for config in configs] if system == "coterie" else []
+        pids: list[int] = []
+
+        def environment(config: dict[str, Any]) -> dict[str, str]:
+            return os.environ | {VARIABLE: json.dumps(settings | {"config": config})}
+
+        def start(command: list[str], config: dict[str, Any]) -> None:
+            process = subprocess.Popen(
+                command, env=environment(config), stdin=subprocess.PIPE, stdout=log, stderr=log, start_new_session=True
+            )
+            stack.enter_context(process)
+            stack.callback(_kill_group, process.pid)
+            pids.append(process.pid)
+
+        for directory in directories:
+            stack.callback(hosts.kill_node, Path(directory))
+        if system != "coterie":
+            host, port = settings["redis"].split(":")
+            synced = ["--appendonly", "yes", "--appendfsync", "always", "--save", ""]
+            start(["redis-server", "--bind", host, "--port", port, "--dir", name, *synced], {})
+            _wait_for_port(host, int(port))
+        for number, config in enumerate(configs):
+            start([sys.executable, "-m", *(part.format(number=number) for part in WORKERS[system])], config)
+        done = subprocess.run(
+            [sys.executable, "-m", "benchmarks.tasks", "--follower", "producer", "--scale", str(scale)],
+            env=environment(configs[0] | {"worker": False}),
+            input=json.dumps({"pids": pids, "directories": directories}),
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        if done.returncode:
+            raise RuntimeError(f"{system} failed. Its workers:\n{(home / 'log').read_text()[-2000:]}\nIts producer:\n{done.stderr[-2000:]}")
+        return Figures(*json.loads(done.stdout.splitlines()[-1]))
+
+
+def _kill_group(pid: int) -> None:
+    with contextlib.suppress(ProcessLookupError):
+        os.killpg(pid, signal.SIGKILL)
+
+
+def _wait_for_port(host: str, port: int) -> None:
+    until = time.monotonic() + common.TIMEOUT
+    while time.monotonic() < until:
+        with contextlib.suppress(ConnectionRefusedError), socket.create_connection((host, port)):
+            return
+        time.sleep(0.05)
+    raise TimeoutError(f"redis-server does not listen on port {port}")
+
+
+def installed(system: str) -> bool:
+    return system == "coterie" or all([shutil.which("redis-server"), *map(importlib.util.find_spec, (system, "redis"))])
+
+
+def targets(found: dict[str, Figures], waited: float) -> list[rows.Row]:
+    if "coterie" not in found:
+        return []
+    ours, peer = found["coterie"], found.get("dramatiq")
+    what = "a task starts again after SIGKILL" + (", more than" if ours.rerun is None else "")
+    rerun = rows.absolute(what, waited if ours.rerun is None else ours.rerun, "s", 1.0, at_least=False)
+    if peer is None:
+        return [rerun]
+    return [
+        rows.ratio("tasks", ours.rate, "/s", "Dramatiq", peer.rate, 1.0),
+        rows.ratio("enqueue to start, p50", ours.start_ms, "ms", "Dramatiq", peer.start_ms, 1.0, at_least=False),
+        rerun,
+    ]
+
+
+def main() -> None:
+    parser = common.parser()
+    parser.add_argument("--systems", type=lambda text: text.split(","), default=list(TITLES))
+    options = parser.parse_args()
+    if unknown := set(options.systems) - set(TITLES):
+        parser.error(f"unknown systems {sorted(unknown)}: give some of {', '.join(TITLES)}")
+    if options.follower:
+        producer(options.scale)
+        return
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that no worker is left
+    found = {system: measure(system, options.scale) for system in options.systems if installed(system)}
+    waited = patience(options.scale)
+    table = [["tasks", "per second", "processor time each", "enqueue to start", "runs again after SIGKILL"]]
+    for system in options.systems:
+        if (one := found.get(system)) is None:
+            table.append([TITLES[system], "not installed"])
+            continue
+        rerun = f"not within {waited:g} s" if one.rerun is None else f"{one.rerun:.2f} s"
+        table.append([TITLES[system], rows.number(one.rate), f"{one.cpu_ms:.2f} ms", f"{one.start_ms:.1f} ms", rerun])
+    rows.report(targets(found, waited), table)
+
+
+if __name__ == "__main__":
+    main()
