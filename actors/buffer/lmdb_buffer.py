@@ -240,8 +240,9 @@ class LmdbBuffer(LmdbStore):
             yield item
 
     def _keep_in_steps(self, channel: str, new: NewState) -> None:
-        """Replace a large state in several transactions, since LMDB keeps all that one of them writes in memory.
+        """Replace a large state in several transactions.
 
+        LMDB keeps all that one transaction writes in memory.
         Readers find blocks through the head, so they see the old state until the last transaction.
         """
         stored, write = self.state_head(channel), self._environment.write

@@ -37,7 +37,7 @@ class Combiner:
         self._busy, self._forks = False, forks.count
 
     def apply(self, command: Command) -> Outcome:
-        """Return a command's encoded result. Returns or raises the errors of `StateCommand`."""
+        """Return a command's encoded result. Errors are returned or raised."""
         encoded = encode(command)
         forks.notice()
         if self._forks != forks.count:  # the parent sends what its threads have left here

@@ -46,7 +46,10 @@ class Outbox:
             self._ports.when_done(self._ports.ask(request_encoded(commands, self._timeout)), partial(self._distribute, thens))
 
     def flush_when_idle(self) -> float:
-        """Like `flush`, unless a recent request is unanswered. Returns when to call it again at the latest."""
+        """Like `flush`, unless a recent request is unanswered.
+
+        Returns when to call it again at the latest.
+        """
         if self._commands and self._unanswered and self._ports.now() < self._sent_at + LINGER:
             return self._sent_at + LINGER
         self.flush()

@@ -35,7 +35,7 @@ LEADER_PATIENCE: Final = 2.0  # seconds that a read may take, even if the caller
 
 @contextlib.contextmanager
 def explain_old_node(node: Callable[[], Any]) -> Iterator[None]:
-    """Replace the errors with which a node of version 0.1.0 answers requests for tasks."""
+    """Replace the errors that a node of version 0.1.0 gives for tasks."""
     try:
         yield
     except (VersionMismatch, InvalidRequest) as error:
