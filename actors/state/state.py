@@ -125,6 +125,8 @@ class SharedState:
         self.revision = index + self.skipped
 
     def _skip_revisions(self, command: SkipRevisions, index: int) -> Result:
+        if self.epoch:  # a `SkipTo` follows. The gap would put the tokens ahead of the clock, where a later restore reaches them again
+            return NOTHING
         self.skipped += REVISION_GAP
         return Done(index + REVISION_GAP)
 

@@ -25,6 +25,7 @@ from coterie.actors.state.commands import (
     Put,
     Queued,
     Release,
+    SkipRevisions,
     SkipTo,
     encode,
 )
@@ -141,6 +142,12 @@ def test_leader_that_seemed_lost_for_a_moment_still_knows_which_leases_it_ends()
 def test_tokens_skip_to_the_clock_once_in_each_epoch(node):
     node.apply(SkipTo(2, 5000), SkipTo(2, 9000), SkipTo(4, 10))
     assert node.do(Acquire("l", "n1", "p", 1, 10.0)) == Granted(5003)
+
+
+def test_the_tokens_of_a_second_recovery_stay_behind_the_clock(node):
+    """Otherwise a restore soon afterwards would continue with lower tokens."""
+    node.apply(SkipRevisions(), SkipTo(2, 5_000_000_000), SkipRevisions(), SkipTo(4, 5_060_000_000))
+    assert node.do(Acquire("l", "n1", "p", 1, 10.0)) == Granted(5_060_000_001)
 
 
 # -- admission --------------------------------------------------------------------------------------------------------------------
