@@ -89,6 +89,7 @@ class _Entry:
     claim: Claim | None = None  # without a final answer yet
     item: Item | None = None  # for that claim; its lease counts from the first attempt
     doubtful: bool = False  # whether the cluster may have granted it
+    reported: int = 0  # the token of the last run whose end this process has reported
 
 
 @attrs.define(eq=False)
@@ -167,6 +168,8 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Confirm | _Leave]):
     def _jobs_changed(self, message: OwnedChanges) -> None:
         if message.snapshot:
             self._skipped, self._records = message.skipped, None if message.rows is None else {}
+            for entry in self._entries.values():
+                entry.reported = 0  # a restore may have undone the report
         if self._records is not None and message.rows is not None:
             self._records.update(
                 {name: JobRecord.load(msgpack.unpackb(row)) for name, row in message.rows.items() if name in self._entries}
@@ -277,7 +280,10 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Confirm | _Leave]):
             and (self.node, self._process) not in [tuple(each[:2]) for each in row["registrations"]]
         ):
             entry.revision = 0
-        running = {run.token for run in map(_run_row, row["runs"]) if run.outcome == RUNNING}
+        running = {run.token: run for run in map(_run_row, row["runs"]) if run.outcome == RUNNING}
+        for record in running.values():
+            if (record.node, record.process) == (self.node, self._process):
+                self._return_unknown(entry, record)
         for run in tuple(self._runs):
             if run._job is entry.job and run._end is None and not run.lost and known >= run.token and run.token not in running:
                 self._holder.lose(run._item, "another process may have the run")
@@ -380,7 +386,23 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Confirm | _Leave]):
             run._retry_at = time.monotonic() + RETRY
         else:
             self._runs.remove(run)
+            self._entries[run._job.name].reported = run.token
             self._changed.add(run._job.name)
+
+    def _return_unknown(self, entry: _Entry, run: RunRecord) -> None:
+        """Give up a run that the state has for this process, unless the process knows it.
+
+        A restore brings finished runs back, and a claim may take effect after its retry was refused. Such a run would block the job.
+        """
+        if entry.claim is not None or run.token == entry.reported or any(own.token == run.token for own in self._runs):
+            return
+        entry.reported = run.token
+
+        def answered(result: Any) -> None:
+            if isinstance(result, Exception):  # look again soon
+                entry.reported, entry.next = 0, min(entry.next, time.time() + RETRY)
+
+        self._ask(Finish(entry.job.name, run.due, run.token, STOPPED, "its process does not know the run", _milliseconds()), answered)
 
     # -- leases ---------------------------------------------------------------------------------------------------------------
 

@@ -186,6 +186,21 @@ def test_a_process_that_outlives_a_restore_loses_its_runs_and_continues_its_jobs
     eventually(lambda: len(runs) > 1)
 
 
+def test_a_finished_run_that_a_restore_brings_back_does_not_block_the_job(node: Node, start: Callable[..., None]) -> None:
+    backups: list[SharedState] = []
+    runs: list[Run] = []
+
+    def work(run: Run) -> None:
+        with node._driven._lock:
+            backups.append(SharedState.restored(node._driven.state.snapshot()))
+        runs.append(run)
+
+    start(work, "1s")
+    eventually(lambda: any(isinstance(each, Finish) for each in node.applied))
+    node.restore(backups[0])
+    eventually(lambda: [run for run in runs[1:] if run.id == runs[0].id and run.attempt == 2])
+
+
 def test_a_run_that_is_lost_before_it_can_begin_never_begins(
     node: Node, start: Callable[..., None], caplog: pytest.LogCaptureFixture
 ) -> None:
