@@ -7,6 +7,7 @@ the end and so frees the slot.
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
@@ -118,6 +119,8 @@ class TaskRuns:
         self._registrations: dict[str, _Registration] = {}
         self._attempts: dict[tuple[str, int], Attempt] = {}  # by id and token, until the cluster knows their end
         self._overdue: dict[Attempt, None] = {}  # whose function still runs, although the cluster has freed their slot
+        self._working = Counter[str]()  # the functions that run, by name
+        self._newest = 0  # the highest token in the messages so far
         self._unsent: list[EndAttempt] = []  # to send again
         self._left: LightFuture | None = None
         self._stirred = False  # whether a registration may have to change
@@ -221,12 +224,16 @@ class TaskRuns:
                 self.holder.verify(registration.item)
         for place, task in running.items():
             if place not in self._attempts:
-                self._take(task, message.snapshot)
+                self._take(task, message.snapshot or place[1] <= self._newest)
             elif task.run is not None and task.run.cancelled:
                 self._attempts[place].stop()
+        self._newest = max([self._newest, *(token for _, token in running)])
 
     def _take(self, task: TaskRecord, doubtful: bool) -> None:
-        """Begin an attempt. A snapshot is `doubtful`: it may be older than an answer."""
+        """Begin an attempt.
+
+        It is `doubtful` if it may have ended: a snapshot may be older than an answer, and a restarted node repeats its latest commands.
+        """
         assert task.run is not None
         registration = self._registrations.get(task.name)
         attempt = Attempt(task, registration.options if registration is not None else TaskOptions(task.name), self._now)
@@ -246,11 +253,15 @@ class TaskRuns:
         self.holder.hold(attempt, attempt.token, partial(self._begin, attempt))
 
     def _begin(self, attempt: Attempt, held: bool) -> None:
-        if held and attempt.valid:
-            attempt.working = True
-            self._ports.start(attempt)
-        else:
+        if not (held and attempt.valid):
             self._report(attempt, STOPPED)
+        elif self._working[attempt.options.name] >= attempt.options.concurrency:
+            # The cluster doesn't know yet that an overdue function uses this slot. Until it does, it would send the task back at once.
+            self._report(attempt, STOPPED, later=True)
+        else:
+            attempt.working = True
+            self._working[attempt.options.name] += 1
+            self._ports.start(attempt)
 
     def _lost(self, attempt: Attempt) -> None:
         attempt.stop()
@@ -270,6 +281,7 @@ class TaskRuns:
     def ended(self, attempt: Attempt, ending: Ending) -> None:
         """Process the end of a function."""
         attempt.working = False
+        self._working[attempt.options.name] -= 1
         if self._overdue.pop(attempt, False) is None:
             self._stirred = True
         if self._now() >= attempt.limit and ending.ending != "succeeded":
@@ -278,7 +290,7 @@ class TaskRuns:
             ending = STOPPED
         self._report(attempt, ending)
 
-    def _report(self, attempt: Attempt, ending: Ending) -> None:
+    def _report(self, attempt: Attempt, ending: Ending, later: bool = False) -> None:
         if attempt.reported:
             return
         attempt.reported = True
@@ -287,17 +299,21 @@ class TaskRuns:
         if after is None and ending.ending in ("raised", "postponed"):
             longest = min(attempt.options.backoff * 2 ** min(attempt.task.failures, 32), max(MAX_BACKOFF, attempt.options.backoff))
             after = longest * (1 + self._ports.random()) / 2  # so that tasks that failed together don't return together
-        self._send_end(EndAttempt(attempt.task.id, attempt.token, *ending[:3], now + int((after or 0) * 1000), now))
+        send = self._send_end_later if later else self._send_end
+        send(EndAttempt(attempt.task.id, attempt.token, *ending[:3], now + int((after or 0) * 1000), now))
 
     def _send_end(self, command: EndAttempt) -> None:
         self._ends.add(command, partial(self._reported, command))
+
+    def _send_end_later(self, command: EndAttempt) -> None:
+        self._unsent.append(command)
+        self._wake(self._now() + RETRY_PAUSE)
 
     def _reported(self, command: EndAttempt, outcome: Outcome) -> None:
         if isinstance(outcome, bytes):
             del self._attempts[command.id, command.token]
         else:
-            self._unsent.append(command)
-            self._wake(self._now() + RETRY_PAUSE)
+            self._send_end_later(command)
 
     def _milliseconds(self) -> int:
         return int(self._ports.wall() * 1000)

@@ -1,0 +1,86 @@
+"""Which attempts a process begins. The tests play its node and its clock."""
+
+import msgpack
+import msgspec
+
+from coterie.actors.runtime import LightFuture
+from coterie.actors.service.holder import HolderPorts
+from coterie.actors.service.task_runs import Ending, TaskOptions, TaskPorts, TaskRuns
+from coterie.actors.state.commands import Done, Granted, decode, encode_result
+from coterie.actors.state.messages import AppliedBatch, StateRead, TaskChanges
+from coterie.actors.state.task_commands import Assignment, EndAttempt, TaskRecord, Work
+from coterie.transport.logs import Log
+
+
+class Process:
+    """`TaskRuns` with one slot. Its node answers at once, but only the first `Work`.
+
+    Attributes:
+        held: The node's answer to a question about a lease.
+    """
+
+    def __init__(self):
+        self.time, self.held, self.begun, self.ends, self._later = 100.0, 9.0, [], [], []
+        self._registered = False
+        holder = HolderPorts(lambda: self.time, self._ask, lambda future, then: future.on_done(lambda: self._later.append((then, future))))
+        self.runs = TaskRuns("n1", "p", holder, TaskPorts(lambda: self.time, lambda: 0.0, self.begun.append, Log("coterie.test")))
+        self.runs.add(TaskOptions("task", concurrency=1))
+        self.run(0.0)
+
+    def _ask(self, message):
+        answer = LightFuture()
+        if isinstance(message, StateRead):
+            answer.set(msgpack.packb(self.held))
+            return answer
+        commands = [decode(*each) for each in msgpack.unpackb(message.data)]
+        if not isinstance(commands[0], Work):
+            self.ends += commands
+            answer.set(AppliedBatch(1, [encode_result(Done(1))] * len(commands)))
+        elif not self._registered:
+            self._registered = True
+            answer.set(AppliedBatch(1, [encode_result(Granted(1))]))
+        return answer
+
+    def run(self, seconds):
+        self.time += seconds
+        self.runs.wake()
+        self.runs.flush()
+        while self._later:
+            then, future = self._later.pop(0)
+            then(future)
+            self.runs.flush()
+
+    def assign(self, task_id, token, timeout=0.0):
+        task = TaskRecord(token, task_id, "task", b"", "running", 0, 0, run=Assignment("n1", "p", token, 10.0, timeout, 0))
+        self.runs.changed(TaskChanges(msgspec.msgpack.encode([task]), (), False))
+        self.run(0.0)
+
+
+def test_a_task_is_sent_back_while_an_overdue_function_uses_its_slot():
+    """The end of the attempt may reach the log before the lower number of slots."""
+    process = Process()
+    process.assign("slow", 5, timeout=1.0)
+    process.run(1.0)
+    process.assign("next", 6)
+    assert [each.task.id for each in process.begun] == ["slow"]
+    assert [each.id for each in process.ends] == ["slow"]  # not at once, or the task would circle at full speed
+    process.run(0.25)
+    assert [each[:3] for each in process.ends[1:]] == [EndAttempt("next", 6, "stopped")[:3]]
+
+    process.runs.ended(process.begun[0], Ending("succeeded"))
+    process.assign("next", 7)
+    assert [each.task.id for each in process.begun] == ["slow", "next"]
+
+
+def test_a_finished_attempt_does_not_run_again_when_a_restarted_node_replays_it():
+    process = Process()
+    process.assign("once", 5)
+    process.runs.ended(process.begun[0], Ending("succeeded"))
+    process.run(0.0)
+
+    process.held = None  # the node has lost its latest commands, and has no leader yet
+    process.runs.changed(TaskChanges(msgspec.msgpack.encode([]), (), True))
+    process.assign("once", 5)
+    process.held = False
+    process.run(0.2)
+    assert len(process.begun) == 1
