@@ -1,7 +1,8 @@
 """Run the simulator: `python -m tests.sim --seeds 1000`.
 
-Each seed runs in three worlds: `raft` (elections, replication, quorum changes, snapshots, and clients with linearizable histories),
-`publish` (the replicated state machine and its publishers on top of Raft) and `membership` (gossip).
+Each seed runs in four worlds: `raft` (elections, replication, quorum changes, snapshots, and clients with linearizable histories),
+`publish` (the replicated state machine and its publishers on top of Raft), `state` (maps, locks, jobs and tasks on top of Raft) and
+`membership` (gossip).
 A failing seed prints the end of its trace and the command that repeats it; `--smaller` removes faults as long as the seed still fails.
 At the end, a campaign counts how often each feature occurred, and fails if one never did in 1000 seeds.
 """
@@ -27,9 +28,11 @@ from tests.sim.membership_world import run_membership
 from tests.sim.raft_world import RaftWorld, size_of
 from tests.sim.registers import Registers
 from tests.sim.smaller import smaller
+from tests.sim.state import world as state
+from tests.sim.state.bugs import STATE_BUGS
 
 APPLICATIONS = {"raft": Registers, "publish": AllAcked}
-WORLDS = ("raft", "publish", "membership")
+WORLDS = ("raft", "publish", "state", "membership")
 REPORT_EVERY = 15.0  # seconds
 
 
@@ -71,7 +74,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--seed", type=int, help="run only this seed, or start with it if --seeds is given, too")
     parser.add_argument("--world", choices=(*WORLDS, "all"), default="all")
     parser.add_argument("--nodes", type=int, choices=(3, 5, 7), help="default: depends on the seed, mostly 3")
-    parser.add_argument("--bug", choices=sorted(BUGS), help="plant a deliberate bug")
+    parser.add_argument("--bug", choices=sorted(BUGS | STATE_BUGS), help="plant a deliberate bug")
     parser.add_argument("--trace", type=int, default=40, help="trace lines to print for a failing seed")
     parser.add_argument("--smaller", action="store_true", help="for a failing seed: remove faults as long as it still fails")
     parser.add_argument("--processes", type=int, default=os.cpu_count() or 1)
@@ -97,12 +100,15 @@ def membership(job: Job) -> Outcome:
 
 
 def raft(job: Job) -> Outcome:
-    world = RaftWorld(job.seed, job.nodes, APPLICATIONS[job.world])
+    def make() -> RaftWorld:
+        return state.StateWorld(job.seed, job.nodes) if job.world == "state" else RaftWorld(job.seed, job.nodes, APPLICATIONS[job.world])
+
+    world = make()
     try:
         world.run()
     except Exception as problem:  # noqa: BLE001 - any exception is a finding
         if job.smaller:
-            world, problem = smaller(lambda: RaftWorld(job.seed, job.nodes, APPLICATIONS[job.world]), world, problem)
+            world, problem = smaller(make, world, problem)
         explain(job, problem, world.kernel.trace(job.trace))
         return Outcome(job, True)
     return Outcome(job, False, world.kernel.steps, dict(world.kernel.seen))
@@ -126,7 +132,8 @@ def jobs(options: argparse.Namespace) -> Iterator[Job]:
     worlds = WORLDS if options.world == "all" else (options.world,)
     for seed in range(first, first + options.seeds):
         for world in worlds:
-            yield Job(world, seed, options.nodes or size_of(seed), options.bug, options.trace, options.smaller)
+            size = state.size_of(seed) if world == "state" else size_of(seed)
+            yield Job(world, seed, options.nodes or size, options.bug, options.trace, options.smaller)
 
 
 def report(world: str, total: Total) -> list[str]:

@@ -20,8 +20,7 @@ from coterie.actors.raft.ready import AppendToken, ReadConfirmed, Ready
 from coterie.actors.raft.settings import Settings
 from coterie.actors.replication.sessions import Row, Sessions, Verdict
 from tests.sim.reads import ReadRequest, ReadRequests
-
-Patch = tuple[Any, str, Any]
+from tests.sim.state.bugs import STATE_BUGS, Patch
 
 
 def vote_not_persisted() -> Patch:
@@ -393,6 +392,6 @@ BUGS: dict[str, Callable[[], Patch]] = {
 
 @contextmanager
 def planted(name: str) -> Iterator[None]:
-    target, attribute, replacement = BUGS[name]()
+    target, attribute, replacement = (BUGS | STATE_BUGS)[name]()
     with mock.patch.object(target, attribute, replacement):
         yield

@@ -98,6 +98,58 @@ CLIENTS: Final = {
         "queries of acknowledgements",
     ),
 }
+STATE: Final = {
+    "cluster": ("leaderships", "partitions", "one-way cuts", "nodes cut off", "forwards lost", "forwards late", "restores", "recoveries"),
+    "nodes": (
+        "crashes",
+        "pauses",
+        "machines suspended",
+        "clocks with drift",
+        "replicas lagging",
+        "disks full",
+        "snapshots installed",
+        "snapshots of the state loaded",
+    ),
+    "processes": (
+        "processes paused",
+        "processes killed",
+        "processes attached late",
+        "processes died absent, with proof",
+        "processes died absent, without proof",
+    ),
+    "lasting faults": ("crash loops", "disks full for long", "nodes down for long", "series of elections"),
+    "commands": (
+        "commands repeated",
+        "commands sent again to the next node",
+        "commands refused below the reserve",
+        "acquisitions refused on a full disk",
+    ),
+    "leases": (
+        "locks taken",
+        "waits for a lock given up",
+        "locks broken",
+        "runs begun",
+        "renewals",
+        "checks passed",
+        "checks failed",
+        "items lost",
+        "items released by the leader",
+        "items released by their node",
+        "grants after a restore",
+    ),
+    "tasks": (
+        "tasks enqueued",
+        "delayed tasks became due",
+        "attempts begun",
+        "tasks retried",
+        "tasks succeeded",
+        "tasks failed",
+        "tasks cancelled",
+        "hung attempts ended by their node",
+        "workers stopped",
+    ),
+    "maps": ("keys expired", "ages of stale views checked"),
+}
 
 # By world. A node refuses to start when its state machine is ahead of an older log, which is usual in the publish world.
 RARE: Final = {"publish": frozenset({"servers rolled back"})}
@@ -105,8 +157,7 @@ RARE: Final = {"publish": frozenset({"servers rolled back"})}
 
 def groups(world: str) -> Iterator[tuple[str, tuple[str, ...]]]:
     """Return the features of a world by subject."""
-    yield from COMMON.items()
-    yield "clients", CLIENTS[world]
+    yield from (STATE if world == "state" else {**COMMON, "clients": CLIENTS[world]}).items()
 
 
 def missing(world: str, seen: Mapping[str, int]) -> list[str]:

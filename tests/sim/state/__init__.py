@@ -1,0 +1,1 @@
+"""The `state` world: maps, locks, jobs and tasks on the simulated Raft."""

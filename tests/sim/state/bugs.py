@@ -1,0 +1,206 @@
+"""Deliberate bugs of the shared state, which the `state` world must find.
+
+Each comes with the promise that it breaks. See `tests.sim.bugs` for how to plant one.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Any
+from unittest import mock
+
+from coterie.actors.runtime import clock
+from coterie.actors.service import task_runs
+from coterie.actors.service.holder import HolderLease
+from coterie.actors.service.lock_requests import LockRequests
+from coterie.actors.service.map_copy import MapCopy
+from coterie.actors.service.task_runs import TaskRuns
+from coterie.actors.state.commands import NOTHING
+from coterie.actors.state.expiry import Elapsed
+from coterie.actors.state.leases import LeaderLeases, NodeLease
+from coterie.actors.state.processes import Processes
+from coterie.actors.state.progress import CommandProgress
+from coterie.actors.state.replica import Replica
+from coterie.actors.state.state import SharedState
+from coterie.actors.state.tasks import TaskQueue, TaskTable
+
+Patch = tuple[Any, str, Any]
+
+
+def silence_counts_as_death() -> Patch:
+    """A restarted node releases the items of a process that has not attached yet."""
+    original = Processes._release_absent
+
+    def release_absent(self: Processes, now: float) -> None:
+        self._absent_since = dict.fromkeys(self._absent_since, -math.inf)
+        original(self, now)
+
+    return Processes, "_release_absent", release_absent
+
+
+def node_promises_too_much() -> Patch:
+    """The node promises its holders more than the leader waits."""
+    original = NodeLease.end
+    return NodeLease, "end", lambda self, process, ttl: original(self, process, ttl) + 0.2 * ttl
+
+
+def check_asks_about_the_process() -> Patch:
+    """The node answers with the lease of the process, whichever item and token it asks about."""
+    return Processes, "seconds_left", lambda self, owned, token, ttl: self._left(self._lease.end(owned.process, ttl), ttl)
+
+
+def renewal_covers_absent_processes() -> Patch:
+    """The leader renews for all processes of a node."""
+    original = LeaderLeases.renew
+    return LeaderLeases, "renew", lambda self, node, now, processes=(): original(self, node, now)
+
+
+def renewed_without_applying() -> Patch:
+    """A node that doesn't apply the log keeps renewing."""
+    return NodeLease, "waits", False
+
+
+def acquired_with_a_full_disk() -> Patch:
+    """A node that can't apply the log accepts acquisitions."""
+    return Replica, "_check_able_to_own", lambda self: None
+
+
+def suspension_not_counted() -> Patch:
+    """Leases use the monotonic clock, which stops while the machine is suspended."""
+    return clock, "now", lambda: clock.time.monotonic()  # noqa: PLW0108 - a run replaces `time`
+
+
+def restores_skip_the_same_tokens() -> Patch:
+    """Each restore adds the same number to the tokens."""
+    return SharedState, "_skip_to", lambda self, command, index: NOTHING
+
+
+def age_counts_from_any_message() -> Patch:
+    """A view takes each message of a node with a leader as proof that it is current."""
+
+    def note_age(self: MapCopy, message: Any) -> None:
+        self._view._live = message.live
+        if message.live:
+            self._view._confirmed_at = clock.now()
+
+    return MapCopy, "_note_age", note_age
+
+
+def view_shows_the_replay() -> Patch:
+    """A restarted node sends its state before it has replayed its log."""
+    return CommandProgress, "replaying", lambda self, now: False
+
+
+def view_accepts_an_older_copy() -> Patch:
+    """A view takes the snapshot of a restarted node that lacks the latest changes."""
+    original = MapCopy._receive
+
+    def receive(self: MapCopy, message: Any) -> None:
+        if message.snapshot:
+            self._view._revision = 0
+        original(self, message)
+
+    return MapCopy, "_receive", receive
+
+
+def key_ages_before_it_is_written() -> Patch:
+    """A new leader counts a key's age from the last recorded time before its `Put`."""
+
+    def age(self: Elapsed, revision: int) -> float | None:
+        before = max((time for mark, time in self.marks if mark < revision), default=0)
+        return (self.marks[-1][1] - before) / 1000 if self.marks else None
+
+    return Elapsed, "age", age
+
+
+def ttl_restarts_with_each_leader() -> Patch:
+    """A new leader times all keys from the start of its term."""
+    return Elapsed, "age", lambda self, revision: None
+
+
+def late_caller_keeps_its_place() -> Patch:
+    """A caller that no longer waits for a lock stays in its queue."""
+    return LockRequests, "_give_up", LockRequests._enter
+
+
+def interrupted_task_dropped() -> Patch:
+    """A task ends with its process, as if it had been acknowledged at its start."""
+
+    def interrupt(self: TaskTable, task_id: str, died: bool, time: int) -> None:
+        self._end(self.running[task_id], "succeeded", "", time)
+
+    return TaskTable, "interrupt", interrupt
+
+
+def attempt_begins_without_a_lease() -> Patch:
+    """A process begins each attempt that it hears of, however late."""
+    original = TaskRuns._take
+
+    def take(self: TaskRuns, task: Any, doubtful: bool) -> None:
+        with (
+            mock.patch.object(HolderLease, "extend"),
+            mock.patch.object(task_runs, "HolderLease", lambda ttl, _: HolderLease(ttl, clock.now())),
+        ):
+            original(self, task, doubtful)
+
+    return TaskRuns, "_take", take
+
+
+def retry_loses_its_turn() -> Patch:
+    """A task that is retried goes behind the other tasks of its key."""
+    original = TaskTable._repeat
+
+    def repeat(self: TaskTable, task: Any, error: str, due: int, time: int, counts: bool) -> None:
+        if task.key:
+            self._leave_line(task)
+            self._join_line(task)
+        original(self, task, error, due, time, counts)
+
+    return TaskTable, "_repeat", repeat
+
+
+def overdue_function_frees_its_slot() -> Patch:
+    """A process takes another task while the function of a lost attempt still runs."""
+
+    def lost(self: TaskRuns, attempt: Any) -> None:
+        attempt.stop()
+        self._working[attempt.options.name] -= attempt.working
+
+    return TaskRuns, "_lost", lost
+
+
+def limit_counts_each_process() -> Patch:
+    """`limit` applies to each process, and not to the cluster."""
+
+    def free_worker(self: TaskQueue) -> Any:
+        return next(
+            (each for place, each in self.workers.items() if self.busy.get(place, 0) < min(each.slots, self.limit or each.slots)), None
+        )
+
+    return TaskQueue, "free_worker", free_worker
+
+
+# {bug: how the text of the violation begins}
+PROMISES: dict[Callable[[], Patch], str] = {
+    silence_counts_as_death: "rule 1",
+    node_promises_too_much: "rule 1",
+    check_asks_about_the_process: "rule 2",
+    renewal_covers_absent_processes: "rule 3",
+    renewed_without_applying: "rule 3",
+    acquired_with_a_full_disk: "rule 3",
+    suspension_not_counted: "rule 4",
+    restores_skip_the_same_tokens: "rule 5",
+    age_counts_from_any_message: "age",
+    view_shows_the_replay: "view",
+    view_accepts_an_older_copy: "view",
+    key_ages_before_it_is_written: "expiry",
+    ttl_restarts_with_each_leader: "expiry",
+    late_caller_keeps_its_place: "liveness",
+    interrupted_task_dropped: "task lost",
+    attempt_begins_without_a_lease: "task twice",
+    retry_loses_its_turn: "task order",
+    overdue_function_frees_its_slot: "task concurrency",
+    limit_counts_each_process: "task limit",
+}
+STATE_BUGS = {bug.__name__: bug for bug in PROMISES}

@@ -1,0 +1,195 @@
+"""Checks the promises of leases, views and expiry (docs/guarantees.md).
+
+It applies each command when the first node learns of its commit, and compares that state with what the processes believe.
+A belief only fades between steps. So a check after each commit and after each turn of a process covers every moment.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Collection, Sequence
+from typing import Any
+
+from coterie.actors.errors import DiskFull
+from coterie.actors.replication.sessions import StateSessions
+from coterie.actors.runtime import LightFuture, clock
+from coterie.actors.service.holder import Item
+from coterie.actors.state.commands import ACQUIRING, NOTHING, decode, decode_result
+from coterie.actors.state.locks import LockGranted
+from coterie.actors.state.maps import KeyChanged
+from coterie.actors.state.messages import StateCommand
+from coterie.actors.state.ownership import Lost
+from coterie.actors.state.state import SharedState
+from coterie.proto.command import decode_command
+from tests.sim.state.process import MAP, Process
+from tests.sim.state.tasks import TaskChecks
+
+ENDS = {
+    "expire_leases": "items released by the leader",
+    "end_process": "items released by their node",
+    "break_lock": "locks broken",
+    "end_attempt": "hung attempts ended by their node",
+}
+BEGINNINGS = {"lock": "locks taken", "run": "runs begun", "task": "attempts begun"}
+
+
+class Truth:
+    """What a quorum has committed.
+
+    Attributes:
+        epoch: Counts the restores and recoveries.
+    """
+
+    def __init__(self, world: Any) -> None:
+        self._world, self._kernel = world, world.kernel
+        self._slowest = 1.0 - 2 * world.mood.drift  # the least time that one clock shows for a second of another one
+        self._highest: dict[str, int] = {}  # the token of each lock, job and task, in any epoch
+        self._used: set[tuple[str, int]] = set()  # the tokens that applications got
+        self._written: dict[bytes, float] = {}  # when each value was committed
+        self.epoch, self.tasks = -1, TaskChecks(world)
+        self.begin_epoch(0)
+
+    def begin_epoch(self, inherited: int) -> None:
+        """Begin a cluster whose log has `inherited` entries from the previous one."""
+        self.epoch += 1
+        self.tasks.begin_epoch()
+        self.state, self._sessions = SharedState(), StateSessions()
+        self._inherited, self._entries, self.commands = inherited, 0, 0
+        self._protected: set[tuple[str, int]] = set()  # the grants of this cluster that no operator has broken
+        self._keys: dict[str, KeyChanged] = {}
+        self._revisions, self._times, self._contents = [0], [0.0], [dict[str, bytes]()]  # of each version of the map
+
+    # -- commits ------------------------------------------------------------------------------------------------------------------
+
+    def committed(self, index: int, records: Sequence[bytes]) -> None:
+        if index <= self._entries:
+            return
+        self._entries = index
+        for record in records:
+            self._apply(record, index > self._inherited)
+        if records:
+            running = self._world.time.clock
+            for process in self._world.processes():
+                self._world.time.clock = process.clock
+                self.check_holders(process, "rule 1")
+                self.check_view(process)
+            self._world.time.clock = running
+
+    def _apply(self, record: bytes, new: bool) -> None:
+        kernel, state, command = self._kernel, self.state, decode_command(record)
+        self.commands += 1
+        if command.session is not None and self._sessions.decide(self.commands, command.session, command.number).again:
+            kernel.seen["commands repeated"] += 1
+            return
+        holders = {name: state.locks.holder(name) for name in state.locks} if command.op == "break_lock" else {}
+        result = decode_result(state.apply(self.commands, command.op, command.data))
+        kernel.note("log", command.op, (state.revision, command.data, tuple(state.changes)))
+        for change in state.changes:
+            if isinstance(change, KeyChanged):
+                self._key_changed(change)
+            elif isinstance(change, LockGranted) and new:
+                self._granted(change.lock, change.token)
+            elif isinstance(change, Lost) and new:
+                kernel.seen[ENDS[command.op]] += 1
+                if (holder := holders.get(change.owned.name)) is not None:
+                    self._protected.discard((change.owned.name, holder.token))
+        if command.op == "enqueue" and result != NOTHING:
+            self.tasks.enqueued(decode(command.op, command.data))
+        elif command.op == "advance_tasks":
+            self.tasks.advanced(decode(command.op, command.data).time)
+        started = [task.id for task in self.tasks.changed(state, state.changes)]
+        started += [name for name, job in state.jobs.items() if job.running is not None and job.running.token == state.revision]
+        for name in started if new else ():
+            self._granted(name, state.revision)
+        if any(isinstance(change, KeyChanged) for change in state.changes):
+            self._revisions.append(state.revision)
+            self._times.append(kernel.now)
+            self._contents.append({key: entry.value for key, entry in state.maps.get(MAP, {}).items()})
+        state.changes.clear()
+
+    def _granted(self, name: str, token: int) -> None:
+        if token <= self._highest.get(name, 0):
+            self._kernel.fail(f"rule 5: {name!r} gets the token {token} after {self._highest[name]}")
+        self._kernel.seen["grants after a restore"] += self.epoch > 0
+        self._highest[name] = token
+        self._protected.add((name, token))
+
+    def _key_changed(self, change: KeyChanged) -> None:
+        now = self._kernel.now
+        if change.value is not None:
+            self._written.setdefault(change.value, now)
+            self._keys[change.key] = change
+        elif change.expired:
+            put = self._keys[change.key]
+            age = now - self._written[put.value]
+            self._kernel.seen["keys expired"] += 1
+            if put.ttl is None or age < put.ttl * self._slowest:
+                self._kernel.fail(f"expiry: {put} expires after {age:.3f} s")
+
+    # -- holders ------------------------------------------------------------------------------------------------------------------
+
+    def began(self, process: Process, item: Item) -> None:
+        """Note that an application begins to use an item."""
+        grant = item.owned.name, item.token
+        self._kernel.note(process.id, "begins", grant)
+        self._kernel.seen[BEGINNINGS[item.owned.kind]] += 1
+        if grant in self._used and item.owned.kind != "task":
+            self._kernel.fail(f"rule 5: {process.id} gets {grant}, which another holder had")
+        if grant in self._used and grant in self._protected:  # a restore repeats the attempts that ran at the time of its backup
+            self._kernel.fail(f"task twice: {process.id} begins {grant} again")
+        self._used.add(grant)
+
+    def check_holders(self, process: Process, rule: str) -> None:
+        """Check that a process has each item for which `check()` passes."""
+        for item in process.working:
+            if item.valid:
+                self._holds(process, item, rule)
+
+    def checked(self, process: Process, item: Item, passed: bool) -> None:
+        self._kernel.seen["checks passed" if passed else "checks failed"] += 1
+        if passed:
+            self._holds(process, item, "rule 2")
+
+    def _holds(self, process: Process, item: Item, rule: str) -> None:
+        if self.state.token(process.node.id, item.owned) != item.token and (item.owned.name, item.token) in self._protected:
+            rule = "task twice" if item.owned.kind == "task" else "rule 4" if process.clock.slept and rule == "rule 1" else rule
+            left = item.lease.until - clock.now()
+            self._kernel.fail(f"{rule}: {process.id} relies on {item.owned}, token {item.token}, for {left:.3f} s, but has lost it")
+
+    def renews(self, node: Any, processes: Collection[str], attached: set[str]) -> None:
+        self._kernel.seen["renewals"] += 1
+        if not processes or not attached.issuperset(processes):
+            self._kernel.fail(f"rule 3: {node.id} renews for {processes or 'all'}, but only {sorted(attached)} are attached")
+
+    def asked_with_a_full_disk(self, node: Any, message: object, reply: LightFuture) -> None:
+        if isinstance(message, StateCommand) and message.op in ACQUIRING and not message.again:
+            self._kernel.seen["acquisitions refused on a full disk"] += 1
+            self._kernel.require(isinstance(reply.error, DiskFull), f"rule 3: {node.id} accepts {message.op} with a full disk")
+
+    # -- views --------------------------------------------------------------------------------------------------------------------
+
+    def sends_to_a_view(self, run: Any) -> None:
+        if (applied := run.replica.progress.applied) < run.stored_at_start:
+            self._kernel.fail(f"view: {run.node.id} shows command {applied}, and is replaying {run.stored_at_start}")
+
+    def check_view(self, process: Process) -> None:
+        copy, kernel = process.copy, self._kernel
+        if copy is None or copy.epoch != self.epoch:  # a restore goes back in time on purpose
+            return
+        view = copy._view
+        if view.revision < copy.shown:
+            kernel.fail(f"view: {process.id} goes back from revision {copy.shown} to {view.revision}")
+        copy.shown, following = view.revision, bisect_right(self._revisions, view.revision)
+        if view._values != self._contents[following - 1]:
+            kernel.fail(f"view: {process.id} shows {view._values} at revision {view.revision}, not {self._contents[following - 1]}")
+        if following < len(self._times):
+            stale = kernel.now - self._times[following]
+            age = view.age or clock.now() - view._confirmed_at  # the property rounds small ages to 0
+            kernel.seen["ages of stale views checked"] += stale > 0.1
+            if age < stale * self._slowest - 1e-6:
+                kernel.fail(f"age: the view of {process.id} reports {age:.3f} s, but lacks a change from {stale:.3f} s ago")
+
+    def is_current(self, process: Process) -> bool:
+        copy = process.copy
+        self._world.time.clock = process.clock
+        return copy is None or (copy.epoch == self.epoch and copy._view._values == self._contents[-1] and copy._view.age == 0.0)

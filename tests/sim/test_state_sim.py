@@ -1,0 +1,62 @@
+"""A short run of the `state` world.
+
+Correct code passes, and every planted bug breaks the promise that it should.
+"""
+
+import pytest
+
+from tests.campaigns import share_of
+from tests.sim.bugs import planted
+from tests.sim.kernel import InvariantViolated
+from tests.sim.state.bugs import PROMISES
+from tests.sim.state.world import run
+
+# A seed that finds each bug. A change of the code may change what a seed does, and the test then searches for another.
+FOUND_BY: dict[str, int] = {
+    "silence_counts_as_death": 181,
+    "node_promises_too_much": 16,
+    "check_asks_about_the_process": 58,
+    "renewal_covers_absent_processes": 2,
+    "renewed_without_applying": 8,
+    "acquired_with_a_full_disk": 10,
+    "suspension_not_counted": 114,
+    "restores_skip_the_same_tokens": 18,
+    "age_counts_from_any_message": 0,
+    "view_shows_the_replay": 0,
+    "view_accepts_an_older_copy": 22,
+    "key_ages_before_it_is_written": 0,
+    "ttl_restarts_with_each_leader": 0,
+    "late_caller_keeps_its_place": 0,
+    "interrupted_task_dropped": 8,
+    "attempt_begins_without_a_lease": 11,
+    "retry_loses_its_turn": 8,
+    "overdue_function_frees_its_slot": 8,
+    "limit_counts_each_process": 29,
+}
+SEEDS_FOR_A_BUG = 400
+
+
+@pytest.mark.campaign
+@pytest.mark.parametrize("twenties", range(3))
+def test_the_shared_state_keeps_its_promises_under_faults(twenties):
+    for seed in share_of(range(20 * twenties, 20 * twenties + 20)):
+        run(seed)
+
+
+@pytest.mark.parametrize("bug", PROMISES, ids=lambda bug: bug.__name__)
+def test_the_simulator_finds_each_planted_bug(bug):
+    with planted(bug.__name__):
+        for seed in (FOUND_BY[bug.__name__], *range(SEEDS_FOR_A_BUG)):
+            try:
+                run(seed)
+            except InvariantViolated as problem:
+                if f": {PROMISES[bug]}:" in str(problem):
+                    break
+        else:
+            pytest.fail(f"{bug.__name__} broke no promise of the kind {PROMISES[bug]!r} in {SEEDS_FOR_A_BUG} seeds")
+    run(seed)  # the bug is the cause
+
+
+def test_a_seed_always_gives_the_same_run():
+    first, second = run(7), run(7)
+    assert (first.kernel.steps, first.kernel.trace(400)) == (second.kernel.steps, second.kernel.trace(400))
