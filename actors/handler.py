@@ -377,7 +377,7 @@ def complete(registration: RegisterHandler) -> RegisterHandler:
     values: dict[str, Any] = {}
     for field, attribute, valid in (
         ("name", "handler_name", None),
-        ("each", "each", ("node", "process")),
+        ("each", "each", ("node", "process", "cluster") if getattr(ref.actor, "takes_turns", False) else ("node", "process")),
         ("start_at", "start_at", ("now", "oldest")),
         ("topics", "handler_topics", None),
     ):
@@ -386,6 +386,8 @@ def complete(registration: RegisterHandler) -> RegisterHandler:
         if isinstance(value, str) and (not valid or value in valid):
             continue
         remedy = f"use {' or '.join(map(repr, valid)) if valid else 'a string'}"
+        if field == "each" and value == "cluster":
+            remedy += '; only a function with @cluster.on(topic, each="cluster") runs once in the cluster'
         if (
             given is not None
             or not isinstance(ref.actor, HandlerActor)
@@ -485,6 +487,11 @@ class BeginRecords:
 
 
 @attrs.define(eq=False)
+class GetTurn:
+    """Ask the handler of a function with `each="cluster"` for its token, or 0."""
+
+
+@attrs.define(eq=False)
 class Deliver:
     """Ask a handler actor to handle a topic's records in order. Returns Delivered.
 
@@ -497,6 +504,7 @@ class Deliver:
         trace: The span context in which the node applied the log entry. None without tracing.
         letters: Only for the dead-letter topic: each record as a DeadLetter, or None for a record that is not a dead letter.
         later: (records, index, time) of the following batches. Processes with an older version ignore them, and get them again.
+        token: For a function with `each="cluster"`: the token with which the process must hold the function's lock.
     """
 
     topic: str
@@ -509,6 +517,7 @@ class Deliver:
     trace: SpanContext | None = None
     letters: list[DeadLetter | None] | None = None
     later: Sequence[tuple[list[record_batch.Record], int, float]] = ()
+    token: int = 0
 
     def batches(self) -> Iterator[Deliver]:
         """Yield this batch, and then each of `later`."""

@@ -140,6 +140,12 @@ class AsyncCluster(ClusterBase):
             self.__maps.close()  # they may still refer to a previous node that failed
             self.__locks.close()
         self._functions.begin(self._node_config().node_id, self._ref)
+        if self._functions.registering:
+            try:
+                await self._registered()
+            except asyncio.CancelledError:
+                run_in_thread(f"{self._node_config().node_id}/start-cancelled", self._stop)
+                raise
         return self
 
     async def stop(self) -> None:

@@ -20,7 +20,8 @@ from coterie.actors.buffer.contract import BufferState, ReplicationBuffer
 from coterie.actors.buffer.messages import CursorsMoved, HandlerPresent, NewBatch, Stored
 from coterie.actors.buffer.patterns import PatternIndex, is_literal
 from coterie.actors.delivery.ack_sender import AckSender, SendAcks
-from coterie.actors.delivery.additional import AddHandler, AdditionalConsumer, HandlerCursors, OldRecords
+from coterie.actors.delivery.additional import AddHandler, AdditionalConsumer, HandlerCursors, OldRecords, place_of
+from coterie.actors.delivery.cluster_wide import ClusterConsumer, ClusterLinks, PositionsChanged
 from coterie.actors.delivery.consumer import Consumer, DeliveryContext
 from coterie.actors.delivery.settings import DeliverySettings
 from coterie.actors.delivery.topic_queue import TopicQueue
@@ -80,7 +81,17 @@ class HandlerPositions(Protocol):
 
 
 DeliveryMessage = (
-    NewBatches | Stored | Restored | SetHandler | AddHandler | OldRecords | Topology | CommandsMoved | Recalled | GetDeliveryView
+    NewBatches
+    | Stored
+    | Restored
+    | SetHandler
+    | AddHandler
+    | OldRecords
+    | Topology
+    | CommandsMoved
+    | Recalled
+    | GetDeliveryView
+    | PositionsChanged
 )
 
 
@@ -93,6 +104,7 @@ class Delivery(Actor[DeliveryMessage]):
         publish: Sends a `Publish` to this node's publisher.
         positions: Stores the main handler's position on other nodes. None: they don't store it.
         cursors: Stores the positions of the additional handlers with `each="node"`.
+        links: For functions with `each="cluster"`.
     """
 
     concern: ClassVar[str] = "delivery"
@@ -110,6 +122,7 @@ class Delivery(Actor[DeliveryMessage]):
         settings: DeliverySettings,
         positions: HandlerPositions | None,
         cursors: HandlerCursors,
+        links: ClusterLinks,
         *,
         metrics: ReplicationMetrics,
         on_crash: Callable[[Crash], None] | None = None,
@@ -130,10 +143,10 @@ class Delivery(Actor[DeliveryMessage]):
         self._timers: list[tuple[float, int, Consumer]] = []  # a heap; an entry counts only if it has the consumer's `timer`
         self._timer_numbers = itertools.count()
         # The additional handlers.
-        self._others: dict[tuple[str | None, str | None], AdditionalConsumer] = {}  # by (name, each)
+        self._others: dict[tuple[str, str], AdditionalConsumer] = {}  # by (name, each)
         self._by_topic: PatternIndex[AdditionalConsumer] = PatternIndex()
         self._old: OldRecords | None = None
-        self._cursors = cursors
+        self._cursors, self._links = cursors, links
         # The stored positions of the handlers that are not registered yet. The buffer keeps their records meanwhile.
         self._unregistered = cursors.everything()
         for name, known in self._unregistered.items():
@@ -169,6 +182,8 @@ class Delivery(Actor[DeliveryMessage]):
             self._main.set_handler(message.ref)
         elif isinstance(message, AddHandler):
             self._add_handler(message)
+        elif isinstance(message, PositionsChanged):
+            message.consumer.changed(message.changes)
         elif isinstance(message, OldRecords):
             self._set_old(message)
         elif isinstance(message, Topology):
@@ -257,16 +272,21 @@ class Delivery(Actor[DeliveryMessage]):
 
     def _add_handler(self, message: AddHandler) -> None:
         handler = message.handler
-        place, ends = (handler.name, handler.each), self._ends(handler.topics or ALL_TOPICS)
+        place, ends = place_of(handler), self._ends(handler.topics or ALL_TOPICS)
         consumer = self._others.get(place)
-        if consumer is not None and consumer.durable:
+        if isinstance(consumer, ClusterConsumer):
+            consumer.offer(handler)
+        elif consumer is not None and consumer.durable:
             consumer.replace(handler, ends)
         else:
             if consumer is not None:
                 self._remove(consumer)
             self._sweep()
-            known = self._unregistered.pop(handler.name or "", None) if handler.each == "node" else handler.seen
-            consumer = self._others[place] = AdditionalConsumer(self._context, handler, self._acks, self._metrics.additional_handler())
+            known = self._unregistered.pop(place[0], None) if handler.each != "process" else handler.seen
+            parts = self._context, handler, self._acks, self._metrics.additional_handler()
+            consumer = self._others[place] = (
+                ClusterConsumer(*parts, self._links, self._by_topic, self._ends) if place[1] == "cluster" else AdditionalConsumer(*parts)
+            )
             consumer.begin(handler, message.accepted, known, ends, self._old)
             if known is None and consumer.durable:  # otherwise it would count as new after a crash, and miss the records in between
                 self._store(consumer)

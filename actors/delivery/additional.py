@@ -18,7 +18,7 @@ from coterie.actors.buffer.messages import NewBatch
 from coterie.actors.delivery.ack_sender import Acks, AckSender
 from coterie.actors.delivery.consumer import Consumer, DeliveryContext
 from coterie.actors.delivery.topic_queue import TopicQueue
-from coterie.actors.handler import ALL_TOPICS, BeginRecords
+from coterie.actors.handler import ALL_TOPICS, OF_PROCESS, BeginRecords
 from coterie.actors.messages import RegisterHandler
 from coterie.actors.replication.metrics import ReplicationMetrics
 
@@ -71,6 +71,12 @@ class OldRecords:
     clock: float = -math.inf
 
 
+def place_of(handler: RegisterHandler) -> tuple[str, str]:
+    """Return the key of a consumer. Only `each="process"` has one per process."""
+    name = handler.name or ""
+    return name if handler.each == "process" else name.partition(OF_PROCESS)[0], handler.each or ""
+
+
 class AdditionalConsumer(Consumer):
     """The consumer of an additional handler.
 
@@ -78,14 +84,14 @@ class AdditionalConsumer(Consumer):
         metrics: The metrics of this handler alone.
 
     Attributes:
-        durable: With `each="node"`, the node stores the positions, and the leader waits for the handler as for the main one. With
+        durable: With `each="node"` or "cluster", the node stores the positions, and the leader waits for the handler as for the main one. With
             `each="process"`, neither happens, and this consumer ends with the handler.
     """
 
     def __init__(self, context: DeliveryContext, handler: RegisterHandler, sender: AckSender, metrics: ReplicationMetrics) -> None:
-        self.durable, self._sender = handler.each == "node", sender
+        self.durable, self._sender = handler.each != "process", sender
         super().__init__(context, handler.name or "", Acks(sender if self.durable else None), metrics)
-        self.place = handler.name, handler.each  # a handler replaces the one with the same place
+        self.place = place_of(handler)  # a handler replaces the one with the same place
         self._dormant: dict[str, int] = {}  # {topic: cursor} of topics that the handler had earlier
         self._new = False  # whether the handler has no earlier position
         self._since: float | None = None  # records from before this time are old, in seconds since the epoch. None: no record is

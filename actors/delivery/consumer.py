@@ -355,8 +355,12 @@ class Consumer:
         topic.started = time.monotonic()
         if not topic.errors and topic.since:
             topic.since = topic.started
-        topic.outstanding = future = self.handler.ask(message, block=False)
+        topic.outstanding = future = self._send(message)
         self._when_done(future, partial(self._done, topic.topic), at_once=True)
+
+    def _send(self, message: Deliver) -> LightFuture:
+        answer: LightFuture = self.handler.ask(message, block=False)
+        return answer
 
     def _done(self, name: str, future: LightFuture) -> None:
         topic = self.topics.get(name)

@@ -19,6 +19,7 @@ from coterie.actors.config import Config
 from coterie.actors.delivery.ack_sender import SendAcks
 from coterie.actors.delivery.actor import CommandsMoved, Delivery, DeliveryMessage, HandlerPositions
 from coterie.actors.delivery.additional import AddHandler, OldRecords
+from coterie.actors.delivery.cluster_wide import ClusterLinks
 from coterie.actors.delivery.commands import Commands, CommandsMessage
 from coterie.actors.delivery.dead_letters import DeadLetterService
 from coterie.actors.delivery.positions import KeptPositions
@@ -35,7 +36,7 @@ from coterie.actors.replication.administration import Report
 from coterie.actors.replication.applier import Collaborators
 from coterie.actors.replication.following import FollowHub, OpenStream, StreamFollower
 from coterie.actors.replication.forwarding import LeaderLink
-from coterie.actors.replication.messages import OwnPublish, Topology
+from coterie.actors.replication.messages import CommandsUpTo, OwnPublish, Topology
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.replication.publish_queue import Limits
 from coterie.actors.replication.publisher import Publisher, PublisherMessage
@@ -205,6 +206,9 @@ class Replication:
             delivery,
             links.positions,
             self._cursors,
+            ClusterLinks(
+                lambda request: self.state.ask(request, block=False), lambda index: self.publisher.ask(CommandsUpTo(index), block=False)
+            ),
             **common,
         )
         fetch = partial(links.fetch_state, COMMANDS_TOPIC) if links.fetch_state is not None else None

@@ -383,7 +383,7 @@ def _request(number: int, message: Any) -> list[Any]:
     if message.__class__ is Publish:
         m = message
         return [_PUBLISH, number, m.topic, m.data, m.acks, m.message_id, m.headers, m.timeout]
-    if message.__class__ is CallHandler and message.message.__class__ is Deliver and not message.message.later:
+    if message.__class__ is CallHandler and message.message.__class__ is Deliver and not (message.message.later or message.message.token):
         d: Deliver = message.message
         return [_DELIVER, number, message.number, d.topic, d.first_seq, d.records, d.index, d.time, d.attempt, d.node, d.trace, d.letters]
     return [_ASK, number, message]

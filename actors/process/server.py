@@ -251,6 +251,8 @@ class NamedHandlerRef(Ref[Deliver | BeginRecords]):
     Such a handler gets only records, which the sender's thread passes to the connection. So it needs no actor and no thread in the node.
     """
 
+    takes_turns = True  # the other process has checked that
+
     def __init__(self, process: ServiceProcess, number: int) -> None:
         self.process, self.number = process, number
         self.actor_class, self.actor_urn, self.actor_stopped = RemoteHandler, uuid.uuid4().urn, StopEvent()
@@ -387,7 +389,7 @@ class ServiceServer(Actor[ServiceServerMessage]):
         if isinstance(request, Restart):
             return self._restart("as requested")
         name = request.handler.name or ""
-        if request.handler.each == "process":
+        if request.handler.each != "node":  # the node needs the handler of each process
             name = f"{name}{OF_PROCESS}{id(process)}"
         offers = self._offers.setdefault(name, {})
         if request.support is None:

@@ -13,10 +13,10 @@ import inspect
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from datetime import timedelta, tzinfo
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, TypeVar, overload
 
 import attrs
 import pykka
@@ -24,7 +24,7 @@ import pykka
 from coterie.actors.config import Config
 from coterie.actors.errors import InvalidRequest, describe
 from coterie.actors.messages import Each, GetFailure, RegisterHandler, StartAt
-from coterie.actors.runtime import LightFuture, Ref, forks, gather
+from coterie.actors.runtime import LightFuture, Ref, forks, gather, run_in_thread
 from coterie.actors.runtime.databases import close_old_async_connections
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service import reminders
@@ -33,6 +33,7 @@ from coterie.transport.logs import Log
 
 if TYPE_CHECKING:
     from coterie.actors.service.coroutines import CoroutineRunner
+    from coterie.actors.service.keeper import Locks
     from coterie.actors.service.task import Task, TaskDecorator
     from coterie.actors.service.task_results import TaskResult
     from coterie.actors.service.topics import TopicFunction
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
 LOG: Final = Log("coterie.functions")
 REGISTER_PATIENCE: Final = 5.0  # seconds
 HANDLER_PATIENCE: Final = 2.0  # seconds for handlers to finish their current records, while they can still use the cluster
+TURN_PATIENCE: Final = 10.0  # the same with `each="cluster"`, where another process would repeat the record
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -104,7 +106,13 @@ def _after_fork() -> None:
         functions.forget()
 
 
+def _start_in_child() -> None:
+    for functions in tuple(_begun):
+        functions.take_turns_in_child()
+
+
 forks.reset_after_fork(_after_fork)
+forks.start_after_fork(_start_in_child)
 
 
 @functools.cache
@@ -134,7 +142,7 @@ def _leave_at_exit() -> None:
 def _leave() -> None:
     forks.notice()
     for functions in tuple(_begun):
-        if functions._runner is not None or functions._task_runner is not None:
+        if functions._runner is not None or functions._task_runner is not None or functions._turns:
             functions.end()
 
 
@@ -168,6 +176,8 @@ class Functions:
         self._given: list[Any] = []  # the handlers in the application's configuration
         self._configured: list[TopicFunction] = []  # the node starts with them
         self._handlers: list[Any] = []  # actors of functions that were registered after the start
+        self._turns: dict[str, Any] = {}  # those of them with `each="cluster"`, by name
+        self._locks: Locks | None = None  # for these
 
     def add_topic(self, function: TopicFunction) -> None:
         forks.notice()
@@ -179,6 +189,7 @@ class Functions:
             self._unstarted()
         elif self.works:
             self._register(function)
+            self._await_beginning([function])
             self._await_registrations()
 
     def _await_registrations(self, *others: LightFuture) -> None:
@@ -189,13 +200,46 @@ class Functions:
     def _register(self, function: TopicFunction) -> None:
         from coterie.actors.handler import ObjectHandler  # the start of the node has imported it
 
-        handler = ObjectHandler.start(function)
+        if (replaced := self._turns.pop(function.handler_name, None)) is not None:
+            replaced.stop(block=False)  # it releases the lock after its current records
+        handler = self._take_turns(function) if function.each == "cluster" else ObjectHandler.start(function)
         self._handlers.append(handler)
         registered = self._ref.ask(RegisterHandler(handler), block=False)
         if not isinstance(self._ref, Ref):  # a shared node; only now, because the first request of a child starts these handlers
-            self._ref.set_handlers_for_children([*self._given, *self.topics.values()])
+            self._ref.set_handlers_for_children([*self._given, *self._on_each_host()])
         self.registering.append(registered)
         registered.on_done(partial(self._registered, function, registered))
+
+    def _on_each_host(self) -> list[TopicFunction]:
+        return [function for function in self.topics.values() if function.each != "cluster"]
+
+    def _take_turns(self, function: TopicFunction) -> Any:
+        """Start the handler of a function with `each="cluster"`."""
+        with IMPORTING:
+            from coterie.actors.service.keeper import Locks
+            from coterie.actors.service.turns import TurnHandler
+
+        ref = self._ref
+        self._locks = self._locks or Locks(lambda: ref, self._node)
+        handler = self._turns[function.handler_name] = TurnHandler.start(function, self._ref, self._locks)
+        _leave_at_exit()
+        return handler
+
+    def take_turns_in_child(self) -> None:
+        """Start the functions with `each="cluster"` after a fork, like the others."""
+        if self._ref is not None and self.works and self._ref.is_alive():
+            for function in tuple(self.topics.values()):
+                if function.each == "cluster" and function.handler_name not in self._turns:
+                    self._register(function)
+
+    def _await_beginning(self, functions: Iterable[TopicFunction]) -> None:
+        """Count functions with `each="cluster"` as registering until they have positions."""
+        if names := [function.handler_name for function in functions if function.each == "cluster" and self.works]:
+            from coterie.actors.service.turns import await_beginning
+
+            begun = run_in_thread("coterie/turns", partial(await_beginning, self._ref, names, REGISTER_PATIENCE))
+            self.registering.append(begun)
+            begun.on_done(partial(self.registering.remove, begun))
 
     def _registered(self, function: TopicFunction, registered: LightFuture) -> None:
         self.registering.remove(registered)
@@ -261,13 +305,13 @@ class Functions:
         given = config.app_handlers
         self._given = list(given) if isinstance(given, (list, tuple)) else [] if given is None else [given]
         self.works = config.worker or self._insists
-        self._configured = list(self.topics.values()) if self.works else []
+        self._configured = self._on_each_host() if self.works else []
+        for function in self.topics.values() if self.works else ():
+            function.prepare()
         for task in self.tasks.values() if self.works else ():
             task.codec()
         if not self._configured:
             return config
-        for function in self._configured:
-            function.prepare()
         return attrs.evolve(config, app_handlers=[*self._given, *self._configured])
 
     def begin(self, node: str, ref: Any) -> None:
@@ -304,6 +348,7 @@ class Functions:
             if self.works and function not in self._configured:
                 function.prepare()
                 self._register(function)
+        self._await_beginning(self.topics.values())
         self._await_registrations()
 
     def _run_jobs_and_tasks(self) -> None:
@@ -339,7 +384,7 @@ class Functions:
         if isinstance(self._ref, Ref):  # only the reference of a shared node works in a child
             self._ref = None
         self.forked, self._runner, self._task_runner = True, None, None
-        self._handlers, self.registering = [], []
+        self._handlers, self.registering, self._turns, self._locks = [], [], {}, None
 
     def end(self, gracefully: bool = True) -> None:
         """Give this process's handlers and job runs time to finish.
@@ -367,6 +412,7 @@ class Functions:
             from coterie.actors.handler import finish_records
 
             finish_records((*ref.handlers(), *self._handlers), HANDLER_PATIENCE)
+            finish_records(tuple(self._turns.values()), TURN_PATIENCE - HANDLER_PATIENCE)
 
     def stop_node(self) -> None:
         """Stop the node if it runs in a thread of this process.
@@ -384,6 +430,9 @@ class Functions:
         handlers, self._handlers = self._handlers, []
         for handler in handlers:
             handler.stop(block=False)
+        locks, self._locks, self._turns = self._locks, None, {}
+        if locks is not None:
+            locks.close()
 
 
 def _check_name(before: Any, new: Any) -> None:
@@ -416,7 +465,9 @@ class Decorators:
         """Return the reference of the node through which tasks are enqueued."""
         return self.ref  # type: ignore[attr-defined]
 
-    def on(self, topic: str, *, each: Each = "node", start: StartAt = "now", name: str | None = None) -> Callable[[F], F]:
+    def on(
+        self, topic: str, *, each: Each | Literal["cluster"] = "node", start: StartAt = "now", name: str | None = None
+    ) -> Callable[[F], F]:
         """Call a function with each record of a topic, one at a time.
 
         ```python
@@ -436,6 +487,7 @@ class Decorators:
             each: How often the function gets each record.
                 `node`: once on each host, in one of its processes, which continues where the previous one stopped.
                 `process`: once in each process.
+                `cluster`: once in the whole cluster, in one process at a time. Another one continues when that process ends.
             start: Where a new function begins: `now`, or at the `oldest` record that the node still has.
             name: The name under which the node stores the function's position. By default, its own name and the topic.
         """

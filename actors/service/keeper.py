@@ -106,7 +106,11 @@ class Locks:
             if keeper is None or keeper.started_before_fork or not keeper.is_alive():
                 node = self._node()
                 self._process = node.process  # raises an ActorDeadError if the node has stopped
-                keeper = self._keeper = Keeper.start(node, self._node_id, self._process)
+                with _sharing():
+                    keeper = _keepers.get(self._process)
+                    if keeper is None or not keeper.is_alive():
+                        keeper = _keepers[self._process] = Keeper.start(node, self._node_id, self._process)
+                self._keeper = keeper
             item = TaskLock(name, self._process, next(_numbers), wait, ttl, clock.now)
         item.keeper, item.task = keeper, task
         taken = tuple(other for other in taken_here.get() if not other.over and not other.lost.is_set())
@@ -122,6 +126,9 @@ class Locks:
             keeper.stop()
 
 
+# By process. A second keeper would release the locks of the first, which it doesn't know.
+_keepers: Final[weakref.WeakValueDictionary[str, Ref[KeeperMessage]]] = weakref.WeakValueDictionary()
+_sharing: Final = ProcessLock()
 _numbers: Final = itertools.count(1)
 # Only to notice a task that would wait for itself.
 taken_here: Final[ContextVar[tuple[TaskLock, ...]]] = ContextVar("coterie_locks", default=())

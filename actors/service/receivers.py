@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 import attrs
 
-from coterie.actors.errors import HandlerFailed
+from coterie.actors.errors import HandlerFailed, InvalidRequest
 from coterie.actors.handler import BeginRecords, Deliver, Delivered, ObjectHandler, RestoreCommands, StateFile, complete
 from coterie.actors.messages import RegisterHandler
 from coterie.actors.process.connection import Connection
@@ -125,6 +125,9 @@ class Handlers:
         handler = self._handlers[number]
         support = getattr(handler.ref.actor, "command_support", None)
         seen = dict(self._seen[number]) if number in self._seen else None
+        if handler.each not in ("node", "process"):
+            answer, caller = LightFuture(), answer
+            answer.on_done(partial(_explain_refusal, answer, caller))
         connection.ask(OfferHandler(number, attrs.evolve(handler, ref=None, seen=seen, since=since), support), answer)
 
     def positions(self) -> Positions:
@@ -164,6 +167,13 @@ class Handlers:
         The handler continues there after a crash of the node.
         """
         self._seen.setdefault(number, {})[call.topic] = call.first_seq + Delivered.of(answer).count
+
+
+def _explain_refusal(answer: LightFuture, caller: LightFuture) -> None:
+    if isinstance(answer.error, InvalidRequest):  # this process has checked the registration
+        caller.fail(InvalidRequest('each="cluster" needs version 0.2.0, and the node of this host is older; restart it with this version'))
+    else:
+        answer.pass_to(caller)
 
 
 class _Confirmation:

@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable, Mapping
 from fnmatch import fnmatchcase
 from functools import partial
-from typing import Any, Final, get_args
+from typing import Any, Final, Literal, get_args
 
 from coterie.actors.errors import InvalidRequest, RejectRecord, UndecodablePayload
 from coterie.actors.handler import FOR_HANDLER, REQUEUED, Record
@@ -16,14 +16,20 @@ from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.signatures import body_runs, is_option, name_of, signature_of
 
 _NO_TYPE: Final = inspect.Parameter.empty
+MAX_CLUSTER_NAME: Final = 244  # bytes; with its prefix, it names a lock and a map
 
 
 class TopicFunction:
     """A function with its topics. It is one of the handlers in `Config.app_handlers`.
 
+    With `each="cluster"`, a `turns.TurnHandler` calls it instead.
+
     Args:
         loop: Runs `async` functions. See `functions.EventLoop`.
         names: The local variables of the scope that defines the function. Its annotations may refer to them.
+
+    Attributes:
+        began: See `functions.EventLoop.call`.
     """
 
     def __init__(
@@ -31,7 +37,7 @@ class TopicFunction:
         function: Callable[..., Any],
         topics: str,
         name: str | None,
-        each: Each,
+        each: Each | Literal["cluster"],
         start: StartAt,
         loop: Any,
         names: Mapping[str, Any] | None = None,
@@ -39,13 +45,16 @@ class TopicFunction:
         topics, name, each, start = plain(topics), plain(name), plain(each), plain(start)
         if not callable(function):
             raise InvalidRequest(f"{function!r:.80} is not a function; write @cluster.on({topics!r}) in the line before `def`")
-        for field, value, valid in (("each", each, ("node", "process")), ("start", start, ("now", "oldest"))):
+        for field, value, valid in (("each", each, ("node", "process", "cluster")), ("start", start, ("now", "oldest"))):
             if value not in valid:
                 raise InvalidRequest(f"{field}={value!r}: use {' or '.join(map(repr, valid))}")
         self.defined, self._loop, self._names = function, loop, names
         self.function = body_runs(function)
         self.handler_topics, self.each, self.start_at = topics, each, start
         self.handler_name = name or f"{getattr(function, '__name__', type(function).__name__)} on {topics}"
+        if each == "cluster" and len(self.handler_name.encode()) > MAX_CLUSTER_NAME:
+            raise InvalidRequest(f"the name {self.handler_name!r:.80} has more than {MAX_CLUSTER_NAME} bytes; pass a shorter name=…")
+        self.began: Callable[[Callable[[], object]], object] = lambda cancel: None
         self._decode: Callable[[bytes], Any] | None = None
         self._type: Any = bytes
         self._positional: list[str] | None = None  # what the function gets: `data` or `record`
@@ -119,4 +128,4 @@ class TopicFunction:
     def _call(self, values: dict[str, Any]) -> None:
         assert self._positional is not None
         named = {name: values[value] for name, value in self._named.items()}
-        self._loop.call(partial(self.function, *[values[value] for value in self._positional], **named))
+        self._loop.call(partial(self.function, *[values[value] for value in self._positional], **named), began=self.began)

@@ -144,6 +144,26 @@ class BreakLock(NamedTuple):
     time: int = 0
 
 
+class MovePositions(NamedTuple):
+    """Store where a function with `each="cluster"` continues. See `positions`.
+
+    Returns Done, or Taken if the lock's holder has another token. It belongs to format 5, and the limit of the maps doesn't apply.
+
+    Attributes:
+        lock: The name of the function's lock, and of its map.
+        token: The holder's token. 0: these are the first positions, which count only if the function has not begun.
+        positions: {topic: next record}
+        last: No further first positions follow.
+        sender: The node that proposes the first positions. If the lock has a holder, only its node may.
+    """
+
+    lock: str
+    token: int
+    positions: dict[str, int]
+    last: bool = True
+    sender: str = ""
+
+
 class RegisterJob(NamedTuple):
     """Register a process to run a job when it is due. Returns Registered.
 
@@ -280,6 +300,7 @@ Command = (
     | Acquire
     | Release
     | BreakLock
+    | MovePositions
     | RegisterJob
     | UnregisterJob
     | Claim
@@ -299,6 +320,7 @@ OPS: Final[dict[str, type[Any]]] = {
     "acquire": Acquire,
     "release": Release,
     "break_lock": BreakLock,
+    "move_positions": MovePositions,
     "register_job": RegisterJob,
     "unregister_job": UnregisterJob,
     "claim": Claim,
@@ -461,7 +483,7 @@ def _accepted(hint: Any) -> Any:
 
 
 _CHOICES: Final = {"outcome": OUTCOMES, "ending": ENDINGS, "action": ACTIONS}
-_CONTENT: Final = frozenset({"leases", "keys", "arguments", "data", "order_key", *_CHOICES})
+_CONTENT: Final = frozenset({"leases", "keys", "positions", "arguments", "data", "order_key", *_CHOICES})
 _FIELDS: Final = {
     kind: tuple((name, _accepted(hint), _BYTES.get(name)) for name, hint in get_type_hints(kind).items()) for kind in OPS.values()
 }
@@ -496,6 +518,8 @@ def _check_content(name: str, value: Any) -> None:
         raise InvalidRequest(f"leases must be {{node: seconds}}, got {value!r:.80}")
     if name == "keys" and not all(isinstance(each, list | tuple) and [*map(type, each)] == [str, str, int] for each in value):
         raise InvalidRequest(f"keys must be [[map, key, revision], …], got {value!r:.80}")
+    if name == "positions" and not all(type(topic) is str and type(seq) is int and seq > 0 for topic, seq in value.items()):
+        raise InvalidRequest(f"positions must be {{topic: next record}}, got {value!r:.80}")
     if name in _CHOICES and value not in _CHOICES[name]:
         raise InvalidRequest(f"{name} must be one of {', '.join(_CHOICES[name])}, got {value!r:.80}")
     if name in ("arguments", "data") and len(value) > MAX_ARGUMENTS:

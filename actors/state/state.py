@@ -7,12 +7,14 @@ The code uses no clock: the leader times leases and expiries (`leases`, `expiry`
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from itertools import chain
 from typing import Any, Final, Self
 
 import msgpack
 
 from coterie.actors.errors import InvalidRequest
+from coterie.actors.state import positions
 from coterie.actors.state.commands import (
     NOTHING,
     REVISION_GAP,
@@ -28,6 +30,7 @@ from coterie.actors.state.commands import (
     ExpireLeases,
     ExpireMany,
     Finish,
+    MovePositions,
     Owner,
     Put,
     Refused,
@@ -83,6 +86,7 @@ class SharedState:
             Acquire: self.locks.acquire,
             Release: self.locks.release,
             BreakLock: self._break_lock,
+            MovePositions: partial(positions.move, self.maps, self.locks),
             RegisterJob: self.jobs.register_job,
             UnregisterJob: self.jobs.unregister_job,
             Claim: self.jobs.claim,

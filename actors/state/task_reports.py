@@ -14,6 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from coterie.actors.messages import TaskQueueStatus
+from coterie.actors.state import positions
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.task_commands import LEAVING, MAX_ENDED_BYTES, MAX_OPEN_BYTES
 from coterie.actors.state.tasks import TaskQueue, TaskTable
@@ -48,7 +49,8 @@ def report(state: SharedState, now: int) -> TaskReport:
     table = state.tasks
     queues = tuple(_queue_status(table, queue, now) for queue in table.queues.values() if queue.workers or queue.totals or +queue.counts)
     totals = {queue.name: dict(table.queues[queue.name].totals) for queue in queues}
-    since = min((holder.since for name in state.locks if (holder := state.locks.holder(name)) and holder.since), default=now)
+    names = (name for name in state.locks if not name.startswith(positions.PREFIX))  # a function keeps its lock while its process runs
+    since = min((holder.since for name in names if (holder := state.locks.holder(name)) and holder.since), default=now)
     return TaskReport(queues, totals, table.open_bytes, _warnings(table, queues, now), _age(since, now))
 
 
