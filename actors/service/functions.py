@@ -237,7 +237,7 @@ class Functions:
         if names := [function.handler_name for function in functions if function.each == "cluster" and self.works]:
             from coterie.actors.service.turns import await_beginning
 
-            begun = run_in_thread("coterie/turns", partial(await_beginning, self._ref, names, REGISTER_PATIENCE))
+            begun = run_in_thread("turns", partial(await_beginning, self._ref, names, REGISTER_PATIENCE))
             self.registering.append(begun)
             begun.on_done(partial(self.registering.remove, begun))
 

@@ -107,9 +107,9 @@ class Locks:
                 node = self._node()
                 self._process = node.process  # raises an ActorDeadError if the node has stopped
                 with _sharing():
-                    keeper = _keepers.get(self._process)
+                    keeper = _keepers.get((id(node), self._process))
                     if keeper is None or not keeper.is_alive():
-                        keeper = _keepers[self._process] = Keeper.start(node, self._node_id, self._process)
+                        keeper = _keepers[id(node), self._process] = Keeper.start(node, self._node_id, self._process)
                 self._keeper = keeper
             item = TaskLock(name, self._process, next(_numbers), wait, ttl, clock.now)
         item.keeper, item.task = keeper, task
@@ -126,8 +126,8 @@ class Locks:
             keeper.stop()
 
 
-# By process. A second keeper would release the locks of the first, which it doesn't know.
-_keepers: Final[weakref.WeakValueDictionary[str, Ref[KeeperMessage]]] = weakref.WeakValueDictionary()
+# By reference of the node, and process. A second keeper would release the locks of the first, which it doesn't know.
+_keepers: Final[weakref.WeakValueDictionary[tuple[int, str], Ref[KeeperMessage]]] = weakref.WeakValueDictionary()
 _sharing: Final = ProcessLock()
 _numbers: Final = itertools.count(1)
 # Only to notice a task that would wait for itself.

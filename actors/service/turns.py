@@ -59,7 +59,7 @@ class TurnHandler(HandlerActor):
         self._ending = threading.Event()
 
     def on_start(self) -> None:
-        forks.own_thread("coterie/turns", self._queue).start()
+        forks.own_thread("turns", self._queue).start()
 
     def on_stop(self) -> None:
         self._ending.set()
