@@ -687,7 +687,10 @@ class JobRun:
         ended: None while it runs.
         outcome: `running`, `succeeded`, `failed`, or `skipped` because an earlier run had not ended. If the process has ended:
             `interrupted` if another one will repeat the run, else `stopped` or `abandoned`.
+            By an operator: `requested` until a process has the run, or `cancelled`.
         text: The exception of a failed run.
+        pid: The id of its process on the host of `node`. None while it is requested.
+        cancelled: An operator has asked its function to stop.
     """
 
     due: float
@@ -697,6 +700,8 @@ class JobRun:
     ended: float | None
     outcome: str
     text: str = ""
+    pid: int | None = None
+    cancelled: bool = False
 
 
 @attrs.define(frozen=True)
@@ -706,11 +711,14 @@ class JobStatus:
     Attributes:
         schedule: Such as `every 1h`. It remains after the last process that registered the job has ended.
         processes: Number of processes that run the job when it is due.
-        next: The next due time. None if no process registers the job, or if it always runs.
+        next: The next due time. None if no process registers the job, or if it is paused or always runs.
         last_success: When the last successful run ended.
         last_outcome: The outcome of the latest run. "" if there was none.
         runs: The latest runs, the latest first.
         others: {another schedule that a process has registered earlier: that process's node}.
+        failures: Runs that have failed or were abandoned since the last success.
+        overdue: The current run takes unusually long, and may hang.
+        outcomes: {outcome: number of finished runs}.
     """
 
     name: str
@@ -721,6 +729,10 @@ class JobStatus:
     last_outcome: str = ""
     runs: tuple[JobRun, ...] = ()
     others: dict[str, str] = attrs.field(factory=dict)
+    paused: bool = False
+    failures: int = 0
+    overdue: bool = False
+    outcomes: dict[str, int] = attrs.field(factory=dict)
 
 
 @attrs.define(frozen=True)

@@ -11,7 +11,7 @@ from typing import Any
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from coterie.actors.messages import TaskQueueStatus
+from coterie.actors.messages import JobStatus, TaskQueueStatus
 from coterie.actors.metrics.metrics import Metrics
 from coterie.actors.raft.messages import RaftView, ServerView
 from coterie.actors.runtime import LightFuture
@@ -106,6 +106,13 @@ OURS: dict[str, Shape] = {
     "coterie_task_wait_seconds_total": ("counter", ("task",)),
     "coterie_task_run_seconds_total": ("counter", ("task",)),
     "coterie_task_outcomes_total": ("counter", ("outcome", "task")),
+    "coterie_job_last_success_timestamp_seconds": ("gauge", ("job_name",)),
+    "coterie_job_running_since_timestamp_seconds": ("gauge", ("job_name",)),
+    "coterie_job_failures": ("gauge", ("job_name",)),
+    "coterie_job_overdue": ("gauge", ("job_name",)),
+    "coterie_job_processes": ("gauge", ("job_name",)),
+    "coterie_job_paused": ("gauge", ("job_name",)),
+    "coterie_job_runs_total": ("counter", ("job_name", "outcome")),
     "coterie_lock_oldest_seconds": ("gauge", ()),
     "coterie_problem": ("gauge", ("kind",)),
     "coterie_incomplete_statuses_total": ("counter", ()),
@@ -197,13 +204,14 @@ def full() -> Metrics:
     metrics.certificates.labels("node").set(1.0)
     metrics.certificate_starts.labels("node").set(0.0)
     metrics.tasks.show(TaskReport((TaskQueueStatus("mail", workers=1),), {"mail": {"started": 1}}))
+    metrics.jobs.show((JobStatus("report"),))
     metrics.inboxes.sample([("events", FakeActor())])
     return metrics
 
 
 # metrics without a series in a healthy cluster
 RARE = {
-    *(name for name, (_, labels) in OURS.items() if "task" in labels),
+    *(name for name, (_, labels) in OURS.items() if "task" in labels or "job_name" in labels),
     "coterie_actor_restarts_total",
     "coterie_dead_letters_total",
     "coterie_dropped_total",

@@ -7,6 +7,7 @@ configuration have the same log, and form one cluster.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from datetime import UTC, datetime
@@ -28,6 +29,7 @@ from coterie.actors.errors import StorageError
 from coterie.actors.maintenance.backup_header import BackupPositions
 from coterie.actors.maintenance.configuration import forced_entries, forced_state
 from coterie.actors.maintenance.findings import Tell
+from coterie.actors.maintenance.pending import Pending, pending_work
 from coterie.actors.maintenance.stopped import StoppedNode, stopped_node
 from coterie.actors.maintenance.stores import read_entries
 from coterie.actors.raft.follower import KNOWN_KINDS
@@ -144,11 +146,12 @@ def verify(stream: IO[bytes]) -> Verified:
 
 @attrs.define(frozen=True)
 class RestoredLog:
-    """The log of the new data directory."""
+    """The log of the new data directory, and the work that the backup has left open."""
 
     first_index: int
     last_index: int
     term: int
+    pending: Pending
 
 
 def restore(
@@ -158,11 +161,13 @@ def restore(
     node_id: str,
     configuration: Configuration,
     keep_cursors: bool = True,
+    skip_runs: bool = False,
 ) -> RestoredLog:
     """Create the data directory of `node_id`, which must be in `configuration`.
 
     Args:
         keep_cursors: Continue delivery at the position in the backup. Otherwise begin with the first retained record.
+        skip_runs: Drop the pending runs of jobs.
 
     Raises:
         StorageError: The directory is not empty, or the disk failed. All new files are deleted.
@@ -182,6 +187,7 @@ def restore(
         with closing(LmdbBuffer.open(where, identity)) as buffer:
             snapshots.restore(buffer, verified.source.snapshot(), verified.content, pack_mark(mark))
             buffer.write(_positions(verified, keep_cursors))
+            pending = pending_work(buffer, verified.source.entries(), int(time.time() * 1000))
         with closing(LmdbLog.open(directory / "raft", identity)) as log:
             if header.applied[0]:
                 log.reset(mark)
@@ -190,7 +196,7 @@ def restore(
             while some := list(islice(entries, APPEND)):
                 log.append(some)
                 shared = shared or any(is_shared(entry.data or b"") for entry in some)
-            new = forced_entries(*header.last, configuration, shared)
+            new = forced_entries(*header.last, configuration, shared, skip_runs)
             log.append(new, forced_state(HardState(header.term), header.last[1], node_id, configuration))
         undo.callback((directory / HANDLERS_FILE).unlink, missing_ok=True)
         kept = KeptPositions(directory / HANDLERS_FILE)
@@ -199,7 +205,7 @@ def restore(
         kept.cut(verified.ends)
         keep_owner(where)
         undo.pop_all()
-        return RestoredLog(header.applied[0] + 1, new[-1].index, new[-1].term)
+        return RestoredLog(header.applied[0] + 1, new[-1].index, new[-1].term, pending)
 
 
 def _positions(verified: Verified, keep_cursors: bool) -> BufferWrite:

@@ -11,7 +11,8 @@ from typing import Any, Final
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.raft.log import FORCED_TERMS, HardState
-from coterie.actors.state.commands import SkipRevisions, encode
+from coterie.actors.state.commands import Command, SkipRevisions, encode
+from coterie.actors.state.job_commands import SkipMissedRuns
 from coterie.proto.command import ORIGIN_BYTES, STATE_TOPIC, encode_command
 from coterie.proto.raft_codec import encode_configuration
 from coterie.proto.raft_messages import COMMAND, CONFIGURATION, NONVOTER, VOTER, Configuration, LogEntry, Server
@@ -92,7 +93,7 @@ def _server(where: str, row: Any) -> Server:
 # - No later leader uses the new terms again, since the server's own term is increased by FORCED_TERMS twice.
 
 
-def forced_entries(last_index: int, last_term: int, configuration: Configuration, shared: bool) -> list[LogEntry]:
+def forced_entries(last_index: int, last_term: int, configuration: Configuration, shared: bool, skip_runs: bool = False) -> list[LogEntry]:
     """Return the entries for a log that ends at this index and term.
 
     The last of them is the configuration.
@@ -100,12 +101,14 @@ def forced_entries(last_index: int, last_term: int, configuration: Configuration
     Args:
         shared: Whether the log has commands for the shared state. The old cluster may have had more of them, so the first new entry makes
             the shared state skip their revisions and fencing tokens.
+        skip_runs: Add `SkipMissedRuns`. It has its own entry and term, so Raft notices if only some servers have it.
     """
+    commands: list[Command] = [SkipRevisions(), SkipMissedRuns()] if skip_runs else [SkipRevisions()]
     entries = []
-    if shared:
-        command = encode_command(*encode(SkipRevisions()), origin=bytes(ORIGIN_BYTES), ticket=0)
-        data = encode_entry([encode_batch(STATE_TOPIC, 0, [command]).data], shared=True)
-        entries.append(LogEntry(last_index + 1, last_term + FORCED_TERMS // 2, COMMAND, data))
+    for number, command in enumerate(commands if shared else ()):
+        record = encode_command(*encode(command), origin=bytes(ORIGIN_BYTES), ticket=0)
+        data = encode_entry([encode_batch(STATE_TOPIC, 0, [record]).data], shared=True)
+        entries.append(LogEntry(last_index + number + 1, last_term + FORCED_TERMS * (2 + number) // 4, COMMAND, data))
     return [*entries, LogEntry(last_index + len(entries) + 1, last_term + FORCED_TERMS, CONFIGURATION, encode_configuration(configuration))]
 
 

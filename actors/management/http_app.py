@@ -24,6 +24,7 @@ from coterie.actors.management.access import Access, NoToken, describe_caller, r
 from coterie.actors.management.audit import log_act
 from coterie.actors.management.failures import http_status, to_coterie_error
 from coterie.actors.management.http_streams import Backups, EventFeed, RecordFeed
+from coterie.actors.management.jobs_api import JOB_OPERATIONS
 from coterie.actors.management.requests import (
     GO_OPERATIONS,
     OPERATIONS,
@@ -106,7 +107,7 @@ def http_app(
         route("/backup", Role.ADMIN, endpoints.backup),
         *(
             route(f"/{name}", operation.role, traced_endpoint(service.node_id, f"/{name}", endpoints.post(name, operation)), "POST")
-            for name, operation in (OPERATIONS | STATE_OPERATIONS | TASK_OPERATIONS).items()
+            for name, operation in (OPERATIONS | STATE_OPERATIONS | TASK_OPERATIONS | JOB_OPERATIONS).items()
         ),
     ]
     return Starlette(routes=routes, middleware=[Middleware(RefuseWebPages, hosts=hosts)], exception_handlers={HTTPException: _http_error})

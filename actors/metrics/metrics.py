@@ -18,6 +18,7 @@ from prometheus_client.core import Metric
 from coterie.actors.membership.messages import MembershipView
 from coterie.actors.messages import Durations
 from coterie.actors.metrics.inboxes import Inboxes
+from coterie.actors.metrics.jobs import JobMetrics
 from coterie.actors.metrics.peers import MOST_TOPICS
 from coterie.actors.metrics.replication import LATENCY_BUCKETS, ReplicationSeries
 from coterie.actors.metrics.series import Counter, Gauge, Histogram
@@ -60,6 +61,8 @@ class Metrics(ReplicationSeries):
         self.registry.register(self.inboxes)
         self.tasks = TaskMetrics()
         self.registry.register(self.tasks)
+        self.jobs = JobMetrics()
+        self.registry.register(self.jobs)
         ProcessCollector(registry=self.registry)
 
     def text(self) -> bytes:

@@ -22,7 +22,7 @@ from coterie.actors.quorum.topology import Observed
 from coterie.actors.raft.messages import GetRaftView, RaftView
 from coterie.actors.replication.messages import GetReplicationView, Topology
 from coterie.actors.runtime import LightFuture, Ref, WhenDone
-from coterie.actors.state.messages import GetTasks
+from coterie.actors.state.messages import GetJobs, GetTasks
 from coterie.transport import logs
 
 REFRESH: Final = 5.0  # seconds between requests for the components' views
@@ -80,6 +80,7 @@ class MetricsUpdater:
         self._show(components.publisher.ask(GetReplicationView(most=0), block=False), metrics.replication)
         self._show(components.events.ask(GetMissed(), block=False), metrics.events_missed)
         self._show(components.replication.state.ask(GetTasks(), block=False), metrics.tasks.show)
+        self._show(components.replication.state.ask(GetJobs(), block=False), metrics.jobs.show)
 
     def _show(self, asked: LightFuture, show: Callable[[Any], None]) -> None:
         self._when_done(asked, lambda asked: None if asked.error is not None else show(asked.get(timeout=0)))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final
 
@@ -27,6 +27,7 @@ from coterie.actors.replication.messages import GetReplicationView, ReplicationV
 from coterie.actors.replication.publish_queue import check_timeout
 from coterie.actors.runtime import LightFuture, WhenDone, gather
 from coterie.actors.state.commands import MAX_TOTAL
+from coterie.actors.state.job_reports import job_warnings
 from coterie.actors.state.messages import GetJobs, GetTasks
 from coterie.actors.state.task_reports import TaskReport
 from coterie.actors.tracing import TRACING
@@ -129,7 +130,7 @@ def combine(
             *membership.warnings,
             *membership.discovery,
             *replication.warnings,
-            *_job_warnings(jobs),
+            *job_warnings(jobs),
         ),
         answered_by=me,
         role=raft.role,
@@ -153,15 +154,6 @@ def combine(
         may_fail=max(0, len(set(living) - raft.doubtful) - needed) if healthy else 0,
         jobs=jobs,
     )
-
-
-def _job_warnings(jobs: Iterable[JobStatus]) -> Iterator[str]:
-    for job in jobs:
-        for schedule, node in job.others.items():
-            yield (
-                f"the job {job.name!r} has the schedule {job.schedule!r}, but a process on {node} wants {schedule!r}; "
-                "run the same version everywhere"
-            )
 
 
 def living_voters(me: str, raft: RaftView, membership: MembershipView) -> tuple[list[ServerView], list[str]]:
@@ -348,7 +340,7 @@ class StatusReporter:
             own, jobs = views.get(_HANDLERS, ReplicationView()), views.get(_JOBS, ())
             # The leader's copy of this node's warnings is older.
             others = (text for text in status.warnings if not text.startswith(prefix_of(self._observed.me)))
-            warnings = tuple(dict.fromkeys((*others, *self._incomplete(late), *self._for_leader(own), *_job_warnings(jobs))))
+            warnings = tuple(dict.fromkeys((*others, *self._incomplete(late), *self._for_leader(own), *job_warnings(jobs))))
             seeds = self._observed.membership.seeds
             reply.set(attrs.evolve(status, seeds=seeds, failing=status.failing + own.failing, warnings=warnings, jobs=jobs))
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from typing import Final
 
 from coterie.actors.errors import CoterieError, InvalidRequest, NoQuorum
 from coterie.actors.replication.message_ids import LogClock
@@ -10,6 +11,8 @@ from coterie.actors.replication.messages import Topology
 from coterie.actors.replication.state_machine import StateMachine
 from coterie.proto.command import STATE_TOPIC
 from coterie.proto.record_batch import BULK, FORMAT, SHARED, TIMED, TOPICS
+
+NEWER: Final = "actions on jobs and without tasks"  # the features that need format 5
 
 
 class Formats:
@@ -107,7 +110,7 @@ class Formats:
         """
         members, unreported = self._running(), self._topology.older - self._reads.keys()
         if others := sorted({node for node in members if self._reads.get(node, BULK) < BULK} | unreported):
-            return too_old(others, "tasks")
+            return too_old(others, NEWER)
         return None if members <= self._reads.keys() else self._unheard(members)
 
     def heard_all(self) -> bool:

@@ -14,7 +14,7 @@ from opentelemetry.trace import Span
 from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, NoQuorum, NotLeader, Overloaded
 from coterie.actors.replication import spans
 from coterie.actors.replication.ack_window import AllAcks
-from coterie.actors.replication.formats import too_old
+from coterie.actors.replication.formats import NEWER, too_old
 from coterie.actors.replication.message_ids import MIN_REMEMBERED_MS
 from coterie.actors.replication.messages import ForwardedBatch, ForwardReply, LinkClosed
 from coterie.actors.replication.publish_queue import Chunk, Limits, Place, PublishQueue, Ticket, answer_batch
@@ -198,7 +198,7 @@ class Forwarding:
         elif error is not None:
             failure = error if isinstance(error, CoterieError) else Indeterminate(f"the leader {self._linked_to} failed: {error}")
             if sent.topic == STATE_TOPIC and "forward: format" in str(error) and not sent.chunks[0].forced:
-                failure = too_old(sorted({self._linked_to, *self.older}), "tasks") if sent.chunks[0].newer else too_old([self._linked_to])
+                failure = too_old(sorted({self._linked_to, *self.older}), NEWER) if sent.chunks[0].newer else too_old([self._linked_to])
             for chunk in sent.chunks:
                 chunk.fail(failure)
         else:

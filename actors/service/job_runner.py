@@ -67,6 +67,7 @@ class _JobRun(Run):
         self._job, self._claim = job, claim
         self._end: Finish | None = None  # reported, and maybe not answered
         self._retry_at = math.inf
+        self._revoked = False  # by an operator
         self._grace_until = math.inf  # set when the process stops
 
     def _lose(self) -> None:
@@ -171,6 +172,8 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Confirm | _Leave]):
             for entry in self._entries.values():
                 entry.reported = 0  # a restore may have undone the report
         if self._records is not None and message.rows is not None:
+            for name in set(message.jobs) - message.rows.keys():  # an operator has removed it while this process was away
+                self._records.pop(name, None)
             self._records.update(
                 {name: JobRecord.load(msgpack.unpackb(row)) for name, row in message.rows.items() if name in self._entries}
             )
@@ -284,9 +287,14 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Confirm | _Leave]):
         for record in running.values():
             if (record.node, record.process) == (self.node, self._process):
                 self._return_unknown(entry, record)
+        cancelled = {run.token for run in map(_run_row, (*row["runs"], *row["recent"])) if run.cancelled} if self._runs else ()
         for run in tuple(self._runs):
+            if run._job is entry.job and run.token in cancelled and not run._revoked:
+                self.log.warning("%s was cancelled by an operator", run.id)
+                run._revoked = True
+                run._cancel()
             if run._job is entry.job and run._end is None and not run.lost and known >= run.token and run.token not in running:
-                self._holder.lose(run._item, "another process may have the run")
+                self._holder.lose(run._item, "an operator has cancelled it" if run._revoked else "another process may have the run")
         entry.next = row["next"] / 1000 if row["next"] is not None else math.inf
         due, now = row["due"], time.monotonic()
         if due is None:
@@ -413,7 +421,8 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Confirm | _Leave]):
         return False
 
     def _lost(self, run: _JobRun) -> None:
-        self.log.warning("%s is lost: this host had no contact with the cluster, so another process may repeat the run", run.id)
+        if not run._revoked:
+            self.log.warning("%s is lost: this host had no contact with the cluster, so another process may repeat the run", run.id)
         run._lose()
 
     # -- the end of the process -----------------------------------------------------------------------------------------------

@@ -19,6 +19,7 @@ import msgspec
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime.durations import LONGEST
+from coterie.actors.state.job_commands import CHANGES, JOB_OPS, JobCommand
 from coterie.actors.state.task_commands import ACTIONS, ENDINGS, MAX_ARGUMENTS, TASK_OPS, TaskCommand
 from coterie.proto.command import ORIGIN_BYTES, UnknownCommand, encode_command
 from coterie.proto.packing import pack
@@ -311,6 +312,7 @@ Command = (
     | SkipRevisions
     | SkipTo
     | TaskCommand
+    | JobCommand
 )
 OPS: Final[dict[str, type[Any]]] = {
     "put": Put,
@@ -331,6 +333,7 @@ OPS: Final[dict[str, type[Any]]] = {
     "skip_revisions": SkipRevisions,
     "skip_to": SkipTo,
     **TASK_OPS,
+    **JOB_OPS,
 }
 _NAMES: Final = {kind: op for op, kind in OPS.items()}
 ACQUIRING: Final = frozenset({"acquire", "register_job", "claim", "work"})  # a node that can't apply the log refuses these
@@ -482,7 +485,7 @@ def _accepted(hint: Any) -> Any:
     return hint if isinstance(hint, types.UnionType) else get_origin(hint) or hint
 
 
-_CHOICES: Final = {"outcome": OUTCOMES, "ending": ENDINGS, "action": ACTIONS}
+_CHOICES: Final = {"outcome": OUTCOMES, "ending": ENDINGS, "action": ACTIONS, "change": CHANGES}
 _CONTENT: Final = frozenset({"leases", "keys", "positions", "arguments", "data", "order_key", *_CHOICES})
 _FIELDS: Final = {
     kind: tuple((name, _accepted(hint), _BYTES.get(name)) for name, hint in get_type_hints(kind).items()) for kind in OPS.values()

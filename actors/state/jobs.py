@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_right, insort
 from collections.abc import Callable, Iterable
+from itertools import count
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
@@ -12,6 +13,7 @@ import attrs
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.state import schedules
 from coterie.actors.state.commands import (
+    FAILED,
     MAX_JOBS,
     MAX_TEXT,
     NOTHING,
@@ -30,6 +32,7 @@ from coterie.actors.state.commands import (
     UnregisterJob,
     of_row,
 )
+from coterie.actors.state.job_commands import ChangeJob, SkipMissedRuns
 from coterie.actors.state.ownership import Owned, Ownership
 
 CLAIM_TIME: Final = 1000  # milliseconds; a claim for a job that always runs is stale if a run ended this soon after it was sent
@@ -42,6 +45,10 @@ RUNNING: Final = ""
 INTERRUPTED: Final = "interrupted"  # the process died or stopped, and another one may repeat the run
 ABANDONED: Final = "abandoned"  # the process died, and the run is not repeated
 SKIPPED: Final = "skipped"  # an earlier run was still running
+REQUESTED: Final = "requested"  # an operator has asked for the run, and no process has it yet
+CANCELLED: Final = "cancelled"  # by an operator
+
+UNTIL_REGISTERED: Final = -1  # see `JobRecord.resumed`
 
 
 class RunRecord(NamedTuple):
@@ -50,6 +57,7 @@ class RunRecord(NamedTuple):
     Attributes:
         repeat: Whether another process may get the run if this one dies.
         lost: How often a process died during the run.
+        cancelled: An operator has asked its function to stop.
     """
 
     due: int
@@ -65,6 +73,12 @@ class RunRecord(NamedTuple):
     outcome: str = RUNNING
     ended: int = 0
     text: str = ""
+    cancelled: bool = False
+
+    @property
+    def repeatable(self) -> bool:
+        """Whether another process gets the run if this one dies now."""
+        return self.repeat and not self.lost and not self.cancelled
 
     @property
     def owner(self) -> Owner:
@@ -127,6 +141,9 @@ class JobRecord:
         runs: {due time: run} of those that run, or wait for their repeat.
         recent: The last finished runs, the latest last.
         success: The last run that succeeded.
+        outcomes: {outcome: number of finished runs}. Like `failures`, it only serves for display, since version 0.1.0 doesn't keep it.
+        failures: Runs that have failed or were abandoned since the last success.
+        resumed: Due times up to this time are not caught up. `UNTIL_REGISTERED`: the next registration sets it.
     """
 
     name: str
@@ -139,6 +156,15 @@ class JobRecord:
     recent: list[RunRecord] = attrs.field(factory=list)
     success: RunRecord | None = None
     claimed: DueTimes = attrs.field(factory=DueTimes)
+    outcomes: dict[str, int] = attrs.field(factory=dict)
+    failures: int = 0
+    paused: bool = False
+    resumed: int = 0
+
+    @property
+    def controlled(self) -> bool:
+        """Whether an operator's command affects the results of later commands."""
+        return self.paused or any(run.cancelled or run.outcome == REQUESTED for run in self.runs.values())
 
     @property
     def running(self) -> RunRecord | None:
@@ -147,7 +173,7 @@ class JobRecord:
     def due(self, now: int) -> int | None:
         """Return the due time that a process can claim now, or None.
 
-        An interrupted run comes first. Otherwise it is the latest due time, whether new or missed, unless it is already claimed.
+        An interrupted or requested run comes first. Otherwise it is the latest due time, whether new or missed, unless it is already claimed.
 
         Args:
             now: Milliseconds since the epoch.
@@ -155,25 +181,33 @@ class JobRecord:
         if not self.registrations:
             return None
         running = self.running
+        if self.paused:
+            return None if running else next((due for due, run in self.runs.items() if run.outcome == REQUESTED), None)
         if self.schedule == schedules.ALWAYS:
             return now if running is None else None
         if running is None and self.runs:
             return min(self.runs)
-        schedule = self._times()
-        since = self.since if self.since <= now + CLOCK_ERROR else 0  # otherwise a process with a wrong clock could stop the job for years
-        latest = schedule.latest(now, since) if schedule is not None else None
-        if latest is None or latest in self.claimed:
-            return None
-        if running is not None and latest <= running.started:  # it was missed before, and a claim during this run would skip it
+        latest = self.missed(now)
+        if latest is not None and running is not None and latest <= running.started:  # a claim during this run would skip it
             return None
         return latest
+
+    def missed(self, now: int) -> int | None:
+        """Return the latest due time up to `now`, unless it is claimed or too early."""
+        schedule = self._times()
+        if schedule is None or self.resumed == UNTIL_REGISTERED:
+            return None
+        # Ignore a time in the future, or else a wrong clock could stop the job for years.
+        since = max((time for time in (self.since, self.resumed) if time <= now + CLOCK_ERROR), default=0)
+        latest = schedule.latest(now, since)
+        return None if latest is None or latest in self.claimed else latest
 
     def next_due(self, now: int) -> int | None:
         """Return the next unclaimed due time after `now`.
 
-        Returns None if no process has registered the job, or if the job always runs.
+        Returns None if no process has registered the job, or if the job is paused or always runs.
         """
-        schedule = self._times() if self.registrations else None
+        schedule = self._times() if self.registrations and not self.paused else None
         if schedule is None:
             return None
         due = schedule.after(now)
@@ -203,8 +237,13 @@ class JobRecord:
         self.runs.pop(run.due, None)
         run = run._replace(outcome=outcome, ended=time, text=text[:MAX_TEXT])
         self.recent = [*self.recent, run][-RECENT_RUNS:]
+        self.outcomes[outcome] = self.outcomes.get(outcome, 0) + 1
         if outcome == SUCCEEDED:
-            self.success = run
+            self.success, self.failures = run, 0
+        elif outcome in (FAILED, ABANDONED):
+            self.failures += 1
+        elif self.schedule == schedules.ALWAYS:  # such a job may never return, so a stop is its success
+            self.failures = 0
 
     def row(self) -> list[Any]:
         """Return the job for a snapshot. `load` reads it."""
@@ -220,11 +259,15 @@ class JobRecord:
             self.recent,
             self.success,
             [list(each) for each in self.claimed.ranges],  # a copy, since `DueTimes` changes them
+            dict(self.outcomes),
+            self.failures,
+            self.paused,
+            self.resumed,
         ]
 
     @classmethod
     def load(cls, row: list[Any]) -> JobRecord:
-        name, schedule, repeat, since, revision, registrations, runs, recent, success, ranges, *_ = row
+        name, schedule, repeat, since, revision, registrations, runs, recent, success, ranges, *later = row
         return cls(
             name,
             schedule,
@@ -236,6 +279,7 @@ class JobRecord:
             [of_row(RunRecord, values) for values in recent],
             None if success is None else of_row(RunRecord, success),
             DueTimes(ranges),
+            *later[:4],  # version 0.1.0 writes none of these
         )
 
 
@@ -259,6 +303,8 @@ class JobTable(dict[str, JobRecord]):
                 del self[unused.name]
             job = self[name] = JobRecord(name)
         self.unregister(job, node, process)
+        if job.resumed == UNTIL_REGISTERED:
+            job.resumed = time
         job.registrations[node, process] = Registration(node, process, schedule, repeat, ttl, index, time)
         self._ownership.add(node, Owned("job", name, process), ttl, index)
         self.touch(job, index)
@@ -295,6 +341,8 @@ class JobTable(dict[str, JobRecord]):
         claimed = not always and due in job.claimed
         if running is not None and (always or claimed):
             return Taken(running.node)
+        if job.paused and (run is None or run.outcome != REQUESTED):
+            return Taken()
         if run is None and (claimed or (always and job.recent and 0 <= job.recent[-1].ended - due < CLAIM_TIME)):
             return Taken()
         if run is None:
@@ -321,7 +369,9 @@ class JobTable(dict[str, JobRecord]):
             self._ownership.remove(run.node, Owned("run", name, run.process, due), run.ttl)
         elif outcome != SUCCEEDED:  # its lease has ended, so another process will repeat the run, unless it has succeeded after all
             return NOTHING
-        if outcome == STOPPED and run.repeat:
+        if run.cancelled and outcome != SUCCEEDED:
+            job.end(run, CANCELLED, time)
+        elif outcome == STOPPED and run.repeat:
             job.runs[due] = run._replace(outcome=INTERRUPTED, ended=time, text=text[:MAX_TEXT])
         else:
             job.end(run, outcome, time, text)
@@ -330,10 +380,58 @@ class JobTable(dict[str, JobRecord]):
 
     def interrupt(self, job: JobRecord, run: RunRecord, time: int) -> None:
         self._ownership.remove(run.node, Owned("run", job.name, run.process, run.due), run.ttl)
-        if run.repeat and not run.lost:
+        if run.repeatable:
             job.runs[run.due] = run._replace(outcome=INTERRUPTED, ended=time, lost=1)
         else:
-            job.end(run, ABANDONED, time)
+            job.end(run, CANCELLED if run.cancelled else ABANDONED, time)
+
+    # -- requests of operators --------------------------------------------------------------------------------------------------
+
+    def change(self, command: ChangeJob, index: int) -> Result:
+        name, change, time = command
+        job = self.get(name)
+        if job is None:
+            return Refused(f"there is no job {name!r}; clusterctl jobs shows the names")
+        if refusal := _refusal(job, change):
+            return Refused(refusal)
+        if change == "remove":
+            del self[name]
+        elif change == "run":
+            if any(run.outcome == REQUESTED for run in job.runs.values()):
+                return NOTHING
+            _request(job, time)
+        elif change in ("pause", "resume"):
+            if job.paused == (change == "pause"):
+                return NOTHING
+            job.paused = change == "pause"
+            if not job.paused and job.resumed != UNTIL_REGISTERED:
+                job.resumed = time
+        elif job.runs:
+            self._cancel(job, time, at_once=change == "abandon")
+        else:
+            return NOTHING
+        self.touch(job, index)
+        return Done(index)
+
+    def _cancel(self, job: JobRecord, time: int, at_once: bool) -> None:
+        for run in tuple(job.runs.values()):
+            if run.outcome != RUNNING:
+                job.end(run, CANCELLED, time)
+            elif at_once:
+                self.interrupt(job, run._replace(cancelled=True), time)
+            else:
+                job.runs[run.due] = run._replace(cancelled=True)
+
+    def skip_missed_runs(self, command: SkipMissedRuns, index: int) -> Result:
+        for job in self.values():
+            self._cancel(job, max((run.started for run in job.runs.values()), default=0), at_once=True)
+            for node, process in tuple(job.registrations):  # a process that has outlived the restore registers again
+                self.unregister(job, node, process)
+            job.resumed = UNTIL_REGISTERED
+            self.touch(job, index)
+        return Done(index)
+
+    # -- snapshots --------------------------------------------------------------------------------------------------------------
 
     def load(self, job: JobRecord) -> None:
         """Add a job of a snapshot."""
@@ -342,3 +440,23 @@ class JobTable(dict[str, JobRecord]):
             self._ownership.add(each.node, Owned("job", job.name, each.process), each.ttl, each.revision)
         if (run := job.running) is not None:
             self._ownership.add(run.node, Owned("run", job.name, run.process, run.due), run.ttl, run.token)
+
+
+def _refusal(job: JobRecord, change: str) -> str:
+    """Return why an operator can't change a job like this, or ""."""
+    if change == "run" and job.schedule == schedules.ALWAYS:
+        return f"the job {job.name!r} always runs; cancel its run to restart it, or resume it if it is paused"
+    if change == "run" and not job.registrations:
+        return f"no process runs the job {job.name!r}; start one that defines it"
+    if change == "remove" and (user := next(iter(job.registrations.values()), job.running)) is not None:
+        return f"a process on {user.node} still runs the job {job.name!r}; remove the job from your code first, or pause it"
+    return ""
+
+
+def _request(job: JobRecord, time: int) -> None:
+    """Add a run that waits like an interrupted one, so any version claims it."""
+    taken = {*job.runs, *(run.due for run in job.recent)}
+    due = next(due for due in count(time) if due % 1000 and due not in taken)  # its id must differ from those of scheduled runs
+    job.runs[due] = RunRecord(due, 0, 0, "", "", 0, 0.0, time, job.repeat, outcome=REQUESTED)
+    if due not in job.claimed:  # otherwise a late claim would run it again
+        job.claimed.add(due)

@@ -55,7 +55,7 @@ class StateBatch(StateCommand):
 
 @attrs.define(slots=True)
 class TaskBatch(StateBatch):
-    """A `StateBatch` of commands for tasks, even of a single one.
+    """A `StateBatch` of commands for tasks or of a `ChangeJob`, even of a single one.
 
     A node of version 0.1.0 doesn't know this class, and raises VersionMismatch. It would propose a `StateCommand` that it can't apply.
     """
@@ -100,7 +100,7 @@ def request(command: Command, timeout: float | None = None) -> StateCommand:
 def request_encoded(commands: Sequence[tuple[str, bytes]], timeout: float | None) -> StateCommand:
     """Like `request`, for up to `MAX_BATCH` results of `commands.encode`."""
     session = random_id(8)
-    if commands[0][0] in _TASK_OPS:
+    if commands[0][0] in _TASK_OPS or commands[0][0] == "change_job":
         return TaskBatch("batch", pack(commands), session=session, number=1, timeout=timeout)
     if len(commands) == 1:
         return StateCommand(*commands[0], session=session, number=1, timeout=timeout)

@@ -29,7 +29,6 @@ import msgpack
 import msgspec
 
 from coterie.actors.errors import InvalidRequest
-from coterie.actors.messages import JobRun, JobStatus
 from coterie.actors.state.jobs import JobRecord
 from coterie.actors.state.maps import sorted_keys
 from coterie.actors.state.ownership import Owned
@@ -39,7 +38,6 @@ from coterie.actors.state.task_node import TaskNode
 from coterie.actors.state.task_reports import listing
 from coterie.proto.packing import pack
 
-SHOWN_RUNS: Final = 5  # runs of each job in the status
 FEW: Final = 1000  # keys or lock requests; another thread answers a read of more
 FEW_BYTES: Final = 1 << 20
 
@@ -66,40 +64,6 @@ def job_document(job: JobRecord, now: int) -> dict[str, Any]:
         "recent": job.recent,
         "success": job.success,
     }
-
-
-def jobs_status(state: SharedState, now: int) -> tuple[JobStatus, ...]:
-    """Return the status of all jobs, sorted. `now` is milliseconds since the epoch."""
-    return tuple(_job_status(job, now) for _, job in sorted(state.jobs.items()))
-
-
-def _job_status(job: JobRecord, now: int) -> JobStatus:
-    next_due, success = job.next_due(now), job.success
-    latest = sorted([*job.recent[-SHOWN_RUNS:], *job.runs.values()], key=lambda run: (run.started, run.token), reverse=True)[:SHOWN_RUNS]
-    if (running := job.running) is not None and running not in latest:  # later ones were skipped because of it
-        latest[-1] = running
-    runs = tuple(
-        JobRun(
-            run.due / 1000,
-            run.attempt,
-            run.node,
-            run.started / 1000,
-            run.ended / 1000 if run.ended else None,
-            run.outcome or "running",
-            run.text,
-        )
-        for run in latest
-    )
-    return JobStatus(
-        job.name,
-        job.schedule,
-        len(job.registrations),
-        next_due / 1000 if next_due is not None else None,
-        success.ended / 1000 if success is not None else None,
-        runs[0].outcome if runs else "",
-        runs,
-        {each.schedule: each.node for each in job.registrations.values() if each.schedule != job.schedule},
-    )
 
 
 def _packed(items: list[Any]) -> bytes:

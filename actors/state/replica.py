@@ -21,8 +21,9 @@ from coterie.actors.replication.messages import Topology
 from coterie.actors.replication.publish_queue import check_data, check_timeout
 from coterie.actors.replication.sessions import Result, Sessions, StateSessions
 from coterie.actors.runtime import LightFuture
-from coterie.actors.state import queries, task_reports
+from coterie.actors.state import job_reports, queries, task_reports
 from coterie.actors.state.commands import ACQUIRING, Command, encode
+from coterie.actors.state.job_commands import JOB_OPS
 from coterie.actors.state.leading import DELAY, Leading
 from coterie.actors.state.locks import LockGranted
 from coterie.actors.state.messages import (
@@ -54,6 +55,7 @@ from coterie.proto.record_batch import Record
 
 PROPOSAL_TIMEOUT: Final = 5.0  # seconds for the node's own commands; it proposes them again if they have had no effect
 MAX_BULK_READS: Final = 1024  # reads of whole maps that may wait for the thread that answers them
+NEWER_OPS: Final = frozenset({*TASK_OPS, *JOB_OPS})  # of format 5
 CONSISTENCIES: Final = ("linearizable", "lease", "local")  # a read for `lease` gets the stronger guarantee
 
 ReplicaMessage = StateRequest | Topology | ReleaseEnded | GetJobs | GetTasks | RenewLease
@@ -97,7 +99,7 @@ class Replica:
         elif isinstance(message, ReleaseEnded):
             self._processes.release_ended(message.process).pass_to(reply)
         elif isinstance(message, GetJobs):
-            reply.set(queries.jobs_status(self.state, int(self._ports.wall() * 1000)))
+            reply.set(job_reports.jobs_status(self.state, int(self._ports.wall() * 1000)))
         elif isinstance(message, GetTasks):
             reply.set(task_reports.report(self.state, int(self._ports.wall() * 1000)))
         else:
@@ -168,7 +170,7 @@ class Replica:
                 raise HandlerFailed(f"{message.op}: the change was not applied, because {self.progress.error}")
             if not request.ops.isdisjoint(ACQUIRING):
                 self._check_able_to_own()
-        request.newer = not self.state.tasks.used and not request.ops.isdisjoint(TASK_OPS)
+        request.newer = not self.state.tasks.used and not request.ops.isdisjoint(NEWER_OPS)
         request.newer |= not self.state.maps.has_positions and "move_positions" in request.ops
         self._proposals.add(request, message)
 

@@ -45,6 +45,7 @@ from coterie.actors.state.commands import (
     of_row,
 )
 from coterie.actors.state.expiry import Elapsed
+from coterie.actors.state.job_commands import ChangeJob, SkipMissedRuns
 from coterie.actors.state.jobs import JobChanged, JobRecord, JobTable
 from coterie.actors.state.locks import LockGranted, LockRequest, LockTable
 from coterie.actors.state.maps import KeyChanged, MapTable, StoredValue, sorted_keys
@@ -91,6 +92,8 @@ class SharedState:
             UnregisterJob: self.jobs.unregister_job,
             Claim: self.jobs.claim,
             Finish: self.jobs.finish,
+            ChangeJob: self.jobs.change,
+            SkipMissedRuns: self.jobs.skip_missed_runs,
             EndProcess: self._end_process,
             BeginTerm: self._begin_term,
             ExpireLeases: self._expire_leases,
@@ -232,7 +235,8 @@ class SharedState:
         maps = [(name, entries.copy()) for name, entries in self.maps.items()]
         keys = (("key", name, key, *entry) for name, entries in maps for key, entry in entries.items())
         locks = [("lock", name, list(requests.values())) for name, requests in self.locks.items()]
-        jobs = [("job", *job.row()) for job in self.jobs.values()]
+        # Version 0.1.0 would ignore a pause in the row of a job, and diverge. It refuses a row of another kind.
+        jobs = [("controlled_job" if job.controlled else "job", *job.row()) for job in self.jobs.values()]
         return _chunks(chain(head, keys, locks, jobs, self.tasks.rows()))
 
     @classmethod
@@ -265,7 +269,7 @@ class SharedState:
         elif kind == "lock":
             name, requests, *_ = row
             self.locks.load(name, [of_row(LockRequest, values) for values in requests])
-        elif kind == "job":
+        elif kind in ("job", "controlled_job"):
             self.jobs.load(JobRecord.load(row))
         elif kind in ("task_order", "task_queue", "tasks"):
             self.tasks.load(kind, row)

@@ -16,7 +16,7 @@ from typing import Any, TextIO
 import click
 
 from coterie import __version__
-from coterie.cli import cluster, data, maintenance, state, tasks, ui
+from coterie.cli import cluster, data, jobs, maintenance, state, tasks, ui
 from coterie.cli.flags import LOG, OUTPUT, PATH, PATH_TEXT, SETTINGS, ask_node, command, examples, flag, variable_of
 from coterie.cli.output import FAILED, REFUSED, as_table, print_json, print_note
 
@@ -161,6 +161,7 @@ for each in (
     *data.COMMANDS,
     *state.COMMANDS,
     tasks.tasks,
+    jobs.jobs,
     *maintenance.COMMANDS,
     version,
     completion,

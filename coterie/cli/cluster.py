@@ -200,18 +200,6 @@ DOCUMENTS: Final[dict[str, Callable[[Document], Document]]] = {
 }
 
 
-@command("jobs", "--addr 10.0.0.1:17946", "--output json | jq '.Jobs[] | select(.LastOutcome != \"succeeded\") | .Name'")
-@target_options("3s")
-@OUTPUT
-def jobs(target: Target, output: str | None) -> None:
-    """Show the jobs of a cluster.
-
-    For each job, shows when it is due next, its latest runs, and its last success.
-    """
-    status = fetch_status(target.require_http("jobs are available"))
-    print_answer({"Jobs": status.get("Jobs") or []}, "jobs_view", output)
-
-
 # -- raft -----------------------------------------------------------------------------------------------------------------------------
 
 
@@ -508,4 +496,4 @@ def refusal(what: str, answer: Document) -> CommandError:
     return CommandError(f"{what}: {answer.get('error') or answer}", FAILED if answer.get("kind") in RETRYABLE else REFUSED)
 
 
-COMMANDS: Final = (status, members, topics, jobs, raft, events, probe, join, leave, transfer)
+COMMANDS: Final = (status, members, topics, raft, events, probe, join, leave, transfer)

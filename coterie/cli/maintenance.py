@@ -23,6 +23,7 @@ from coterie.cli.output import FAILED, OK, REFUSED, CommandError, Document, NoAn
 
 if TYPE_CHECKING:
     from coterie.actors.maintenance.backup import Verified
+    from coterie.actors.maintenance.pending import Pending
     from coterie.proto.raft_messages import Configuration
 
 BACKUP_TIMEOUT: Final = 660.0  # maximum seconds until a node sends the first piece of a backup, and between two pieces
@@ -254,6 +255,11 @@ def _from_node(target: Target, out: IO[bytes]) -> None:
 @click.option(
     "--deliver-again", is_flag=True, help="Deliver all retained records again, instead of continuing after the position in the backup."
 )
+@click.option(
+    "--skip-missed-runs",
+    is_flag=True,
+    help="Don't repeat or catch up runs of jobs. Each job continues at its first due time after it starts.",
+)
 @OUTPUT
 def restore(
     file: Path,
@@ -263,12 +269,14 @@ def restore(
     peers: Path | None,
     repl_buffer_dir: Path | None,
     deliver_again: bool,
+    skip_missed_runs: bool,
     output: str | None,
 ) -> None:
     """Create the data directory of a new cluster from a backup.
 
     The new cluster has the records of the old cluster, and continues its sequence numbers. DATA_DIR must be new or empty.
     With --peers, restore the same backup on each server. Otherwise, let the other nodes join this node.
+    Lists the runs of jobs and the tasks that the new cluster will carry out, although the old one may have done so.
     """
     if (raft_addr is None) == (peers is None):
         raise CommandError("give either --raft-addr, for a quorum of only this node, or --peers, for several servers")
@@ -281,7 +289,7 @@ def restore(
         try:
             with file.open("rb") as content:
                 verified = verify(content)
-                made = restore(verified, data_dir, repl_buffer_dir, id, configuration, not deliver_again)
+                made = restore(verified, data_dir, repl_buffer_dir, id, configuration, not deliver_again, skip_missed_runs)
         except OSError as error:
             raise CommandError(f"{file}: {error.strerror}; give a backup that you can read") from None
     if not as_table(output):
@@ -295,15 +303,36 @@ def restore(
                 "last_index": made.last_index,
                 "term": made.term,
                 "servers": peers_document(configuration),
+                "runs": [run._asdict() | {"due": run.due.isoformat(), "skipped": skip_missed_runs} for run in made.pending.runs],
+                "tasks": made.pending.tasks,
+                "unlisted": made.pending.unknown or None,
             }
         )
         return
     print_line(f"restored {verified.records} records of {verified.header.node_id} to {data_dir}, as of {verified.header.created}")
     print_line(f"the log of {id} continues after entry {made.last_index}, in term {made.term}")
+    for line in _pending_lines(made.pending, skip_missed_runs):
+        print_line(line)
     if others := [server.id for server in configuration.servers if server.id != id]:
-        print_line(f"next: restore the same backup with the same --peers for {', '.join(others)}, then start all of them")
+        flags = "--peers and --skip-missed-runs" if skip_missed_runs else "--peers"
+        print_line(f"next: restore the same backup with the same {flags} for {', '.join(others)}, then start all of them")
     else:
         print_line(f"next: start {id} without --bootstrap, then let other nodes join it")
+
+
+def _pending_lines(pending: Pending, skipped: bool) -> Iterator[str]:
+    if pending.unknown:
+        yield f"runs of jobs and tasks may happen again, and can't be listed: {pending.unknown}"
+    if pending.runs:
+        yield "these runs are skipped:" if skipped else "these runs will happen, although the old cluster may have completed them:"
+        yield from (f"  {run.job}, due {run.due:%Y-%m-%d %H:%M:%S} UTC ({run.reason})" for run in pending.runs)
+        if not skipped:
+            yield "to skip them, restore into an empty directory with --skip-missed-runs"
+    if pending.tasks:
+        yield "these tasks will run, although the old cluster may have completed them:"
+        for name, counts in pending.tasks.items():
+            yield f"  {name}: {', '.join(f'{count} {state}' for state, count in counts.items() if count)}"
+        yield "to review them, start the node with clusterctl run before any worker, and see clusterctl tasks"
 
 
 def _single_server(node: str, raft_addr: str) -> Configuration:

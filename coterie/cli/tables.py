@@ -22,6 +22,7 @@ from coterie.cli.output import FAILED, OK, REFUSED, Document, format_value, prin
 
 _VERDICTS = {OK: ("healthy", "green"), REFUSED: ("degraded", "bold yellow"), FAILED: ("no quorum", "bold red")}
 _COLOURS = {"alive": "green", "suspect": "yellow", "failed": "red", "unknown": "red", "left": "dim"}
+_RUN_COLOURS = {"succeeded": "green", "running": "cyan", "requested": "cyan", "skipped": "yellow", "cancelled": "yellow", "none": "dim"}
 _ADDRESSES = ("raft", "gossip", "mgmt")
 _UNLIMITED = 100_000  # columns
 _SEED_STATES_OK = ("reached", "this node", "not dialled yet")
@@ -128,13 +129,15 @@ def _jobs(jobs: list[Document]) -> RenderableType:
 
 
 def _next(job: Document) -> str:
+    if job.get("Paused"):  # older nodes don't say
+        return "paused"
     if not job["Processes"]:
         return "no process runs it"
     return "always runs" if job["Schedule"] == "always" else _moment(job["Next"])
 
 
 def _outcome(outcome: str) -> Text:
-    return Text(outcome, {"succeeded": "green", "running": "cyan", "skipped": "yellow", "none": "dim"}.get(outcome, "red"))
+    return Text(outcome, _RUN_COLOURS.get(outcome, "red"))
 
 
 def jobs_view(document: Document) -> RenderableType:
@@ -147,7 +150,7 @@ def jobs_view(document: Document) -> RenderableType:
         runs = Text("\n").join(map(_run, job["Runs"])) if job["Runs"] else Text("none", "dim")
         name, schedule, processes, success = Text(job["Name"], "bold"), job["Schedule"], str(job["Processes"]), _moment(job["LastSuccess"])
         table.add_row(name, Text(schedule), processes, _next(job), success, runs)
-        next_run = _next(job) if schedule == "always" or not job["Processes"] else f"{schedule}, next {_next(job)}"
+        next_run = _next(job) if schedule == "always" or not job["Processes"] or job.get("Paused") else f"{schedule}, next {_next(job)}"
         lines += [Text.assemble(name, f"  {next_run}, last success {success}"), Padding(runs, (0, 0, 0, 2))]
     return FirstFit(table, Group(*lines))
 
@@ -155,7 +158,9 @@ def jobs_view(document: Document) -> RenderableType:
 def _run(run: Document) -> Text:
     again = f", attempt {run['Attempt']}" if run["Attempt"] > 1 else ""
     reason = f": {run['Text']}" if run["Text"] else ""
-    return Text.assemble(f"{_moment(run['Due'])} ", _outcome(run["Outcome"]), f" on {run['Node']}{again}{reason}")
+    where = (f" on {run['Node']}" if run["Node"] else "") + (f", process {run['Pid']}" if run.get("Pid") else "")
+    asked = ", asked to stop" if run.get("Cancelled") and run["Outcome"] == "running" else ""
+    return Text.assemble(f"{_moment(run['Due'])} ", _outcome(run["Outcome"]), f"{where}{again}{asked}{reason}")
 
 
 def _moment(seconds: float | None) -> str:

@@ -427,6 +427,43 @@ groups:
           description: "A process that hangs keeps its locks, because its node renews them."
           runbook: docs/monitoring.md#coterielockheldlong
 
+  - name: coterie-jobs
+    rules:
+      - alert: CoterieJobFails
+        expr: >-
+          max by (job, job_name) (coterie_job_failures > 0 and on (job, instance) go_cluster_is_leader == 1
+          unless on (job, instance, job_name) coterie_job_paused == 1)
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The job {{ $labels.job_name }} fails"
+          description: "Runs that have failed since its last success: {{ $value }}. A failed run is not repeated."
+          runbook: docs/monitoring.md#coteriejobfails
+
+      - alert: CoterieJobHangs
+        expr: >-
+          max by (job, job_name) (coterie_job_overdue == 1 and on (job, instance) go_cluster_is_leader == 1)
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The job {{ $labels.job_name }} may hang"
+          description: "Its run takes unusually long, and no later run begins until it ends."
+          runbook: docs/monitoring.md#coteriejobhangs
+
+      - alert: CoterieJobWithoutProcess
+        expr: >-
+          max by (job, job_name) (coterie_job_processes == 0 and on (job, instance) go_cluster_is_leader == 1
+          unless on (job, instance, job_name) coterie_job_paused == 1)
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "No process runs the job {{ $labels.job_name }}"
+          description: "For 5 minutes no process has registered this job."
+          runbook: docs/monitoring.md#coteriejobwithoutprocess
+
   - name: coterie-node
     rules:
       - alert: CoterieActorStalled

@@ -1174,6 +1174,51 @@ tests:
         eval_time: 9m
         exp_samples: []
 
+  - name: jobs fail, hang and lose their process; others are paused, are deployed, or are stale on a follower
+    interval: 15s
+    input_series:
+      - series: 'go_cluster_is_leader{job="orders", instance="n1:17946"}'
+        values: "1x99"
+      - series: 'go_cluster_is_leader{job="orders", instance="n2:17946"}'
+        values: "0x99"
+      - series: 'coterie_job_failures{job="orders", instance="n1:17946", job_name="report"}'
+        values: "0x4 2x36 0x50"
+      - series: 'coterie_job_overdue{job="orders", instance="n1:17946", job_name="sync"}'
+        values: "1x40 0x50"
+      - series: 'coterie_job_processes{job="orders", instance="n1:17946", job_name="old"}'
+        values: "0x40 stale"
+      - series: 'coterie_job_processes{job="orders", instance="n1:17946", job_name="deployed"}'
+        values: "0x12 2x80"
+      - series: 'coterie_job_failures{job="orders", instance="n1:17946", job_name="paused"}'
+        values: "3x99"
+      - series: 'coterie_job_processes{job="orders", instance="n1:17946", job_name="paused"}'
+        values: "0x99"
+      - series: 'coterie_job_paused{job="orders", instance="n1:17946", job_name="paused"}'
+        values: "1x99"
+      - series: 'coterie_job_failures{job="orders", instance="n2:17946", job_name="stale"}'
+        values: "1x99"
+    promql_expr_test:
+      - expr: count by (alertname, job_name) (ALERTS{alertstate="firing", alertname=~"CoterieJob.*"})
+        eval_time: 1m
+        exp_samples: []
+      - expr: count by (alertname, job_name) (ALERTS{alertstate="firing", alertname=~"CoterieJob.*"})
+        eval_time: 4m
+        exp_samples:
+          - labels: '{alertname="CoterieJobFails", job_name="report"}'
+            value: 1
+      - expr: count by (alertname, job_name) (ALERTS{alertstate="firing", alertname=~"CoterieJob.*"})
+        eval_time: 8m
+        exp_samples:
+          - labels: '{alertname="CoterieJobFails", job_name="report"}'
+            value: 1
+          - labels: '{alertname="CoterieJobHangs", job_name="sync"}'
+            value: 1
+          - labels: '{alertname="CoterieJobWithoutProcess", job_name="old"}'
+            value: 1
+      - expr: count by (alertname, job_name) (ALERTS{alertstate="firing", alertname=~"CoterieJob.*"})
+        eval_time: 12m
+        exp_samples: []
+
   - name: the maps grow to four fifths of their limit
     interval: 15s
     input_series:

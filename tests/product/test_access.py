@@ -59,6 +59,7 @@ HTTP = {
     "GET /tasks": READ,
     "GET /task": READ,
     **{f"POST /{action}-tasks": OPERATE for action in ("retry", "cancel", "delete", "pause", "resume")},
+    **{f"POST /{action}-job": OPERATE for action in ("run", "pause", "resume", "cancel", "remove")},
     "POST /map-put": OPERATE,
     "POST /map-delete": OPERATE,
     "POST /break-lock": OPERATE,

@@ -24,7 +24,7 @@ from typing import Any
 import pytest
 
 from coterie import Cluster, HandlerActor, RejectRecord
-from coterie.actors.state.commands import Acquire
+from coterie.actors.state.commands import Acquire, RegisterJob, UnregisterJob
 from coterie.actors.state.messages import request
 from coterie.actors.state.task_commands import Enqueue
 from tests.authority import HOUR, Authority
@@ -386,6 +386,25 @@ def test_alerts_for_stuck_tasks_and_an_old_lock(watched: Watched) -> Iterator[No
     clusterctl(watched, "locks", "break", "old")
     for alert in ("CoterieTasksWithoutWorker", "CoterieTasksWaitLong", "CoterieTasksPaused", "CoterieLockHeldLong"):
         watched.prometheus.wait_quiet("service", alert)
+
+
+@fires("service", "CoterieJobFails", "CoterieJobHangs", "CoterieJobWithoutProcess")
+def test_alerts_for_jobs_in_trouble(watched: Watched) -> Iterator[None]:
+    worker, release = watched.worker, threading.Event()
+    worker.job(every="1s", name="fails")(lambda: release.is_set() or 1 / 0)
+    worker.job(every="1s", name="hangs")(lambda: release.wait(300))
+    node = worker.status().answered_by
+    worker.ref.ask(request(RegisterJob("old", node, worker.ref.process, "every 1h", 600.0)))
+    worker.ref.ask(request(UnregisterJob("old", node, worker.ref.process)))
+    try:
+        yield
+    finally:
+        release.set()
+    clusterctl(watched, "jobs", "remove", "old")
+    for alert in ("CoterieJobFails", "CoterieJobHangs", "CoterieJobWithoutProcess"):
+        watched.prometheus.wait_quiet("service", alert)
+    for name in ("fails", "hangs"):
+        clusterctl(watched, "jobs", "pause", name)
 
 
 @fires("service", "CoterieTaskQueueNearlyFull", "CoterieTasksFailed", "CoterieTasksDropped")

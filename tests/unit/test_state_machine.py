@@ -44,11 +44,11 @@ from coterie.actors.state.commands import (
     decode_result,
     encode,
 )
+from coterie.actors.state.job_reports import jobs_status
 from coterie.actors.state.jobs import ABANDONED, INTERRUPTED, MAX_RANGES, RECENT_RUNS, SKIPPED, DueTimes, JobChanged, JobRecord
 from coterie.actors.state.locks import LockGranted
 from coterie.actors.state.maps import KeyChanged, sorted_keys
 from coterie.actors.state.ownership import Lost, Owned
-from coterie.actors.state.queries import jobs_status
 from coterie.actors.state.state import SharedState
 from coterie.proto.command import UnknownCommand
 from coterie.proto.packing import pack

@@ -1,0 +1,95 @@
+"""Finds the runs and tasks that a cluster carries out after a restore.
+
+The old cluster may have carried them out after the backup, so an operator must know them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Iterator
+from datetime import UTC, datetime
+from typing import NamedTuple
+
+from coterie.actors.buffer.contract import ReplicationBuffer
+from coterie.actors.buffer.reader import Reader, refuse_gap
+from coterie.actors.replication.command_snapshots import Snapshots
+from coterie.actors.state import schedules
+from coterie.actors.state.jobs import RUNNING, JobRecord
+from coterie.actors.state.state import SharedState
+from coterie.proto.command import STATE_TOPIC, UnknownCommand, decode_command
+from coterie.proto.errors import WireError
+from coterie.proto.raft_messages import COMMAND, LogEntry
+from coterie.proto.record_batch import content_of, decode_timed, is_shared
+
+
+class PendingRun(NamedTuple):
+    """A run of a job. `reason` is `unfinished` or `missed`."""
+
+    job: str
+    due: datetime
+    reason: str
+
+
+class Pending(NamedTuple):
+    """The work that a backup has not seen end.
+
+    Attributes:
+        tasks: {name: {`running`, `waiting` or `delayed`: number of tasks}}.
+        unknown: Why the backup's runs and tasks can't be listed, or "".
+    """
+
+    runs: list[PendingRun]
+    tasks: dict[str, dict[str, int]]
+    unknown: str = ""
+
+
+def pending_work(buffer: ReplicationBuffer, entries: Iterable[LogEntry], now: int) -> Pending:
+    """Return what is left to do after the buffer and the entries that follow it.
+
+    Args:
+        now: Milliseconds since the epoch.
+    """
+    try:
+        state = _replayed(buffer, entries)
+    except Exception as error:  # noqa: BLE001 - the list is only advice, and must never prevent a restore
+        return Pending([], {}, str(error))
+    runs = [run for _, job in sorted(state.jobs.items()) for run in _pending_runs(job, now)]
+    counts = {name: {each: queue.counts[each] for each in ("running", "waiting", "delayed")} for name, queue in state.tasks.queues.items()}
+    return Pending(runs, {name: counts[name] for name in sorted(counts) if any(counts[name].values())})
+
+
+def _pending_runs(job: JobRecord, now: int) -> Iterator[PendingRun]:
+    for due, run in sorted(job.runs.items()):
+        if run.outcome != RUNNING or run.repeatable:
+            yield PendingRun(job.name, datetime.fromtimestamp(due / 1000, UTC), "unfinished")
+    if job.schedule != schedules.ALWAYS and not job.paused and (missed := job.missed(now)) is not None:
+        yield PendingRun(job.name, datetime.fromtimestamp(missed / 1000, UTC), "missed")
+
+
+def _replayed(buffer: ReplicationBuffer, entries: Iterable[LogEntry]) -> SharedState:
+    applied, sessions, chunks = Snapshots(buffer, STATE_TOPIC, 0, 0).read()
+    state = SharedState.restored(chunks)
+    for index, record in enumerate(_commands(buffer, applied + 1, entries), applied + 1):
+        try:
+            command = decode_command(record)
+        except UnknownCommand:
+            raise
+        except WireError:  # every node skips it
+            continue
+        verdict = None if command.session is None else sessions.decide(index, command.session, command.number)
+        if verdict is None or (verdict.row is not None and not verdict.again):
+            state.apply(index, command.op, command.data)
+            state.changes.clear()
+    return state
+
+
+def _commands(buffer: ReplicationBuffer, first: int, entries: Iterable[LogEntry]) -> Iterator[bytes]:
+    reader = Reader(buffer, STATE_TOPIC, first, refuse_gap)
+    while records := reader.records():
+        yield from (record.data for record in records)
+    for entry in entries:
+        if entry.kind == COMMAND and is_shared(entry.data or b""):
+            with contextlib.suppress(WireError):  # every node skips such an entry
+                for batch in decode_timed(entry.data or b"")[1]:
+                    if batch.topic == STATE_TOPIC:
+                        yield from (content_of(record)[0] for record in batch.records)
