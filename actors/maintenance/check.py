@@ -33,6 +33,7 @@ from coterie.actors.maintenance.stores import check_return
 from coterie.actors.quorum.identities import read_quorum_file
 from coterie.actors.quorum.topology import SOME_CLUSTER
 from coterie.actors.raft import lmdb_log
+from coterie.actors.runtime import presence
 from coterie.proto.command import COMMANDS_TOPIC, STATE_TOPIC
 from coterie.proto.raft_messages import BARRIER, COMMAND, CONFIGURATION, NOOP
 
@@ -138,6 +139,7 @@ def _check_files(directory: Path, buffer_path: Path | None, result: Inspection, 
         "quorum.json",
         POSITIONS_FILE,
         DAMAGE_FILE,
+        presence.FOLDER,
         "node.sock",
         "node.log",
         HANDLERS_FILE,

@@ -68,7 +68,7 @@ def test_plain_pykka_actor_is_refused_as_a_handler():
         node.stop()
 
 
-@pytest.mark.parametrize("timeout", [0, -1, math.nan, math.inf, 1e300, "3s", True])
+@pytest.mark.parametrize("timeout", [0, -1, math.nan, math.inf, 1e300, "soon", True])
 def test_invalid_timeout_is_refused_in_every_request(node, timeout):
     for message in (
         Publish("t", b"1", timeout=timeout),
@@ -78,7 +78,7 @@ def test_invalid_timeout_is_refused_in_every_request(node, timeout):
     ):
         with pytest.raises(InvalidRequest, match="timeout="):
             node.ask(message)
-    assert node.ask(Publish("t", b"1", timeout=5)).seq > 0
+    assert node.ask(Publish("t", b"1", timeout=5)).seq < node.ask(Publish("t", b"1", timeout="5s")).seq
 
 
 def test_invalid_requests_without_a_reply_do_not_end_the_node(node):

@@ -263,7 +263,7 @@ def test_request_with_a_large_entry_takes_the_fast_decoder():
     for size in (5000, 100_000):
         request = attrs.evolve(LARGE_ENTRY, entries=(LogEntry(7, 2, COMMAND, b"x" * size, b"extension", time_from_unix(1)),))
         body = encode_request(request)[1:]
-        with mock.patch.object(raft_codec, "Reader", side_effect=AssertionError):
+        with mock.patch.object(raft_codec, "StructReader", side_effect=AssertionError):
             assert decode_request(0, body) == decode_request(0, bytearray(body)) == request
 
 
