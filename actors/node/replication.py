@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import takewhile
@@ -152,6 +153,7 @@ class Replication:
         self._lacks_room, self._metrics, self._on_crash = lacks_room, metrics or ReplicationMetrics(), on_crash
         self._can_store, self._state_position = can_store, 0
         self._actors: dict[str, Ref[Any]] = {}  # {concern: actor}, in the order in which the actors stop
+        self._started = threading.Event()  # an actor may call for another one that starts later, and must wait for it
         directory = settings.delivery.directory
         self._cursors = KeptPositions(directory / HANDLERS_FILE if directory is not None else None)
         self._machine, self._state = recovered(buffer, past)
@@ -178,6 +180,13 @@ class Replication:
 
     def start(self, raft: Ref[Propose | EntriesApplied | ReadIndex]) -> Ref[PublisherMessage]:
         """Start the actors. Returns the publisher's reference."""
+        try:
+            self._start_actors(raft)
+        finally:
+            self._started.set()
+        return self.publisher
+
+    def _start_actors(self, raft: Ref[Propose | EntriesApplied | ReadIndex]) -> None:
         common: dict[str, Any] = {"metrics": self._metrics, "on_crash": self._on_crash}
         node, buffer, state, links = self._node, self._buffer, self._state, self._links
         delivery, retention = self._settings.delivery, self._settings.retention
@@ -206,9 +215,7 @@ class Replication:
             delivery,
             links.positions,
             self._cursors,
-            ClusterLinks(
-                lambda request: self.state.ask(request, block=False), lambda index: self.publisher.ask(CommandsUpTo(index), block=False)
-            ),
+            ClusterLinks(self._ask_state, lambda index: self._ask_publisher(CommandsUpTo(index))),
             **common,
         )
         fetch = partial(links.fetch_state, COMMANDS_TOPIC) if links.fetch_state is not None else None
@@ -249,7 +256,6 @@ class Replication:
             "delivery": self.delivery,
             "buffer": self.writer,
         }
-        return self.publisher
 
     def _start_state(self, state: BufferState) -> Ref[StateMessage]:
         links, delivery, stored = self._links, self._settings.delivery, state.topics.get(STATE_TOPIC)
@@ -267,7 +273,7 @@ class Replication:
             read_index=self._last_state_command,
             confirm=lambda: self._raft.ask(ReadIndex(), block=False),
             renew=links.renew,
-            all_read=lambda form: (publisher := self.publisher.actor) is not None and publisher.all_read(form),
+            all_read=self._all_read,
             can_store=self._can_store,
             fetch_state=partial(links.fetch_state, STATE_TOPIC) if links.fetch_state is not None else None,
             report=self._state_moved,
@@ -384,18 +390,33 @@ class Replication:
             )
 
     def _to_publisher(self, message: Any) -> bool:
+        self._started.wait()
         return self.publisher.run(message)
 
-    def _publish(self, message: Publish) -> LightFuture:
-        future: LightFuture = self.publisher.ask(OwnPublish(message), block=False)
+    def _ask_publisher(self, message: OwnPublish | CommandsUpTo) -> LightFuture:
+        self._started.wait()
+        future: LightFuture = self.publisher.ask(message, block=False)
         return future
+
+    def _ask_state(self, message: Any) -> LightFuture:
+        self._started.wait()
+        future: LightFuture = self.state.ask(message, block=False)
+        return future
+
+    def _publish(self, message: Publish) -> LightFuture:
+        return self._ask_publisher(OwnPublish(message))
+
+    def _all_read(self, form: int) -> bool:
+        self._started.wait()
+        publisher: Any = self.publisher.actor
+        return publisher is not None and bool(publisher.all_read(form))
 
     def _stored(self, message: Stored) -> None:
         """Report a transaction of the buffer to the other actors.
 
         Runs in the buffer writer's thread.
         """
-        self.publisher.run(message)
+        self._to_publisher(message)
         self.delivery.run(message)
         if COMMANDS_TOPIC in message.topics:
             self.commands.send(message)

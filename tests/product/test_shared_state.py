@@ -19,6 +19,7 @@ from coterie import Config, InvalidRequest, Status, StorageError
 from coterie.actors.buffer.lmdb_buffer import LAYOUT, LmdbBuffer
 from coterie.actors.maintenance import backup, recover
 from coterie.actors.management import client
+from coterie.actors.replication.publisher import Publisher
 from coterie.actors.state.commands import Acquire, Command, Done, Granted, Put, Result, Taken, decode_result
 from coterie.actors.state.messages import StateRead, request
 from coterie.proto.command import STATE_TOPIC
@@ -249,3 +250,20 @@ def test_nothing_is_changed_until_all_members_run_this_version() -> None:
             cluster.wait_until(lambda: isinstance(apply(other, Put("flags", "a", b"x")), Done), what="the upgrade is noticed")
         finally:
             other.stop()
+
+
+def test_a_node_whose_actors_start_slowly_continues_after_a_crash(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The state applies its stored commands, and the buffer stores that position, before the publisher exists."""
+    start = Publisher.start
+
+    def late(*arguments: Any, **more: Any) -> Any:
+        time.sleep(0.5)
+        return start(*arguments, **more)
+
+    with LocalCluster(1, directory=tmp_path) as cluster:
+        cluster.map("flags").put("a", 1)
+        cluster.stop("n1")
+        monkeypatch.setattr(Publisher, "start", late)
+        cluster.restart("n1")
+        assert cluster.map("flags").get("a") == 1
+        assert not [warning for warning in cluster["n1"].status().warnings if "crashed" in warning]
