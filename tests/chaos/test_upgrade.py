@@ -156,12 +156,27 @@ def use_shared_state(cluster: ChaosCluster) -> None:
     cluster.runs.wait_holders(1)
 
 
+def begin_tasks(host: Host) -> None:
+    for worker in host.workers:
+        worker.ask("tasks-begin", path=str(worker.history_path.with_suffix(".tasks")))
+
+
+def refuses_tasks(host: Host, *old: Host) -> None:
+    """Check that `enqueue` names exactly the old nodes."""
+    with pytest.raises(CommandFailed) as refused:
+        host.ask("enqueue", label="early")
+    assert refused.value.name == "InvalidRequest"
+    assert f"without tasks ({', '.join(node.name for node in old)})" in refused.value.text
+
+
 @pytest.mark.long
 @pytest.mark.timeout(400)
-def test_a_rolling_upgrade_keeps_maps_locks_and_jobs(tmp_path: Path, released: Path) -> None:
+def test_a_rolling_upgrade_keeps_maps_locks_and_jobs_and_ends_with_tasks(tmp_path: Path, released: Path) -> None:
     """Beside the records and commands above, all workers put keys with and without `ttl`, take a lock and run a job.
 
     Each version leads while the other one follows, and the checks compare the maps of old and new nodes.
+
+    The new workers define a task at once. An old node would stop at the first command for tasks, and fail those checks.
     """
     # A short log and frequent states, so that the versions exchange snapshots with the shared state.
     cluster = ChaosCluster(tmp_path, 3, None, 0.04, trailing_entries=10, command_snapshot_every=100)
@@ -183,15 +198,26 @@ def test_a_rolling_upgrade_keeps_maps_locks_and_jobs(tmp_path: Path, released: P
         upgrade(cluster, second)
         assert [runs_from(node, released) for node in cluster.nodes] == [True, False, True]
         assert first.name in {sender for _, sender in second.snapshots()}, "a new node installs the snapshot of an old one"
+        begin_tasks(second)
         form_quorum(cluster, first, second)
+        refuses_tasks(second, first, third)
         check_and_continue()
         form_quorum(cluster, second, third)
+        refuses_tasks(second, first, third)
         upgrade(cluster, third, released)  # an ordinary restart
         assert second.name in {sender for _, sender in third.snapshots()}, "an old node installs the snapshot of a new one"
         upgrade(cluster, third)
+        begin_tasks(third)
+        make_leader(cluster, second)
+        refuses_tasks(third, first)
         check_and_continue()
         make_leader(cluster, first)
+        refuses_tasks(third, first)
         upgrade(cluster, first)  # the last old node stops while it leads
+        begin_tasks(first)
+        with pytest.raises(CommandFailed, match="UnknownTask"):
+            first.ask("task-status", label="early")
+        assert all(node.ask("enqueue", label=f"from {node.name}") > 0 for node in cluster.nodes)
         use_shared_state(cluster)
         campaign.check()
     finally:
@@ -214,6 +240,7 @@ def finish_deploy(cluster: ChaosCluster, host: Host) -> None:
     with pytest.raises(CommandFailed, match="LockTimeout"):
         old.ask("lock", name="deploy", patience=1)
     assert new.ask("check-lock") == token
+    assert new.ask("enqueue", label="after the deploy") > 0, "the worker registers with the new node by itself"
     new.kill()
     assert old.ask("lock", name="deploy", patience=20) > token
     new.start()
@@ -243,6 +270,10 @@ def test_a_worker_shares_the_node_of_another_version(tmp_path: Path, released: P
         campaign.check()
         assert host.node_pid() == node
         if old_node:
+            guest.ask("tasks-begin", path=str(tmp_path / "guest.tasks"))
+            for command in ("enqueue", "task-status"):
+                with pytest.raises(CommandFailed, match=r"InvalidRequest: .* without tasks \(n1\)"):
+                    guest.ask(command, label="early")
             finish_deploy(cluster, host)
             campaign.check()
     finally:
