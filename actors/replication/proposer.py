@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from itertools import islice
 from typing import Any, Final
 
 from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, NoQuorum, Overloaded
@@ -27,6 +28,7 @@ from coterie.proto.command import STATE_TOPIC
 from coterie.proto.record_batch import BULK, MAX_RECORDS, Batch, encode_batch, encode_entry
 
 FORWARD_PATIENCE: Final = 30.0  # extra seconds for the commit of a forwarded batch, since its follower watches the callers' deadlines
+FEW_COMMANDS: Final = 64  # see `Proposer._gathers_state`
 MOST_BATCHES: Final = 1024  # in one log entry
 
 
@@ -94,7 +96,7 @@ class Proposer:
         if self.proposals and self._term != term:
             return
         self._term = term
-        while self._queue.active and len(self.proposals) < self._limits.entries:
+        while self._queue.active and len(self.proposals) < self._limits.entries and not self._gathers_state():
             proposal = self._packed()
             if not proposal.batches:
                 return
@@ -116,6 +118,16 @@ class Proposer:
                 self._raft.run(entry, may_block=False)
             else:
                 self._raft.send(entry)
+
+    def _gathers_state(self) -> bool:
+        """Return whether only a few commands of the shared state wait, behind uncommitted ones.
+
+        They wait for that commit. An entry costs every node more than dozens of commands, and their many senders would get one each.
+        """
+        active = self._queue.active
+        if STATE_TOPIC not in self._in_flight or len(active) > 1 or STATE_TOPIC not in active:
+            return False
+        return sum(len(chunk.records) for chunk in islice(active[STATE_TOPIC].chunks, FEW_COMMANDS)) < FEW_COMMANDS
 
     def _packed(self) -> Proposal:
         """Create the next entry, with one batch for each topic whose window has room."""
