@@ -25,6 +25,7 @@ from coterie.actors.state.task_commands import LEAVING, EndAttempt, TaskRecord, 
 from coterie.transport.logs import Log
 
 RETRY_PAUSE: Final = 0.2  # seconds before a command is sent again
+GATHER: Final = 0.002  # seconds after the start of attempts for which the report of one waits for the others
 MAX_BACKOFF: Final = 600.0  # seconds
 
 
@@ -122,6 +123,8 @@ class TaskRuns:
         self._working = Counter[str]()  # the functions that run, by name
         self._newest = 0  # the highest token in the messages so far
         self._unsent: list[EndAttempt] = []  # to send again
+        self._young: set[Attempt] = set()  # that began together and still run; short ones can share a report
+        self._young_until = -math.inf
         self._left: LightFuture | None = None
         self._stirred = False  # whether a registration may have to change
         self._check_at = self._flush_at = math.inf
@@ -156,7 +159,8 @@ class TaskRuns:
             for registration in self._registrations.values():
                 self._register(registration)
         self._work.flush()  # first, so that no task goes to a slot that an overdue function still uses
-        self._flush_at = self._ends.flush_when_idle()
+        gathers = self._young and self._now() < self._young_until
+        self._flush_at = self._young_until if gathers else self._ends.flush_when_idle()
         left = self._left
         if left is not None and not (left.done or self._attempts or any(each.sending for each in self._registrations.values())):
             left.set(True)
@@ -260,6 +264,9 @@ class TaskRuns:
             self._report(attempt, STOPPED, later=True)
         else:
             attempt.working = True
+            if (now := self._now()) >= self._young_until:
+                self._young, self._young_until = set(), now + GATHER
+            self._young.add(attempt)
             self._working[attempt.options.name] += 1
             self._ports.start(attempt)
 
@@ -281,6 +288,7 @@ class TaskRuns:
     def ended(self, attempt: Attempt, ending: Ending) -> None:
         """Process the end of a function."""
         attempt.working = False
+        self._young.discard(attempt)
         self._working[attempt.options.name] -= 1
         if self._overdue.pop(attempt, False) is None:
             self._stirred = True

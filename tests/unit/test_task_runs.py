@@ -84,3 +84,17 @@ def test_a_finished_attempt_does_not_run_again_when_a_restarted_node_replays_it(
     process.held = False
     process.run(0.2)
     assert len(process.begun) == 1
+
+
+def test_attempts_that_begin_together_share_a_report_but_a_slow_one_hardly_delays_it():
+    process = Process()
+    process.runs.add(TaskOptions("task", concurrency=3))
+    for token, task_id in enumerate(("a", "b", "slow"), 5):
+        process.assign(task_id, token)
+    for attempt in process.begun[:2]:
+        process.runs.ended(attempt, Ending("succeeded"))
+        process.run(0.0)
+    assert process.ends == []
+    assert process.runs.wake_at <= process.time + 0.002
+    process.run(0.002)
+    assert [each.id for each in process.ends] == ["a", "b"]
