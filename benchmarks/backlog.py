@@ -126,17 +126,20 @@ def peaks(directories: list[Path]) -> Iterator[dict[str, float]]:
         sampler.join()
 
 
-def measure(producer: Producer, workers: dict[str, common.Child], home: Path, scale: float) -> Iterator[Row]:
+def measure(producer: Producer, workers: dict[str, common.Child], home: Path, sizes: list[int], scale: float) -> Iterator[Row]:
     batch = max(IN_FLIGHT, int(BATCH * scale))
     producer.enqueue(IN_FLIGHT)
     producer.drain(0)
     empty = producer.rates(0, batch)
-    for size in (int(size * scale) for size in SIZES):
+    for size in (int(size * scale) for size in sizes):
         term, what = producer.cluster.status().term, f"{size:,} waiting tasks"
         with peaks([home / name for name in workers]) as memory:
             missing = size - producer.waiting()
             filling = missing / producer.enqueue(missing)
+            yield ratio(f"{what}: enqueue up to that size", filling, "/s", "empty queue", empty[0], 0.7)
             enqueueing, draining = producer.rates(size, batch)
+            yield ratio(f"{what}: enqueue", enqueueing, "/s", "empty queue", empty[0], 0.7)
+            yield ratio(f"{what}: drain", draining, "/s", "empty queue", empty[1], 0.7)
             leader = producer.cluster.status().leader_id
             follower = next(name for name in reversed(workers) if name != leader)
             began = time.monotonic()
@@ -144,9 +147,6 @@ def measure(producer: Producer, workers: dict[str, common.Child], home: Path, sc
             if not workers[follower].ask(producer.latest):
                 raise TimeoutError(f"{follower} does not answer after its restart")
             restart = time.monotonic() - began
-        yield ratio(f"{what}: enqueue up to that size", filling, "/s", "empty queue", empty[0], 0.7)
-        yield ratio(f"{what}: enqueue", enqueueing, "/s", "empty queue", empty[0], 0.7)
-        yield ratio(f"{what}: drain", draining, "/s", "empty queue", empty[1], 0.7)
         yield absolute(f"{what}: a node's peak memory", memory["RssAnon"], "MiB", 512, at_least=False)
         yield info(f"{what}: the same with mapped files", memory["VmHWM"], "MiB")
         yield absolute(f"{what}: restart after SIGKILL", restart, "s", 10, at_least=False)
@@ -154,7 +154,9 @@ def measure(producer: Producer, workers: dict[str, common.Child], home: Path, sc
 
 
 def main() -> None:
-    options = common.arguments()
+    parser = common.parser()
+    parser.add_argument("--sizes", type=lambda text: sorted(map(int, text.split(","))), default=SIZES)
+    options = parser.parse_args()
     if options.follower:
         worker(json.loads(options.directory))
         return
@@ -171,8 +173,8 @@ def main() -> None:
         stack.callback(producer.loop.close)
         with producer.cluster:
             found = []
-            for row in measure(producer, workers, Path(name), options.scale):
-                print(f"{row.what}: {row.figure:.1f} {row.unit}", file=sys.stderr)
+            for row in measure(producer, workers, Path(name), options.sizes, options.scale):
+                print(f"{row.what}: {row.figure:.1f} {row.unit}" + (f" ({row.value:.2f})" if row.baseline else ""), file=sys.stderr)
                 found.append(row)
     report(found)
 
