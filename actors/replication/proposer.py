@@ -120,7 +120,7 @@ class Proposer:
                 self._raft.send(entry)
 
     def _gathers_state(self) -> bool:
-        """Return whether only a few commands of the shared state wait, behind uncommitted ones.
+        """Return whether only a few state commands wait, behind uncommitted ones.
 
         They wait for that commit. An entry costs every node more than dozens of commands, and their many senders would get one each.
         """
