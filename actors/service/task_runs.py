@@ -84,6 +84,7 @@ class _Registration:
     Attributes:
         item: Its lease. None while the process is not registered.
         slots: What the cluster has confirmed.
+        stale: A task has arrived although this process stops, so the state may have an earlier registration.
     """
 
     options: TaskOptions
@@ -92,6 +93,7 @@ class _Registration:
     sending: bool = False
     retry_at: float = -math.inf
     warned: bool = False
+    stale: bool = False
 
 
 class TaskPorts(NamedTuple):
@@ -177,7 +179,8 @@ class TaskRuns:
         options, now = registration.options, self._now()
         overdue = sum(each.options.name == options.name for each in self._overdue)
         slots = LEAVING if self._left is not None else max(0, options.concurrency - overdue)
-        if registration.sending or slots == registration.slots or (slots == LEAVING and registration.item is None):
+        known = slots == registration.slots or (slots == LEAVING and registration.item is None)
+        if registration.sending or (known and not registration.stale):
             return
         if now < registration.retry_at:
             self._wake(registration.retry_at)
@@ -200,7 +203,7 @@ class TaskRuns:
             return
         if registration.item is not None:
             self.holder.drop(registration.item)
-        registration.item, registration.warned = item, False
+        registration.item, registration.warned, registration.stale = item, False, False
         registration.slots = slots if options is registration.options else None
         item.gone.on_done(partial(self._dismissed, registration, item))
         self.holder.hold(item, result.token, lambda held: None if held else self._dismissed(registration, item))
@@ -242,6 +245,8 @@ class TaskRuns:
         registration = self._registrations.get(task.name)
         attempt = Attempt(task, registration.options if registration is not None else TaskOptions(task.name), self._now)
         self._attempts[task.id, attempt.token] = attempt
+        if registration is not None and self._left is not None:  # otherwise the task would come back for ever
+            registration.stale = self._stirred = True
         if registration is None or task.run.cancelled or self._left is not None:
             self._report(attempt, STOPPED)
             return

@@ -8,20 +8,21 @@ from coterie.actors.service.holder import HolderPorts
 from coterie.actors.service.task_runs import Ending, TaskOptions, TaskPorts, TaskRuns
 from coterie.actors.state.commands import Done, Granted, decode, encode_result
 from coterie.actors.state.messages import AppliedBatch, StateRead, TaskChanges
-from coterie.actors.state.task_commands import Assignment, EndAttempt, TaskRecord, Work
+from coterie.actors.state.task_commands import LEAVING, Assignment, EndAttempt, TaskRecord, Work
 from coterie.transport.logs import Log
 
 
 class Process:
-    """`TaskRuns` with one slot. Its node answers at once, but only the first `Work`.
+    """`TaskRuns` with one slot. Its node answers at once.
 
     Attributes:
+        slots: Those of each `Work`. The node answers only the first `answers` of them.
         held: The node's answer to a question about a lease.
     """
 
     def __init__(self):
         self.time, self.held, self.begun, self.ends, self._later = 100.0, 9.0, [], [], []
-        self._registered = False
+        self.slots, self.answers = [], 1
         holder = HolderPorts(lambda: self.time, self._ask, lambda future, then: future.on_done(lambda: self._later.append((then, future))))
         self.runs = TaskRuns("n1", "p", holder, TaskPorts(lambda: self.time, lambda: 0.0, self.begun.append, Log("coterie.test")))
         self.runs.add(TaskOptions("task", concurrency=1))
@@ -36,8 +37,9 @@ class Process:
         if not isinstance(commands[0], Work):
             self.ends += commands
             answer.set(AppliedBatch(1, [encode_result(Done(1))] * len(commands)))
-        elif not self._registered:
-            self._registered = True
+            return answer
+        self.slots.append(commands[0].slots)
+        if len(self.slots) <= self.answers:
             answer.set(AppliedBatch(1, [encode_result(Granted(1))]))
         return answer
 
@@ -98,3 +100,14 @@ def test_attempts_that_begin_together_share_a_report_but_a_slow_one_hardly_delay
     assert process.runs.wake_at <= process.time + 0.002
     process.run(0.002)
     assert [each.id for each in process.ends] == ["a", "b"]
+
+
+def test_a_stopping_process_that_still_gets_tasks_withdraws_again():
+    """A restore, or a command that arrives late, can bring its registration back."""
+    process = Process()
+    process.answers = 3
+    process.runs.leave(LightFuture())
+    process.run(0.0)
+    process.assign("late", 5)
+    assert process.slots == [1, LEAVING, LEAVING]
+    assert not process.begun
