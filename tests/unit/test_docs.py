@@ -128,7 +128,7 @@ def test_python_blocks_compile(page: Path) -> None:
 
 @pages
 def test_commands_exist(page: Path) -> None:
-    targets = set(re.findall(r"^([a-z]+):", (ROOT / "Makefile").read_text(), re.M))
+    targets = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.M))
     commands = [word for word in in_backticks(page) if word.startswith("make ")] + re.findall(
         r"^(?:\$ | {4})(make \w+)", text_of(page), re.M
     )
