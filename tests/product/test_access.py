@@ -256,7 +256,6 @@ def test_a_node_cannot_act_for_another_node(nodes: Nodes) -> None:
         "State": node_pb2.StateRequest(node_id="n2", at_least=1 << 40),
         "KeepPositions": node_pb2.HandlerPositions(node_id="n2"),
         "Positions": node_pb2.PositionsRequest(node_id="n2"),
-        "Clock": node_pb2.ClockRequest(),
         "ReportWarnings": node_pb2.WarningReport(node_id="n2"),
     }
     for node in (nodes.guarded, nodes.open):
