@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Final
 
 import click
-from click.core import ParameterSource
 
 from coterie.cli.answers import print_answer
 from coterie.cli.client import Target
@@ -32,10 +31,6 @@ def jobs(context: click.Context, target: Target, output: str | None) -> None:
     if context.invoked_subcommand is None:
         status = fetch_status(target.require_http("jobs are available"))
         print_answer({"Jobs": status.get("Jobs") or []}, "jobs_view", output)
-        return
-    for option in context.command.params:  # the command would ignore an address here, and act on another cluster
-        if context.get_parameter_source(str(option.name)) is ParameterSource.COMMANDLINE:
-            raise CommandError(f"write {option.opts[0]} after '{context.invoked_subcommand}'; nothing was changed")
 
 
 @jobs.command("run", epilog=examples("jobs run", "report"))
