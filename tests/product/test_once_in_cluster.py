@@ -51,6 +51,7 @@ def test_a_function_can_begin_with_the_oldest_record(cluster):
     assert seen == list(range(3001))
 
 
+@pytest.mark.long
 def test_a_node_that_gets_the_function_later_continues_where_the_cluster_is(cluster):
     seen, first = [], Cluster(node_id="w", seeds_csv=cluster["n1"].ref.addresses()["gossip"], **PORTS)
 
