@@ -57,7 +57,7 @@ class _Requests(Generic[T]):
 
     # -- messages and answers -------------------------------------------------------------------------------------------------
 
-    def _put(self, key: str, value: T, if_revision: int | None, ttl: Any) -> commands.Put:
+    def _put(self, key: str, value: T, if_revision: int | None, ttl: Any) -> commands.PutKey:
         if isinstance(value, (bytes, bytearray, memoryview)) != (self._kind is bytes):
             remedy = "this map has the type bytes" if self._kind is bytes else "use `cluster.map(name, bytes)` for bytes"
             raise InvalidRequest(f"map {self.name!r}, key {key!r}: got {type(value).__name__}; {remedy}")
@@ -69,7 +69,7 @@ class _Requests(Generic[T]):
             lives = None if ttl is None else seconds(ttl)
         except ValueError as error:
             raise InvalidRequest(f"ttl={ttl!r}: {error}") from None
-        return commands.Put(self.name, plain(key), data, _revision_of(if_revision), lives)
+        return commands.PutKey(self.name, plain(key), data, _revision_of(if_revision), lives)
 
     def _delete(self, key: str, if_revision: int | None) -> commands.Delete:
         return commands.Delete(self.name, plain(key), _revision_of(if_revision))
@@ -207,7 +207,7 @@ class Map(_Requests[T]):
         """Return the map and then its changes, as an iterator. See `Watch`."""
         return Watch(self._copied())
 
-    def _change(self, command: commands.Put | commands.Delete, timeout: Duration | None) -> int:
+    def _change(self, command: commands.PutKey | commands.Delete, timeout: Duration | None) -> int:
         revision = self._revision(command.key, self._node().ask(request(command, to_seconds(timeout))).result)
         for seen in self._behind(revision, timeout):
             seen.get()

@@ -20,7 +20,7 @@ from coterie.actors.management.requests import Document, Operation, optional, re
 from coterie.actors.messages import Applied
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.durations import seconds
-from coterie.actors.state.commands import BreakLock, Conflict, Delete, Done, Put, Refused, Result, decode_result
+from coterie.actors.state.commands import BreakLock, Conflict, Delete, Done, PutKey, Refused, Result, decode_result
 from coterie.actors.state.messages import MapChanges, StateCommand, StateRead, request
 from coterie.proto.packing import pack
 from coterie.proto.untrusted import decode_base64, dump_json, encode_base64, shown
@@ -47,7 +47,7 @@ def _number(document: Mapping[str, Any], field: str) -> int | None:
 @named("map", "key", "value", "data", "ifRevision", "ttl", name="map")
 def _put(document: Document) -> StateCommand:
     value, ttl = _value(document), optional(document, "ttl", seconds)
-    return request(Put(_text(document, "map"), _text(document, "key"), value, _number(document, "ifRevision"), ttl))
+    return request(PutKey(_text(document, "map"), _text(document, "key"), value, _number(document, "ifRevision"), ttl))
 
 
 def _value(document: Document) -> bytes:

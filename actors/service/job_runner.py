@@ -112,7 +112,10 @@ class _Leave:
     """The process is stopping. Returns True when all its runs have ended."""
 
 
-class JobRunner(Actor[Job | OwnedChanges | _Ended | _Confirm | _Leave]):
+JobRunnerMessage = Job | OwnedChanges | _Ended | _Confirm | _Leave
+
+
+class JobRunner(Actor[JobRunnerMessage]):
     """Runs the jobs of this process.
 
     Args:
@@ -152,7 +155,7 @@ class JobRunner(Actor[Job | OwnedChanges | _Ended | _Confirm | _Leave]):
         for run in self._runs:
             run._lose()
 
-    def on_receive(self, message: Any) -> Any:
+    def on_receive(self, message: JobRunnerMessage) -> Any:
         if isinstance(message, OwnedChanges):
             self._jobs_changed(message)
         elif isinstance(message, _Confirm):

@@ -56,7 +56,7 @@ class Owner(NamedTuple):
     number: int
 
 
-class Put(NamedTuple):
+class PutKey(NamedTuple):
     """Set a key. Returns Done or Conflict.
 
     Attributes:
@@ -294,7 +294,7 @@ class SkipTo(NamedTuple):
 
 
 Command = (
-    Put
+    PutKey
     | Delete
     | Expire
     | ExpireMany
@@ -315,7 +315,7 @@ Command = (
     | JobCommand
 )
 OPS: Final[dict[str, type[Any]]] = {
-    "put": Put,
+    "put": PutKey,
     "delete": Delete,
     "expire": Expire,
     "expire_many": ExpireMany,
@@ -494,7 +494,7 @@ _FIELDS: Final = {
 
 def check(command: Command) -> None:
     """Check the types and limits of a command. Raises InvalidRequest."""
-    if type(command) is Put and _is_usual(command):
+    if type(command) is PutKey and _is_usual(command):
         return
     for (name, accepted, most), value in zip(_FIELDS[type(command)], command, strict=True):
         if not isinstance(value, accepted):
@@ -531,7 +531,7 @@ def _check_content(name: str, value: Any) -> None:
         raise InvalidRequest(f"key must have up to {MAX_KEY} bytes in UTF-8, got {len(value.encode())}")
 
 
-def _is_usual(put: Put) -> bool:
+def _is_usual(put: PutKey) -> bool:
     """Recognize the most frequent valid command without the loop in `check`."""
     name, key, value, if_revision, ttl = put
     return (
@@ -553,10 +553,10 @@ _Value = Annotated[bytes, msgspec.Meta(max_length=MAX_VALUE)]
 _USUAL: Final = msgspec.msgpack.Decoder(tuple[Literal[1], _Name, _Key, _Value, int | None, None])
 
 
-def _decode_usual(data: bytes) -> Put | None:
+def _decode_usual(data: bytes) -> PutKey | None:
     """Decode and check the most frequent command in one step, or return None."""
     try:
-        return tuple.__new__(Put, _USUAL.decode(data)[1:])
+        return tuple.__new__(PutKey, _USUAL.decode(data)[1:])
     except (msgspec.DecodeError, ValueError):
         return None
 

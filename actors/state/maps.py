@@ -17,7 +17,7 @@ from coterie.actors.state.commands import (
     Done,
     Expire,
     ExpireMany,
-    Put,
+    PutKey,
     Refused,
     Result,
 )
@@ -68,7 +68,7 @@ class MapTable(dict[str, dict[str, StoredValue]]):
         entries = self.get(name)
         return entries.get(key) if entries is not None else None
 
-    def put(self, command: Put, index: int, limited: bool = True) -> Result:
+    def put(self, command: PutKey, index: int, limited: bool = True) -> Result:
         name, key, value, if_revision, ttl = command
         before = self.entry(name, key)
         if if_revision is not None and if_revision != (before.revision if before is not None else 0):

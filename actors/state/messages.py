@@ -1,6 +1,6 @@
 """The messages with which the application's side uses the shared state.
 
-    applied = cluster.ref.ask(request(Put("flags", "a", b"1")))
+    applied = cluster.ref.ask(request(PutKey("flags", "a", b"1")))
     commands.decode_result(applied.result)
 
 `queries` describes the reads.

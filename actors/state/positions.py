@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from coterie.actors.state.commands import NOTHING, Done, MovePositions, Put, Result, Taken, encode
+from coterie.actors.state.commands import NOTHING, Done, MovePositions, PutKey, Result, Taken, encode
 from coterie.actors.state.locks import LockTable
 from coterie.actors.state.maps import MapTable
 from coterie.actors.state.messages import StateCommand, TaskBatch, random_id
@@ -34,7 +34,7 @@ def move(maps: MapTable, locks: LockTable, command: MovePositions, index: int) -
 
     def store(key: str, value: int) -> None:
         if value != stored(key):
-            maps.put(Put(name, key, b"%d" % value), index, limited=False)
+            maps.put(PutKey(name, key, b"%d" % value), index, limited=False)
 
     holder = locks.holder(name)
     if token:

@@ -32,7 +32,7 @@ from coterie.actors.state.commands import (
     Finish,
     MovePositions,
     Owner,
-    Put,
+    PutKey,
     Refused,
     RegisterJob,
     Release,
@@ -80,7 +80,7 @@ class SharedState:
         self.jobs = JobTable(self.ownership, self.changes.append)
         self.tasks = TaskTable(self.ownership, self.changes.append)
         self._commands: dict[type[Command], Callable[[Any, int], Result]] = {
-            Put: self.maps.put,
+            PutKey: self.maps.put,
             Delete: self.maps.delete,
             Expire: self.maps.expire,
             ExpireMany: self.maps.expire_many,

@@ -197,6 +197,7 @@ def test_a_lock_that_is_lost_before_the_answer_to_its_request_arrives(three: Loc
     eventually(lambda: node.arrive() or entered.done)
     assert entered.get().token > there.token
     locks.close()
+    other.ref.ask(request(BreakLock(name)))  # the waiter's thread has ended inside the lock
 
 
 class Blocked:

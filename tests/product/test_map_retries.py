@@ -17,7 +17,7 @@ from coterie import Cluster, Indeterminate
 from coterie.actors.replication.forwarding import Reception
 from coterie.actors.replication.publish_queue import ForwardedChunk
 from coterie.actors.replication.sessions import STATE_ROWS
-from coterie.actors.state.commands import Put
+from coterie.actors.state.commands import PutKey
 from coterie.actors.state.messages import request
 from coterie.testing import FREE_PORT, LocalCluster, LocalNode
 from tests.product.nodes import node_of, pause_process
@@ -45,7 +45,7 @@ def member(leader: LocalNode, tmp_path: Path) -> Iterator[Cluster]:
 
 
 def change_other_keys(leader: LocalNode, count: int) -> None:
-    for answer in [leader.ref.ask(request(Put("other", "key", b"1"), timeout=60), block=False) for _ in range(count)]:
+    for answer in [leader.ref.ask(request(PutKey("other", "key", b"1"), timeout=60), block=False) for _ in range(count)]:
         answer.get(timeout=60)
 
 

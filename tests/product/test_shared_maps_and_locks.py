@@ -238,7 +238,7 @@ def test_processes_watch_the_shared_state_also_after_the_node_has_crashed(direct
         service(f"exec({SHARED_STATE!r}, globals())")
     changes = "[(m.snapshot, m.changes) for m in Watcher.seen if isinstance(m, MapChanges) and (m.snapshot or m.changes)]"
     eventually(lambda: first(changes) == second(changes) == [(True, ())])
-    assert first("apply(Put('flags', 'a', b'1'))") == (1,)
+    assert first("apply(PutKey('flags', 'a', b'1'))") == (1,)
     eventually(lambda: second(changes)[1:] == [(False, (("a", b"1", 1, False),))])
     kill_node(directory)
     eventually(lambda: [snapshot for snapshot, _ in second(changes)[2:]][:1] == [True], "the next node sends the whole map")

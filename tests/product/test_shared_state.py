@@ -20,7 +20,7 @@ from coterie.actors.buffer.lmdb_buffer import LAYOUT, LmdbBuffer
 from coterie.actors.maintenance import backup, recover
 from coterie.actors.management import client
 from coterie.actors.replication.publisher import Publisher
-from coterie.actors.state.commands import Acquire, Command, Done, Granted, Put, Result, Taken, decode_result
+from coterie.actors.state.commands import Acquire, Command, Done, Granted, PutKey, Result, Taken, decode_result
 from coterie.actors.state.messages import StateRead, request
 from coterie.proto.command import STATE_TOPIC
 from coterie.proto.raft_messages import VOTER, Configuration, Server
@@ -38,7 +38,7 @@ def read(node: Any, op: str, *values: Any, **more: Any) -> Any:
 def put_many(node: Any, count: int, keys: int = 50) -> dict[str, bytes]:
     """Write `count` values to a few keys, each in a log entry of its own. Returns the last ones."""
     for number in range(count):
-        assert isinstance(apply(node, Put("numbers", f"{number % keys:03}", b"%d" % number)), Done)
+        assert isinstance(apply(node, PutKey("numbers", f"{number % keys:03}", b"%d" % number)), Done)
     return {f"{number % keys:03}": b"%d" % number for number in range(count)}
 
 
@@ -54,7 +54,7 @@ def cluster() -> Iterator[LocalCluster]:
 
 def test_a_value_written_on_one_node_is_read_on_the_others(cluster: LocalCluster) -> None:
     for name in cluster.names:
-        done = apply(cluster[name], Put("flags", name, name.encode()))
+        done = apply(cluster[name], PutKey("flags", name, name.encode()))
         assert isinstance(done, Done)
         for other in cluster.nodes.values():
             assert read(other, "get", "flags", name) == [name.encode(), done.revision, None]
@@ -63,12 +63,12 @@ def test_a_value_written_on_one_node_is_read_on_the_others(cluster: LocalCluster
 def test_values_and_maps_may_be_large(cluster: LocalCluster) -> None:
     value = bytes(1 << 20)
     for number in range(8):
-        assert isinstance(apply(cluster.followers[0], Put("large", f"{number}", value)), Done)
+        assert isinstance(apply(cluster.followers[0], PutKey("large", f"{number}", value)), Done)
     assert [entry[0] for _, entry in read(cluster.followers[1], "items", "large")] == 8 * [value]
 
 
 def test_the_topic_is_reserved_and_the_handler_gets_nothing_from_it(cluster: LocalCluster) -> None:
-    apply(cluster["n1"], Put("flags", "a", b"x"))
+    apply(cluster["n1"], PutKey("flags", "a", b"x"))
     with pytest.raises(InvalidRequest, match="reserved"):
         cluster.publish(STATE_TOPIC, b"x")
     cluster.publish("t", b"x")
@@ -87,7 +87,7 @@ def test_a_crashed_node_catches_up_from_a_snapshot(tmp_path: Path) -> None:
         node = cluster.restart("n3")
         assert numbers(node) == expected
         cluster.kill("n1")
-        assert isinstance(apply(node, Put("numbers", "new", b"x")), Done)
+        assert isinstance(apply(node, PutKey("numbers", "new", b"x")), Done)
         for name in tuple(cluster.nodes):  # all at once, so that only the disks keep the state
             cluster.kill(name)
         for name in cluster.names:
@@ -100,8 +100,8 @@ def test_locks_and_expiring_keys_survive_a_change_of_the_leader() -> None:
     with LocalCluster() as cluster:
         leader, (first, second) = cluster.leader, cluster.followers
         assert isinstance(apply(first, Acquire("l", first.name, first.ref.process, 1, ttl=1.0)), Granted)
-        apply(first, Put("flags", "short", b"x", ttl=1.5))
-        apply(first, Put("flags", "long", b"x", ttl=600.0))
+        apply(first, PutKey("flags", "short", b"x", ttl=1.5))
+        apply(first, PutKey("flags", "long", b"x", ttl=600.0))
         cluster.kill(leader)
         began, left = time.monotonic(), None
         while time.monotonic() < began + 3.0 or left is None or left <= 0:
@@ -115,13 +115,13 @@ def test_locks_and_expiring_keys_survive_a_change_of_the_leader() -> None:
 def test_commands_take_effect_exactly_once_while_the_leader_dies() -> None:
     with LocalCluster() as cluster:
         leader, node = cluster.leader, cluster.followers[0]
-        apply(node, Put("once", "first", b""))
+        apply(node, PutKey("once", "first", b""))
         results = []
         killer = threading.Thread(target=cluster.kill, args=(leader,))
         for number in range(600):
             if number == 300:
                 killer.start()
-            command = request(Put("once", f"{number}", b"x", if_revision=0), timeout=60.0)  # applied again, it would be a Conflict
+            command = request(PutKey("once", f"{number}", b"x", if_revision=0), timeout=60.0)  # applied again, it would be a Conflict
             results.append(node.ref.ask(command, block=False))
         assert {type(decode_result(result.get(timeout=60).result)) for result in results} == {Done}
         killer.join()  # it reserves the ports of the node, which `close` releases
@@ -153,7 +153,7 @@ def test_a_member_outside_the_quorum_has_the_state_and_can_change_it() -> None:
         guest = LocalNode(Config(node_id="guest", raft_addr=FREE_PORT, mem_bind=FREE_PORT, mgmt_addr=FREE_PORT, seeds_csv=seed), None)
         try:
             cluster.wait_until(lambda: numbers(guest) == expected, what="the state on the guest")
-            assert isinstance(apply(guest, Put("numbers", "from the guest", b"x")), Done)
+            assert isinstance(apply(guest, PutKey("numbers", "from the guest", b"x")), Done)
             assert isinstance(apply(guest, Acquire("l", "guest", guest.ref.process, 1, ttl=1.0)), Granted)
             assert numbers(cluster["n1"]) == {**expected, "from the guest": b"x"}
             cluster.wait_until(lambda: read(guest, "lease", 1.0, consistency="local") is not None, what="a renewal")
@@ -228,7 +228,7 @@ def test_a_directory_of_an_earlier_version_opens_and_refuses_that_version_after_
     with earlier, LocalCluster(1, directory=tmp_path) as cluster:
         assert cluster.publish("t", b"3").seq == 3
     with LocalCluster(1, directory=tmp_path) as cluster:
-        assert isinstance(apply(cluster["n1"], Put("flags", "a", b"x")), Done)
+        assert isinstance(apply(cluster["n1"], PutKey("flags", "a", b"x")), Done)
     with earlier, pytest.raises(StorageError, match="Run the newer version"):
         LocalCluster(1, directory=tmp_path)
 
@@ -244,10 +244,10 @@ def test_nothing_is_changed_until_all_members_run_this_version() -> None:
             cluster.wait_until(lambda: "n2" in leader.status().topics[0].acked, what="the first acknowledgements of n2")
             for node in (leader, other):
                 with pytest.raises(InvalidRequest, match=r"without maps, locks and jobs \(n2\)"):
-                    apply(node, Put("flags", "a", b"x"))
+                    apply(node, PutKey("flags", "a", b"x"))
                 assert read(node, "items", "flags") == []
         try:
-            cluster.wait_until(lambda: isinstance(apply(other, Put("flags", "a", b"x")), Done), what="the upgrade is noticed")
+            cluster.wait_until(lambda: isinstance(apply(other, PutKey("flags", "a", b"x")), Done), what="the upgrade is noticed")
         finally:
             other.stop()
 

@@ -22,7 +22,7 @@ from coterie.actors.state.commands import (
     Delete,
     Done,
     Granted,
-    Put,
+    PutKey,
     Queued,
     decode_result,
     encode,
@@ -92,8 +92,8 @@ def reopen(request, tmp_path):
 
 def test_value_written_on_one_node_is_read_on_another():
     with cluster("n1", "n2") as (n1, n2, _):
-        assert apply(n2, Put("flags", "a", b"1")) == Done(1)
-        assert apply(n1, Put("flags", "b", b"2")) == Done(2)
+        assert apply(n2, PutKey("flags", "a", b"1")) == Done(1)
+        assert apply(n1, PutKey("flags", "b", b"2")) == Done(2)
         for node in (n1, n2):
             assert eventually(lambda node=node: read(node, "items", "flags")) and read(node, "get", "flags", "a") == [b"1", 1, None]
 
@@ -108,7 +108,7 @@ def test_unused_state_writes_nothing():
 def test_state_survives_a_restart(reopen):
     with cluster("n1", buffers={"n1": reopen()}, every=10, gap=0.0, retain_records=1) as (n1, _):
         for n in range(35):
-            apply(n1, Put("flags", f"{n % 7}", b"%d" % n))
+            apply(n1, PutKey("flags", f"{n % 7}", b"%d" % n))
         eventually(lambda: n1.buffer.state_head(STATE_TOPIC) is not None)
     with cluster("n1", buffers={"n1": reopen()}, every=10, gap=0.0) as (n1, raft):
         raft.log = [None] * n1.replication.applied[0]
@@ -122,7 +122,7 @@ def test_snapshot_between_nodes_contains_both_states(reopen, at_once):
     with cluster("n1", every=10, gap=0.0) as (n1, _):
         register(n1, InMemory)
         for n in range(15):
-            apply(n1, Put("flags", f"{n}", b"%d" % n))
+            apply(n1, PutKey("flags", f"{n}", b"%d" % n))
         fill(n1, 15)
         heads = {channel: eventually(lambda channel=channel: n1.buffer.state_head(channel)) for channel in CHANNELS}
         n1.replication.writer.ask(MakeSafe(), timeout=10)
@@ -142,12 +142,12 @@ def test_snapshot_between_nodes_contains_both_states(reopen, at_once):
 
 def test_watch_begins_with_the_whole_map_and_continues_with_each_change(watcher):
     with cluster("n1") as (n1, _):
-        apply(n1, Put("flags", "a", b"1"))
+        apply(n1, PutKey("flags", "a", b"1"))
         n1.replication.state.ask(WatchMap("flags", watcher.ref), timeout=5)
         first = eventually(lambda: watcher.seen)[0]
         assert (first.snapshot, first.changes, first.revision) == (True, (("a", b"1", 1, False),), 1)
-        apply(n1, Put("other", "a", b"1"))
-        apply(n1, Put("flags", "b", b"2"))
+        apply(n1, PutKey("other", "a", b"1"))
+        apply(n1, PutKey("flags", "b", b"2"))
         apply(n1, Delete("flags", "a"))
         changes = eventually(lambda: [c for m in watcher.seen[1:] for c in m.changes] if watcher.seen[-1].revision == 4 else None)
         assert changes == [("b", b"2", 3, False), ("a", None, 4, False)]
@@ -158,7 +158,7 @@ def test_key_expires_on_every_node(watcher):
         led_by_n1(n1, n2)
         n2.replication.state.ask(WatchMap("flags", watcher.ref), timeout=5)
         eventually(lambda: watcher.seen)
-        apply(n1, Put("flags", "a", b"1", ttl=0.2))
+        apply(n1, PutKey("flags", "a", b"1", ttl=0.2))
         change = eventually(lambda: [c for m in watcher.seen for c in m.changes if c[1] is None])
         assert change == [("a", None, 3, True)]  # after the `BeginTerm` of the leader
         eventually(lambda: read(n1, "items", "flags") == [])  # n2 may apply the end before n1 does
@@ -184,7 +184,7 @@ def test_slow_receiver_gets_the_whole_map_instead_of_a_gap(monkeypatch):
         n1.replication.state.ask(WatchMap("flags", slow.ref), timeout=5)
         assert slow.begun.wait(10)
         for n in range(10):
-            apply(n1, Put("flags", f"{n % 3}", b"%d" % n))
+            apply(n1, PutKey("flags", f"{n % 3}", b"%d" % n))
         slow.go.set()
         last = eventually(lambda: slow.seen[1:] and slow.seen[-1])
         assert (last.snapshot, last.revision) == (True, 10)
@@ -205,7 +205,7 @@ def test_receiver_that_fails_gets_everything_again(monkeypatch):
     with cluster("n1") as (n1, _):
         n1.replication.state.ask(WatchMap("flags", failing.ref), timeout=5)
         eventually(lambda: failing.seen)
-        apply(n1, Put("flags", "a", b"1"))
+        apply(n1, PutKey("flags", "a", b"1"))
         assert [message.snapshot for message in eventually(lambda: failing.seen if len(failing.seen) == 3 else None)] == [True, False, True]
     failing.ref.stop()
 
@@ -213,13 +213,13 @@ def test_receiver_that_fails_gets_everything_again(monkeypatch):
 def test_command_of_a_later_version_stops_only_the_shared_state():
     with cluster("n1") as (n1, _):
         n1.handle()
-        apply(n1, Put("flags", "a", b"1"))
+        apply(n1, PutKey("flags", "a", b"1"))
         commands = n1.replication.state
         commands.tell(StateCommand("tomorrow", b"\x91\x01"))
         warning = eventually(lambda: [text for text in n1.view().warnings if "later version" in text])
         assert "maps, locks and jobs" in warning[0] and "upgrade this node" in warning[0]
         with pytest.raises(HandlerFailed, match="not applied"):
-            apply(n1, Put("flags", "a", b"2"))
+            apply(n1, PutKey("flags", "a", b"2"))
         assert n1.publisher.ask(Publish("t", b"x"), timeout=10).seq == 1
 
 
@@ -231,8 +231,8 @@ def test_mistake_in_one_command_does_not_stop_the_others(monkeypatch):
         with monkeypatch.context() as patched:
             patched.setattr(MapTable, "entry", broken)
             with pytest.raises(HandlerFailed, match="put failed: KeyError"):
-                apply(n1, Put("flags", "a", b"1"))
-        assert apply(n1, Put("flags", "a", b"1")) == Done(2)
+                apply(n1, PutKey("flags", "a", b"1"))
+        assert apply(n1, PutKey("flags", "a", b"1")) == Done(2)
 
 
 def test_what_an_ended_process_asked_for_last_is_released_too():

@@ -22,7 +22,7 @@ from coterie.actors.state.commands import (
     Expire,
     ExpireLeases,
     Owner,
-    Put,
+    PutKey,
     Release,
     encode,
 )
@@ -305,12 +305,12 @@ def test_the_simulation_ends_leases_and_grants_the_lock_again() -> None:
 
 def test_keys_expire_after_their_last_put() -> None:
     state = SharedState()
-    do(state, Put("cache", "a", b"", ttl=5))
+    do(state, PutKey("cache", "a", b"", ttl=5))
     timers = KeyTimers(state.maps, state.elapsed, 100, 100)
     for now, command in (
-        (101, Put("cache", "b", b"", ttl=1)),
-        (102, Put("cache", "a", b"", ttl=5)),
-        (103, Put("cache", "c", b"", ttl=60)),
+        (101, PutKey("cache", "b", b"", ttl=1)),
+        (102, PutKey("cache", "a", b"", ttl=5)),
+        (103, PutKey("cache", "c", b"", ttl=60)),
     ):
         state.changes.clear()
         do(state, command)
@@ -334,12 +334,12 @@ def test_a_key_that_is_written_often_needs_one_timer() -> None:
     state = SharedState()
     timers = KeyTimers(state.maps, state.elapsed, 0, 0)
     for number in range(1000):
-        do(state, Put("cache", "a", b"", ttl=(5, 50)[number % 2]))
+        do(state, PutKey("cache", "a", b"", ttl=(5, 50)[number % 2]))
         change = state.changes.pop()
         assert isinstance(change, KeyChanged)
         timers.changed(change, number / 1000)
     assert len(timers) <= 2
-    do(state, Put("cache", "a", b""))
+    do(state, PutKey("cache", "a", b""))
     change = state.changes.pop()
     assert isinstance(change, KeyChanged)
     timers.changed(change, 1)
@@ -351,8 +351,8 @@ def test_keys_that_are_deleted_long_before_they_expire_need_no_timers() -> None:
     state = SharedState()
     timers = KeyTimers(state.maps, state.elapsed, 0, 0)
     for number in range(10_000):
-        for command in (Put("sessions", f"{number}", b"", ttl=86_400), Delete("sessions", f"{number}")):
-            if number % 100 or isinstance(command, Put):
+        for command in (PutKey("sessions", f"{number}", b"", ttl=86_400), Delete("sessions", f"{number}")):
+            if number % 100 or isinstance(command, PutKey):
                 do(state, command)
                 change = state.changes.pop()
                 assert isinstance(change, KeyChanged)
@@ -365,7 +365,7 @@ def test_keys_that_are_deleted_long_before_they_expire_need_no_timers() -> None:
 def test_many_keys_that_expire_together_leave_room_for_other_commands() -> None:
     state = SharedState()
     for number in range(2 * MAX_EXPIRIES):
-        do(state, Put("cache", str(number), b"", ttl=5))
+        do(state, PutKey("cache", str(number), b"", ttl=5))
     timers = KeyTimers(state.maps, state.elapsed, 0, 0)
     assert len(timers.check(5)) == MAX_EXPIRIES
     assert timers.check(5) == timers.check(5 + RETRY / 2) == [], "the next ones wait until these are applied"
@@ -376,11 +376,11 @@ def test_many_keys_that_expire_together_leave_room_for_other_commands() -> None:
 
 def test_a_new_leader_continues_the_recorded_time() -> None:
     state = SharedState()
-    do(state, Put("cache", "old", b"", ttl=100))
+    do(state, PutKey("cache", "old", b"", ttl=100))
     do(state, BeginTerm(1, since=0, elapsed=5000))  # the key may be younger than these 5 s
     do(state, BeginTerm(1, since=2, elapsed=60_000))
     do(state, BeginTerm(1, since=2, elapsed=61_000))  # sent before the previous one was applied, so it covers the same time
-    do(state, Put("cache", "new", b"", ttl=100))
+    do(state, PutKey("cache", "new", b"", ttl=100))
     state = SharedState.restored(state.snapshot())
     timers = KeyTimers(state.maps, state.elapsed, marked_at=990, now=1000)
     assert timers.wake_at == 1030
@@ -401,7 +401,7 @@ def test_the_recorded_time_stays_small_and_never_overstates_an_age() -> None:
 def test_a_new_leader_examines_many_keys_in_slices() -> None:
     state = SharedState()
     for number in range(2 * SLICE + 1):
-        do(state, Put("cache", str(number), b"", ttl=5))
+        do(state, PutKey("cache", str(number), b"", ttl=5))
     timers = KeyTimers(state.maps, state.elapsed, 0, 0)
     sizes = [len(timers)]
     while timers.wake_at < 5:

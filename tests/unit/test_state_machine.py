@@ -33,7 +33,7 @@ from coterie.actors.state.commands import (
     Finish,
     Granted,
     Owner,
-    Put,
+    PutKey,
     Queued,
     Refused,
     Registered,
@@ -98,35 +98,35 @@ def state() -> Numbered:
 
 
 def test_put_returns_a_revision_and_compares_it(state: Numbered) -> None:
-    assert state.do(Put("flags", "a", b"1", if_revision=0)) == Done(1)
-    assert state.do(Put("flags", "a", b"2", if_revision=0)) == Conflict(1)
-    assert state.do(Put("flags", "a", b"2", if_revision=1)) == Done(3)
-    assert state.do(Put("flags", "a", b"3", if_revision=1)) == Conflict(3)
-    assert state.do(Put("flags", "b", b"3", if_revision=1)) == Conflict(0)
+    assert state.do(PutKey("flags", "a", b"1", if_revision=0)) == Done(1)
+    assert state.do(PutKey("flags", "a", b"2", if_revision=0)) == Conflict(1)
+    assert state.do(PutKey("flags", "a", b"2", if_revision=1)) == Done(3)
+    assert state.do(PutKey("flags", "a", b"3", if_revision=1)) == Conflict(3)
+    assert state.do(PutKey("flags", "b", b"3", if_revision=1)) == Conflict(0)
     assert [(key, entry.value, entry.revision) for key, entry in state.items("flags")] == [("a", b"2", 3)]
 
 
 def test_delete_says_whether_the_key_existed(state: Numbered) -> None:
-    state.do(Put("flags", "a", b"1"))
+    state.do(PutKey("flags", "a", b"1"))
     assert state.do(Delete("flags", "a", if_revision=7)) == Conflict(1)
     assert state.do(Delete("flags", "a", if_revision=1)) == Done(3)
     assert state.do(Delete("flags", "a")) == Done(0)
     assert state.do(Delete("flags", "a", if_revision=0)) == Done(0)
-    assert state.do(Put("flags", "a", b"1", if_revision=0)) == Done(6)
+    assert state.do(PutKey("flags", "a", b"1", if_revision=0)) == Done(6)
 
 
 def test_a_map_lists_its_keys_with_a_prefix(state: Numbered) -> None:
     for key in ("b/2", "a/1", "b/1"):
-        state.do(Put("flags", key, b""))
-    state.do(Put("other", "b/3", b""))
+        state.do(PutKey("flags", key, b""))
+    state.do(PutKey("other", "b/3", b""))
     assert [key for key, _ in state.items("flags")] == ["a/1", "b/1", "b/2"]
     assert [key for key, _ in state.items("flags", "b/")] == ["b/1", "b/2"]
     assert state.items("absent") == []
 
 
 def test_an_expiry_deletes_only_the_revision_that_has_expired(state: Numbered) -> None:
-    state.do(Put("cache", "a", b"1", ttl=5))
-    state.do(Put("cache", "a", b"2", ttl=5))
+    state.do(PutKey("cache", "a", b"1", ttl=5))
+    state.do(PutKey("cache", "a", b"2", ttl=5))
     assert state.do(Expire("cache", "a", 1)) == Done(0)
     assert state.do(Expire("cache", "a", 2)) == Done(4)
     assert state.do(Expire("cache", "a", 2)) == Done(0)
@@ -138,9 +138,9 @@ def test_an_expiry_deletes_only_the_revision_that_has_expired(state: Numbered) -
 
 
 def test_commands_without_effect_cause_no_changes(state: Numbered) -> None:
-    state.do(Put("flags", "a", b"1"))
+    state.do(PutKey("flags", "a", b"1"))
     state.taken()
-    state.do(Put("flags", "a", b"2", if_revision=0))
+    state.do(PutKey("flags", "a", b"2", if_revision=0))
     state.do(Delete("flags", "b"))
     state.do(Delete("flags", "a", if_revision=9))
     assert state.taken() == []
@@ -148,25 +148,25 @@ def test_commands_without_effect_cause_no_changes(state: Numbered) -> None:
 
 def test_a_full_map_refuses_to_grow_but_can_be_emptied(state: Numbered) -> None:
     keys = [f"key {number}" for number in range(MAX_TOTAL // MAX_VALUE)]
-    results = [state.do(Put("files", key, bytes(MAX_VALUE))) for key in keys]
+    results = [state.do(PutKey("files", key, bytes(MAX_VALUE))) for key in keys]
     assert isinstance(results.pop(), Refused)
     assert all(isinstance(result, Done) for result in results)
-    while isinstance(state.do(Put("files", f"small {state.revision}", bytes(100_000))), Done):
+    while isinstance(state.do(PutKey("files", f"small {state.revision}", bytes(100_000))), Done):
         pass
-    refused = state.do(Put("other", "small", bytes(100_000)))
+    refused = state.do(PutKey("other", "small", bytes(100_000)))
     assert isinstance(refused, Refused)
     assert str(MAX_TOTAL) in refused.text
-    assert isinstance(state.do(Put("files", keys[0], bytes(MAX_VALUE))), Done)  # as large as before
-    assert isinstance(state.do(Put("files", keys[0], b"")), Done)
+    assert isinstance(state.do(PutKey("files", keys[0], bytes(MAX_VALUE))), Done)  # as large as before
+    assert isinstance(state.do(PutKey("files", keys[0], b"")), Done)
     for key, _ in state.items("files"):
         assert isinstance(state.do(Delete("files", key)), Done)
     assert (state.maps.size, state.maps) == (0, {})
 
 
 def test_one_key_written_often_keeps_the_size(state: Numbered) -> None:
-    state.do(Put("flags", "a", b"old"))
+    state.do(PutKey("flags", "a", b"old"))
     size, snapshot = state.maps.size, len(b"".join(state.snapshot()))
-    op, data = encode(Put("flags", "a", b"new"))
+    op, data = encode(PutKey("flags", "a", b"new"))
     for index in range(100_000, 150_000):
         state.apply(index, op, data)
         state.changes.clear()
@@ -177,14 +177,14 @@ def test_one_key_written_often_keeps_the_size(state: Numbered) -> None:
 @pytest.mark.parametrize(
     ("command", "text"),
     [
-        (Put("flags", "", b""), f"key must have 1 to {MAX_KEY} bytes in UTF-8, got 0"),
-        (Put("flags", "é" * 600, b""), f"key must have 1 to {MAX_KEY} bytes in UTF-8, got 1200"),
-        (Put("flags", "\ud800", b""), "lone surrogates"),
-        (Put("flags", "a", bytes(MAX_VALUE + 1)), f"up to {MAX_VALUE} bytes"),
-        (Put("flags", "a", b"", ttl=0), "ttl must be more than 0"),
-        (Put("flags", "a", b"", ttl=float("nan")), "ttl must be more than 0"),
-        (Put("m" * 256, "a", b""), "map must have 1 to 255 bytes"),
-        (Put("flags", "a", "text"), "value='text' has the type str"),  # type: ignore[arg-type]
+        (PutKey("flags", "", b""), f"key must have 1 to {MAX_KEY} bytes in UTF-8, got 0"),
+        (PutKey("flags", "é" * 600, b""), f"key must have 1 to {MAX_KEY} bytes in UTF-8, got 1200"),
+        (PutKey("flags", "\ud800", b""), "lone surrogates"),
+        (PutKey("flags", "a", bytes(MAX_VALUE + 1)), f"up to {MAX_VALUE} bytes"),
+        (PutKey("flags", "a", b"", ttl=0), "ttl must be more than 0"),
+        (PutKey("flags", "a", b"", ttl=float("nan")), "ttl must be more than 0"),
+        (PutKey("m" * 256, "a", b""), "map must have 1 to 255 bytes"),
+        (PutKey("flags", "a", "text"), "value='text' has the type str"),  # type: ignore[arg-type]
         (Finish("report", 0, 1, "fine"), "outcome must be one of succeeded, failed, stopped"),
     ],
 )
@@ -702,7 +702,7 @@ ttls = st.sampled_from([10.0, 60.0])
 times = st.integers(0, 9).map(lambda hours: NOW + hours * HOUR)
 owners = st.builds(Owner, nodes, names, st.integers(1, 2))
 random_commands = st.one_of(
-    st.builds(Put, names, names, st.binary(max_size=3), st.none() | st.integers(0, 5), st.none() | ttls),
+    st.builds(PutKey, names, names, st.binary(max_size=3), st.none() | st.integers(0, 5), st.none() | ttls),
     st.builds(Delete, names, names, st.none() | st.integers(0, 5)),
     st.builds(Expire, names, names, st.integers(1, 40)),
     st.builds(lambda lock, owner, *rest: Acquire(lock, *owner, *rest), names, owners, ttls, st.booleans(), times),
@@ -792,7 +792,7 @@ def owned(state: SharedState) -> set[tuple[str, Owned]]:
 
 def test_a_large_state_is_split_into_chunks(state: Numbered) -> None:
     for number in range(40):
-        state.do(Put("files", str(number), bytes(100_000)))
+        state.do(PutKey("files", str(number), bytes(100_000)))
     chunks = list(state.snapshot())
     assert len(chunks) == 4
     other = Numbered.restored(iter(chunks))
@@ -801,17 +801,17 @@ def test_a_large_state_is_split_into_chunks(state: Numbered) -> None:
 
 def test_the_keys_of_a_large_map_are_sorted(state: Numbered) -> None:
     for number in range(25_000):
-        state.do(Put("large", f"{number * 7919 % 25_000:05}", b""))
+        state.do(PutKey("large", f"{number * 7919 % 25_000:05}", b""))
     assert sorted_keys(state.maps["large"]) == [f"{number:05}" for number in range(25_000)]
     assert [key for key, _ in state.items("large", "0123")] == [f"0123{digit}" for digit in range(10)]
 
 
 def test_a_snapshot_does_not_change_while_it_is_read(state: Numbered) -> None:
-    state.do(Put("flags", "a", b"1"))
+    state.do(PutKey("flags", "a", b"1"))
     state.register(N1)
     state.acquire(N1)
     before, chunks = list(state.snapshot()), state.snapshot()
-    state.do(Put("flags", "b", b"1"))
+    state.do(PutKey("flags", "b", b"1"))
     state.claim(N1, NOW + HOUR)
     state.acquire(N2)
     assert list(chunks) == before

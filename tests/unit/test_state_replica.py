@@ -22,7 +22,7 @@ from coterie.actors.state.commands import (
     ExpireLeases,
     ExpireMany,
     Granted,
-    Put,
+    PutKey,
     Queued,
     Release,
     SkipRevisions,
@@ -113,7 +113,7 @@ def test_a_node_that_does_not_apply_the_log_stops_renewing_and_refuses_to_acquir
     with pytest.raises(NoQuorum, match="does not follow the log"):
         node.do(Acquire("other", "n1", "p", 2, 10.0))
     node.ahead = 0
-    node.apply(Put("flags", "a", b"1"))
+    node.apply(PutKey("flags", "a", b"1"))
     assert len(node.renewals) == 2 and node.do(Acquire("other", "n1", "p", 2, 10.0)) == Granted(3)
 
 
@@ -157,23 +157,23 @@ def test_leases_and_deletes_get_in_while_the_queue_is_full_of_puts(node, monkeyp
     monkeypatch.setattr(proposals, "MAX_WAITING", 10)
     monkeypatch.setattr(proposals, "WINDOW", 4)
     node.commits = False
-    puts = [node.ask(request(Put("m", "k", b"1"))) for _ in range(11)]
+    puts = [node.ask(request(PutKey("m", "k", b"1"))) for _ in range(11)]
     assert [type(put.error) for put in puts if put.done] == [Overloaded]
     others = [node.ask(request(command)) for command in (Delete("m", "k"), Acquire("l", "n1", "p", 1, 10.0), Release("l", "n1", "p", 1))]
     assert not any(each.done for each in others)
-    assert [type(command) for command in node.proposed] == [Put] * 4 + [Acquire, Release]
+    assert [type(command) for command in node.proposed] == [PutKey] * 4 + [Acquire, Release]
 
 
 def test_the_queue_is_limited_in_bytes(node, monkeypatch):
     monkeypatch.setattr(proposals, "MAX_WAITING_BYTES", 3 << 20)
     node.commits = False
-    puts = [node.ask(request(Put("m", "k", bytes(1 << 20)))) for _ in range(4)]
+    puts = [node.ask(request(PutKey("m", "k", bytes(1 << 20)))) for _ in range(4)]
     assert [put.done for put in puts] == [False, False, False, True] and isinstance(puts[3].error, Overloaded)
 
 
 def test_a_refused_batch_asks_for_its_deletes_alone(node):
     node.commits = False
-    batch = node.ask(request_encoded([encode(Put("m", "a", b"1")), encode(Delete("m", "b"))], None))
+    batch = node.ask(request_encoded([encode(PutKey("m", "a", b"1")), encode(Delete("m", "b"))], None))
     node.held[0][1].fail(DiskFull("below the reserve"))
     node.settle()
     assert [type(outcome) for outcome in batch.get(timeout=0).outcomes] == [DiskFull, SessionExpired]
@@ -186,7 +186,7 @@ def test_a_refused_batch_asks_for_its_deletes_alone(node):
 def test_keys_share_a_command_only_if_all_members_can_read_it(all_read, kinds):
     node = Driven("n1")
     node.all_read = all_read
-    node.apply(*(Put("m", key, b"", ttl=0.5) for key in "abc"))
+    node.apply(*(PutKey("m", key, b"", ttl=0.5) for key in "abc"))
     node.run(0.4)
     assert len(node.state.maps["m"]) == 3
     node.run(0.2)
@@ -194,7 +194,7 @@ def test_keys_share_a_command_only_if_all_members_can_read_it(all_read, kinds):
 
 
 def test_a_key_expires_although_no_leader_lasts_for_its_time_to_live():
-    log, lived = [Put("m", "k", b"", ttl=100)], 0
+    log, lived = [PutKey("m", "k", b"", ttl=100)], 0
     while lived < 200:
         node = Driven("n1")
         node.ask(Topology(term=lived + 1, leader_id="n1", leads=True))
@@ -229,7 +229,7 @@ def test_process_does_not_hear_of_a_grant_that_is_already_lost(node):
 
 def test_watchers_share_the_snapshot_of_a_large_map(node):
     keys = [f"{number:05}" for number in range(2 * PART_KEYS + 1)]
-    node.apply(*(Put("m", key, b"1") for key in keys))
+    node.apply(*(PutKey("m", key, b"1") for key in keys))
     first = watch(node, WatchMap("m", None, sliced=True))
     node.apply(Delete("m", keys[0]))
     second = watch(node, WatchMap("m", None, sliced=True))
@@ -247,7 +247,7 @@ def test_a_watch_gets_nothing_while_the_node_replays_its_log(node):
     for value in (b"1", b"2", b"3"):
         assert seen == []
         node.ahead -= 1
-        node.apply(Put("m", "k", value))
+        node.apply(PutKey("m", "k", value))
         node.run(0.5)
     assert seen[0].changes == (("k", b"3", 3, False),)
 

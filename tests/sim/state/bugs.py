@@ -105,7 +105,7 @@ def view_accepts_an_older_copy() -> Patch:
 
 
 def key_ages_before_it_is_written() -> Patch:
-    """A new leader counts a key's age from the last recorded time before its `Put`."""
+    """A new leader counts a key's age from the last recorded time before its `PutKey`."""
 
     def age(self: Elapsed, revision: int) -> float | None:
         before = max((time for mark, time in self.marks if mark < revision), default=0)

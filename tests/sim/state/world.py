@@ -13,7 +13,7 @@ import attrs
 
 from coterie.actors.raft.settings import Settings
 from coterie.actors.service.task_runs import TaskOptions
-from coterie.actors.state.commands import Delete, Put
+from coterie.actors.state.commands import Delete, PutKey
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.task_commands import ChangeTasks, Enqueue
 from coterie.proto.raft_messages import Configuration, Server
@@ -143,7 +143,7 @@ class StateWorld(RaftWorld):
             process.command(Delete(MAP, choice("xyz")))
 
     def _put(self, process: Process, key: str, ttl: float | None = None) -> None:
-        process.command(Put(MAP, key, b"%d" % next(self._numbers), None, ttl))
+        process.command(PutKey(MAP, key, b"%d" % next(self._numbers), None, ttl))
 
     def _enqueue(self, process: Process) -> None:
         kernel, name, now = self.kernel, f"t{next(self._numbers)}", int(process.clock.wall(self.kernel.now) * 1000)
