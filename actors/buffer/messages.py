@@ -141,7 +141,7 @@ class Stored:
 
 
 class Changes:
-    """What some log entries have changed, for the buffer writer and for delivery.
+    """The changes of some log entries, for the buffer writer and for delivery.
 
     Attributes:
         applied: The (index, term) of the last of these entries. None for batches from a leader's stream.

@@ -79,7 +79,7 @@ class Connection:
         self._sock, self._respond, self._on_closed, self._on_garbage = sock, respond, closed, on_garbage
         _connections.add(self)
         _prepare(sock)
-        self._green = bool(green.library())  # a green socket waits for room in spite of MSG_DONTWAIT, so only the writer sends
+        self._green = bool(green.patcher())  # a green socket waits for room in spite of MSG_DONTWAIT, so only the writer sends
         self._numbers = itertools.count(1)
         self._asked: dict[int, tuple[Any, LightFuture]] = {}
         self.alone = False  # whether nothing else came with the message that `respond` gets

@@ -214,7 +214,7 @@ def lock_directory(directory: Path) -> int:
     try:
         while True:
             try:
-                fcntl.flock(lock, fcntl.LOCK_EX | (fcntl.LOCK_NB if green.library() else 0))  # waiting there would stop all greenlets
+                fcntl.flock(lock, fcntl.LOCK_EX | (fcntl.LOCK_NB if green.patcher() else 0))  # waiting there would stop all greenlets
                 return lock
             except BlockingIOError:
                 time.sleep(LOCK_POLL)

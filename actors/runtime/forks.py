@@ -56,7 +56,7 @@ def notice() -> None:
         finally:
             pid = now
     _noticing.clear()
-    if green.library():
+    if green.patcher():
         _end_greenlets()
         green.soon(_start)  # not now, because `subprocess` forks too, and its child must not switch to other greenlets
     elif green.expected():
@@ -105,7 +105,7 @@ def own_thread(name: str, work: Callable[[], object], daemon: bool = True) -> th
             _greenlets.discard(me)
             green.may_end(thread)
 
-    if not (library := green.library()):
+    if not (library := green.patcher()):
         _real_threads.add(real := threading.Thread(target=work, name=name, daemon=daemon))
         return real
     if any(real.is_alive() for real in tuple(_real_threads)):

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from typing import Any
 
 
-def library() -> str:
+def patcher() -> str:
     """Return "gevent" or "eventlet" if it has patched threads, and otherwise ""."""
     if _asks("gevent.monkey", "is_module_patched", "threading"):
         return "gevent"
@@ -31,12 +31,12 @@ def expected() -> bool:
     """Return whether the server patches its workers only after it has forked them."""
     options = getattr(sys.modules.get("uwsgi"), "opt", {})
     workers = {"gunicorn.workers.ggevent", "gunicorn.workers.geventlet"}
-    return not library() and ("gevent-monkey-patch" in options or any(name in sys.modules for name in workers))
+    return not patcher() and ("gevent-monkey-patch" in options or any(name in sys.modules for name in workers))
 
 
 def soon(work: Callable[[], object]) -> None:
     """Run `work` in a new greenlet, when the current one waits for the next time."""
-    sys.modules[library()].spawn(work)
+    sys.modules[patcher()].spawn(work)
 
 
 def after_patching(work: Callable[[], object]) -> None:
@@ -46,7 +46,7 @@ def after_patching(work: Callable[[], object]) -> None:
         events = __import__("gevent.events").events
     if events is not None:
         patched = events.GeventDidPatchAllEvent
-        events.subscribers.append(lambda event: work() if isinstance(event, patched) and library() else None)
+        events.subscribers.append(lambda event: work() if isinstance(event, patched) and patcher() else None)
 
 
 def current() -> Any:
@@ -56,7 +56,7 @@ def current() -> Any:
 
 def kill(greenlet: Any) -> None:
     """Raise GreenletExit in a greenlet, when the current one waits for the next time."""
-    if library() == "gevent":
+    if patcher() == "gevent":
         sys.modules["gevent"].get_hub().loop.run_callback(greenlet.throw)
     else:
         sys.modules["eventlet.hubs"].get_hub().schedule_call_global(0, greenlet.throw)
@@ -72,14 +72,14 @@ def may_end(thread: threading.Thread) -> None:
 
 def new_queue() -> queue.SimpleQueue[Any]:
     """Return a queue for this process's threads, whether they are real or green."""
-    if library() == "eventlet":  # it leaves the queue of C alone, but patches the locks of the one in Python
+    if patcher() == "eventlet":  # it leaves the queue of C alone, but patches the locks of the one in Python
         return queue._PySimpleQueue()  # type: ignore[attr-defined, no-any-return]
-    return queue.SimpleQueue() if library() else _queue.SimpleQueue()
+    return queue.SimpleQueue() if patcher() else _queue.SimpleQueue()
 
 
 def only_in_main_thread(module: str) -> bool:
     """Return whether gevent has patched a module, but not threads."""
-    return not library() and _asks("gevent.monkey", "is_module_patched", module)
+    return not patcher() and _asks("gevent.monkey", "is_module_patched", module)
 
 
 def unix_socket() -> socket.socket:
@@ -92,5 +92,5 @@ def unix_socket() -> socket.socket:
 
 def wait_readable(descriptor: int) -> None:
     """Let other greenlets, if there are any, run until a pipe has data."""
-    if library():
+    if patcher():
         select.select([descriptor], [], [])

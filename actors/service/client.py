@@ -456,7 +456,7 @@ class SharedNode(Actor[SharedNodeMessage]):
 
         Returns None if that fails, because the connection is optional.
         """
-        if green.library():  # greenlets don't compete for the GIL, and their sockets ignore the kernel's timeouts
+        if green.patcher():  # greenlets don't compete for the GIL, and their sockets ignore the kernel's timeouts
             return None
         try:
             sock = connect(Path(self.config.data_dir))

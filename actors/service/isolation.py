@@ -28,7 +28,7 @@ class ClusterSupervisor(pykka.ThreadingActor):
         if len(args) != 1 or not isinstance(args[0], Config) or kwargs:
             raise TypeError("ClusterSupervisor.start takes one argument, a Config")
         config = args[0]
-        if config.runs_in_thread and (library := green.library()):
+        if config.runs_in_thread and (library := green.patcher()):
             raise ConfigError(
                 "isolation",
                 config.isolation,

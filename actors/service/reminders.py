@@ -78,7 +78,7 @@ def _before_fork() -> None:
     for node in tuple(_timers):
         if (timer := _timers.pop(node, None)) is not None:
             timer.cancel()
-            if timer.is_alive() and timer is not threading.current_thread() and not green.library():  # a greenlet must not wait here
+            if timer.is_alive() and timer is not threading.current_thread() and not green.patcher():  # a greenlet must not wait here
                 timer.join(1.0)
 
 

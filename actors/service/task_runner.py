@@ -207,7 +207,7 @@ def _storable(text: str) -> str:
 
 
 def begin_to_leave(runner: Any) -> Callable[[], None]:
-    """Take no more tasks. Returns a function that waits, and stops the runner."""
+    """Stop taking tasks. Returns a function that waits, and stops the runner."""
     actor, left = runner.actor, runner.ask(_Leave(), block=False)
     until = time.monotonic() + max((task.options.grace for task in tuple(actor.tasks.values())) if actor else (0.0,)) + LEAVE_TIMEOUT
 

@@ -334,7 +334,7 @@ class TaskRuns:
     # -- the end of the process -------------------------------------------------------------------------------------------------
 
     def leave(self, reply: LightFuture) -> None:
-        """Take no more tasks, and resolve `reply` when all attempts are reported."""
+        """Stop taking tasks, and resolve `reply` when all attempts are reported."""
         self._left, self._stirred, now = reply, True, self._now()
         for attempt in self._attempts.values():
             attempt.grace_until = now + attempt.options.grace

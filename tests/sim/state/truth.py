@@ -34,7 +34,7 @@ BEGINNINGS = {"lock": "locks taken", "run": "runs begun", "task": "attempts begu
 
 
 class Truth:
-    """What a quorum has committed.
+    """The state that a quorum has committed.
 
     Attributes:
         epoch: Counts the restores and recoveries.
