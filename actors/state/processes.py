@@ -67,6 +67,11 @@ class Processes:
             del self._ended[next(iter(self._ended))]
         self.wake_at = -math.inf
 
+    def settle(self) -> None:
+        """Note that a command of this start of the node is applied."""
+        if not self.settled:  # the command that was sent for this purpose may be lost, so don't wait for it
+            self.settled, self._renewal, self.wake_at = True, None, -math.inf
+
     def set_leader(self, leader: str) -> None:
         if leader != self._leader:
             self._leader, self._renewal, self._retry_at = leader, None, -math.inf  # the old leader may never answer

@@ -238,7 +238,7 @@ class Replica:
         if row is not None:
             row.settle(result)
         if own:
-            self._processes.settled = True
+            self._processes.settle()
             waits = self._proposals.applied(command.ticket, outcome_of(index, result))
             if waits and command.op == "acquire" and len(changes) > before and isinstance(changes[-1], LockGranted):
                 changes.pop()  # the answer has the grant

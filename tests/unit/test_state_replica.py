@@ -92,6 +92,17 @@ def test_a_restarted_node_promises_nothing_before_a_command_of_its_own_is_applie
     assert left(node, "p", 1) is False
 
 
+def test_any_command_of_its_own_lets_a_restarted_node_renew(node):
+    node.commits = False
+    node.apply(Acquire("l", "n1", "p", 1, 10.0))
+    node.run(0.1)
+    assert node.proposed == [BeginTerm(0)]  # and this one is lost
+    node.commits = True
+    node.do(PutKey("flags", "a", b"1"))
+    node.run(0.1)
+    assert left(node, "p", 1) > 8
+
+
 def test_the_answer_about_a_lease_depends_on_the_item_and_its_token(node):
     node.do(Acquire("l", "n1", "p", 1, 10.0))
     node.do(Acquire("other", "n1", "p", 1, 10.0))
