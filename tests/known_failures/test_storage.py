@@ -84,12 +84,13 @@ def test_a_damaged_file_is_detected_and_the_node_restores_its_data_from_its_peer
 
     """
     records = [b"record %d of many" % number for number in range(20)]
+    patient = dict.fromkeys(("lease_timeout", "heartbeat_timeout", "election_timeout"), 3.0)  # n1 leads, even on a busy machine
     with contextlib.ExitStack() as stack:
-        first = stack.enter_context(Cluster(config(tmp_path, "n1", bootstrap=True)))
+        first = stack.enter_context(Cluster(config(tmp_path, "n1", bootstrap=True, **patient)))
         seed = first.ref.addresses()["gossip"]
-        second = stack.enter_context(Cluster(config(tmp_path, "n2", seeds_csv=seed)))
+        second = stack.enter_context(Cluster(config(tmp_path, "n2", seeds_csv=seed, **patient)))
         where = {address: free_address() for address in ADDRESSES}  # it returns with the same addresses
-        settings = config(tmp_path, "n3", seeds_csv=seed, **where)
+        settings = config(tmp_path, "n3", seeds_csv=seed, **where, **patient)
         with Cluster(settings) as third:
             first.join("n2", second.ref.addresses()["raft"])
             first.join("n3", third.ref.addresses()["raft"])

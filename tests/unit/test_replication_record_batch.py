@@ -185,5 +185,5 @@ def test_error_about_an_invalid_format_lists_all_formats_of_batches() -> None:
 
 def test_error_about_a_forward_lists_all_its_formats() -> None:
     forward = encode_forward(encode_batch("orders", 0, [b"42"]).data, False, 0, 0.0)
-    with pytest.raises(WireError, match="forward: format 9, flags 0; this version supports only the formats 1 and 3, and flag 1"):
+    with pytest.raises(WireError, match="forward: format 9, flags 0; this version supports only the formats 1, 3 and 5, and their flags"):
         decode_forward(b"\x09" + forward[1:])
