@@ -13,14 +13,14 @@ from tests.sim.state.world import run
 
 # A seed that finds each bug. A change of the code may change what a seed does, and the test then searches for another.
 FOUND_BY: dict[str, int] = {
-    "silence_counts_as_death": 181,
-    "node_promises_too_much": 16,
-    "check_asks_about_the_process": 58,
+    "silence_counts_as_death": 101,
+    "node_promises_too_much": 34,
+    "check_asks_about_the_process": 151,
     "renewal_covers_absent_processes": 2,
     "renewed_without_applying": 8,
     "acquired_with_a_full_disk": 10,
-    "suspension_not_counted": 114,
-    "restores_skip_the_same_tokens": 18,
+    "suspension_not_counted": 108,
+    "restores_skip_the_same_tokens": 28,
     "age_counts_from_any_message": 0,
     "view_shows_the_replay": 0,
     "view_accepts_an_older_copy": 22,
@@ -28,7 +28,7 @@ FOUND_BY: dict[str, int] = {
     "ttl_restarts_with_each_leader": 0,
     "late_caller_keeps_its_place": 0,
     "interrupted_task_dropped": 8,
-    "attempt_begins_without_a_lease": 11,
+    "attempt_begins_without_a_lease": 8,
     "retry_loses_its_turn": 8,
     "overdue_function_frees_its_slot": 8,
     "limit_counts_each_process": 29,
