@@ -83,7 +83,7 @@ from coterie.actors.quorum.topology import Observed, own_meta
 from coterie.actors.raft.doubt import Outgrown
 from coterie.actors.raft.messages import GetRaftReport, GetRaftView, PeerSeen, RaftView
 from coterie.actors.raft.ready import ElectionStarted
-from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref, presence
+from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref, presence, run_in_thread
 from coterie.actors.state.messages import (
     ProcessEnded,
     ProcessStarted,
@@ -100,6 +100,7 @@ from coterie.transport.background import NodeThread
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 
 TRACING_PATIENCE: Final = 1.0  # seconds to wait for finished spans when the node stops
+DISK_PATIENCE: Final = 3.0  # seconds for which a stopping node waits to note that in its directory
 CRASH_PATIENCE: Final = 5.0  # seconds to wait for the error of an actor that has ended
 TRACER_EVERY: Final = 0.5  # seconds between checks for a tracer provider
 INTERPRETER_LOG_PAUSE: Final = 60.0  # seconds between two warnings that threads of the application slow the node down
@@ -281,9 +282,13 @@ class Supervisor(Actor[SupervisorMessage]):
         self._stopping = True
         self.refuse_waiting()  # a peer that stops too may wait for its answer, while this node waits for that peer
         self._router.close()
-        if self._running is not None and not self._files.loss():  # otherwise the file is not this node's
-            # First, because the next node may start as soon as the directory is unlocked.
-            self._running.remove(failed=self._fatal is not None)
+        # First, because the next node may start as soon as the directory is unlocked. In a thread, because the disk may hang.
+        try:
+            run_in_thread(f"{self.node}/stopping", self._note_stop).get(timeout=DISK_PATIENCE)
+        except pykka.Timeout:
+            pass
+        except RuntimeError:  # since Python 3.12, an interpreter that is exiting starts no thread
+            self._note_stop()
         if self._interpreter is not None:
             self._interpreter.stop()
         if self.started.error is None and self._fatal is None and self.takes_leave:
@@ -293,6 +298,10 @@ class Supervisor(Actor[SupervisorMessage]):
         TRACING.finished.drain(TRACING_PATIENCE)
         if not self.failed.done:
             self.failed.set(None)
+
+    def _note_stop(self) -> None:
+        if self._running is not None and not self._files.loss():  # otherwise the file is not this node's
+            self._running.remove(failed=self._fatal is not None)
 
     def handlers(self) -> list[Ref[Any]]:
         """Return the handlers that this node has started. Any thread may call this."""

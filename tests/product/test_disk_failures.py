@@ -85,7 +85,8 @@ def wait_failed(node: Node, reason: str) -> None:
 
 def lacks_space(node: Node) -> bool:
     """Return whether this node reports that its disk lacks space."""
-    return any("disk_reserve" in warning or "waited for free space" in warning for warning in node.status(local=True)["warnings"])
+    own = [warning for warning in node.status(local=True)["warnings"] if " reports: " not in warning]  # a leader also has the others'
+    return any("disk_reserve" in warning or "waited for free space" in warning for warning in own)
 
 
 def test_a_write_that_fails_leaves_the_free_space_to_others(tmp_path: Path, mounts: Mounts) -> None:
