@@ -46,7 +46,7 @@ def test_idle_topic_costs_a_few_hundred_bytes_per_node(tmp_path, with_handler):
             raft.log[:] = [None] * len(raft.log)
             for notes in seen:
                 notes.clear()
-            eventually(lambda: not any(actor_of(node.publisher)._moved for node in (n1, n2)), within=WAIT)
+            eventually(lambda: not any(actor_of(node.publisher)._applier.moved for node in (n1, n2)), within=WAIT)
             gc.collect()
 
         fill(n1, "first", 500)
