@@ -95,8 +95,8 @@ def test_a_node_that_members_on_other_machines_cannot_reach_says_so() -> None:
             return any(f"can't reach n2 at mem_bind='{listens['mem_bind']}'" in warning for warning in second.status(local=True).warnings)
 
         eventually(warned, "the warning names the address", within=DEADLINE)
-        warnings = first.status(local=True).warnings
-        assert not any("other machines can't reach" in warning for warning in warnings), "its members are on the same machine"
+        own = [warning for warning in first.status(local=True).warnings if not warning.startswith("n2 reports: ")]
+        assert not any("other machines can't reach" in warning for warning in own), "its members are on the same machine"
 
 
 def test_the_node_follows_the_changing_addresses_of_a_dns_name(nodes: Any) -> None:
