@@ -188,7 +188,7 @@ class ChaosCluster(ProcessCluster):
         copy = self._copy_path(node)
         shutil.rmtree(copy, ignore_errors=True)
         with node.paused_node():
-            shutil.copytree(node.data, copy, ignore=shutil.ignore_patterns("node.sock"))
+            shutil.copytree(node.data, copy, ignore=shutil.ignore_patterns("node.sock", "*.tmp"))
 
     def _positions_spread(self) -> bool:
         """Wait until each server has seen all others at positions beyond their present ones. Return False if the leader changes meanwhile.

@@ -77,7 +77,7 @@ def test_a_crash_is_reported_although_the_whole_service_ended_and_a_stop_is_not(
 
 
 def replace_with_copy(directory: Path) -> None:
-    shutil.copytree(directory, f"{directory}.copy", ignore=shutil.ignore_patterns("node.sock"))
+    shutil.copytree(directory, f"{directory}.copy", ignore=shutil.ignore_patterns("node.sock", "*.tmp"))
     directory.rename(f"{directory}.old")
     Path(f"{directory}.copy").rename(directory)
 
