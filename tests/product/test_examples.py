@@ -50,6 +50,14 @@ def test_print_line_does_not_mix_the_lines_of_threads() -> None:
 # -- FastAPI ----------------------------------------------------------------------------------------------------------------------
 
 
+# With the default timeouts, the leader of two voters steps down when a busy machine delays its follower for half a second.
+PATIENT_UVICORN = """
+import functools, coterie, uvicorn
+coterie.Config = functools.partial(coterie.Config, lease_timeout=4, heartbeat_timeout=4, election_timeout=4)
+uvicorn.main()
+"""
+
+
 def test_fastapi_example_joins_the_cluster_and_serves_requests_while_publishing(monkeypatch: pytest.MonkeyPatch) -> None:
     http, gossip = [free_port(), free_port()], [free_port(), free_port()]
     raft, mgmt = [free_port(), free_port()], [free_port(), free_port()]
@@ -65,7 +73,7 @@ def test_fastapi_example_joins_the_cluster_and_serves_requests_while_publishing(
                 "JOIN": f"127.0.0.1:{gossip[0]}" if number else "",
             }.items():
                 monkeypatch.setenv(f"COTERIE_{name}", value)
-            programs.append(Program(sys.executable, "-m", "uvicorn", "examples.fastapi_app:app", "--port", str(http[number])))
+            programs.append(Program(sys.executable, "-c", PATIENT_UVICORN, "examples.fastapi_app:app", "--port", str(http[number])))
             programs[-1].wait_line("Application startup complete", TIMEOUT)
         ran = clusterctl("join", "--id", "app1", "--raft-addr", f"127.0.0.1:{raft[1]}", "--addr", f"127.0.0.1:{mgmt[0]}")
         assert ran.returncode == 0, ran

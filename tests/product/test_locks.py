@@ -173,6 +173,8 @@ class LateAnswers:
         return self.late[-1][1]
 
     def _changed(self, changes: Any, block: bool) -> LightFuture:
+        if not self.lost:  # a list of all its locks would bring the first grant before the late answer does
+            changes = attrs.evolve(changes, owned=())
         handled = self._keeper.ask(changes, block=False)
         handled.on_done(lambda: self.lost.extend(changes.lost))
         return handled
