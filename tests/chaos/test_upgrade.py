@@ -197,7 +197,7 @@ def test_a_rolling_upgrade_keeps_maps_locks_and_jobs_and_ends_with_tasks(tmp_pat
         use_shared_state(cluster)
         upgrade(cluster, second)
         assert [runs_from(node, released) for node in cluster.nodes] == [True, False, True]
-        assert first.name in {sender for _, sender in second.snapshots()}, "a new node installs the snapshot of an old one"
+        eventually(lambda: first.name in {sender for _, sender in second.snapshots()}, "a new node installs the snapshot of an old one")
         begin_tasks(second)
         form_quorum(cluster, first, second)
         refuses_tasks(second, first, third)
@@ -205,7 +205,7 @@ def test_a_rolling_upgrade_keeps_maps_locks_and_jobs_and_ends_with_tasks(tmp_pat
         form_quorum(cluster, second, third)
         refuses_tasks(second, first, third)
         upgrade(cluster, third, released)  # an ordinary restart
-        assert second.name in {sender for _, sender in third.snapshots()}, "an old node installs the snapshot of a new one"
+        eventually(lambda: second.name in {sender for _, sender in third.snapshots()}, "an old node installs the snapshot of a new one")
         upgrade(cluster, third)
         begin_tasks(third)
         make_leader(cluster, second)
