@@ -8,7 +8,6 @@ within a time limit.
 from __future__ import annotations
 
 import contextlib
-import random
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -431,7 +430,7 @@ class Components:
         """
         me, until = self.config.node_id, time.monotonic() + STOP_PATIENCE
         stopping: set[str | None] = set()
-        chances = 2
+        chances, handovers = 2, 0
         while True:
             problem: Exception = NoQuorum("no other node leads")
             leader, asked = "", None
@@ -447,7 +446,9 @@ class Components:
                     continue
                 leader = asked = view.leader_id
                 if leader == me:
-                    asked = random.choice(others) if stopping else self.peers.topology.heir(others)
+                    # Each voter in turn: the most up-to-date one may be stopping too, and hand the leadership back for ever.
+                    asked = others[handovers % len(others)] if stopping or handovers else self.peers.topology.heir(others)
+                    handovers += 1
                     self.raft.ask(TransferLeadership(asked), timeout=TRANSFER_PATIENCE)
                 elif address := self.peers.topology.grpc_addr.get(leader, ""):
                     self.client.leave(address, me, STOP_PATIENCE, f"{me} itself, which stops").get(timeout=STOP_PATIENCE)
