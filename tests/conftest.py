@@ -34,6 +34,16 @@ def pytest_xdist_auto_num_workers() -> int:
     return (os.cpu_count() or 1) + 3
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    """Give each worker a session of its own.
+
+    Linux shares the processor between sessions, and each node's process has one. In one session, all workers together would get only as
+    much time as a single node, and their nodes in threads would miss heartbeats.
+    """
+    if hasattr(config, "workerinput"):
+        os.setsid()
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
     """Exclude the collected tests from garbage collection, which pauses all nodes in this process."""
