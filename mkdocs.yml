@@ -29,19 +29,6 @@ markdown_extensions:
   - pymdownx.superfences
 plugins:
   - search
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [.]
-          options:
-            show_source: false
-            show_root_heading: true
-            show_root_full_path: false
-            heading_level: 3
-            members_order: source
-            merge_init_into_class: true
-            docstring_style: google
-            docstring_section_style: list
 validation:
   links: {not_found: warn, anchors: warn, absolute_links: warn, unrecognized_links: warn}
 nav:

@@ -27,16 +27,17 @@ from coterie.actors.management import http_app, requests
 from coterie.actors.metrics.metrics import Metrics
 from coterie.proto.generated import client_pb2, cluster_pb2
 from coterie.testing import FREE_PORT
+from tools import generate_api
 
 ROOT = Path(__file__).resolve().parent.parent
 LIST = ROOT / "tests" / "public_surface.txt"
 
-# Names that other pages than docs/api.md, or the examples, use.
+# Names that the pages or the examples use, and whose members are not promised.
 ELSEWHERE = """
     coterie.actors.config.Config coterie.actors.handler.HandlerActor coterie.actors.handler.Record coterie.actors.runtime.Actor
     coterie.aio.AsyncCluster coterie.cluster.Cluster coterie.cli.app coterie.cli.commands coterie.cli.main
     coterie.cli.tables.show coterie.cli.tables.status_view coterie.pytest_plugin.coterie_cluster coterie.pytest_plugin.coterie_clusters
-    coterie.logs.configure coterie.logs.JsonFormatter coterie.logs.TextFormatter coterie.logs.BackgroundHandler coterie.logs.QuietLibraries
+    coterie.logs coterie.logs.configure coterie.logs.JsonFormatter coterie.logs.TextFormatter coterie.logs.BackgroundHandler coterie.logs.QuietLibraries
 """
 # A request to each route whose answer has fields of its own, in an order in which all of them succeed but the last.
 CALLS: tuple[tuple[str, Any], ...] = (
@@ -57,8 +58,7 @@ CALLS: tuple[tuple[str, Any], ...] = (
 
 def python_names() -> Iterator[str]:
     """Yield the documented names, with their members and parameters."""
-    documented = re.findall(r"^::: (coterie\.[\w.]+)$", (ROOT / "docs" / "api.md").read_text(), re.M)
-    for path in {*documented, *(f"coterie.{name}" for name in coterie.__all__)}:
+    for path in (path for path in generate_api.documented() if not path.startswith("coterie.logs.")):  # those are in ELSEWHERE
         yield from _described(path, pkgutil.resolve_name(path))
     with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
         for path in (*ELSEWHERE.split(), *deprecated.NAMES):

@@ -15,7 +15,7 @@ from coterie.actors.config import Config
 from coterie.actors.management import requests
 from coterie.actors.metrics.metrics import Metrics
 from tests.metrics_contract import CONTRACT, OURS, declared
-from tools import generate_cli_reference, generate_configuration, generate_import_diagram, generate_screenshots
+from tools import generate_api, generate_cli_reference, generate_configuration, generate_import_diagram, generate_screenshots
 
 ROOT = Path(__file__).parents[2]
 PAGES = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md"))]
@@ -200,10 +200,11 @@ def test_troubleshooting_lists_every_public_error() -> None:
 
 
 def test_api_page_lists_every_public_name() -> None:
-    """Either by itself (`::: path.Name`), or among the members of its module."""
-    page = text_of(ROOT / "docs/api.md")
-    shown = re.findall(r"^::: [\w.]+\.(\w+)$", page, re.M) + re.findall(r"\w+", " ".join(re.findall(r"members: \[(.*?)\]", page)))
-    assert set(coterie.__all__) - set(shown) == set()
+    assert set(coterie.__all__) <= set(re.findall(r"^### `(\w+)`$", text_of(generate_api.PAGE), re.M))
+
+
+def test_api_page_is_up_to_date() -> None:
+    assert generate_api.PAGE.read_text() == generate_api.page(), "run `make reference`"
 
 
 def test_navigation_readme_and_index_link_every_page() -> None:
