@@ -6,14 +6,20 @@ another machine. The node reads these files when it starts.
 
 from __future__ import annotations
 
+import difflib
+import functools
 import ipaddress
+import os
 import re
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, Self, Unpack
 
 import attrs
 
 from coterie.actors import config_fields as fields
+from coterie.actors import environment
+from coterie.actors.config_keywords import ConfigKeywords
 from coterie.actors.errors import ConfigError
 from coterie.actors.messages import LeaderInfo, Retention
 from coterie.proto.gossip_security import LABEL_MAX, Security
@@ -21,6 +27,7 @@ from coterie.proto.record_batch import RESERVED_TOPICS
 from coterie.transport.addresses import Address, parse_address
 from coterie.transport.errors import TlsFileError
 from coterie.transport.limits import LOG
+from coterie.transport.text_files import ascii_text
 
 if TYPE_CHECKING:
     from coterie.transport.tls import Tls
@@ -31,7 +38,7 @@ MIN_VOTERS: Final = 3  # the default, which must not refuse a smaller `max_voter
 
 @attrs.define(frozen=True, kw_only=True)
 class Config:
-    """The configuration of a node. Only `node_id` is required.
+    """The configuration of a node. It needs `hosts` or a `node_id`.
 
     By default a node listens on this machine only. An address that other machines can reach needs TLS with `tls_ca`, or for gossip a
     `gossip_key`. You can turn this rule off with `insecure_network`.
@@ -44,7 +51,11 @@ class Config:
         ConfigError: A value is not valid. The message names the field, the value, and what is valid.
 
     Attributes:
-        node_id: Id of the node, unique in the cluster.
+        hosts: The replicas of the cluster: a DNS name of all of them, or a list. With a `data_dir`, this process runs one of the nodes.
+            Without one, it is a client. Other settings override what `hosts` and `secret` imply.
+        secret: The secret of the cluster, from `coterie secret`. It secures all connections. `old,new` rotates it.
+        secret_file: File that contains `secret`.
+        node_id: Id of the node, unique in the cluster. With `hosts`, it may be empty: the node then chooses an id and keeps it.
         raft_addr: TCP address to bind for Raft.
         mem_bind: Address to bind for gossip, UDP and TCP.
         mem_adv: Gossip address that the node announces to others. Empty: the bound address.
@@ -52,6 +63,7 @@ class Config:
         mgmt_proto: Protocol on `mgmt_addr`: `http` or `grpc`.
         http_addr: Address to bind for HTTP when `mgmt_proto` is `grpc`. Empty: the next port after `mgmt_addr`.
         grpc_addr: Address to bind for gRPC when `mgmt_proto` is `http`. Empty: the next port after `mgmt_addr`.
+        client_addr: Address to bind for clients on other machines. Empty: no such port, unless `hosts` implies it.
         mgmt_hosts: Host names under which clients reach the management API over plain HTTP, separated by commas. IP addresses, names
             without a dot and the hosts of the node's own addresses are always accepted. Requests for other names get status 421, which
             protects against DNS rebinding.
@@ -148,9 +160,14 @@ class Config:
         on_leader_change: Called with a `LeaderInfo` when the leader changes. All callbacks run in one actor, one call at a time.
         on_election_start: Called without arguments when an election starts.
         on_election_end: Called with a `LeaderInfo` when an election ends.
+        explicit: Not a setting. The constructor stores the names of its arguments here, for `is_explicit`.
     """
 
-    node_id: str = attrs.field(validator=[fields.text(128), fields.not_empty], converter=fields.to_stored_name)
+    hosts: str = attrs.field(default="", validator=fields.replica_list, converter=fields.to_csv)
+    secret: str = attrs.field(default="", validator=fields.secret, repr=False, converter=fields.to_csv)
+    secret_file: str = attrs.field(default="", validator=fields.text(4096), converter=fields.path)
+
+    node_id: str = attrs.field(default="", validator=fields.text(128), converter=fields.to_stored_name)
     raft_addr: str = attrs.field(default="127.0.0.1:9520", validator=fields.address, converter=fields.to_address)
     mem_bind: str = attrs.field(default="127.0.0.1:7946", validator=fields.address, converter=fields.to_address)
     mem_adv: str = attrs.field(default="", validator=fields.optional_address, converter=fields.to_address)
@@ -158,6 +175,7 @@ class Config:
     mgmt_proto: str = attrs.field(default="http", validator=fields.one_of("http", "grpc"), converter=fields.to_choice)
     http_addr: str = attrs.field(default="", validator=fields.optional_address, converter=fields.to_address)
     grpc_addr: str = attrs.field(default="", validator=fields.optional_address, converter=fields.to_address)
+    client_addr: str = attrs.field(default="", validator=fields.optional_address, converter=fields.to_address)
     mgmt_hosts: str = attrs.field(default="", validator=fields.host_list, converter=fields.to_csv)
 
     discovery_kind: str = attrs.field(default="static", validator=fields.one_of("static", "dns", "file"), converter=fields.to_choice)
@@ -228,7 +246,14 @@ class Config:
     on_election_start: Callable[[], object] | None = attrs.field(default=None, validator=fields.callback)
     on_election_end: Callable[[LeaderInfo], object] | None = attrs.field(default=None, validator=fields.callback)
 
+    # A field, so that `attrs.evolve`, pickling and the settings for the node's process all carry it.
+    explicit: tuple[str, ...] = attrs.field(default=(), converter=fields.to_names, repr=False, eq=False)
+
     def __attrs_post_init__(self) -> None:
+        if not self.node_id and not self.hosts:
+            raise self._refused("node_id", "must be a name that no other node of the cluster has; or set hosts, and the node chooses one")
+        if self.secret and self.secret_file:
+            raise self._refused("secret_file", "can't be used together with secret; remove one of them")
         self._check_discovery()
         self._check_tls()
         check_network(self, names_other_machines)  # the node resolves host names when it starts, since it may run on another machine
@@ -252,6 +277,69 @@ class Config:
             raise self._refused("isolation", "needs data_dir, where the processes find the node")
         if self.repl_buffer_dir and not self.data_dir:
             raise self._refused("repl_buffer_dir", "needs data_dir, because a buffer on disk is valid only with its Raft log on disk")
+
+    @classmethod
+    def from_env(cls, **defaults: Unpack[ConfigKeywords]) -> Self:
+        """Create the configuration from the `COTERIE_*` environment variables.
+
+        Without variables, it describes a single node for development, in the directory `.coterie`.
+
+        Args:
+            defaults: Settings that apply unless a variable overrides them.
+
+        Raises:
+            ConfigError: A variable is invalid or misspelt, or it needs another one.
+            TypeError: A keyword is not a setting.
+        """
+        check_names(defaults)
+        variables = environment.read_variables(os.environ, SETTINGS)
+        try:
+            return cls(**environment.combine(variables, defaults))
+        except ConfigError as error:
+            if error.field not in variables:
+                raise
+            raise ConfigError(environment.variable(error.field), error.value, error.remedy) from None
+
+    def replace(self, **changes: Any) -> Self:
+        """Return a copy with other settings, which count as explicit."""
+        return attrs.evolve(self, **{**changes, "explicit": (*self.explicit, *changes)})
+
+    def is_explicit(self, name: str) -> bool:
+        """Return whether the user has given a setting, even with its default value.
+
+        Such a setting overrides what `hosts` and `secret` imply.
+        """
+        return name in self.explicit or (name != "worker" and getattr(self, name) != getattr(attrs.fields(Config), name).default)
+
+    @property
+    def is_client(self) -> bool:
+        """Whether this process runs no node, and connects to one of `hosts`."""
+        return bool(self.hosts) and not self.data_dir
+
+    @property
+    def has_secret(self) -> bool:
+        """Whether `secret` or `secret_file` is set."""
+        return bool(self.secret or self.secret_file)
+
+    def read_secret(self) -> str:
+        """Return `secret`, or the content of `secret_file`, or "".
+
+        Raises:
+            ConfigError: The file is unreadable or empty.
+        """
+        if not self.secret_file:
+            return self.secret
+        try:
+            with Path(self.secret_file).open("rb") as file:
+                content = file.read(fields.MAX_SECRET + 1)
+        except OSError as error:
+            # The value is hidden unless it is clearly a path, because it may be the secret in the wrong variable.
+            shown = self.secret_file if Path(self.secret_file).is_absolute() else fields.HIDDEN
+            raise ConfigError("secret_file", shown, f"can't be read: {error.strerror}; give the path of a file with the secret") from None
+        secret = fields.to_csv(ascii_text(content).strip()) if len(content) <= fields.MAX_SECRET else ""
+        if not secret:
+            raise self._refused("secret_file", "is empty or too large; it must contain the output of `coterie secret`")
+        return secret
 
     def _refused(self, name: str, remedy: str) -> ConfigError:
         return ConfigError(name, getattr(self, name), remedy)
@@ -309,6 +397,27 @@ class Config:
     def retention_rules(self) -> tuple[Retention, ...]:
         """Return the rules in `retain_topics`."""
         return fields.retention_rules(self.retain_topics)
+
+
+def _remember_arguments(init: Callable[..., None]) -> Callable[..., None]:
+    """Wrap the constructor of `Config`, since attrs hides which arguments it got."""
+
+    @functools.wraps(init)
+    def construct(self: Config, *positional: Any, **given: Any) -> None:
+        init(self, *positional, **{"explicit": tuple(given), **given})  # `attrs.evolve` passes all fields, and `explicit` too
+
+    return construct
+
+
+Config.__init__ = _remember_arguments(Config.__init__)  # type: ignore[method-assign]
+SETTINGS: Final = tuple(field.name for field in attrs.fields(Config) if field.name != "explicit")
+
+
+def check_names(names: Iterable[str]) -> None:
+    """Raise TypeError for a name that is not a field of `Config`."""
+    for name in set(names) - attrs.fields_dict(Config).keys():
+        near = difflib.get_close_matches(name, SETTINGS, 1)
+        raise TypeError(f"there is no setting {name!r}{f'; use {near[0]!r}' if near else ''}")
 
 
 def names_other_machines(address: Address) -> bool:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 import attrs
 
 from coterie.actors.errors import ConfigError
+from coterie.actors.hosts import parse_hosts
 from coterie.actors.messages import Retention
 from coterie.actors.runtime import arguments
 from coterie.actors.runtime.arguments import if_valid, plain, trimmed, warn_once
@@ -28,7 +29,8 @@ from coterie.transport.errors import AddressError
 
 Validator = Callable[[object, "attrs.Attribute[Any]", Any], None]
 
-HIDDEN: Final = "(hidden)"  # replaces gossip keys in error messages
+HIDDEN: Final = "(hidden)"  # replaces keys and secrets in error messages
+MAX_SECRET: Final = 4096  # bytes
 _HEX: Final = re.compile(r"[0-9A-Fa-f]+\Z")
 _CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x1f\x7f]")
 
@@ -124,10 +126,8 @@ def text(limit: int) -> Validator:
     return _validator(check)
 
 
-@_validator
-def not_empty(value: object) -> None:
-    if not value:
-        raise ValueError("must be a name that no other node of the cluster has")
+def to_names(value: Iterable[str]) -> tuple[str, ...]:
+    return tuple(sorted(set(value)))
 
 
 @_validator
@@ -251,6 +251,13 @@ def host_list(value: object) -> None:
             parse_address(f"{part}:1")
         except AddressError:
             raise ValueError(f"{part!r} is not a host name; remove scheme and port") from None
+
+
+@_validator
+def replica_list(value: object) -> None:
+    if not _parts(value, "shop") and value:
+        raise ValueError("names no host")
+    parse_hosts(str(value))
 
 
 @_validator
@@ -427,3 +434,8 @@ def gossip_key(_: object, field: attrs.Attribute[Any], value: object) -> None:
     except ValueError as error:
         remedy = f"{error}; must be keys of 16, 24 or 32 random bytes in base64 or hex, separated by commas"
         raise ConfigError(field.name, HIDDEN, remedy) from None
+
+
+def secret(_: object, field: attrs.Attribute[Any], value: object) -> None:
+    if not isinstance(value, str) or len(value) > MAX_SECRET:
+        raise ConfigError(field.name, HIDDEN, "must be the text that `coterie secret` prints")

@@ -14,6 +14,9 @@ from coterie.actors.messages import LeaderInfo
 class ConfigKeywords(TypedDict, total=False):
     """The fields of `Config`. Most take several types, which `Config` checks."""
 
+    hosts: object
+    secret: object
+    secret_file: object
     node_id: object
     raft_addr: object
     mem_bind: object
@@ -22,6 +25,7 @@ class ConfigKeywords(TypedDict, total=False):
     mgmt_proto: object
     http_addr: object
     grpc_addr: object
+    client_addr: object
     mgmt_hosts: object
     discovery_kind: object
     seeds_csv: object

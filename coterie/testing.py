@@ -32,6 +32,7 @@ import pykka
 
 from coterie.actors.config import Config
 from coterie.actors.config_keywords import ConfigKeywords
+from coterie.actors.environment import DEVELOPMENT_ID
 from coterie.actors.errors import CoterieError
 from coterie.actors.handler import HandlerActor, ObjectHandler
 from coterie.actors.messages import Applied, Published, PublishedMany
@@ -472,7 +473,7 @@ def in_memory(cluster: Cluster | AsyncCluster) -> Iterator[None]:
     before = cluster.config
     if cluster._ref is not None and cluster._ref.is_alive():
         raise RuntimeError(f"the node {before.node_id} is running already; stop it before the test")
-    cluster.config = attrs.evolve(before, **_IN_MEMORY)
+    cluster.config = attrs.evolve(before, node_id=before.node_id or DEVELOPMENT_ID, **_IN_MEMORY)
     try:
         yield
     finally:
@@ -484,7 +485,7 @@ def in_memory(cluster: Cluster | AsyncCluster) -> Iterator[None]:
 _IN_MEMORY: Final[dict[str, Any]] = {
     **dict.fromkeys(("raft_addr", "mem_bind", "mgmt_addr"), FREE_PORT),
     **dict.fromkeys(("mem_adv", "http_addr", "grpc_addr", "seeds_csv", "data_dir", "repl_buffer_dir", "auth_file"), ""),
-    **dict.fromkeys(("dns_names_csv", "file_path", "file_env"), ""),
+    **dict.fromkeys(("hosts", "secret", "secret_file", "client_addr", "dns_names_csv", "file_path", "file_env"), ""),
     **dict.fromkeys(("tls_ca", "tls_cert", "tls_key", "tls_server_name", "gossip_key"), ""),
     **dict.fromkeys(("tls_enable", "tls_skip_verify", "auto_join", "leave_on_stop"), False),
     "bootstrap": True,

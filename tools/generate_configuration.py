@@ -9,13 +9,14 @@ from typing import Any
 
 import attrs
 
-from coterie.actors.config import Config
+from coterie.actors.config import SETTINGS, Config
 from coterie.cli import commands
 from coterie.cli.run import flag_of
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGE = ROOT / "docs" / "configuration.md"
 KEYWORDS = ROOT / "actors" / "config_keywords.py"
+FIELDS = [field for field in attrs.fields(Config) if field.name in SETTINGS]
 
 KEYWORDS_HEAD = '''"""The settings as keyword arguments, for type checkers.
 
@@ -74,6 +75,7 @@ JSON for `--peers` and `map put` must be in UTF-8 or UTF-16. `clusterctl publish
 
 # The first field of each section. The order of the fields is that of `Config`.
 SECTIONS = {
+    "hosts": "Identical replicas",
     "node_id": "Addresses",
     "discovery_kind": "Discovery",
     "data_dir": "State and quorum",
@@ -119,7 +121,7 @@ def default_of(field: attrs.Attribute[Any]) -> str:
 def page() -> str:
     texts, known = descriptions(), setting_flags()
     text = HEAD
-    for field in attrs.fields(Config):
+    for field in FIELDS:
         if field.name in SECTIONS:
             text += f"\n## {SECTIONS[field.name]}\n\n| field | flag | default | meaning |\n|---|---|---|---|\n"
         flag = f"`{flag_of(field.name)}`" if flag_of(field.name) in known else ""
@@ -129,9 +131,7 @@ def page() -> str:
 
 def keywords() -> str:
     """Return the module with which type checkers find a misspelled setting."""
-    return KEYWORDS_HEAD + "".join(
-        f"    {field.name}: {field.type if field.name.startswith('on_') else 'object'}\n" for field in attrs.fields(Config)
-    )
+    return KEYWORDS_HEAD + "".join(f"    {field.name}: {field.type if field.name.startswith('on_') else 'object'}\n" for field in FIELDS)
 
 
 if __name__ == "__main__":

@@ -22,7 +22,7 @@ from typing import IO, Any, Final
 
 import attrs
 
-from coterie.actors.config import Config
+from coterie.actors.config import SETTINGS, Config
 from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.disk.presence import RunningFile, describe_exit
 from coterie.actors.errors import ConfigError, StorageError, Unreachable
@@ -38,7 +38,7 @@ OUTPUT: Final = "node.log"  # the output of the node's process, once it has star
 LOCAL: Final = frozenset(
     {"app_handlers", "on_leader_change", "on_election_start", "on_election_end", "isolation", "switch_interval", "worker"}
 )
-_PATHS: Final = ("data_dir", "repl_buffer_dir", "file_path", "tls_ca", "tls_cert", "tls_key", "auth_file")
+_PATHS: Final = ("data_dir", "repl_buffer_dir", "file_path", "tls_ca", "tls_cert", "tls_key", "auth_file", "secret_file")
 
 # `ps` shows this code, so the node's name comes first. `main` answers on standard output.
 # The pipe becomes standard output only just before `main`, because `sitecustomize` and `.pth` files may print there.
@@ -52,7 +52,10 @@ _MAIN: Final = (
 
 def node_settings(config: Config) -> dict[str, Any]:
     """Return the settings that concern the node, by name."""
-    return {field.name: getattr(config, field.name) for field in attrs.fields(Config) if field.name not in LOCAL}
+    settings = {name: getattr(config, name) for name in SETTINGS if name not in LOCAL}
+    # Only `hosts` and a secret imply settings. Without them, it must not restart the node that a process spells out a default.
+    implies = config.hosts or config.has_secret
+    return settings | {"explicit": tuple(name for name in settings if implies and config.is_explicit(name))}
 
 
 def with_absolute_paths(config: Config) -> Config:

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import difflib
 import functools
 import sys
 from collections.abc import Mapping
 from types import FrameType
-from typing import Any
+from typing import Any, Self, Unpack
 
 import attrs
 
-from coterie.actors.config import Config
+from coterie.actors.config import Config, check_names
+from coterie.actors.config_keywords import ConfigKeywords
 from coterie.actors.service import reminders
 from coterie.actors.service.functions import Decorators, Functions
 
@@ -28,6 +28,23 @@ class ClusterBase(Decorators):
         self._functions = Functions(blocking, remind)
         if self.__given.app_handlers not in (None, [], ()):
             remind()
+
+    @classmethod
+    def from_env(cls, **defaults: Unpack[ConfigKeywords]) -> Self:
+        """Create a cluster from the `COTERIE_*` environment variables.
+
+        With `COTERIE_HOSTS`, `COTERIE_SECRET` and `COTERIE_DATA`, this process uses a node of its own machine. Without `COTERIE_DATA`, it is
+        a client. Without variables, it uses a single node for development, in the directory `.coterie`. Like the constructor, this starts nothing.
+
+        Args:
+            defaults: Fields of `Config` that apply unless a variable overrides them.
+
+        Raises:
+            ConfigError: A variable is invalid or misspelt, or it needs another one.
+        """
+        create: Any = cls  # the constructors of `Cluster` and `AsyncCluster` differ from that of this class
+        cluster: Self = create(Config.from_env(**defaults))
+        return cluster
 
     @functools.cached_property
     def config(self) -> Config:
@@ -66,10 +83,7 @@ def configured(config: Any, handler: Any, fields: dict[str, Any]) -> Config:
         raise TypeError(
             f"{config!r:.80} is not a Config; use node_id={config!r:.80}" if isinstance(config, str) else f"{config!r:.80} is not a Config"
         )
-    settings = [field.name for field in attrs.fields(Config)]
-    for name in fields.keys() - set(settings):
-        near = difflib.get_close_matches(name, settings, 1)
-        raise TypeError(f"there is no setting {name!r}{f'; use {near[0]!r}' if near else ''}")
+    check_names(fields)
     if handler is not None:
         fields["app_handlers"] = handler
-    return Config(**fields) if config is None else attrs.evolve(config, **fields) if fields else config
+    return Config(**fields) if config is None else config.replace(**fields) if fields else config

@@ -1,0 +1,140 @@
+"""Reads the settings from the `COTERIE_*` variables, for `Config.from_env`.
+
+Without variables, the result is a single node for development. So an incomplete or misspelt setup must raise an error:
+otherwise a replica in production would run as a private cluster. Nothing here touches the disk.
+"""
+
+from __future__ import annotations
+
+import difflib
+import re
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+from coterie.actors.config_fields import HIDDEN
+from coterie.actors.errors import ConfigError
+from coterie.actors.runtime.arguments import trimmed, warn_once
+
+PREFIX: Final = "COTERIE_"
+DEVELOPMENT_DIRECTORY: Final = ".coterie"
+DEVELOPMENT_ID: Final = "local"
+
+# The fields whose flag and variable have another name.
+SHORT_NAMES: Final = {
+    "node_id": "id",
+    "seeds_csv": "join",
+    "discovery_kind": "discovery",
+    "dns_names_csv": "dns_names",
+    "dns_servers_csv": "dns_servers",
+    "data_dir": "data",
+}
+# Variables that the command reads or sets, and that are no fields of `Config`.
+OF_THE_COMMAND: Final = frozenset(
+    PREFIX + name for name in ("ADDR", "TIMEOUT", "OUTPUT", "TOKEN_FILE", "LOG_LEVEL", "LOG_FORMAT", "TRACE", "TRACEBACK", "LOCK_TOKEN")
+)
+_NOT_TEXT: Final = frozenset({"app_handlers", "on_leader_change", "on_election_start", "on_election_end", "explicit"})
+_SECRETS: Final = ("secret", "secret_file")
+# Settings with which a node finds or founds a cluster without `hosts`.
+_BY_HAND: Final = ("seeds_csv", "discovery_kind", "bootstrap", "bootstrap_expect", "auto_join")
+# Variables that nobody sets for a single node on a laptop.
+_OF_A_REPLICA: Final = (
+    *("data_dir", *_SECRETS, *_BY_HAND, "mem_adv", "dns_names_csv", "dns_servers_csv", "file_path", "file_env"),
+    *("gossip_key", "insecure_network", "cluster_name", "min_voters", "max_voters", "remove_dead_after"),
+)
+# Kubernetes sets these for each service of the namespace, such as `coterie` or `coterie-dns`.
+_SERVICE_LINK: Final = re.compile(r"COTERIE_(\w+_)?(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT_\d+_(TCP|UDP|SCTP)(_PROTO|_PORT|_ADDR)?)")
+_SERVICE_URL: Final = re.compile(r"(tcp|udp|sctp)://")
+
+
+def variable(field: str) -> str:
+    """Return the environment variable that sets a field of `Config`."""
+    return PREFIX + SHORT_NAMES.get(field, field).upper()
+
+
+def is_service_link(name: str, value: str) -> bool:
+    """Return whether Kubernetes has set a variable to describe a service."""
+    return bool(_SERVICE_LINK.fullmatch(name) or (name.endswith("_PORT") and _SERVICE_URL.match(value)))
+
+
+def read_variables(environ: Mapping[str, str], fields: Collection[str]) -> dict[str, str]:
+    """Return {field: text} for the variables that are set, even to empty text.
+
+    Raises:
+        ConfigError: The name of a variable is misspelt.
+    """
+    known = {variable(field): field for field in fields if field not in _NOT_TEXT}
+    found = {}
+    for name, value in sorted(environ.items()):
+        if not name.upper().startswith(PREFIX) or name.startswith("COTERIE_TEST_") or is_service_link(name, value):
+            continue
+        if name in known:
+            found[known[name]] = value
+        elif name not in OF_THE_COMMAND:
+            meant = _meant(name, known)
+            if meant in known and meant not in environ:
+                raise ConfigError(name, HIDDEN, f"there is no such variable; use {meant}")  # its value may be the secret
+            warn_once(f"the variable {name} is ignored, because coterie has no such setting" + (f"; see {meant}" if meant else ""))
+    return found
+
+
+def _meant(name: str, known: Mapping[str, str]) -> str:
+    """Return the variable that a misspelt name stands for, or ""."""
+    word = name.upper().removeprefix(PREFIX)
+    if (of_field := variable(word.lower())) in known:
+        return of_field
+    words = {each.removeprefix(PREFIX): each for each in (*known, *OF_THE_COMMAND)}
+    words |= dict.fromkeys(("HOSTNAME", "HOSTNAMES", "NODES", "PEERS", "SERVERS", "URL"), variable("hosts"))
+    words |= dict.fromkeys(("DIR", "DATADIR", "DATA_PATH"), variable("data_dir"))
+    words |= {"SECRET_KEY": variable("secret"), "SECRET_PATH": variable("secret_file"), "SEEDS": variable("seeds_csv")}
+    near = difflib.get_close_matches(word, words, 1, 0.75)
+    return words[near[0]] if near else ""
+
+
+def combine(variables: Mapping[str, str], defaults: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the arguments of `Config`.
+
+    Args:
+        variables: The result of `read_variables`.
+        defaults: The application's keywords. None counts as not given.
+
+    Raises:
+        ConfigError: The setup is incomplete. The error names a field.
+    """
+    filled = {field: text for field, text in variables.items() if trimmed(text)}
+    empty = variables.keys() - filled.keys()
+    settings = {field: value for field, value in defaults.items() if value is not None}
+    if filled.keys() & _SECRETS:  # a variable overrides the default in either form
+        settings = {field: value for field, value in settings.items() if field not in _SECRETS}
+    settings |= filled
+    if settings.get("hosts") and "hosts" not in empty:
+        return _with_hosts(settings, empty)
+    for field in ("hosts", *_SECRETS, "data_dir"):
+        if field in empty and not (field in _SECRETS and filled.keys() & _SECRETS):
+            raise ConfigError(field, "", "is set, but empty; give it a value, or unset it")
+    by_hand = any(field in settings for field in _BY_HAND)
+    if settings.get("node_id") and (by_hand or ("node_id" in filled and not settings.keys() & _SECRETS)):
+        return settings
+    for field in _OF_A_REPLICA:
+        if field in filled or (field in (*_SECRETS, "seeds_csv", "dns_names_csv", "file_path", "file_env") and settings.get(field)):
+            remedy = "needs COTERIE_HOSTS, the DNS name or the list of the replicas; for a single node on this machine, remove this setting"
+            raise ConfigError(field, HIDDEN if field in ("secret", "gossip_key") else settings[field], remedy)
+    return _for_development(settings)
+
+
+def _with_hosts(settings: dict[str, Any], empty: Collection[str]) -> dict[str, Any]:
+    if not any(settings.get(field) for field in (*_SECRETS, "tls_ca", "insecure_network")):
+        for field in _SECRETS:
+            if field in empty:
+                raise ConfigError(field, "", "is set, but empty; give it the secret of the cluster, which `coterie secret` makes")
+        raise ConfigError("hosts", settings["hosts"], "needs COTERIE_SECRET or COTERIE_SECRET_FILE; `coterie secret` makes a secret")
+    if "data_dir" in empty:  # the only way to undo a variable of a container image
+        warn_once("COTERIE_DATA is empty, so this process is a client and runs no node")
+        settings.pop("data_dir", None)
+    return settings
+
+
+def _for_development(settings: Mapping[str, Any]) -> dict[str, Any]:
+    free = dict.fromkeys(("raft_addr", "mem_bind", "mgmt_addr"), "127.0.0.1:0")
+    given = {field: value for field, value in settings.items() if field not in _BY_HAND and value != ""}  # those describe production
+    return {"node_id": DEVELOPMENT_ID, "data_dir": Path(DEVELOPMENT_DIRECTORY).absolute(), **free, **given, "bootstrap": True}
