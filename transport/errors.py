@@ -43,3 +43,10 @@ class TlsFileError(ValueError):
     def __init__(self, setting: str, path: str, remedy: str) -> None:
         super().__init__(f"tls_{setting}={path!r}: {remedy}")
         self.setting, self.path, self.remedy = setting, path, remedy
+
+
+class SecretError(ValueError):
+    """The secret cannot be used.
+
+    The message follows the name of the setting, and never contains the secret.
+    """

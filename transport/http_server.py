@@ -27,7 +27,7 @@ from coterie.transport.budget import Budget, metered
 from coterie.transport.connection_limit import ConnectionLimit, allowed_connections
 from coterie.transport.limits import Complaints, Counters
 from coterie.transport.listener import bind_socket, peer_text
-from coterie.transport.tls import HANDSHAKE_TIMEOUT, Tls, explain
+from coterie.transport.tls import HANDSHAKE_TIMEOUT, Tls
 
 MAX_CONNECTIONS: Final = 1024
 HEAD_TIMEOUT: Final = 15.0  # seconds that a client may take to send the head of a request
@@ -467,7 +467,7 @@ class _TlsHandshake(asyncio.Protocol):
                 ssl_shutdown_timeout=TLS_SHUTDOWN_TIMEOUT,
             )
         except (OSError, EOFError) as error:
-            failure = explain(TimeoutError() if "handshake is taking longer" in str(error) else error)
+            failure = self._tls.explain(TimeoutError() if "handshake is taking longer" in str(error) else error)
             self._complain(f"TLS: {failure.reason}", peer, failure)
             return
         finally:

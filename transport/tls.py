@@ -115,7 +115,7 @@ class Tls:
             )
         self._closing = threading.Event()
         self._thread: threading.Thread | None = None
-        if watch and settings.paths:
+        if watch and self._can_change():
             self._thread = NodeThread(self._watch, f"{name}/tls" if name else "tls")
             self._thread.start()
 
@@ -251,18 +251,29 @@ class Tls:
         LOG.info("%s tls: reloaded the certificates; now using %s", self._name, state.files.subject or "no certificate of its own")
         return True
 
+    def explain(self, error: BaseException) -> TlsError:
+        """Convert an exception to a TlsError, with a remedy for these settings."""
+        return explain(error)
+
+    def _can_change(self) -> bool:
+        return bool(self.settings.paths)
+
+    def _state(self, number: int, files: TlsFiles, context: Callable[[bool], ssl.SSLContext]) -> TlsState:
+        """Create all contexts. The argument of `context` says whether it is for a server."""
+        server = context(True) if self._role == "node" else None
+        of_grpc = context(False)
+        of_grpc.set_alpn_protocols(["h2"])
+        of_nodes = None
+        if self.settings.node_id and not self.settings.skip_verify:
+            of_nodes = context(False)
+            of_nodes.check_hostname = False
+            of_nodes.set_alpn_protocols(["h2"])  # gRPC needs this, and Raft servers ignore it
+        return TlsState(number, files, server, context(False), of_grpc, of_nodes)
+
     def _read(self, number: int) -> TlsState:
         settings, role = self.settings, self._role
         files = read_files(settings, self._clock(), role)
-        server = _context(settings, files, True) if role == "node" else None
-        of_grpc = _context(settings, files, False)
-        of_grpc.set_alpn_protocols(["h2"])
-        of_nodes = None
-        if settings.node_id and not settings.skip_verify:
-            of_nodes = _context(settings, files, False)
-            of_nodes.check_hostname = False
-            of_nodes.set_alpn_protocols(["h2"])  # gRPC needs this, and Raft servers ignore it
-        state = TlsState(number, files, server, _context(settings, files, False), of_grpc, of_nodes)
+        state = self._state(number, files, lambda for_server: _context(settings, files, for_server))
         # OpenSSL has read the certificate and the key from the files again, so check that they have not changed meanwhile.
         if read_files(settings, self._clock(), role) != files:
             raise TlsFileError("cert", settings.cert, "is being replaced at the moment: the node will read it again")
@@ -366,14 +377,23 @@ def _path_for_openssl(path: str, pem: bytes) -> Iterator[str]:
         os.close(reading)
 
 
+def new_context(for_server: bool, mutual: bool) -> ssl.SSLContext:
+    """Create a context without certificates."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if for_server else ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.options |= ssl.OP_NO_RENEGOTIATION
+    if for_server:
+        context.num_tickets = 0  # no session tickets, because a client could resume a session after its certificate has expired
+        context.verify_mode = ssl.CERT_REQUIRED if mutual else ssl.CERT_NONE
+    return context
+
+
 def _context(settings: TlsSettings, files: TlsFiles, for_server: bool) -> ssl.SSLContext:
     """Create a context.
 
     Raises TlsFileError if OpenSSL rejects a file, for example because the key is too weak.
     """
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if for_server else ssl.PROTOCOL_TLS_CLIENT)
-    context.minimum_version = ssl.TLSVersion.TLSv1_2
-    context.options |= ssl.OP_NO_RENEGOTIATION
+    context = new_context(for_server, mutual=bool(files.ca))
     try:
         if settings.cert:
             with _path_for_openssl(settings.cert, files.chain) as chain, _path_for_openssl(settings.key, files.key) as key:
@@ -388,10 +408,7 @@ def _context(settings: TlsSettings, files: TlsFiles, for_server: bool) -> ssl.SS
             context.load_default_certs(ssl.Purpose.SERVER_AUTH)
     except (OSError, ValueError) as error:
         raise TlsFileError("ca", settings.ca, f"is rejected by OpenSSL: {error}; give other CA certificates") from None
-    if for_server:
-        context.num_tickets = 0  # no session tickets, because a client could resume a session after its certificate has expired
-        context.verify_mode = ssl.CERT_REQUIRED if files.ca else ssl.CERT_NONE
-    elif settings.skip_verify:
+    if settings.skip_verify and not for_server:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
     return context

@@ -12,6 +12,7 @@ import socket
 import ssl
 import threading
 import time
+from collections.abc import Callable
 from typing import Final
 
 from coterie.transport.errors import TlsError
@@ -29,7 +30,7 @@ def accept_tls(sock: socket.socket, tls: Tls, timeout: float = HANDSHAKE_TIMEOUT
 
     Blocks for up to `timeout` seconds, and leaves the socket in blocking mode. Raises TlsError.
     """
-    return _shake_hands(sock, TlsSession(tls.server(), True), timeout)
+    return _shake_hands(sock, TlsSession(tls.server(), True, explain=tls.explain), timeout)
 
 
 def dial_tls(sock: socket.socket, tls: Tls, host: str, timeout: float = HANDSHAKE_TIMEOUT, grpc: bool = False) -> TlsSession:
@@ -41,7 +42,8 @@ def dial_tls(sock: socket.socket, tls: Tls, host: str, timeout: float = HANDSHAK
         host: The host in the server's address. The certificate must be valid for this host, unless `tls_server_name` is set.
         grpc: Whether to announce HTTP/2, which gRPC servers require.
     """
-    return _shake_hands(sock, TlsSession(tls.client_of_grpc() if grpc else tls.client(), False, tls.name_of(host)), timeout)
+    context = tls.client_of_grpc() if grpc else tls.client()
+    return _shake_hands(sock, TlsSession(context, False, tls.name_of(host), tls.explain), timeout)
 
 
 def dial_node(
@@ -56,7 +58,7 @@ def dial_node(
     """
     if not tls.verifies_ids or tls.settings.skip_verify:
         return dial_tls(sock, tls, host, timeout, grpc)
-    session = _shake_hands(sock, TlsSession(tls.client_of_nodes(), False, host or None), timeout)
+    session = _shake_hands(sock, TlsSession(tls.client_of_nodes(), False, host or None, tls.explain), timeout)
     check_node(session.certificate, tls, node_id)
     return session
 
@@ -75,14 +77,21 @@ def _shake_hands(sock: socket.socket, session: TlsSession, timeout: float) -> Tl
         session.handshake(sock, time.monotonic() + timeout)
         sock.settimeout(None)
     except (OSError, ValueError) as error:  # ValueError: the server name is not valid
-        raise explain(error) from error
+        raise session.explain(error) from error
     return session
 
 
 class TlsSession:
     """A TLS session, without its socket."""
 
-    def __init__(self, context: ssl.SSLContext, server_side: bool, server_name: str | None = None) -> None:
+    def __init__(
+        self,
+        context: ssl.SSLContext,
+        server_side: bool,
+        server_name: str | None = None,
+        explain: Callable[[BaseException], TlsError] = explain,
+    ) -> None:
+        self.explain = explain
         self._lock = threading.Lock()
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._object = context.wrap_bio(self._incoming, self._outgoing, server_side, server_name)
@@ -187,7 +196,7 @@ class TlsReader:
                 text, pending = session.open(data)
             except ssl.SSLError as error:
                 self._out.send(b"")  # send the TLS alert
-                raise explain(error) from error
+                raise session.explain(error) from error
             if pending:
                 self._out.send(b"")
         return text
