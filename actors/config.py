@@ -25,11 +25,12 @@ from coterie.actors.messages import LeaderInfo, Retention
 from coterie.proto.gossip_security import LABEL_MAX, Security
 from coterie.proto.record_batch import RESERVED_TOPICS
 from coterie.transport.addresses import Address, parse_address
-from coterie.transport.errors import TlsFileError
+from coterie.transport.errors import SecretError, TlsFileError
 from coterie.transport.limits import LOG
-from coterie.transport.text_files import ascii_text
+from coterie.transport.secret import read_secrets
 
 if TYPE_CHECKING:
+    from coterie.transport.secret_tls import SecretTls
     from coterie.transport.tls import Tls
     from coterie.transport.tokens import TokenFile
 
@@ -40,8 +41,8 @@ MIN_VOTERS: Final = 3  # the default, which must not refuse a smaller `max_voter
 class Config:
     """The configuration of a node. It needs `hosts` or a `node_id`.
 
-    By default a node listens on this machine only. An address that other machines can reach needs TLS with `tls_ca`, or for gossip a
-    `gossip_key`. You can turn this rule off with `insecure_network`.
+    By default a node listens on this machine only. An address that other machines can reach needs a `secret`. Without one, it
+    needs TLS with `tls_ca`, or for gossip a `gossip_key`. You can turn this rule off with `insecure_network`.
 
     Addresses are `host:port`, or `:port` for all interfaces. If the port is 0, the system chooses a free one. Durations are seconds, a
     `timedelta`, or text such as `1500ms`, `1m30s` or `7d`. Sizes are bytes, or text such as `512MB` or `2GiB`. Paths may begin with `~`.
@@ -106,7 +107,7 @@ class Config:
         tls_server_name: Name that other nodes' certificates must contain. Empty: the dialled address.
         tls_skip_verify: Accept any server certificate when dialling. For experiments only.
         auth_file: File with the tokens that the management API accepts, one line `role sha256:…` for each. `clusterctl token` makes them.
-            The roles are `read`, `operate` and `admin`. The node reloads the file when it changes. Needs `tls_ca`. Empty: every client that
+            The roles are `read`, `operate` and `admin`. The node reloads the file when it changes. Needs `secret` or `tls_ca`. Empty: every client that
             TLS admits may do everything.
         tls_verify_ids: With `tls_ca`, accept a node's certificate only for the node ids that it names. Turn this off only if some
             certificates name no node ids, for example those of Go nodes.
@@ -165,7 +166,7 @@ class Config:
 
     hosts: str = attrs.field(default="", validator=fields.replica_list, converter=fields.to_csv)
     secret: str = attrs.field(default="", validator=fields.secret, repr=False, converter=fields.to_csv)
-    secret_file: str = attrs.field(default="", validator=fields.text(4096), converter=fields.path)
+    secret_file: str = attrs.field(default="", validator=[fields.secret_path, fields.text(4096)], converter=fields.path)
 
     node_id: str = attrs.field(default="", validator=fields.text(128), converter=fields.to_stored_name)
     raft_addr: str = attrs.field(default="127.0.0.1:9520", validator=fields.address, converter=fields.to_address)
@@ -325,21 +326,25 @@ class Config:
         """Return `secret`, or the content of `secret_file`, or "".
 
         Raises:
-            ConfigError: The file is unreadable or empty.
+            ConfigError: The file is unreadable, or has no valid secret.
         """
-        if not self.secret_file:
-            return self.secret
         try:
-            with Path(self.secret_file).open("rb") as file:
-                content = file.read(fields.MAX_SECRET + 1)
-        except OSError as error:
-            # The value is hidden unless it is clearly a path, because it may be the secret in the wrong variable.
-            shown = self.secret_file if Path(self.secret_file).is_absolute() else fields.HIDDEN
-            raise ConfigError("secret_file", shown, f"can't be read: {error.strerror}; give the path of a file with the secret") from None
-        secret = fields.to_csv(ascii_text(content).strip()) if len(content) <= fields.MAX_SECRET else ""
-        if not secret:
-            raise self._refused("secret_file", "is empty or too large; it must contain the output of `coterie secret`")
-        return secret
+            return ",".join(read_secrets(self.secret_file)) if self.secret_file else self.secret
+        except SecretError as error:
+            raise _bad_secret_file(self, error) from None
+
+    @property
+    def tls_from_secret(self) -> bool:
+        """Whether the secret gives the certificates.
+
+        It doesn't if `tls_cert` is set, or if `tls_enable` is explicitly False.
+        """
+        return self.has_secret and not self.tls_cert and (self.tls_enable or not self.is_explicit("tls_enable"))
+
+    @property
+    def mutual_tls(self) -> bool:
+        """Whether every connection needs a certificate, from the secret or `tls_ca`."""
+        return self.tls_from_secret or bool(self.tls_ca)
 
     def _refused(self, name: str, remedy: str) -> ConfigError:
         return ConfigError(name, getattr(self, name), remedy)
@@ -354,9 +359,16 @@ class Config:
                 raise self._refused(given[0], f"has no effect; set discovery_kind to {kind!r}, or remove this setting")
 
     def _check_tls(self) -> None:
+        if self.tls_from_secret:
+            for name in ("tls_ca", "tls_key", "tls_server_name", "tls_skip_verify"):
+                if getattr(self, name):
+                    remedy = "has no effect, because the secret gives the certificates; remove it, or set tls_enable, tls_cert and tls_key"
+                    raise self._refused(name, remedy)
+            return
         if self.auth_file and not (self.tls_enable and self.tls_ca):
             raise self._refused(
-                "auth_file", "needs TLS with a CA; set tls_enable and tls_ca (`clusterctl tls init` makes the files), or remove auth_file"
+                "auth_file",
+                "needs TLS with a CA; set a secret, or tls_enable and tls_ca (`clusterctl tls init` makes the files), or remove auth_file",
             )
         if not self.tls_enable:
             for name in ("tls_ca", "tls_cert", "tls_key", "tls_server_name", "tls_skip_verify"):
@@ -444,9 +456,9 @@ def check_network(config: Config, leaves_machine: Callable[[Address], bool]) -> 
     """
     if config.insecure_network:
         return
-    open_ports = [] if config.gossip_key else ["mem_bind"]
-    if not config.tls_ca:
-        open_ports += ["raft_addr", "mgmt_addr", "http_addr", "grpc_addr"]
+    open_ports = [] if config.gossip_key or config.has_secret else ["mem_bind"]
+    if not config.mutual_tls:
+        open_ports += ["raft_addr", "mgmt_addr", "http_addr", "grpc_addr", "client_addr"]
     for name in open_ports:
         value = getattr(config, name)
         if value and leaves_machine(parse_address(value)):
@@ -455,13 +467,13 @@ def check_network(config: Config, leaves_machine: Callable[[Address], bool]) -> 
                 name,
                 value,
                 f"other machines can reach this address, which needs {missing}: `clusterctl tls init` makes the certificates and the key; "
-                "or set insecure_network=True if you trust every machine on the network",
+                "a secret from `coterie secret` replaces both; or set insecure_network=True if you trust every machine on the network",
             )
 
 
 def unverified_ids(config: Config) -> str:
-    """Return a warning if `tls_ca` is set without `tls_verify_ids`, else ""."""
-    if not config.tls_ca or config.tls_verify_ids:
+    """Return a warning if mutual TLS is on without `tls_verify_ids`, else ""."""
+    if not config.mutual_tls or config.tls_verify_ids:
         return ""
     return (
         f"{config.node_id} accepts any node's certificate for every node id (tls_verify_ids is off): "
@@ -469,12 +481,58 @@ def unverified_ids(config: Config) -> str:
     )
 
 
-def open_tls(config: Config) -> Tls | None:
-    """Load the node's TLS files, or return None if TLS is off.
+def _bad_secret_file(config: Config, error: SecretError) -> ConfigError:
+    # A relative path that names no file may be a secret in the wrong setting.
+    shown = Path(config.secret_file).is_absolute() or os.path.lexists(config.secret_file)
+    return ConfigError("secret_file", config.secret_file if shown else fields.HIDDEN, str(error))
+
+
+def open_secret(config: Config, node_id: str = "") -> SecretTls:
+    """Derive the keys of a node, or without `node_id` those of a client.
+
+    Raises:
+        ConfigError: `secret_file` can't be used.
+    """
+    from coterie.transport.secret_tls import SecretTls
+
+    try:
+        return SecretTls(config.secret, config.secret_file, node_id, config.tls_verify_ids)
+    except SecretError as error:
+        raise _bad_secret_file(config, error) from None
+
+
+def open_client_tls(config: Config) -> Tls | None:
+    """Return the TLS configuration of a client, or None if TLS is off.
+
+    It has no thread, and needs no `close`.
 
     Raises:
         ConfigError: A file can't be used.
     """
+    if config.tls_from_secret:
+        return open_secret(config)
+    if not config.tls_enable:
+        return None
+    from coterie.transport.tls import Tls
+    from coterie.transport.tls_settings import TlsSettings
+
+    settings = TlsSettings(config.tls_ca, config.tls_cert, config.tls_key, config.tls_server_name, config.tls_skip_verify)
+    try:
+        return Tls(settings, role="client", watch=False)
+    except TlsFileError as error:
+        raise ConfigError(f"tls_{error.setting}", error.path, error.remedy) from None
+
+
+def open_tls(config: Config) -> Tls | None:
+    """Return the TLS configuration of a node, or None if TLS is off.
+
+    Raises:
+        ConfigError: A file can't be used.
+    """
+    if warning := unverified_ids(config):
+        LOG.warning("%s tls: %s", config.node_id, warning)
+    if config.tls_from_secret:
+        return open_secret(config, config.node_id)
     if not config.tls_enable:
         return None
     from coterie.transport.tls import Tls
@@ -482,8 +540,6 @@ def open_tls(config: Config) -> Tls | None:
 
     node_id = config.node_id if config.tls_ca and config.tls_verify_ids else ""
     settings = TlsSettings(config.tls_ca, config.tls_cert, config.tls_key, config.tls_server_name, config.tls_skip_verify, node_id)
-    if warning := unverified_ids(config):
-        LOG.warning("%s tls: %s", config.node_id, warning)
     try:
         tls = Tls(settings, config.node_id)
     except TlsFileError as error:
@@ -510,7 +566,15 @@ def open_tokens(config: Config) -> TokenFile | None:
         raise ConfigError("auth_file", config.auth_file, f"it {error}") from None
 
 
-def gossip_security(config: Config) -> Security | None:
-    """Return the label and keys of gossip, or None if the configuration has neither."""
+def gossip_security(config: Config, secret: SecretTls | None = None) -> Security | None:
+    """Return the label and keys of gossip, or None if the configuration has neither.
+
+    Args:
+        secret: Gives the keys, unless `gossip_key` is set.
+    """
     keys, label = fields.parse_keys(config.gossip_key), config.cluster_name.encode()
+    if secret is not None and not keys:
+        from coterie.transport.secret_gossip import SecretSecurity
+
+        return SecretSecurity(label, current_keys=secret.gossip_keys)
     return Security(label, keys) if keys or label else None

@@ -25,12 +25,12 @@ from coterie.actors.runtime.imports import IMPORTING
 from coterie.proto.gossip_security import KEY_SIZES
 from coterie.proto.record_batch import MAX_NAME
 from coterie.transport.addresses import Address, format_address, is_ip, parse_address
-from coterie.transport.errors import AddressError
+from coterie.transport.errors import AddressError, SecretError
+from coterie.transport.secret import parse_secrets
 
 Validator = Callable[[object, "attrs.Attribute[Any]", Any], None]
 
 HIDDEN: Final = "(hidden)"  # replaces keys and secrets in error messages
-MAX_SECRET: Final = 4096  # bytes
 _HEX: Final = re.compile(r"[0-9A-Fa-f]+\Z")
 _CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x1f\x7f]")
 
@@ -437,5 +437,20 @@ def gossip_key(_: object, field: attrs.Attribute[Any], value: object) -> None:
 
 
 def secret(_: object, field: attrs.Attribute[Any], value: object) -> None:
-    if not isinstance(value, str) or len(value) > MAX_SECRET:
+    if not isinstance(value, str):
         raise ConfigError(field.name, HIDDEN, "must be the text that `coterie secret` prints")
+    try:
+        if value:
+            parse_secrets(value)
+    except SecretError as error:
+        raise ConfigError(field.name, HIDDEN, str(error)) from None
+
+
+def secret_path(_: object, field: attrs.Attribute[Any], value: object) -> None:
+    """Refuse a secret in place of its file, because paths appear in errors and logs."""
+    if isinstance(value, str) and re.fullmatch(r"[\w+=,\s-]+", value):
+        try:
+            parse_secrets(value)
+        except SecretError:
+            return
+        raise ConfigError(field.name, HIDDEN, "looks like a secret, not like a path; give it as secret, or begin the path with ./")

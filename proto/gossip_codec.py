@@ -17,7 +17,7 @@ from coterie.proto import lzw
 from coterie.proto.errors import Stranger, WireError
 from coterie.proto.gomsgpack import Schema, StructReader, pack
 from coterie.proto.gossip_messages import Ack, Alive, Dead, IndirectPing, Message, Nack, NodeState, Ping, Suspect, User
-from coterie.proto.gossip_security import OVERHEAD, PLAIN, Security, check_label, split_label
+from coterie.proto.gossip_security import OVERHEAD, PLAIN, SECRET_VERSION, Security, check_label, split_label
 
 PING: Final = 0
 INDIRECT_PING: Final = 1
@@ -114,7 +114,9 @@ def decode_packet(data: bytes, security: Security | None = None) -> Packet:
     unpacking.part(rest, PACKET_DEPTH)
     if unpacking.errors and not unpacking.messages:
         if not guard.encrypts and _looks_sealed(rest):
-            raise Stranger("encrypted", "packet: it looks encrypted, but this node has no encryption key")
+            raise Stranger(
+                "encrypted", "packet: it looks encrypted, but this node has no encryption key: give it the cluster's secret or gossip_key"
+            )
         raise WireError("; ".join(unpacking.errors[:3]))
     return Packet(tuple(unpacking.messages), tuple(unpacking.errors))
 
@@ -124,7 +126,11 @@ def _looks_sealed(data: bytes) -> bool:
 
     In such a packet, the first byte is a valid encryption version, and no msgpack map follows.
     """
-    return len(data) >= OVERHEAD and data[0] <= 1 and not (0x80 <= data[1] <= 0x8F or data[1] in (0xDE, 0xDF))
+    if len(data) < OVERHEAD:
+        return False
+    if data[0] == SECRET_VERSION:
+        return True
+    return data[0] <= 1 and not (0x80 <= data[1] <= 0x8F or data[1] in (0xDE, 0xDF))
 
 
 class _Unpacking:

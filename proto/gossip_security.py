@@ -29,6 +29,7 @@ TAG_SIZE: Final = 16
 BLOCK_SIZE: Final = 16
 # The number of bytes that encryption adds (version 1).
 OVERHEAD: Final = 1 + NONCE_SIZE + TAG_SIZE
+SECRET_VERSION: Final = 192  # begins a message that is encrypted with a cluster's secret; no plain message has this type
 
 
 @attrs.define(frozen=True)
@@ -62,7 +63,19 @@ class Security:
     @property
     def overhead(self) -> int:
         """The number of bytes that the label and encryption add to a packet."""
-        return (2 + len(self.label) if self.label else 0) + (OVERHEAD if self.keys else 0)
+        return (2 + len(self.label) if self.label else 0) + (self.seal_overhead if self.encrypts else 0)
+
+    @property
+    def seal_overhead(self) -> int:
+        """The number of bytes that `seal` adds."""
+        return OVERHEAD
+
+    def refused(self, ip: str, error: Stranger) -> None:
+        """Note that a peer's message was refused. Any thread may call this."""
+
+    def warnings(self, node: str) -> tuple[str, ...]:
+        """Return the problems that an operator of `node` must solve."""
+        return ()
 
     def header(self) -> bytes:
         """Return the header with the label, for packets and outgoing streams.
@@ -85,6 +98,8 @@ class Security:
         """Decrypt a message with the first matching key. Raises WireError."""
         if not sealed:
             raise WireError("encryption: empty")
+        if sealed[0] == SECRET_VERSION:
+            raise Stranger("wrong key", "encryption: the peer uses a secret, and this node a gossip_key; give both the same settings")
         if sealed[0] > 1:
             raise Stranger("no key", f"encryption: version {sealed[0]} is unknown; the message is probably not encrypted")
         if len(sealed) < OVERHEAD:

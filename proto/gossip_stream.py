@@ -29,7 +29,7 @@ from coterie.proto.gossip_codec import (
     encode_node_state,
 )
 from coterie.proto.gossip_messages import Ack, Err, NodeState, Ping, PushPull, StreamMessage, User
-from coterie.proto.gossip_security import LABEL_TYPE, OVERHEAD, PLAIN, Security, check_label
+from coterie.proto.gossip_security import LABEL_TYPE, PLAIN, Security, check_label
 
 MAX_NODES: Final = 65_536  # as many as our membership can store; Go accepts 1,048,576
 MAX_USER_STATE: Final = 20 << 20
@@ -58,7 +58,7 @@ def encode_stream(message: StreamMessage | bytes, security: Security | None = No
     guard = security or PLAIN
     plain = message if isinstance(message, bytes) else _encode_plain(message)
     if guard.encrypts:
-        head = bytes((ENCRYPT,)) + (OVERHEAD + len(plain)).to_bytes(4, "big")
+        head = bytes((ENCRYPT,)) + (guard.seal_overhead + len(plain)).to_bytes(4, "big")
         plain = head + guard.seal(plain, head + guard.label)
     return plain if answer else guard.header() + plain
 
@@ -139,7 +139,11 @@ def _read_stream(frames: Frames, guard: Security, answer: bool) -> _Reading:
     if kind == LABEL_TYPE:
         raise Stranger("wrong label", "label: the peer sent a label, and this node expects none")
     if kind == ENCRYPT and not guard.encrypts:
-        raise Stranger("encrypted", "stream: the message is encrypted, but this node has no encryption key", answerable=True)
+        raise Stranger(
+            "encrypted",
+            "stream: the message is encrypted, but this node has no encryption key: give it the cluster's secret or gossip_key",
+            answerable=True,
+        )
     if kind != ENCRYPT and guard.encrypts:
         raise Stranger("no key", "stream: the message is not encrypted, but this node requires encryption", answerable=True)
     if kind != ENCRYPT:

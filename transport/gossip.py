@@ -181,6 +181,7 @@ class GossipTransport:
             packet = decode_packet(data, self._security)
         except Stranger as error:
             self._complain(f"packets of strangers: {error.reason}", format_address(*source), error)
+            self._note_refusal(source[0], error)
             return  # not charged, because an attacker could forge the address of a member to use up its budget
         except WireError as error:
             self._complain("packets dropped", format_address(*source), error)
@@ -249,6 +250,7 @@ class GossipTransport:
             sock.sendall(request)
             return _read_message(sock, StreamDecoder(self._security, answer=True), deadline)
         except WireError as error:
+            self._note_refusal(ip, error)
             raise StreamError(f"{ip}:{port} sent an invalid answer: {error}; check that both nodes have the same label and keys") from error
         except TimeoutError as error:
             raise StreamError(f"{ip}:{port} did not answer within {timeout} s") from error
@@ -256,6 +258,10 @@ class GossipTransport:
             raise StreamError(f"{ip}:{port} closed the stream: {error}") from error
         finally:
             sock.close()
+
+    def _note_refusal(self, ip: str, error: WireError) -> None:
+        if self._security is not None and isinstance(error, Stranger):
+            self._security.refused(ip, error)
 
     # Incoming streams
 
@@ -302,6 +308,7 @@ class GossipTransport:
             self._answer(sock, message, (plain_ip(ip), port), deadline)
         except WireError as error:
             self._complain(f"streams of strangers: {error.reason}" if isinstance(error, Stranger) else "streams dropped", peer, error)
+            self._note_refusal(host_of(peer), error)
             if error.answerable:
                 self._answer_error(sock, str(error))
         except TimeoutError:

@@ -266,6 +266,8 @@ class ChannelPool:
             entry.expires = min(entry.expires, self._clock() + NEW_CHANNEL_AFTER)
         elif answer.code == "OK":
             entry.expires = math.inf
+        if not answer.sent and self._tls is not None and (remedy := self._tls.explain_grpc(answer.text)):
+            answer = answer._replace(text=remedy)
         report(answer)
 
     def _open(self, address: str, node_id: str) -> _Channel:

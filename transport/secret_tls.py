@@ -17,12 +17,13 @@ from typing import Final
 from coterie.transport.certificate_ids import SHARED
 from coterie.transport.errors import SecretError, TlsError
 from coterie.transport.limits import LOG
-from coterie.transport.secret import fingerprint, parse_secrets, read_secrets
+from coterie.transport.secret import fingerprint, gossip_key, parse_secrets, read_secrets
 from coterie.transport.tls import EVERY, Tls, TlsFiles, TlsState, new_context
 from coterie.transport.tls_settings import TlsSettings
 
 RENEW_AFTER: Final = datetime.timedelta(days=1)
 OTHER_SECRET: Final = "connections with another secret"  # the name of a counter
+_SHARE_SECRET: Final = "it has another secret, or certificates of its own: give both sides the same COTERIE_SECRET"
 _UNKNOWN_ISSUER: Final = frozenset({2, 7, 18, 19, 20, 21})  # OpenSSL's codes for a chain that leads to none of our CAs
 _OUTSIDE_VALIDITY: Final = frozenset({9, 10})
 
@@ -37,6 +38,7 @@ class SecretTls(Tls):
         secret: One secret, or `old,new`.
         secret_file: A file with the same, which replaces `secret`.
         node_id: The id of this node, or "" for a client.
+        verify_ids: Whether a node's certificate is valid only for the id in it.
 
     Raises:
         SecretError: The secret cannot be used.
@@ -47,13 +49,14 @@ class SecretTls(Tls):
         secret: str = "",
         secret_file: str = "",
         node_id: str = "",
+        verify_ids: bool = True,
         every: float = EVERY,
         clock: Callable[[], datetime.datetime] = lambda: datetime.datetime.now(datetime.UTC),
     ) -> None:
         self._file = secret_file
         self._secrets = read_secrets(secret_file) if secret_file else parse_secrets(secret)
-        self._issued = clock()
-        settings = TlsSettings(server_name=SHARED, node_id=node_id)
+        self._issued, self._gossip_keys = clock(), tuple(map(gossip_key, self._secrets))
+        settings = TlsSettings(server_name=SHARED, node_id=node_id if verify_ids else "")
         super().__init__(settings, node_id, "node" if node_id else "client", bool(node_id), every, clock)
 
     @property
@@ -65,15 +68,25 @@ class SecretTls(Tls):
         """The public names of the secrets in use."""
         return tuple(map(fingerprint, self._secrets))
 
+    def gossip_keys(self) -> tuple[bytes, ...]:
+        """Return the gossip key of each secret."""
+        return self._gossip_keys
+
     def client(self) -> ssl.SSLContext:
         if self._thread is None:
             self.reload()
         return super().client()
 
     def warnings(self) -> tuple[str, ...]:
-        if not self._problem:
-            return ()
-        return (f"secret of {self._name}: the previous secret remains in use, because {self._problem}",)
+        problems = []
+        if self._problem:
+            problems.append(f"{self._name} keeps its previous secret, because {self._problem}")
+        if len(names := self.fingerprints) > 1:  # a forgotten rotation leaves the old secret valid
+            problems.append(
+                f"{self._name} accepts two secrets (fingerprints {' and '.join(names)}): "
+                "when all nodes and clients have both, remove the old one"
+            )
+        return tuple(problems)
 
     def reload(self, again: bool = False) -> bool:
         """Issue a new certificate if the secret has changed, or if a day has passed."""
@@ -89,7 +102,7 @@ class SecretTls(Tls):
         except OSError as error:  # for example, no file descriptor is free; the next check tries again
             self._secrets, self._problem = before, f"no new certificate could be loaded: {error}"
             return False
-        self._issued = now
+        self._issued, self._gossip_keys = now, tuple(map(gossip_key, self._secrets))
         self.counters.add("reloads")
         if self._secrets != before:
             LOG.info("%s tls: the secret has changed; its fingerprint is now %s", self._name or "client", ",".join(self.fingerprints))
@@ -99,7 +112,7 @@ class SecretTls(Tls):
         code = error.verify_code if isinstance(error, ssl.SSLCertVerificationError) else None
         reason = (getattr(error, "reason", "") or "") if isinstance(error, ssl.SSLError) else ""
         if code in _UNKNOWN_ISSUER or reason == "TLSV1_ALERT_UNKNOWN_CA":
-            return TlsError(OTHER_SECRET, "it has another secret, or certificates of its own: give both sides the same COTERIE_SECRET")
+            return TlsError(OTHER_SECRET, _SHARE_SECRET)
         if code in _OUTSIDE_VALIDITY or reason == "SSLV3_ALERT_CERTIFICATE_EXPIRED":
             return TlsError("certificates refused", "the clocks differ by more than 30 days, or an exported certificate has expired")
         if reason == "PEER_DID_NOT_RETURN_A_CERTIFICATE":
@@ -111,13 +124,16 @@ class SecretTls(Tls):
             return TlsError(found.reason, "the other side closed the connection: check that it has the same secret")
         return found
 
+    def explain_grpc(self, details: str) -> str:
+        return _SHARE_SECRET if "CERTIFICATE_VERIFY_FAILED" in details and "expired" not in details and "not yet" not in details else ""
+
     def _can_change(self) -> bool:
         return True
 
     def _read(self, number: int) -> TlsState:
         from coterie.transport.secret_authority import CLOCK_SKEW, issue  # imports cryptography
 
-        files = issue(self._secrets, self.settings.node_id, self._clock(), CLOCK_SKEW + RENEW_AFTER)
+        files = issue(self._secrets, self._name, self._clock(), CLOCK_SKEW + RENEW_AFTER)
         return self._state(number, files, lambda for_server: _context(files, for_server))
 
 

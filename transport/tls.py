@@ -255,6 +255,10 @@ class Tls:
         """Convert an exception to a TlsError, with a remedy for these settings."""
         return explain(error)
 
+    def explain_grpc(self, details: str) -> str:
+        """Return a clearer text for the details of gRPC's failure to connect, or ""."""
+        return ""
+
     def _can_change(self) -> bool:
         return bool(self.settings.paths)
 

@@ -20,7 +20,7 @@ from coterie import __version__
 from coterie.actors.buffer.contract import ReplicationBuffer
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.buffer.memory_buffer import MemoryBuffer
-from coterie.actors.config import Config, check_network, gossip_security, open_tls, open_tokens, unverified_ids
+from coterie.actors.config import Config, check_network, gossip_security, open_secret, open_tls, open_tokens, unverified_ids
 from coterie.actors.delivery.commands import CommandsMessage
 from coterie.actors.disk.data_dir import DataDir, refuse_shared
 from coterie.actors.disk.disk_watch import Reserve
@@ -57,6 +57,7 @@ from coterie.actors.runtime import Actor, Crash, Message, Ref
 from coterie.actors.state.messages import ReleaseEnded
 from coterie.actors.tracing import Traced
 from coterie.commit import commit
+from coterie.proto.gossip_security import Security
 from coterie.proto.raft_messages import FULL
 from coterie.transport.addresses import host_of, is_loopback, leaves_machine, local_ipv4, parse_address
 from coterie.transport.errors import AddressError, BindError
@@ -64,6 +65,7 @@ from coterie.transport.gossip import check_bind
 from coterie.transport.grpc_client import ChannelPool
 from coterie.transport.grpc_server import CLIENT_STREAMS, StreamLimits
 from coterie.transport.logs import Log
+from coterie.transport.secret_tls import SecretTls
 from coterie.transport.tls import Tls
 from coterie.transport.tokens import TokenFile
 
@@ -107,6 +109,8 @@ class Components:
         self.app_handlers: list[Any] = []
         self.own_handlers: list[Any] = []  # those of them that this node has started
         self.tls: Tls | None = None
+        self._secret_of_gossip: SecretTls | None = None  # only if `tls` doesn't come from the secret
+        self._gossip_security: Security | None = None
         self._tokens: TokenFile | None = None
         self.stores: dict[str, LmdbLog | LmdbBuffer] = {}
         self.reserve = Reserve(self.stores, config.disk_reserve)
@@ -130,10 +134,7 @@ class Components:
             _check_own_address(config)
         except AddressError as error:
             raise BindFailed(str(error)) from error
-        self.tls = open_tls(config)
-        if self.tls is not None:
-            self._closing.append(self.tls.close)
-        self._tokens = open_tokens(config)
+        self._open_security()
         log, buffer = self._open_storage()
         self.events = self._start(EventBus, config.node_id, self.on_crash)
         if Callbacks.wanted(config):
@@ -297,6 +298,18 @@ class Components:
         actor: Any = self.raft.actor
         self.addresses["raft"] = actor.started.get()
 
+    def _open_security(self) -> None:
+        config = self.config
+        self.tls = open_tls(config)
+        if self.tls is not None:
+            self._closing.append(self.tls.close)
+        secret = self.tls if isinstance(self.tls, SecretTls) else None
+        if secret is None and config.has_secret and not config.gossip_key:
+            secret = self._secret_of_gossip = open_secret(config, config.node_id)
+            self._closing.append(secret.close)
+        self._gossip_security = gossip_security(config, secret)
+        self._tokens = open_tokens(config)
+
     def _open_membership(self) -> None:
         config = self.config
         self.membership = self._start(
@@ -308,7 +321,7 @@ class Components:
             configured_discovery(config),
             self._membership_changed,
             members_path=self.directory.members_path if self.directory is not None else None,
-            security=gossip_security(config),
+            security=self._gossip_security,
             on_crash=self.on_crash,
         )
         view: MembershipView = self.membership.ask(GetMembership(), timeout=STOP_PATIENCE)
@@ -390,7 +403,13 @@ class Components:
         return (
             *([unreachable] if local and self._elsewhere else []),
             *([unverified] if unverified else []),
-            *(warning for source in (self.tls, self._tokens) if source is not None for warning in source.warnings()),
+            *(
+                warning
+                for source in (self.tls, self._secret_of_gossip, self._tokens)
+                if source is not None
+                for warning in source.warnings()
+            ),
+            *(self._gossip_security.warnings(self.config.node_id) if self._gossip_security is not None else ()),
             *self.interop.warnings(self.peers.topology),
         )
 

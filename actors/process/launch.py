@@ -145,6 +145,7 @@ def _start(config: Config, lock: int) -> None:
                 stderr=output,
                 start_new_session=True,  # Ctrl+C in a terminal must not end the node before the service
                 pass_fds=(lock, writing),
+                env={name: value for name, value in os.environ.items() if name != "COTERIE_SECRET"},  # `ps e` would show it
             )
         except OSError as problem:
             os.close(reading)

@@ -31,6 +31,7 @@ def start_problem(running: Config, addresses: Mapping[str, str], settings: Mappi
         check_network(config, leaves_machine)
         if (tls := open_tls(config)) is not None:
             tls.close()
+        config.read_secret()
         open_tokens(config)
         own = {parse_address(text).port for text in (*addresses.values(), *(getattr(running, name) for name in _BOUND)) if text}
         for name in _BOUND:

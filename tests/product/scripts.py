@@ -67,7 +67,7 @@ class _NodeLauncher:
         self._requests = requests
 
     def Popen(self, command: list[str], stdout: IO[bytes], stderr: IO[bytes], pass_fds: Sequence[int], **others: Any) -> ForkedProcess:
-        assert command[:2] == [sys.executable, "-c"] and others == {"stdin": self.PIPE, "start_new_session": True}
+        assert command[:2] == [sys.executable, "-c"] and others == {"stdin": self.PIPE, "start_new_session": True, "env": others["env"]}
         stdin, to_stdin = os.pipe()
         files = {0: stdin, 1: stdout.fileno(), 2: stderr.fileno()} | {file: file for file in pass_fds}
         try:
