@@ -501,8 +501,9 @@ class ServiceServer(Actor[ServiceServerMessage]):
         self._detaching.pop(process, None)
         self._refuse(process, "")
         # Register the next handler before failing the requests. Otherwise the node would briefly have no handler,
-        # and would acknowledge records that nobody has handled.
-        gather(self._withdraw(process)).on_done(partial(_fail, unanswered))
+        # and would acknowledge records that nobody has handled. An earlier call may have begun that registration.
+        self._withdraw(process)
+        gather(list(self._registering.values())).on_done(partial(_fail, unanswered))
         if hello is None:
             return
         if hello.process and all(other.process != hello.process for other in self._processes.values()):  # otherwise it has connected again
@@ -600,29 +601,21 @@ class ServiceServer(Actor[ServiceServerMessage]):
 
     # -- the handlers ---------------------------------------------------------------------------------------------------------
 
-    def _withdraw(self, process: ServiceProcess) -> list[LightFuture]:
-        """Let other processes take over the handlers of this one.
-
-        Returns the futures of their registrations.
-        """
-        registered = []
+    def _withdraw(self, process: ServiceProcess) -> None:
+        """Let other processes take over the handlers of this one."""
         for name, offers in tuple(self._offers.items()):
             if offers.pop(process, None) is not None:
-                registered.append(self._choose_handler(name))
+                self._choose_handler(name)
             if not offers:
                 del self._offers[name]
-        return [future for future in registered if future is not None]
 
-    def _choose_handler(self, name: str) -> LightFuture | None:
-        """Use the handler that was offered first under this name.
-
-        Returns the future of its registration, or None if none is registered now.
-        """
+    def _choose_handler(self, name: str) -> None:
+        """Use the handler that was offered first under this name."""
         before, registered = self._handlers.get(name), None
         in_use = before.actor if before is not None else None
         process, offer = next(iter(self._offers[name].items()), (None, None))
         if in_use is not None and in_use.process is process and offer is not None and in_use.number == offer.number:
-            return None
+            return
         self._handlers.pop(name, None)
         self._registering.pop(name, None)
         if process is not None and offer is not None and offer.support is not None:
@@ -636,7 +629,6 @@ class ServiceServer(Actor[ServiceServerMessage]):
             registered.on_done(partial(before.stop, block=False))  # so that no record finds a dead handler
         elif before is not None:
             before.stop()
-        return registered
 
 
 def stop_node(node: ClusterRef, server: Ref[Leaving]) -> None:

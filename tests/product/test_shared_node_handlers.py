@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import os
 import signal
+import threading
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from tests.product.services import Service, handled, kill_node
+from coterie import Config, Read
+from coterie.actors.node.requests import Requests
+from coterie.actors.process.server import ServiceServer
+from coterie.actors.supervisor import Supervisor
+from tests.product.services import ALONE, Service, handled, kill_node
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.usefixtures("forked_nodes")
@@ -43,6 +48,40 @@ def test_another_process_takes_over_the_records_that_the_first_one_has_not_handl
     by_second = [int(seq) for pid, _, seq, _ in lines if pid == str(second.process.pid)]
     assert by_first == list(range(1, len(by_first) + 1))
     assert by_second == list(range(by_second[0], 301)) and by_second[0] <= len(by_first) + 1
+
+
+def test_a_read_waits_for_the_process_that_is_taking_over(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    config = Config(**ALONE, data_dir=str(tmp_path))
+    node = Supervisor.start(config)
+    server = ServiceServer.start(config, node)
+    first, second = Service(tmp_path), Service(tmp_path)
+    taking_over, reported, register, closed = threading.Event(), threading.Event(), Requests.register, ServiceServer._closed
+
+    def slow_register(self, message):
+        taking_over.set()
+        reported.wait(60)
+        return register(self, message)
+
+    def note_read(self, process, unanswered):
+        closed(self, process, unanswered)
+        if any(type(getattr(request, "message", None)).__name__ == "HandleReads" for request, _ in unanswered):
+            reported.set()
+
+    try:
+        assert first("cluster.read('who', consistency='linearizable')") == b"%d" % first.process.pid
+        second("cluster.start() and 0")
+        monkeypatch.setattr(Requests, "register", slow_register)
+        monkeypatch.setattr(ServiceServer, "_closed", note_read)
+        first.kill()
+        assert taking_over.wait(60)
+        assert node.ask(Read("who", consistency="local", timeout=60)) == b"%d" % second.process.pid
+        assert reported.is_set()
+    finally:
+        reported.set()
+        first.kill()
+        second.kill()
+        server.stop()
+        node.stop()
 
 
 def test_acks_of_all_members_wait_for_the_process_that_takes_over(directory: Path, services: Callable[..., Service]) -> None:
