@@ -74,6 +74,7 @@ from coterie.actors.node.messages import (
 )
 from coterie.actors.node.metrics import MetricsUpdater
 from coterie.actors.node.reference import ClusterRef
+from coterie.actors.node.replica import as_replica
 from coterie.actors.node.requests import Requests, Router
 from coterie.actors.node.start import Components
 from coterie.actors.node.status import StatusReporter
@@ -162,10 +163,11 @@ class Supervisor(Actor[SupervisorMessage]):
         """Start a node with a Config. Returns its ClusterRef."""
         if len(args) != 1 or not isinstance(args[0], Config) or kwargs:
             raise TypeError("ClusterSupervisor.start takes one argument, a Config")
-        ref = super().start(*args)
-        actor = ref.actor
-        assert isinstance(actor, Supervisor)
-        actor.started.get()
+        with as_replica(args[0]) as config:
+            ref = super().start(config)
+            actor = ref.actor
+            assert isinstance(actor, Supervisor)
+            actor.started.get()
         return ref
 
     # -- start and stop -------------------------------------------------------------------------------------------------------
@@ -325,9 +327,12 @@ class Supervisor(Actor[SupervisorMessage]):
             return Condition("starting", "this node is starting")
         if self._stalled:
             return Condition("stalled", self._stalled)
-        if reason := self._observed.raft.waits_for or self._catch_up.reason():
+        if reason := self._waits_for():
             return Condition("waiting", reason)
         return Condition("running", self._disks.lacks_room)
+
+    def _waits_for(self) -> str:
+        return self._quorum.waits_for() or self._observed.raft.waits_for or self._catch_up.reason()
 
     # -- inbox ----------------------------------------------------------------------------------------------------------------
 
@@ -377,7 +382,7 @@ class Supervisor(Actor[SupervisorMessage]):
     def _readiness(self) -> str:
         condition = self.condition()
         if not self._observed.topology.leader_id:
-            return NO_LEADER
+            return self._notes.get("founding", NO_LEADER) if self.config.hosts else NO_LEADER
         return condition.reason if condition.state != "running" else ""
 
     def flush(self) -> None:
@@ -524,7 +529,7 @@ class Supervisor(Actor[SupervisorMessage]):
             self._router.topology_changed(now)
 
     def _update_health(self) -> None:
-        self._components.health.waits(bool(self._observed.raft.waits_for) or not self._catch_up.done)
+        self._components.health.waits(bool(self._observed.raft.waits_for) or not self._catch_up.done or bool(self._quorum.waits_for()))
 
     def _update_meta(self, leads: bool) -> None:
         """Publish this node's metadata in gossip, if it has changed."""

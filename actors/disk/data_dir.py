@@ -42,7 +42,7 @@ POSITIONS_FILE: Final = "positions.jsonl"
 HANDLERS_FILE: Final = "handlers.jsonl"
 DAMAGE_FILE: Final = "damaged.json"
 # Names that a new node may find in its directory.
-HARMLESS: Final = frozenset({"lost+found", LOCK_FILE, ID_FILE, f"{NODE_FILE}.tmp", presence.FOLDER})
+HARMLESS: Final = frozenset({"lost+found", ".gitignore", LOCK_FILE, ID_FILE, f"{NODE_FILE}.tmp", presence.FOLDER})
 RESERVE: Final = 64 << 20  # bytes of the disk that snapshots leave free
 
 _open_directories: weakref.WeakSet[DataDir] = weakref.WeakSet()

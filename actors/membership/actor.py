@@ -271,6 +271,7 @@ class MembershipActor(Actor[MembershipMessage]):
         for event in events:
             match event:
                 case effects.MemberJoined(member):
+                    self._search.schedule.moved(member.name, format_address(member.ip, member.port))
                     self._search.schedule.member_joined()
                     changes.append(MembershipEvent("join", Member.of(member)))
                 case effects.MemberUpdated(member):
@@ -291,7 +292,8 @@ class MembershipActor(Actor[MembershipMessage]):
                         event.incarnation,
                     )
         search = self._search
-        shown = self._core.revision, self._core.incarnation, search.schedule.states(), search.problems, search.found_seeds
+        seeds = search.schedule.states(), search.schedule.answered_by(), search.problems, search.found_seeds, search.settled
+        shown = self._core.revision, self._core.incarnation, seeds
         if shown != self._shown:
             self._shown = shown
             self._states = self._core.push_pull_state()
@@ -333,6 +335,9 @@ class MembershipActor(Actor[MembershipMessage]):
             self._search.warnings(members),
             self._search.found_seeds,
             tuple(map(Member.of, self._search.unheard(members))),
+            self._search.schedule.answered_by(),
+            self._search.problems,
+            self._search.settled,
         )
 
     def _conflict_warnings(self, members: list[effects.PeerView]) -> tuple[str, ...]:

@@ -10,11 +10,13 @@ from pathlib import Path
 from typing import Final
 
 from coterie.actors.config import Config
+from coterie.actors.hosts import parse_hosts
+from coterie.actors.membership.replica_seeds import MAX_SEEDS, HostSeeds, RecentSeeds
 from coterie.actors.membership.seed_source import Discovery, Found, seed_problem
 from coterie.actors.runtime.arguments import items
+from coterie.transport.addresses import is_ip, parse_address
 from coterie.transport.text_files import ascii_text
 
-MAX_SEEDS: Final = 256
 MAX_FILE_BYTES: Final = 1 << 20
 PROBLEMS_SHOWN: Final = 5  # how many invalid lines of one source are reported
 
@@ -130,11 +132,22 @@ class _WithStaticSeeds:
 
 def has_seeds(config: Config) -> bool:
     """Return whether the configuration lists seeds, or names a source of seeds."""
-    return config.discovery_kind != "static" or bool(StaticSeeds(config.seeds_csv).find().seeds)
+    return bool(config.hosts) or config.discovery_kind != "static" or bool(StaticSeeds(config.seeds_csv).find().seeds)
 
 
 def configured_discovery(config: Config) -> Discovery:
+    """Return the source of seeds. Another `discovery_kind` replaces `hosts`."""
     static = StaticSeeds(config.seeds_csv)
+    if not config.hosts:
+        return _of_kind(config, static)
+    if config.discovery_kind != "static":
+        return RecentSeeds(_of_kind(config, static))
+    hosts, bind = parse_hosts(config.hosts), parse_address(config.mem_bind)
+    source = _WithStaticSeeds(static, HostSeeds(hosts, "" if bind.everywhere else bind.host, config.disc_refresh))
+    return RecentSeeds(source, fixed=all(is_ip(host.name) for host in hosts))
+
+
+def _of_kind(config: Config, static: StaticSeeds) -> Discovery:
     if config.discovery_kind == "static":
         return static
     if config.discovery_kind == "file":

@@ -45,6 +45,9 @@ class MembershipView:
     discovery: tuple[str, ...] = ()  # problems with this node's own seeds
     sought: bool = False  # whether the lookup of seeds has succeeded at least once
     unheard: tuple[Member, ...] = ()  # members that a seed reports as dead or suspect, and that gossip does not know
+    answered_by: dict[str, tuple[str, str]] = attrs.field(factory=dict)  # seed -> id and gossip address of the member that answered there
+    lookup_problems: tuple[str, ...] = ()  # those of `discovery` that concern the lookup itself
+    settled: bool = True  # see `Found.settled`
 
 
 @attrs.define(frozen=True)

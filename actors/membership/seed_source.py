@@ -16,6 +16,7 @@ class Found:
 
     seeds: tuple[str, ...] = ()
     problems: tuple[str, ...] = ()
+    settled: bool = True  # False: the next calls may well show further seeds
 
 
 class Discovery(Protocol):

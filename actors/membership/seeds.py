@@ -19,6 +19,7 @@ from coterie.actors.membership.dialler import Dialler, SeedDialled, SeedsFound
 from coterie.actors.membership.effects import PeerView
 from coterie.actors.membership.seed_source import Discovery
 from coterie.proto.gossip_messages import ALIVE, DEAD, SUSPECT, NodeState, PushPull
+from coterie.transport.addresses import format_address
 from coterie.transport.logs import Log
 
 Address = tuple[str, int]
@@ -47,6 +48,7 @@ class _Seed:
     tried: float = -math.inf  # when the latest attempt ended
     heard: bool = False  # whether the seed has answered
     state: str = NOT_YET
+    member: tuple[str, str] | None = None  # id and gossip address of the member that answered last
 
     @property
     def remembered(self) -> bool:
@@ -113,10 +115,10 @@ class SeedSchedule:
     def resolved_to_me(self, text: str, now: float) -> None:
         self._dialled(text, now, self._me, RECHECK, THIS_NODE)
 
-    def answered(self, text: str, address: Address, now: float) -> None:
+    def answered(self, text: str, address: Address, now: float, member: tuple[str, str] | None = None) -> None:
         self._dialled(text, now, address, ANSWER_HOLDS, REACHED)
         if text in self._seeds:
-            self._seeds[text].heard = True
+            self._seeds[text].heard, self._seeds[text].member = True, member
 
     def failed(self, text: str, address: Address | None, error: str, now: float) -> None:
         seed = self._seeds.get(text)
@@ -129,6 +131,12 @@ class SeedSchedule:
         """Make the seed at a suspect's address due soon: its last answer may be stale."""
         for seed in self._seeds.values():
             if seed.heard and seed.address == address:
+                seed.heard, seed.state, seed.due = False, UNHEARD, min(seed.due, seed.tried + SHORTEST_PAUSE)
+
+    def moved(self, name: str, address: str) -> None:
+        """Make the seeds due whose last answer had only this name or only this address."""
+        for seed in self._seeds.values():
+            if seed.heard and seed.member is not None and (seed.member[0] == name) != (seed.member[1] == address):
                 seed.heard, seed.state, seed.due = False, UNHEARD, min(seed.due, seed.tried + SHORTEST_PAUSE)
 
     def member_joined(self) -> None:
@@ -146,6 +154,10 @@ class SeedSchedule:
     def states(self) -> dict[str, str]:
         """Return the latest result for each seed, without members from before a restart."""
         return {seed.text: seed.state for seed in self._seeds.values() if not seed.remembered}
+
+    def answered_by(self) -> dict[str, tuple[str, str]]:
+        """Return the id and gossip address of the member that answered at each seed."""
+        return {seed.text: seed.member for seed in self._seeds.values() if seed.member is not None and not seed.remembered}
 
     def none_answers(self) -> bool:
         """Return whether there are seeds, and the latest attempt failed for all of them."""
@@ -177,6 +189,7 @@ class SeedSearch:
         self.problems: tuple[str, ...] = ()
         self._reported: dict[str, NodeState] = {}
         self.found_seeds = False  # `discovery` has succeeded at least once
+        self.settled = True
 
     def begin(self, me: Address, remembered: Iterable[str], now: float) -> None:
         """Start the search, or start it again after the actor has crashed."""
@@ -205,7 +218,7 @@ class SeedSearch:
         if result.found is None:
             self.problems = ("the lookup of seeds failed; see the log",)
         else:
-            self.found_seeds = True
+            self.found_seeds, self.settled = True, result.found.settled
             self.schedule.offer(result.found.seeds, now)
             self.problems = result.found.problems
         for problem in self.problems:
@@ -222,7 +235,8 @@ class SeedSearch:
         elif result.address is None:
             self.schedule.resolved_to_me(result.seed, now)
         else:
-            self.schedule.answered(result.seed, result.address, now)
+            sender = next(((state.name, format_address(state.ip, state.port)) for state in result.answer.nodes), None)
+            self.schedule.answered(result.seed, result.address, now, sender)
             absent = (state for state in result.answer.nodes if state.state in (DEAD, SUSPECT))
             self._reported |= {state.name: state for state in islice(absent, MAX_REPORTED - len(self._reported))}
 

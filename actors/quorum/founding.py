@@ -6,7 +6,7 @@ cluster together. docs/quorum.md describes both for users, and docs/architecture
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 import attrs
 
@@ -34,12 +34,16 @@ class Decision:
         promises: Number of times that `founder` has changed. Must be on disk too.
         servers: The servers of the cluster to form now, as (id, Raft address). Empty: don't form a cluster.
         note: What this node waits for, to be shown in the status.
+        group: The value of META_GROUP, for `ReplicaFounding`.
+        saw: A cluster that this node knows of, "" if there is none. Must be on disk too.
     """
 
     founder: str
     promises: int
     servers: tuple[tuple[str, str], ...] = ()
     note: str = ""
+    group: str = ""
+    saw: str = ""
 
 
 class FirstNode:
@@ -60,7 +64,7 @@ class FirstNode:
 
     def decide(self, members: Iterable[Member], seeds: str, token: str = "") -> Decision:
         """See `Founding.decide`."""
-        obstacle = self._obstacle(_servers(members, self._me), seeds)
+        obstacle = self._obstacle(other_nodes(members, self._me), seeds)
         if obstacle:
             return Decision(self._founder, self._promises, note=f"bootstrap: {obstacle}")
         return Decision(self._founder, self._promises, ((self._me, self._address),))
@@ -106,7 +110,7 @@ class Founding:
             seeds: Why a seed has not answered yet, "" if all seeds have answered.
             token: The first characters of this node's META_DIRECTORY.
         """
-        others = _servers(members, self._me)
+        others = other_nodes(members, self._me)
         alive = {m.id: m for m in others if m.state in LIVE and m.meta.get(META_EXPECT) == str(self.expect) and META_RAFT in m.meta}
         obstacle = self._obstacle(others, alive) or seeds
         if obstacle:
@@ -137,7 +141,7 @@ class Founding:
 
     def _choose(self, alive: dict[str, Member], token: str) -> None:
         """Propose this node, or promise to follow another one."""
-        if self.founder and not self._proposes() and not self._gave_up(alive):
+        if self.founder and not self._proposes() and not gave_up(self.founder, alive):
             return
         first = min([*alive, self._me])
         if first == self._me:
@@ -157,20 +161,6 @@ class Founding:
     def _proposes(self) -> bool:
         return self.founder.rpartition("#")[0] == self._me
 
-    def _gave_up(self, alive: dict[str, Member]) -> bool:
-        """Return whether the founder has given up the proposal that this node follows."""
-        name, _, proposal = self.founder.rpartition("#")
-        founder = alive.get(name)
-        if founder is None:
-            return False
-        directory, numbered, number = proposal.rpartition(".")
-        if not numbered:  # the founder's version has no numbers
-            return founder.meta.get(META_FOUNDER, "") != self.founder
-        # If its data directory has changed, the founder doesn't know whether it has formed the cluster, so it can't give up.
-        same = founder.meta.get(META_DIRECTORY, "").startswith(directory)
-        promises = founder.meta.get(META_PROMISES, "")
-        return same and promises.isdecimal() and number.isdecimal() and int(promises) > int(number)
-
     def _found(self, alive: dict[str, Member]) -> Decision:
         if not self._proposes():
             name, _, proposal = self.founder.rpartition("#")
@@ -185,7 +175,22 @@ class Founding:
         return self._decision(tuple(sorted([(self._me, self._address), *chosen])))
 
 
-def _servers(members: Iterable[Member], me: str) -> list[Member]:
+def gave_up(promise: str, alive: Mapping[str, Member]) -> bool:
+    """Return whether the founder has given up the proposal in `promise`."""
+    name, _, proposal = promise.rpartition("#")
+    founder = alive.get(name)
+    if founder is None:
+        return False
+    directory, numbered, number = proposal.rpartition(".")
+    if not numbered:  # the founder's version has no numbers
+        return founder.meta.get(META_FOUNDER, "") != promise
+    # If its data directory has changed, the founder doesn't know whether it has formed the cluster, so it can't give up.
+    same = founder.meta.get(META_DIRECTORY, "").startswith(directory)
+    promises = founder.meta.get(META_PROMISES, "")
+    return same and promises.isdecimal() and number.isdecimal() and int(promises) > int(number)
+
+
+def other_nodes(members: Iterable[Member], me: str) -> list[Member]:
     """Return the other nodes, including nodes that are down."""
     return [m for m in members if m.id != me and m.state != "left" and (META_RAFT in m.meta or META_MGMT in m.meta)]
 

@@ -92,7 +92,7 @@ def may_follow(config: Config) -> Callable[[str], bool]:
 
     It may if certificates prove the server's id, if the network is trusted, or if both nodes use loopback addresses.
     """
-    proven = bool(config.tls_ca) and config.tls_verify_ids and not config.tls_skip_verify
+    proven = config.mutual_tls and config.tls_verify_ids and not config.tls_skip_verify
     if proven or config.insecure_network:
         return lambda address: True
     here = is_loopback(parse_address(config.raft_addr).host)
@@ -155,7 +155,7 @@ class QuorumState:
     Attributes:
         cluster: Id of this node's cluster, "" if it has none.
         directories: See `Identities.known`.
-        founder, promises: See `founding.Decision`.
+        founder, promises, saw: See `founding.Decision`.
         returns_to: The cluster that this node rejoins at its next start, "" if it stays in its own.
     """
 
@@ -164,6 +164,7 @@ class QuorumState:
     founder: str = attrs.field(default="", validator=instance_of(str))
     promises: int = attrs.field(default=0, validator=instance_of(int))
     returns_to: str = attrs.field(default="", validator=instance_of(str))
+    saw: str = attrs.field(default="", validator=instance_of(str))
 
 
 class QuorumFile:
@@ -203,13 +204,14 @@ class QuorumFile:
         if self.now != before and self._path is not None:
             self._writer.put(None)
 
-    def promise(self, founder: str, promises: int) -> None:
-        """Store which node may form the cluster.
+    def promise(self, founder: str, promises: int, saw: str = "") -> None:
+        """Store which node may form the cluster, or that one exists.
 
         Returns when the file is on the disk. Raises StorageError.
         """
-        if (founder, promises) != (self.now.founder, self.now.promises):
-            self._write(founder=founder, promises=promises)
+        saw = saw or self.now.saw
+        if (founder, promises, saw) != (self.now.founder, self.now.promises, self.now.saw):
+            self._write(founder=founder, promises=promises, saw=saw)
 
     def belong(self, cluster: str, returns_to: str) -> None:
         """Store which cluster this node belongs to.
@@ -259,7 +261,7 @@ def read_quorum_file(path: Path) -> QuorumState:
         document = json.loads(path.read_bytes())
         if document["format"] != FORMAT:
             raise ValueError(f"format {document['format']} is unknown, this version reads {FORMAT}")
-        document = {"promises": 0, "returns_to": "", **document}  # files of early versions lack these two fields
+        document = {"promises": 0, "returns_to": "", "saw": "", **document}  # files of earlier versions lack these fields
         return QuorumState(**{field.name: document[field.name] for field in attrs.fields(QuorumState)})
     except FileNotFoundError:
         return QuorumState()

@@ -7,6 +7,7 @@ formed a second cluster.
 
 from __future__ import annotations
 
+import math
 import secrets
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final, Literal, Protocol
@@ -22,20 +23,24 @@ from coterie.actors.membership.messages import Member, MembershipView
 from coterie.actors.messages import ClusterStatus
 from coterie.actors.quorum.founding import FirstNode, Founding
 from coterie.actors.quorum.identities import Identities, QuorumFile, cluster_ids, formed_alone, may_follow, strangers, two_clusters
+from coterie.actors.quorum.replicas import Newcomer, ReplicaFounding
 from coterie.actors.quorum.topology import (
     LIVE,
     META_CLUSTER,
     META_DIRECTORY,
     META_EXPECT,
     META_FOUNDER,
+    META_GROUP,
     META_PROMISES,
     META_RAFT,
+    META_SAW,
     META_WANTS,
     NO_CLUSTER,
     SOME_CLUSTER,
     Observed,
     leader_by_gossip,
 )
+from coterie.actors.raft.configurations import PARKED
 from coterie.actors.raft.log import FORCED_TERMS
 from coterie.actors.raft.messages import (
     Bootstrap,
@@ -57,6 +62,7 @@ CHECK_EVERY: Final = 0.5  # seconds between regular checks
 CHANGE_TIMEOUT: Final = 10.0  # seconds for one change of the quorum
 STATUS_TIMEOUT: Final = 2.0  # seconds to wait for the status of another node
 LEADERLESS: Final = 3.0  # seconds without a leader in Raft after which this node asks the leader in gossip whether it was removed
+LONG_WAIT: Final = 15.0  # seconds for which a replica waits for the same thing before it logs a warning
 TWO_CLUSTERS: Final = "two clusters"  # the subject of the warning about a second cluster
 
 
@@ -69,7 +75,7 @@ class QuorumStep:
         why: The reason, for the log.
     """
 
-    kind: Literal["move", "promote", "leave", "learn"]
+    kind: Literal["move", "park", "promote", "leave", "learn"]
     id: str
     address: str
     why: str = attrs.field(eq=False)
@@ -80,7 +86,8 @@ class QuorumPolicy:
 
     The first rule that applies determines the change:
 
-    1. Move: a server answers at an address that differs from the configured one.
+    1. Move: a server answers at an address that differs from the configured one. With `hosts`, if servers have swapped their
+       addresses, one of them is parked first.
     2. Promote (`auto_join`): a learner becomes a voter when it has kept up for `STEADY` seconds. The number of live voters stays odd and
        within `max_voters`, because four voters, for example, tolerate only as many failures as three.
     3. Remove (`remove_dead_after`): neither Raft nor gossip has heard from a server for this long. Promotions come first, so a spare
@@ -126,7 +133,9 @@ class QuorumPolicy:
         """
         known = {member.id: member for member in members}
         self._update_periods(raft, known, now)
-        joining = self._joining(raft, known, cluster) if self._config.auto_join else {}
+        # If identical replicas have two clusters, both leaders would add a new node.
+        admits = self._config.auto_join and not (self._config.hosts and strangers(cluster, known.values()))
+        joining = self._joining(raft, known, cluster) if admits else {}
         holders = {server.address: server.id for server in raft.servers}
         self.conflicts = {name: holders[address] for name, address in joining.items() if address in holders}
         steps = self._steps(raft, known, addresses, joining, now)
@@ -150,16 +159,29 @@ class QuorumPolicy:
         self, raft: RaftView, known: Mapping[str, Member], addresses: Mapping[str, str], joining: Mapping[str, str], now: float
     ) -> Iterator[QuorumStep]:
         dead = [server for server in raft.servers if self._is_dead(server, now)]
-        for server in raft.servers:
-            address = addresses.get(server.id, server.address)
-            if address != server.address and (server.id == self._me or (server.reached_at == address and _answers(server))):
-                yield QuorumStep("move", server.id, address, f"it answers at {address} and not at {server.address}")
+        yield from self._moves(raft, addresses)
         if self._config.auto_join:
             yield from self._promotions(raft, known, dead, now)
         yield from self._removals(raft, dead)
         for name, address in joining.items():
             if name not in self.conflicts:
                 yield QuorumStep("learn", name, address, "it asks for a place in the quorum")
+
+    def _moves(self, raft: RaftView, addresses: Mapping[str, str]) -> Iterator[QuorumStep]:
+        moved = {
+            server: address
+            for server in raft.servers
+            if (address := addresses.get(server.id, server.address)) != server.address
+            and (server.id == self._me or (server.reached_at == address and _answers(server)))
+        }
+        holders = {server.address: server for server in raft.servers} if self._config.hosts else {}
+        for server, address in moved.items():
+            if address not in holders:
+                yield QuorumStep("move", server.id, address, f"it answers at {address} and not at {server.address}")
+        if PARKED not in holders:
+            for server, address in moved.items():
+                if (holder := holders.get(address)) is not None and holder.id != self._me:
+                    yield QuorumStep("park", holder.id, PARKED, f"{server.id} now has its address {address}")
 
     def _is_dead(self, server: ServerView, now: float) -> bool:
         limit = self._config.remove_dead_after
@@ -234,7 +256,7 @@ class QuorumManager:
         notes: {subject: warning}, for the status. This object adds and removes entries.
         fail: Called with the reason if this node must stop serving.
         requested: Called with the server's id and the reason before this leader changes the quorum.
-        changed: Called when `observed.removed` has become true, or when gossip must publish a new promise.
+        changed: Called when `observed.removed` has become true, when `waits_for` has ended, or when gossip must publish a new promise.
     """
 
     def __init__(
@@ -256,6 +278,10 @@ class QuorumManager:
         self._identities = Identities(config.node_id, self._file.now.directories, may_follow(config))
         self._policy = QuorumPolicy(config)
         self._founding = self._choose_founding()
+        self._group = ""  # the value of META_GROUP
+        self._warn_at = math.inf  # when to log the note about the founding as a warning
+        is_new = config.hosts and config.auto_join and config.remove_dead_after and not self._file.now.cluster
+        self._newcomer = Newcomer(config.node_id, config.min_voters) if is_new else None
         self._token = secrets.token_hex(4) if config.auto_join else ""
         self._elsewhere: dict[str, str] = {}  # {server: Raft address}, as last sent to Raft
         self._strangers: dict[str, str] = {}
@@ -266,7 +292,7 @@ class QuorumManager:
         self._busy = False  # whether this object waits for an answer
         self._next: float | None = None
 
-    def _choose_founding(self) -> Founding | FirstNode | None:
+    def _choose_founding(self) -> Founding | FirstNode | ReplicaFounding | None:
         """Return the rules for forming a cluster, or None.
 
         With `bootstrap` but without seeds, Raft forms the cluster itself.
@@ -276,6 +302,9 @@ class QuorumManager:
             return None
         if config.bootstrap_expect:
             address = self._components.addresses["raft"]
+            if config.hosts:
+                expect = config.bootstrap_expect
+                return ReplicaFounding(config.node_id, address, self._directory, expect, stored.founder, stored.promises, stored.saw)
             return Founding(config.node_id, address, config.bootstrap_expect, stored.founder, stored.promises)
         if config.bootstrap and has_seeds(config):
             return FirstNode(config.node_id, self._components.addresses["raft"], stored.founder, stored.promises)
@@ -290,7 +319,16 @@ class QuorumManager:
             meta |= {META_EXPECT: str(self._founding.expect), META_PROMISES: str(self._file.now.promises)}
             if self._file.now.founder:
                 meta[META_FOUNDER] = self._file.now.founder
+        if isinstance(self._founding, ReplicaFounding):
+            meta[META_GROUP] = self._group
+        if self._config.hosts and meta[META_CLUSTER] == NO_CLUSTER and (saw := self._file.now.cluster or self._file.now.saw):
+            meta[META_SAW] = saw
         return meta
+
+    def waits_for(self) -> str:
+        """Return why a new replica is not ready, "" if it is. Any thread may call this."""
+        newcomer = self._newcomer
+        return "" if newcomer is None else self._notes.get("founding") or newcomer.waits_for
 
     def _cluster(self) -> str:
         raft = self._observed.raft
@@ -357,7 +395,7 @@ class QuorumManager:
             self._ask_leader_at = None
         elif self._ask_leader_at is None:
             self._ask_leader_at = now + LEADERLESS
-        if not manages and not self._is_second_cluster(raft) and self._ask_leader_at is None:
+        if not manages and not self._is_second_cluster(raft) and self._ask_leader_at is None and not self.waits_for():
             self._next = None
         elif self._next is None:
             self._next = now
@@ -401,7 +439,12 @@ class QuorumManager:
 
     def _check(self, raft: RaftView, now: float) -> None:
         if self._founding is not None:
-            self._form_cluster(self._founding, raft)
+            self._form_cluster(self._founding, raft, now)
+        if self._newcomer is not None and raft.leader_id:
+            self._newcomer.update(raft.servers, self._observed.membership.members, now)
+            if not self._newcomer.waits_for:
+                self._newcomer = None
+                self._changed()
         if self._is_second_cluster(raft):
             self._ask_first_cluster()
         elif raft.role == "leader" and raft.ready and self._leads_in == raft.term:
@@ -431,7 +474,7 @@ class QuorumManager:
         self._requested(step.id, f"the leader itself: {step.why}")
         self._wait_for(self._components.raft.ask(ChangeQuorum(step.kind, step.id, step.address, now + CHANGE_TIMEOUT), block=False), done)
 
-    def _form_cluster(self, founding: Founding | FirstNode, raft: RaftView) -> None:
+    def _form_cluster(self, founding: Founding | FirstNode | ReplicaFounding, raft: RaftView, now: float) -> None:
         """Form a cluster, unless this node is already part of one."""
         if _has_state(raft):
             self._founding = self._next = None
@@ -439,16 +482,25 @@ class QuorumManager:
             self._schedule(0.0)
             return
         membership = self._observed.membership
-        decision = founding.decide((*membership.members, *membership.unheard), _unanswered(membership), self._directory[:8])
+        if isinstance(founding, ReplicaFounding):
+            decision = founding.decide(membership, now)
+            if decision.note != self._notes.get("founding"):
+                self._warn_at = now + LONG_WAIT
+            elif now >= self._warn_at:
+                self._warn_at = math.inf
+                self._log.warning("%s", decision.note)
+        else:
+            decision = founding.decide((*membership.members, *membership.unheard), _unanswered(membership), self._directory[:8])
         self._note("founding", decision.note)
-        promised = decision.promises != self._file.now.promises
-        self._file.promise(decision.founder, decision.promises)
+        before = self.meta()
+        self._file.promise(decision.founder, decision.promises, decision.saw)
+        self._group = decision.group
         if decision.founder:
             self._components.raft.send(FoundingAgreed())
         if decision.servers:
             self._log.info("forming the cluster with %s", ", ".join(name for name, _ in decision.servers))
             self._components.raft.send(Bootstrap(decision.servers))
-        if promised:
+        if self.meta() != before:
             self._changed()  # publishes the promise in gossip, where the other nodes wait for it
 
     def _is_second_cluster(self, raft: RaftView) -> bool:
@@ -523,7 +575,7 @@ class QuorumManager:
         if not text:
             self._notes.pop(subject, None)
         elif self._notes.get(subject) != text:
-            self._log.info("%s", text)
+            (self._log.error if subject == TWO_CLUSTERS else self._log.info)("%s", text)
             self._notes[subject] = text
 
 

@@ -31,12 +31,15 @@ META_WANTS = "wants"  # this member wants to join the quorum; the value is a ran
 META_EXPECT = "expect"  # the number of nodes that this member needs to form a cluster
 META_FOUNDER = "founder"  # the node that this member allows to form the cluster
 META_PROMISES = "promises"  # number of times that META_FOUNDER of this member has changed
+META_GROUP = "group"  # with `hosts`: a digest of the nodes with which this member would found a cluster, "" if it is not sure
+META_SAW = "saw"  # with `hosts`: a cluster that this member knows of, although it has no log
 META_CUT_OFF = "cut_off"  # the term whose leader this member can't reach over gRPC
 NO_CLUSTER = "new"
 SOME_CLUSTER = "?"
 # Metadata that the roster does not contain.
 TRANSIENT = frozenset(
     {META_READS, META_LEADS, META_DIRECTORY, META_CLUSTER, META_WANTS, META_EXPECT, META_FOUNDER, META_PROMISES, META_CUT_OFF}
+    | {META_GROUP, META_SAW}
 )
 LIVE = ("alive", "suspect")
 

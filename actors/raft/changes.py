@@ -37,6 +37,7 @@ class QuorumChange:
     - leave: Remove the server.
     - move: Change the address of a server, after the server at the new address has sent the same id. If the leader itself has moved, check
       instead that no server with its id answers at the old address.
+    - park: A move to `PARKED`, where nobody is asked.
 
     Attributes:
         ask_at: The address at which to ask for the id.
@@ -45,9 +46,10 @@ class QuorumChange:
 
     def __init__(self, kind: str, server_id: str, address: str, deadline: float, reply: Any, me: str = "") -> None:
         """Create a change. `deadline` is monotonic. `me` is the id of the leader."""
-        self.kind, self.id, self.address, self.deadline, self.reply = kind, server_id, address, deadline, reply
+        self.kind = "move" if kind == "park" else kind
+        self.id, self.address, self.deadline, self.reply = server_id, address, deadline, reply
         self.ask_at = address
-        self.asks = kind not in ("leave", "promote")
+        self.asks = kind not in ("leave", "promote", "park")
         self._own = server_id == me
         self._returns = False  # the server is already a voter, and only has to catch up
         self._proposed = False

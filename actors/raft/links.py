@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
+from coterie.actors.raft.configurations import PARKED
 from coterie.actors.raft.messages import LinkMessage, PeerConnected, PeerDisconnected, PeerResponse
 from coterie.actors.raft.ready import Send
 from coterie.proto.raft_codec import encode_request
@@ -49,6 +50,7 @@ class Links:
         self._links: dict[str, _Link] = {}
         self._elsewhere: dict[str, str] = {}  # the addresses that gossip reports, if they differ from the configuration
         self._invalid: dict[str, str] = {}  # peers whose address in the configuration is not valid, with that address
+        self._parked = ""  # the peer whose address in the configuration is PARKED
         self._number = 0
         self._encoded: tuple[Request | None, bytes] = (None, b"")  # the latest request
         self.unsent = 0
@@ -62,6 +64,11 @@ class Links:
             The ids of the peers whose connection was closed, because they left or moved.
         """
         addresses = {server.id: server.address for server in wanted}
+        self._parked = next((peer for peer, address in addresses.items() if address == PARKED), "")
+        if self._parked:
+            del addresses[self._parked]
+            if self._parked in self._elsewhere:
+                addresses[self._parked] = self._elsewhere[self._parked]
         self._keep_moved(addresses)
         gone = [peer for peer, link in self._links.items() if addresses.get(peer) != link.address]
         for peer in gone:
@@ -95,6 +102,8 @@ class Links:
         Connection attempts alternate between these and the configured addresses.
         """
         self._elsewhere = addresses
+        if self._parked in addresses and self._parked not in self._links:
+            self._open(self._parked, addresses[self._parked])
         for peer, link in self._links.items():
             link.peer.also_at(addresses.get(peer, ""))
 

@@ -91,9 +91,10 @@ class ChangeQuorum:
             "promote": Make a learner a voter when it has caught up.
             "leave": Remove a server.
             "move": Change the address of a server.
+            "park": Change it to `address` without asking there. See `configurations.PARKED`.
     """
 
-    kind: Literal["join", "learn", "promote", "leave", "move"]
+    kind: Literal["join", "learn", "promote", "leave", "move", "park"]
     id: str
     address: str = ""
     deadline: float = 0.0  # monotonic

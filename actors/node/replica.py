@@ -1,0 +1,197 @@
+"""Derives the complete settings of a node from `Config.hosts`.
+
+Only the node does this, at each start, because its address may change. The processes of its service keep the settings as they were given.
+Explicit settings stay as they are. `membership/discovery.py` and `quorum/manager.py` read `hosts` themselves.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import socket
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import attrs
+
+from coterie.actors.config import Config
+from coterie.actors.disk.data_dir import write_durably
+from coterie.actors.errors import BindFailed, ConfigError
+from coterie.actors.hosts import Host, Ports, parse_hosts
+from coterie.actors.node_id import with_node_id
+from coterie.transport.addresses import format_address, is_loopback, local_ipv4, parse_address
+from coterie.transport.errors import AddressError
+
+FOUNDERS: Final = 3
+REMOVE_DEAD_AFTER: Final = 10.0  # seconds; short, because the next replica may be replaced soon, and a removed node joins again by itself
+LOOKUP_PATIENCE: Final = 3.0  # seconds to wait for the first DNS answer, since a platform may register a replica after its start
+LOOKUP_PAUSE: Final = 0.25
+PLACE_FILE: Final = "address"
+
+
+class Place(NamedTuple):
+    """An IP address and the ports of a node there."""
+
+    ip: str
+    ports: Ports
+
+    def __str__(self) -> str:
+        return format_address(self.ip, self.ports.gossip)
+
+
+@contextlib.contextmanager
+def as_replica(config: Config) -> Iterator[Config]:
+    """Yield the complete settings, with which the block must start the node.
+
+    If `hosts` has several entries on this machine, the chosen one is reserved during the block, and remembered afterwards.
+
+    Raises:
+        ConfigError, BindFailed, StorageError: The node can't start.
+    """
+    if not config.hosts:
+        yield config
+        return
+    if not config.data_dir:
+        raise ConfigError("hosts", config.hosts, "a node needs data_dir, because a voter must remember its votes; without it, run a client")
+    config = with_node_id(config)
+    places = _own_places(config)
+    if len(places) == 1:
+        yield implied(config, places[0])
+        return
+    file = Path(config.data_dir, PLACE_FILE)
+    last = ""
+    with contextlib.suppress(OSError):
+        last = file.read_text(errors="replace").strip()
+    with _reserve(sorted(places, key=lambda place: str(place) != last), config) as place:
+        yield implied(config, place)
+    if str(place) != last:
+        with contextlib.suppress(OSError):  # the next start may then take another entry, and the cluster follows
+            write_durably(file, f"{place}\n".encode())
+
+
+def implied(config: Config, place: Place) -> Config:
+    """Return `config` with the settings that `hosts` implies at this place."""
+    ip, ports = place
+    main, other, other_port = (
+        (ports.http, "grpc_addr", ports.grpc) if config.mgmt_proto == "http" else (ports.grpc, "http_addr", ports.http)
+    )
+    settings: dict[str, Any] = {
+        "mem_bind": format_address(ip, ports.gossip),
+        "raft_addr": format_address(ip, ports.raft),
+        "mgmt_addr": format_address(ip, main),
+        "client_addr": format_address(ip, ports.client),
+        "mgmt_hosts": ",".join(dict.fromkeys(host.name for host in parse_hosts(config.hosts) if ":" not in host.name)),
+        "auto_join": True,
+        "remove_dead_after": REMOVE_DEAD_AFTER,
+    }
+    if not config.is_explicit("mgmt_addr"):  # otherwise the other protocol has the next port, as without `hosts`
+        settings[other] = format_address(ip, other_port)
+    if not config.bootstrap:
+        settings["bootstrap_expect"] = min(FOUNDERS, config.max_voters)
+    settings = {name: value for name, value in settings.items() if not config.is_explicit(name)}
+    try:
+        return attrs.evolve(config, **settings)
+    except ConfigError as error:
+        if error.field not in settings:
+            raise
+        remedy = f"other machines can reach this node at {ip}; set secret to the output of `coterie secret`, the same on all replicas"
+        raise ConfigError("hosts", config.hosts, remedy) from error
+
+
+def _own_places(config: Config) -> list[Place]:
+    """Return where this node may listen, best first. Raises BindFailed, ConfigError."""
+    hosts = parse_hosts(config.hosts)
+    found, complete = _look_up(hosts)
+    remote = [place.ip for place in found if not is_loopback(place.ip)]
+    own = [place for place in found if _is_local(place.ip)]
+    if remote or not complete:
+        # The machine's own name may resolve to a loopback address, which is useless to the others.
+        ip = next((place.ip for place in own if not is_loopback(place.ip)), "") or _source_towards(remote)
+        own = [Place(ip, place.ports) if is_loopback(place.ip) else place for place in own]
+        own = own or [Place(ip, ports) for ports in dict.fromkeys(host.ports for host in hosts)]  # DNS doesn't show this replica yet
+        if is_loopback(ip) and not config.is_explicit("mem_bind"):
+            raise BindFailed(
+                f"hosts={config.hosts!r}: this machine has no address that reaches them; start the node when the network is up"
+            )
+    if not own:
+        raise BindFailed(f"hosts={config.hosts!r}: this machine can't listen on any of these loopback addresses; use 127.0.0.1 with ports")
+    own = list(dict.fromkeys(own))
+    if config.is_explicit("mem_bind"):
+        bind = parse_address(config.mem_bind)
+        same_port = [place for place in own if place.ports.gossip == bind.port]
+        return ([place for place in same_port if place.ip == bind.host] or same_port or own)[:1]
+    return own
+
+
+def _look_up(hosts: Sequence[Host]) -> tuple[list[Place], bool]:
+    """Return the places of all entries that resolve, and whether all of them do."""
+    until = time.monotonic() + LOOKUP_PATIENCE
+    while True:
+        found, complete = [], True
+        for host in hosts:
+            try:
+                found += [Place(ip, host.ports) for ip in host.lookup()]
+            except AddressError:
+                complete = False
+        if found or time.monotonic() >= until:
+            return found, complete
+        time.sleep(LOOKUP_PAUSE)
+
+
+def _socket(ip: str, kind: int) -> socket.socket:
+    return socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET, kind)
+
+
+def _source(ip: str) -> str:
+    """Return the address from which this machine reaches `ip`, "" without a route."""
+    try:
+        with _socket(ip, socket.SOCK_DGRAM) as probe:
+            probe.connect((ip, 9))  # sends nothing
+            return str(probe.getsockname()[0])
+    except OSError:
+        return ""
+
+
+def _source_towards(ips: Sequence[str]) -> str:
+    return next(filter(None, map(_source, ips)), "") or local_ipv4()
+
+
+def _is_local(ip: str) -> bool:
+    """Return whether `ip` belongs to this machine."""
+    try:
+        with _socket(ip, socket.SOCK_DGRAM) as probe:
+            probe.bind((ip, 0))
+    except OSError:
+        return False
+    # With ip_nonlocal_bind, any address can be bound. The route to a secondary address begins at the primary one.
+    return is_loopback(ip) or _source(ip) == ip or not _binds_anything()
+
+
+def _binds_anything() -> bool:
+    with contextlib.suppress(OSError):
+        return Path("/proc/sys/net/ipv4/ip_nonlocal_bind").read_text().strip() == "1"
+    return False
+
+
+@contextlib.contextmanager
+def _reserve(places: Sequence[Place], config: Config) -> Iterator[Place]:
+    """Yield the first free place, which no other starting node takes meanwhile.
+
+    The reservation is the UDP port with the number of the Raft port. Raft itself uses only TCP.
+    """
+    for place in places:
+        with _socket(place.ip, socket.SOCK_DGRAM) as reservation:
+            try:
+                reservation.bind((place.ip, place.ports.raft))
+                with _socket(place.ip, socket.SOCK_DGRAM) as gossip:
+                    gossip.bind((place.ip, place.ports.gossip))
+            except OSError as error:
+                if error.errno != errno.EADDRINUSE:
+                    raise BindFailed(f"hosts={config.hosts!r}: can't listen at {place}: {error.strerror}") from error
+                continue
+            yield place
+            return
+    taken = ", ".join(sorted(map(str, places)))
+    raise BindFailed(f"hosts={config.hosts!r}: all entries of this machine are in use ({taken}); stop a replica, or add an entry to hosts")

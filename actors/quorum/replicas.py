@@ -1,0 +1,216 @@
+"""Decides when identical replicas, which have `hosts`, found their cluster.
+
+Nobody knows how many replicas there are, so no majority can be counted. Instead, every node that any of them knows must agree. docs/quorum.md
+states what this relies on, and docs/architecture.md why it is enough.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Collection, Iterable, Mapping
+from typing import Final
+
+from coterie.actors.membership.messages import Member, MembershipView
+from coterie.actors.membership.replica_seeds import FORGET
+from coterie.actors.membership.seeds import REACHED, THIS_NODE
+from coterie.actors.quorum.founding import Decision, gave_up, other_nodes
+from coterie.actors.quorum.topology import (
+    LIVE,
+    META_CLUSTER,
+    META_DIRECTORY,
+    META_EXPECT,
+    META_FOUNDER,
+    META_GROUP,
+    META_RAFT,
+    META_SAW,
+    NO_CLUSTER,
+    SOME_CLUSTER,
+    is_foreign,
+)
+from coterie.actors.raft.messages import ServerView
+
+SHOWN: Final = 3  # names in a note
+DETECTION: Final = 5.0  # seconds in which gossip suspects a voter that died before this node started
+REPLACE_PATIENCE: Final = 60.0  # seconds for which a new node waits for the removal of a dead voter
+START_OVER: Final = "stop all replicas and empty their data directories"
+
+
+class ReplicaFounding:
+    """Founds a cluster with the consent of a closed group of nodes.
+
+    A node's *group* is itself and its live members. The group is closed if it contains every address that DNS has recently shown to
+    this node. Only then does the node publish a digest of the group. When all digests are equal, the node with the smallest id proposes
+    itself. The others promise to follow it, as in `Founding`. With the promises of all, it makes the first `expect` nodes voters.
+
+    Args:
+        me, address: This node's id and Raft address.
+        directory: This node's META_DIRECTORY.
+        founder, promises, saw: The values on the disk. See `Decision`.
+    """
+
+    def __init__(self, me: str, address: str, directory: str, expect: int, founder: str = "", promises: int = 0, saw: str = "") -> None:
+        self._me, self._address, self._directory, self.expect = me, address, directory, expect
+        self._founder, self._promises, self._saw = founder, promises, saw
+        self._proposed_to = ""  # the digest of the group to which this node's proposal applies; a restart ends the proposal
+        self._failed: dict[str, float] = {}  # {member: when this node first saw it failed}
+
+    def decide(self, membership: MembershipView, now: float) -> Decision:
+        """Decide for a node without a Raft log. `now` is in monotonic seconds."""
+        others = other_nodes((*membership.members, *membership.unheard), self._me)
+        self._saw = self._saw or _cluster_among((*membership.members, *membership.unheard))
+        self._failed = {member.id: self._failed.get(member.id, now) for member in others if member.state not in LIVE}
+        group = {member.id: member for member in others if member.state in LIVE}
+        own = next((member.addr for member in membership.members if member.id == self._me), "")
+
+        obstacle = self._existing(group) or _unanswered(membership, group) or self._obstacle(group, now)
+        digest = "" if obstacle else self._digest(own, group)
+        if self._is_outdated(group, digest):
+            self._promise("")
+        if not self._saw and (lost := self._lost_founder(group)):
+            return self._decision(note=lost)
+        if obstacle:
+            return self._decision(note=obstacle)
+        return self._agree(group, digest)
+
+    def _decision(self, note: str = "", digest: str = "", servers: tuple[tuple[str, str], ...] = ()) -> Decision:
+        text = f"this node waits before it founds a cluster: {note}" if note and not self._saw else note
+        return Decision(self._founder, self._promises, servers, text, digest, self._saw)
+
+    def _existing(self, group: Mapping[str, Member]) -> str:
+        if self._saw:
+            return (
+                f"this node founds no cluster, because it knows of cluster {self._saw}, and waits until that one's leader adds it; "
+                f"if that cluster is lost for good, restore a backup, or {START_OVER}"
+            )
+        unsure = [name for name, member in group.items() if member.meta.get(META_CLUSTER) != NO_CLUSTER]
+        return f"{_some(unsure)} may have a cluster already" if unsure else ""
+
+    def _obstacle(self, group: Mapping[str, Member], now: float) -> str:
+        if silent := [name for name, since in self._failed.items() if now - since < FORGET]:
+            return f"{_some(silent)} stopped answering, and counts for another {FORGET:g} s"
+        owners = {self._address: self._me}
+        for name, member in group.items():
+            if META_GROUP not in member.meta or member.meta.get(META_EXPECT) != str(self.expect) or META_RAFT not in member.meta:
+                return f"{name} has other settings; give all nodes the same hosts and bootstrap_expect"
+            if (owner := owners.setdefault(member.meta[META_RAFT], name)) != name:
+                return f"{owner} and {name} have the same Raft address {member.meta[META_RAFT]}"
+        if len(group) + 1 < self.expect:
+            found = len(group) + 1
+            return (
+                f"{found} of {self.expect} replicas found so far ({_some([*group, self._me])}); "
+                "start more, or set bootstrap_expect=1 for a cluster that survives no failure"
+            )
+        return ""
+
+    def _digest(self, own: str, group: Mapping[str, Member]) -> str:
+        rows = [(name, member.addr, member.meta[META_RAFT], member.meta.get(META_DIRECTORY, "")) for name, member in group.items()]
+        rows.append((self._me, own, self._address, self._directory))
+        return hashlib.sha256(json.dumps(sorted(rows)).encode()).hexdigest()[:16]
+
+    def _is_outdated(self, group: Mapping[str, Member], digest: str) -> bool:
+        """Return whether this node's proposal, or the one that it follows, has ended."""
+        if self._proposes():
+            return not digest or digest != self._proposed_to
+        return gave_up(self._founder, group)
+
+    def _lost_founder(self, group: Mapping[str, Member]) -> str:
+        """Return a note if the node that has this node's promise is gone.
+
+        The promise holds, because that node may have founded the cluster.
+        """
+        name, _, proposal = self._founder.rpartition("#")
+        if name in ("", self._me) or (name in group and group[name].meta.get(META_DIRECTORY, "").startswith(proposal.rpartition(".")[0])):
+            return ""
+        return f"{name} vanished while it founded the cluster, and may have finished; start it again with its data, or {START_OVER}"
+
+    def _agree(self, group: Mapping[str, Member], digest: str) -> Decision:
+        if differing := [name for name, member in group.items() if member.meta[META_GROUP] != digest]:
+            return self._decision(f"{_some(differing)} must find the same {len(group) + 1} replicas as this node", digest)
+        first = min([*group, self._me])
+        if not self._founder and first == self._me:
+            self._promise(f"{self._me}#{self._directory[:8]}.{self._promises + 1}")
+            self._proposed_to = digest
+        elif not self._founder and (proposal := group[first].meta.get(META_FOUNDER, "")).rpartition("#")[0] == first:
+            self._promise(proposal)
+        if not self._proposes():
+            return self._decision(f"{self._founder.rpartition('#')[0] or first} founds it", digest)
+        if missing := self._without_promise(group):
+            return self._decision(f"{_some(missing)} must agree", digest)
+        voters = [(self._me, self._address), *((name, group[name].meta[META_RAFT]) for name in sorted(group)[: self.expect - 1])]
+        return self._decision(digest=digest, servers=tuple(voters))
+
+    def _without_promise(self, group: Mapping[str, Member]) -> list[str]:
+        return [name for name, member in group.items() if member.meta.get(META_FOUNDER) != self._founder]
+
+    def _proposes(self) -> bool:
+        return self._founder.rpartition("#")[0] == self._me
+
+    def _promise(self, founder: str) -> None:
+        self._founder, self._promises = founder, self._promises + 1
+
+
+class Newcomer:
+    """Keeps a new replica from being ready while the quorum has not taken it in.
+
+    A platform replaces the next replica as soon as this one is ready. If a dead voter still counted then, the quorum could be lost for good.
+
+    Attributes:
+        waits_for: Why this node is not ready, "" from the moment at which it is.
+    """
+
+    def __init__(self, me: str, min_voters: int) -> None:
+        self._me, self._min_voters = me, min_voters
+        self._added: float | None = None
+        self.waits_for = "this node waits until the leader adds it to the quorum"
+
+    def update(self, servers: Collection[ServerView], members: Iterable[Member], now: float) -> None:
+        own = next((server for server in servers if server.id == self._me), None)
+        if not self.waits_for or own is None:
+            return
+        self._added = now if self._added is None else self._added
+        alive = {member.id for member in members if member.state == "alive"}
+        others = [server.id for server in servers if server.suffrage == "voter" and server is not own]
+        dead = [name for name in others if name not in alive]
+        if dead and len(others) >= self._min_voters and now - self._added < REPLACE_PATIENCE:
+            self.waits_for = f"this node waits until the leader has replaced the voter {_some(dead)}, which does not answer"
+        elif own.suffrage != "voter" and now - self._added < DETECTION:
+            self.waits_for = "this node has just joined, and checks whether it must replace a voter"
+        else:
+            self.waits_for = ""
+
+
+def _cluster_among(members: Iterable[Member]) -> str:
+    """Return the id of a cluster that a member has or knows of, even a dead one."""
+    for member in members:
+        if is_foreign(member.meta):
+            return "of go-cluster"
+        for cluster in (member.meta.get(META_CLUSTER, ""), member.meta.get(META_SAW, "")):
+            if cluster not in ("", NO_CLUSTER, SOME_CLUSTER):
+                return cluster[:32]
+    return ""
+
+
+def _unanswered(membership: MembershipView, group: Mapping[str, Member]) -> str:
+    """Return why the group is not closed, "" if it contains all seeds."""
+    if membership.lookup_problems:
+        return f"{membership.lookup_problems[0]}; every name in hosts must resolve, also to replicas that are not ready"
+    if not membership.sought or not membership.seeds:
+        return "hosts is not looked up yet"
+    members = {(name, member.addr) for name, member in group.items()}
+    missing = [
+        seed if state == REACHED else f"{seed} ({state})"
+        for seed, state in membership.seeds.items()
+        if state != THIS_NODE and (state != REACHED or membership.answered_by.get(seed) not in members)
+    ]
+    if missing:
+        return (
+            f"no replica answers at {_some(missing)}, where a cluster may exist; start it with the same secret, "
+            f"or take it out of hosts or DNS and wait {FORGET:g} s"
+        )
+    return "" if membership.settled else "DNS may still show more replicas"
+
+
+def _some(names: Iterable[str]) -> str:
+    ordered = sorted(names)
+    return ", ".join(ordered[:SHOWN]) + (f" and {len(ordered) - SHOWN} more" if len(ordered) > SHOWN else "")
