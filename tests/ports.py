@@ -81,6 +81,14 @@ def free_port() -> int:
     return _ports.pair()
 
 
+def free_entry() -> str:
+    """Return an entry for `hosts` on loopback, whose five ports are free."""
+    ports = [free_port() for _ in range(3)]
+    while ports[-3:] != [ports[-1] - 4, ports[-1] - 2, ports[-1]]:
+        ports.append(free_port())
+    return f"127.0.0.1:{ports[-3]}"
+
+
 def free_address() -> str:
     """Return a loopback address with a port from `free_port`, for a server that restarts there or starts later."""
     return f"127.0.0.1:{free_port()}"

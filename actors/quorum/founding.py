@@ -141,7 +141,7 @@ class Founding:
 
     def _choose(self, alive: dict[str, Member], token: str) -> None:
         """Propose this node, or promise to follow another one."""
-        if self.founder and not self._proposes() and not gave_up(self.founder, alive):
+        if self.founder and not self._proposes() and not self._gave_up(alive):
             return
         first = min([*alive, self._me])
         if first == self._me:
@@ -160,6 +160,9 @@ class Founding:
 
     def _proposes(self) -> bool:
         return self.founder.rpartition("#")[0] == self._me
+
+    def _gave_up(self, alive: dict[str, Member]) -> bool:
+        return gave_up(self.founder, alive)
 
     def _found(self, alive: dict[str, Member]) -> Decision:
         if not self._proposes():

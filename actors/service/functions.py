@@ -318,14 +318,14 @@ class Functions:
         """Start the jobs, and register the functions that were added during the start.
 
         Args:
-            node: The id of the node.
+            node: The id of the node, "" if it has chosen one itself.
             ref: The reference of the node.
         """
         reminders.cancel(node)  # a handler may have added a function during the start
         if ref is not self._ref:  # otherwise this is a forked child, whose topic functions already run
             self.end(gracefully=False)  # in case a previous node has failed
             self.close()
-            self._node, self._ref = node, ref
+            self._node, self._ref = node or ref.node, ref
             _begun.add(self)
             if isinstance(ref, Ref):
                 _stop_at_exit()

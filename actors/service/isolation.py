@@ -9,6 +9,7 @@ import pykka
 
 from coterie.actors.config import Config
 from coterie.actors.errors import ConfigError
+from coterie.actors.node_id import with_node_id
 from coterie.actors.runtime import forks, green
 from coterie.actors.runtime.imports import IMPORTING
 
@@ -35,6 +36,8 @@ class ClusterSupervisor(pykka.ThreadingActor):
                 f"a node can't run in a thread of this process, because {library} has replaced threads with greenlets, and gRPC and the disk "
                 "would block them all; set a data_dir and leave isolation at 'auto', so that the node gets its own process",
             )
+        if not config.is_client:
+            config = with_node_id(config)
         forks.prepare_uwsgi()
         if config.switch_interval:
             sys.setswitchinterval(config.switch_interval)

@@ -109,7 +109,7 @@ class Locks:
                 with _sharing():
                     keeper = _keepers.get((id(node), self._process))
                     if keeper is None or not keeper.is_alive():
-                        keeper = _keepers[id(node), self._process] = Keeper.start(node, self._node_id, self._process)
+                        keeper = _keepers[id(node), self._process] = Keeper.start(node, self._node_id or node.node, self._process)
                 self._keeper = keeper
             item = TaskLock(name, self._process, next(_numbers), wait, ttl, clock.now)
         item.keeper, item.task = keeper, task
