@@ -84,8 +84,11 @@ class Config:
         switch_interval: Time after which Python lets another thread run. Shorter times help a node in a thread beside threads that compute,
             and cost a little speed. 0: leave Python's value of 5 ms.
         worker: Whether this process runs tasks, jobs and topic functions. Without them, it can still enqueue, publish and use maps and locks.
-            If you don't set it, the environment variable `COTERIE_WORKER` does.
+            Such a process never changes the settings of a running node, and needs only its `data_dir`. If you don't set it, the
+            environment variable `COTERIE_WORKER` does.
         linger: Time after which a node in a process of its own stops, if all processes that used it have ended without stopping it.
+        development: Keep free ports across restarts, keep the node while a server reloads, write a `.gitignore`, and log the address of the
+            status page. `from_env` turns this on if there are no variables.
         bootstrap: Form a new cluster with this node as the only voter, if the node has no Raft state and finds no cluster. If the node has
             seeds, it first waits until each seed has answered that it knows no cluster. You can leave this on: a node that has lost its
             disk rejoins the cluster of its seeds.
@@ -193,6 +196,7 @@ class Config:
     switch_interval: float = attrs.field(default=0.0, converter=fields.duration)
     worker: bool = attrs.field(factory=fields.worker_by_default, validator=fields.flag, converter=fields.to_flag)
     linger: float = attrs.field(default=5.0, converter=fields.duration)
+    development: bool = attrs.field(default=False, validator=fields.flag, converter=fields.to_flag)
     bootstrap: bool = attrs.field(default=False, validator=fields.flag, converter=fields.to_flag)
     bootstrap_expect: int = attrs.field(default=0, validator=fields.integer(0, 99), converter=fields.to_integer)
     auto_join: bool = attrs.field(default=False, validator=fields.flag, converter=fields.to_flag)
@@ -251,8 +255,10 @@ class Config:
     explicit: tuple[str, ...] = attrs.field(default=(), converter=fields.to_names, repr=False, eq=False)
 
     def __attrs_post_init__(self) -> None:
-        if not self.node_id and not self.hosts:
+        if not self.node_id and not self.hosts and (self.worker or self.runs_in_thread):
             raise self._refused("node_id", "must be a name that no other node of the cluster has; or set hosts, and the node chooses one")
+        if self.development and (self.hosts or not self.data_dir):
+            raise self._refused("development", "is for a single node with a data_dir, and without hosts")
         if self.secret and self.secret_file:
             raise self._refused("secret_file", "can't be used together with secret; remove one of them")
         self._check_discovery()

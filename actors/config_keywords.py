@@ -40,6 +40,7 @@ class ConfigKeywords(TypedDict, total=False):
     switch_interval: object
     worker: object
     linger: object
+    development: object
     bootstrap: object
     bootstrap_expect: object
     auto_join: object

@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from coterie.actors.config_fields import HIDDEN
+from coterie.actors.config_fields import HIDDEN, to_flag
 from coterie.actors.errors import ConfigError
 from coterie.actors.runtime.arguments import trimmed, warn_once
 
@@ -33,14 +33,14 @@ SHORT_NAMES: Final = {
 OF_THE_COMMAND: Final = frozenset(
     PREFIX + name for name in ("ADDR", "TIMEOUT", "OUTPUT", "TOKEN_FILE", "LOG_LEVEL", "LOG_FORMAT", "TRACE", "TRACEBACK", "LOCK_TOKEN")
 )
-_NOT_TEXT: Final = frozenset({"app_handlers", "on_leader_change", "on_election_start", "on_election_end", "explicit"})
+_NOT_TEXT: Final = frozenset({"app_handlers", "on_leader_change", "on_election_start", "on_election_end", "explicit", "development"})
 _SECRETS: Final = ("secret", "secret_file")
 # Settings with which a node finds or founds a cluster without `hosts`.
 _BY_HAND: Final = ("seeds_csv", "discovery_kind", "bootstrap", "bootstrap_expect", "auto_join")
 # Variables that nobody sets for a single node on a laptop.
 _OF_A_REPLICA: Final = (
     *("data_dir", *_SECRETS, *_BY_HAND, "mem_adv", "dns_names_csv", "dns_servers_csv", "file_path", "file_env"),
-    *("gossip_key", "insecure_network", "cluster_name", "min_voters", "max_voters", "remove_dead_after"),
+    *("tls_ca", "tls_cert", "gossip_key", "insecure_network", "cluster_name", "min_voters", "max_voters", "remove_dead_after"),
 )
 # Kubernetes sets these for each service of the namespace, such as `coterie` or `coterie-dns`.
 _SERVICE_LINK: Final = re.compile(r"COTERIE_(\w+_)?(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT_\d+_(TCP|UDP|SCTP)(_PROTO|_PORT|_ADDR)?)")
@@ -115,19 +115,26 @@ def combine(variables: Mapping[str, str], defaults: Mapping[str, Any]) -> dict[s
     by_hand = any(field in settings for field in _BY_HAND)
     if settings.get("node_id") and (by_hand or ("node_id" in filled and not settings.keys() & _SECRETS)):
         return settings
+    if filled.keys() & _OF_A_REPLICA == {"data_dir"} and to_flag(settings.get("worker", True)) is False and not settings.get("node_id"):
+        return settings  # a script beside a node: without an id, it can't start one
     for field in _OF_A_REPLICA:
         if field in filled or (field in (*_SECRETS, "seeds_csv", "dns_names_csv", "file_path", "file_env") and settings.get(field)):
             remedy = "needs COTERIE_HOSTS, the DNS name or the list of the replicas; for a single node on this machine, remove this setting"
-            raise ConfigError(field, HIDDEN if field in ("secret", "gossip_key") else settings[field], remedy)
+            raise ConfigError(field, HIDDEN if field in (*_SECRETS, "gossip_key") else settings[field], remedy)
     return _for_development(settings)
 
 
-def _with_hosts(settings: dict[str, Any], empty: Collection[str]) -> dict[str, Any]:
+def require_secret(settings: Mapping[str, Any], empty: Collection[str] = ()) -> None:
+    """Raise ConfigError if settings with `hosts` say nothing about security."""
     if not any(settings.get(field) for field in (*_SECRETS, "tls_ca", "insecure_network")):
         for field in _SECRETS:
             if field in empty:
                 raise ConfigError(field, "", "is set, but empty; give it the secret of the cluster, which `coterie secret` makes")
         raise ConfigError("hosts", settings["hosts"], "needs COTERIE_SECRET or COTERIE_SECRET_FILE; `coterie secret` makes a secret")
+
+
+def _with_hosts(settings: dict[str, Any], empty: Collection[str]) -> dict[str, Any]:
+    require_secret(settings, empty)
     if "data_dir" in empty:  # the only way to undo a variable of a container image
         warn_once("COTERIE_DATA is empty, so this process is a client and runs no node")
         settings.pop("data_dir", None)
@@ -137,4 +144,11 @@ def _with_hosts(settings: dict[str, Any], empty: Collection[str]) -> dict[str, A
 def _for_development(settings: Mapping[str, Any]) -> dict[str, Any]:
     free = dict.fromkeys(("raft_addr", "mem_bind", "mgmt_addr"), "127.0.0.1:0")
     given = {field: value for field, value in settings.items() if field not in _BY_HAND and value != ""}  # those describe production
-    return {"node_id": DEVELOPMENT_ID, "data_dir": Path(DEVELOPMENT_DIRECTORY).absolute(), **free, **given, "bootstrap": True}
+    return {
+        "node_id": DEVELOPMENT_ID,
+        "data_dir": Path(DEVELOPMENT_DIRECTORY).absolute(),
+        **free,
+        **given,
+        "bootstrap": True,
+        "development": True,
+    }

@@ -38,6 +38,7 @@ OUTPUT: Final = "node.log"  # the output of the node's process, once it has star
 LOCAL: Final = frozenset(
     {"app_handlers", "on_leader_change", "on_election_start", "on_election_end", "isolation", "switch_interval", "worker"}
 )
+_DEFAULTS: Final = {field.name: field.default for field in attrs.fields(Config)}  # other values are explicit anyway
 _PATHS: Final = ("data_dir", "repl_buffer_dir", "file_path", "tls_ca", "tls_cert", "tls_key", "auth_file", "secret_file")
 
 # `ps` shows this code, so the node's name comes first. `main` answers on standard output.
@@ -55,7 +56,7 @@ def node_settings(config: Config) -> dict[str, Any]:
     settings = {name: getattr(config, name) for name in SETTINGS if name not in LOCAL}
     # Only `hosts` and a secret imply settings. Without them, it must not restart the node that a process spells out a default.
     implies = config.hosts or config.has_secret
-    return settings | {"explicit": tuple(name for name in settings if implies and config.is_explicit(name))}
+    return settings | {"explicit": tuple(name for name in config.explicit if implies and settings.get(name, ...) == _DEFAULTS.get(name))}
 
 
 def with_absolute_paths(config: Config) -> Config:

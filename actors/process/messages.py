@@ -23,6 +23,8 @@ class Hello:
         process: Its name as an owner of locks and runs. "": an earlier version, which owns none.
         falls_back: Whether it starts a node with `Welcome.settings` if none starts with its own.
         failure: Why it had to do so for this node, or "".
+        guest: The node ignores its settings and its version, and never restarts for it.
+        reloader: The id of a process that starts this one again after an edit, or 0. The node stays as long as that process.
     """
 
     version: str
@@ -32,6 +34,8 @@ class Hello:
     process: str = ""
     falls_back: bool = False
     failure: str = ""
+    guest: bool = False
+    reloader: int = 0
 
 
 @attrs.define(eq=False)
@@ -145,7 +149,29 @@ class Leaving:
     """The node is stopping, so processes keep new requests for the next node.
 
     Returns None when all earlier requests are answered.
+
+    Attributes:
+        requested: An operator has asked for a restart.
     """
+
+    requested: bool = False
+
+
+@attrs.define(eq=False)
+class GetAccess:
+    """Ask how the command can call the node's management API. Returns Access."""
+
+
+@attrs.define(eq=False)
+class Access:
+    """The addresses and the credentials of a node, for a process of the same user.
+
+    Attributes:
+        security: Its id, its secret and its settings for TLS, by their names in `Config`. None if the node is too old to tell.
+    """
+
+    addresses: dict[str, str]
+    security: dict[str, Any] | None = attrs.field(repr=False)
 
 
 @attrs.define(eq=False)

@@ -16,6 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from coterie.actors import development
 from coterie.actors.config import Config
 from coterie.actors.process.codec import decode, encode
 from coterie.actors.process.connection import drain
@@ -50,7 +51,7 @@ def main() -> None:
     logging.basicConfig(level=logging.INFO, handlers=[forwarder])
     try:
         config = Config(**decode(read_with_length(sys.stdin.buffer)))
-        node = Supervisor.start(config)
+        node = development.start_node(config, Supervisor.start)
         server = ServiceServer.start(config, node, config.linger, end)
         forwarder.start(server.actor.forward)
     except Exception as error:  # noqa: BLE001 - the process that started this one raises it

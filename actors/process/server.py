@@ -47,14 +47,17 @@ from coterie.actors.handler import (
 from coterie.actors.messages import ElectionEnd, ElectionStart, Event, Publish, Subscribe
 from coterie.actors.node.messages import CheckTracer, SetProblem
 from coterie.actors.node.reference import ClusterRef
+from coterie.actors.process.attendance import Attendance
 from coterie.actors.process.connection import Connection, Unanswered
 from coterie.actors.process.launch import SOCKET, listen, node_settings, same_user, with_absolute_paths
 from coterie.actors.process.messages import (
+    Access,
     CallHandler,
     CallWatch,
     CloseWatch,
     ConfirmLeadership,
     Detach,
+    GetAccess,
     Hello,
     Leaving,
     OfferHandler,
@@ -79,15 +82,20 @@ MAX_UNREAD_BYTES: Final = 192 << 20  # the same in bytes, also for events; more 
 ACCEPT_PAUSE: Final = 0.1  # seconds before the next attempt to accept a process, for example after there were too many open files
 DETACH_PATIENCE: Final = 2.0  # seconds for a handler to finish its records before its process detaches
 CHECK_INTERVAL: Final = 0.02  # seconds between checks whether it has
+RETURN_INTERVAL: Final = 0.5  # seconds between checks whether the service may still return
 RETIRE_PATIENCE: Final = 60.0  # seconds; systemd kills a service 90 s after SIGTERM
-_FOR_SERVER: Final = frozenset({Hello, OfferHandler, Restart, Detach})
+_FOR_SERVER: Final = frozenset({Hello, OfferHandler, Restart, Detach, GetAccess})
+_SECURITY: Final = (
+    *("node_id", "secret", "secret_file", "tls_from_secret", "tls_enable"),
+    *("tls_ca", "tls_cert", "tls_key", "tls_server_name", "tls_skip_verify", "tls_verify_ids"),
+)
 
 
 class _Received(NamedTuple):
     """A message of a process that the server answers itself."""
 
     process: ServiceProcess
-    message: Hello | OfferHandler | Restart | Detach
+    message: Hello | OfferHandler | Restart | Detach | GetAccess
 
 
 class _Closed(NamedTuple):
@@ -304,6 +312,8 @@ class ServiceServer(Actor[ServiceServerMessage]):
         self._refused: dict[ServiceProcess, str] = {}  # why no node can start with the settings of a process
         self._informed: ServiceProcess | None = None  # gets the log records and spans
         self._leaving = False
+        self._requested = False  # whether an operator has asked for the restart
+        self._attendance = Attendance()
         self._served = False  # whether a process has used the node
         self._parent, self._installed = os.getppid(), _installed()
         self._parent_version = __version__  # of the process that has started this node; it differs after an upgrade on disk
@@ -381,13 +391,18 @@ class ServiceServer(Actor[ServiceServerMessage]):
             return self._leave()
         if isinstance(message, Retire):
             return self._retire()
-        process, request = message
+        return self._answer(*message)
+
+    def _answer(self, process: ServiceProcess, request: Hello | OfferHandler | Restart | Detach | GetAccess) -> Any:
         if isinstance(request, Hello):
             return LATER if self._leaving else self._attach(process, request)
         if isinstance(request, Detach):
             return self._detach(process)
         if isinstance(request, Restart):
-            return self._restart("as requested")
+            self._requested = self._restart("as requested")
+            return True
+        if isinstance(request, GetAccess):
+            return Access(self._addresses, {name: getattr(self._config, name) for name in _SECURITY})
         name = request.handler.name or ""
         if request.handler.each != "node":  # the node needs the handler of each process
             name = f"{name}{OF_PROCESS}{id(process)}"
@@ -413,10 +428,13 @@ class ServiceServer(Actor[ServiceServerMessage]):
         if hello.pid == self._parent:
             self._parent_version = hello.version
         problem = self._check_settings({process: hello})
-        if self._served and not self._processes and self._outdated({process: hello}):
+        self._attendance.add_reloader(hello.reloader)
+        if self._served and not self._service() and not hello.guest and self._outdated({process: hello}):
             self._restart("with the settings of the service, which has restarted")
             return LATER  # the connection closes when the node has ended
         self._served = True
+        if not hello.guest:
+            self._attendance.expect_until(0.0)
         self._processes[process] = hello
         self._end_at = None
         self._inform()
@@ -436,17 +454,23 @@ class ServiceServer(Actor[ServiceServerMessage]):
         known.on_done(lambda: reply.fail(known.error) if isinstance(known.error, pykka.ActorDeadError) else reply.set(welcome))
         return LATER
 
+    def _service(self) -> dict[ServiceProcess, Hello]:
+        """Return the processes whose settings count: all except the guests."""
+        return {process: hello for process, hello in self._processes.items() if not hello.guest}
+
     def _differing(self, hello: Hello) -> tuple[str, ...]:
         """Return the names of the settings in which a process differs from this node."""
         settings = node_settings(self._config)
         del settings["data_dir"]  # the process may have found this directory by another path
-        return tuple(name for name, value in settings.items() if hello.settings.get(name, value) != value)
+        explicit = settings.pop("explicit")
+        one_sided = {*explicit} ^ {*hello.settings.get("explicit", explicit)}  # a default that overrides what `hosts` implies
+        return tuple(name for name, value in settings.items() if hello.settings.get(name, value) != value or name in one_sided)
 
     def _check_settings(self, processes: Mapping[ServiceProcess, Hello]) -> str:
         """Check whether these processes could start a node. Returns a problem, or ""."""
         problem, checked = "", None
         for process, hello in processes.items():
-            if self._linger is None or not self._differing(hello):
+            if self._linger is None or hello.guest or not self._differing(hello):
                 continue
             if checked != (hello.settings, hello.failure):  # the workers of one version have the same
                 checked = hello.settings, hello.failure
@@ -485,8 +509,9 @@ class ServiceServer(Actor[ServiceServerMessage]):
 
         If this was the last one, end the node, which closes the connection.
         """
-        self._detaching[process] = time.monotonic() + DETACH_PATIENCE
-        if self._linger is not None and all(other in self._detaching for other in self._processes):
+        now = time.monotonic()
+        self._detaching[process] = now + DETACH_PATIENCE
+        if self._linger is not None and all(other in self._detaching for other in self._processes) and not self._expects_service(now):
             self._detaching.clear()  # all of them wait for the end of the node
             with contextlib.suppress(pykka.ActorDeadError):  # the node stops already
                 for hello in self._processes.values():
@@ -496,9 +521,12 @@ class ServiceServer(Actor[ServiceServerMessage]):
             self._withdraw(process)
         return True
 
+    def _expects_service(self, now: float) -> bool:
+        return self._retire_at is None and self._attendance.expects_service(now)
+
     def _closed(self, process: ServiceProcess, unanswered: Unanswered) -> None:
         hello = self._processes.pop(process, None)
-        self._detaching.pop(process, None)
+        detached = self._detaching.pop(process, None) is not None
         self._refuse(process, "")
         # Register the next handler before failing the requests. Otherwise the node would briefly have no handler,
         # and would acknowledge records that nobody has handled. An earlier call may have begun that registration.
@@ -510,12 +538,18 @@ class ServiceServer(Actor[ServiceServerMessage]):
             with contextlib.suppress(pykka.ActorDeadError):  # a node that stops releases everything itself
                 self._node.tell(ProcessEnded(hello.process))
         self._inform()
+        service = self._service()
+        if service.keys() <= self._detaching.keys() and not hello.guest and not detached:
+            self._attendance.expect_until(time.monotonic() + (self._linger or 0.0))  # a guest that stops meanwhile must not end the node
         if not self._processes:
             self._wait_for_processes()
+            if detached and self._end_at is not None:  # it ends as soon as the service is no longer expected
+                self._end_at = time.monotonic()
+        if not service or hello.guest:
             return
-        if all(self._differing(other) for other in self._processes.values()):
-            self._check_settings(self._processes)  # again, since files and ports may have changed
-        if self._outdated(self._processes):
+        if all(self._differing(other) for other in service.values()):
+            self._check_settings(service)  # again, since files and ports may have changed
+        if self._outdated(service):
             self._restart("with the settings of the processes that use it now")
 
     def _restart(self, why: str) -> bool:
@@ -554,7 +588,7 @@ class ServiceServer(Actor[ServiceServerMessage]):
         self._leaving = True
         answers = [LightFuture() for _ in self._processes]
         for process, answer in zip(self._processes, answers, strict=True):
-            process.connection.ask(Leaving(), answer)
+            process.connection.ask(Leaving(self._requested), answer)
         gather(answers).pass_to(self.reply_to)
         return LATER
 
@@ -572,6 +606,8 @@ class ServiceServer(Actor[ServiceServerMessage]):
         for process, until in self._detaching.items():
             if now >= until or not (process.connection.busy or process.connection.backlog):
                 process.connection.close()  # until `_closed`, it still counts as detaching, so that the next one may be the last
+        if self._end_at is not None and self._end_at <= now and self._expects_service(now):
+            self._end_at = now + RETURN_INTERVAL
         if self._end_at is not None and self._end_at <= now:
             self._end_at = None
             self.log.info("no process uses this node; it ends")
@@ -595,9 +631,10 @@ class ServiceServer(Actor[ServiceServerMessage]):
 
     def _inform(self) -> None:
         """Choose the process that gets log records and spans: the first one."""
-        self._informed = next(iter(self._processes), None)
-        if self._processes and self._linger is not None:
-            logging.getLogger("coterie").setLevel(min(hello.log_level for hello in self._processes.values()))
+        processes = self._service() or self._processes
+        self._informed = next(iter(processes), None)
+        if processes and self._linger is not None:
+            logging.getLogger("coterie").setLevel(min(hello.log_level for hello in processes.values()))
 
     # -- the handlers ---------------------------------------------------------------------------------------------------------
 

@@ -24,6 +24,7 @@ import attrs
 import pykka
 
 from coterie import __version__
+from coterie.actors import development
 from coterie.actors.config import Config
 from coterie.actors.errors import (
     BindFailed,
@@ -87,6 +88,7 @@ MAX_UNSENT: Final = 256 << 20  # bytes of requests that the node has not taken y
 RETRY_PAUSE: Final = 0.05  # seconds before the next attempt after a node has ended
 FIRST_PAUSE: Final = 0.1  # seconds between two attempts to reach the node; doubles up to `LAST_PAUSE`
 LAST_PAUSE: Final = 2.0
+GUEST_PAUSE: Final = 1.0  # seconds in which the service can start the next node, before a guest with other settings does
 STABLE: Final = 10.0  # seconds that a node must have run for the next pause to be short again
 EXPIRE_INTERVAL: Final = 0.2  # seconds between checks for requests that have waited too long for a node
 AGE_INTERVAL: Final = 1.0  # seconds between checks for requests that the node does not answer
@@ -171,6 +173,7 @@ class SharedNode(Actor[SharedNodeMessage]):
         self._attempt: LightFuture | None = None  # to connect
         self._failure: BaseException | None = None  # of the last attempt to connect
         self._working: dict[str, Any] | None = None  # the settings of the latest node, if they differ from those of this process
+        self._requested = False  # whether an operator has restarted the latest node
         self._last_command = 0  # index of the latest answered `StateCommand`
         self._check_at = self._age_at = 0.0  # when to check requests that wait here, and those that the node has
         self._ages: dict[int, float] = {}  # seconds since the node got a request, by its number
@@ -418,10 +421,9 @@ class SharedNode(Actor[SharedNodeMessage]):
             connection.start()
             welcome = LightFuture()
             settings = {"node_id": self.node} if self._guest else node_settings(self.config)
-            connection.ask(
-                Hello(__version__, os.getpid(), settings, logging.getLogger("coterie").getEffectiveLevel(), self.process, True, failure),
-                welcome,
-            )
+            level, reloader = logging.getLogger("coterie").getEffectiveLevel(), development.reloader() if self.config.development else 0
+            guest = self._guest or not self.config.worker
+            connection.ask(Hello(__version__, os.getpid(), settings, level, self.process, True, failure, guest, reloader), welcome)
             try:
                 return connection, welcome.get(timeout=GREET_TIMEOUT), self._connect_directly()
             except (Unreachable, pykka.ActorDeadError) as error:
@@ -442,14 +444,25 @@ class SharedNode(Actor[SharedNodeMessage]):
         Returns:
             The socket, and why no node started with the settings of this process, or "".
         """
+        if self._working is not None and self.may_start and not self.config.worker:
+            until = time.monotonic() + GUEST_PAUSE
+            while time.monotonic() < until:
+                with contextlib.suppress(Unreachable):
+                    return connect_or_start(self.config, may_start=False), ""
+                time.sleep(RETRY_PAUSE)
+            if not self._requested:  # an operator restarts a node to apply new settings, and the service may have only guests
+                return connect_or_start(self._with_settings(self._working)), ""
         try:
             return connect_or_start(self.config, self.may_start), ""
         except (ConfigError, BindFailed, StorageError) as error:
             if self._working is not None:
-                known = {name: self._working.get(name, value) for name, value in node_settings(self.config).items() if name != "data_dir"}
                 with contextlib.suppress(CoterieError):  # then the settings are not the cause
-                    return connect_or_start(attrs.evolve(self.config, **known), self.may_start), str(error)
+                    return connect_or_start(self._with_settings(self._working), self.may_start), str(error)
             raise
+
+    def _with_settings(self, of_node: dict[str, Any]) -> Config:
+        known = {name: of_node.get(name, value) for name, value in node_settings(self.config).items() if name != "data_dir"}
+        return attrs.evolve(self.config, **known)
 
     def _connect_directly(self) -> DirectConnection | None:
         """Open a second connection to the node.
@@ -493,11 +506,13 @@ class SharedNode(Actor[SharedNodeMessage]):
         )
         if welcome.version != __version__:
             self.log.warning("the node %s runs version %s, and this process %s; %s", self.node, welcome.version, __version__, remedy)
-        self._working = welcome.settings
+        self._working, self._requested = welcome.settings, False
         if welcome.problem:
             self.log.error(
                 "the node %s keeps its settings, because it can't start with those of this process: %s", self.node, welcome.problem
             )
+        elif welcome.differing and not self.config.worker:
+            self.log.warning("the node %s keeps its %s, because this process has worker=False", self.node, ", ".join(welcome.differing))
         elif welcome.differing:
             names = ", ".join(welcome.differing)
             self.log.warning("the node %s runs with another configuration than this process: %s; %s", self.node, names, remedy)
@@ -614,7 +629,7 @@ class SharedNode(Actor[SharedNodeMessage]):
             return telemetry.export(message)
         if isinstance(message, Leaving):
             with self._lock:  # requests wait until the connection has ended, and another node runs
-                self._connection, self._leaving = None, True
+                self._connection, self._leaving, self._requested = None, True, message.requested
             self._all_answered().pass_to(reply)
             return LATER
         if isinstance(message, CallWatch):

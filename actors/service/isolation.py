@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import sys
+from pathlib import Path
 from typing import Any
 
+import attrs
 import pykka
 
+from coterie.actors import development
 from coterie.actors.config import Config
+from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.errors import ConfigError
+from coterie.actors.messages import Status
 from coterie.actors.node_id import with_node_id
 from coterie.actors.runtime import forks, green
 from coterie.actors.runtime.imports import IMPORTING
@@ -36,7 +41,10 @@ class ClusterSupervisor(pykka.ThreadingActor):
                 f"a node can't run in a thread of this process, because {library} has replaced threads with greenlets, and gRPC and the disk "
                 "would block them all; set a data_dir and leave isolation at 'auto', so that the node gets its own process",
             )
-        if not config.is_client:
+        guest = not config.node_id and not config.hosts  # it has no settings with which a node could start
+        if guest:
+            config = attrs.evolve(config, node_id=_running_node(config))
+        elif not config.is_client:
             config = with_node_id(config)
         forks.prepare_uwsgi()
         if config.switch_interval:
@@ -44,7 +52,20 @@ class ClusterSupervisor(pykka.ThreadingActor):
         if config.runs_in_thread:
             with IMPORTING:
                 from coterie.actors.supervisor import Supervisor
-            return Supervisor.start(config)
-        with IMPORTING:
-            from coterie.actors.service.reference import SharedRef
-        return SharedRef(config)
+            ref = development.start_node(config, Supervisor.start)
+        else:
+            with IMPORTING:
+                from coterie.actors.service.reference import SharedRef
+            ref = SharedRef(config, guest)
+        if config.development:
+            development.announce(config, ref.addresses())
+        return ref
+
+
+def _running_node(config: Config) -> str:
+    """Return the id of the node that serves the data directory. Raises Unreachable."""
+    with IMPORTING:
+        from coterie.actors.service.client import ask_node
+    with storage_errors(Path(config.data_dir)):
+        node: str = ask_node(Path(config.data_dir), Status(local=True), config.request_timeout).answered_by
+    return node

@@ -1,0 +1,104 @@
+"""What a node with `Config.development` does differently from others.
+
+It keeps its free ports, stays out of version control, outlives the reloads of a server, and says where its status page is.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+import os
+import socket
+import sys
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import attrs
+
+from coterie.actors.config import Config
+from coterie.actors.errors import BindFailed
+from coterie.transport.addresses import Address, parse_address
+from coterie.transport.errors import BindError
+from coterie.transport.escaping import escaped
+
+# Not a `Log`: a short script must not end before the line is written.
+LOG: Final = logging.getLogger("coterie.cluster")
+PORTS_FILE: Final = "ports.json"
+_PURPOSES: Final = {"raft_addr": "raft", "mem_bind": "gossip", "mgmt_addr": "mgmt"}  # {setting: its key in the node's addresses}
+
+
+def start_node(config: Config, start: Callable[[Config], Any]) -> Any:
+    """Start a node with `start`, and return its reference.
+
+    A node for development replaces each port 0 with the port of its last run, if that is free.
+    """
+    if not config.development:
+        return start(config)
+    directory, last = Path(config.data_dir), _with_last_ports(config)
+    try:
+        node = start(last)
+    except BindFailed:
+        if last == config:
+            raise
+        node = start(config)  # another program has just taken a port
+    # Only now, because a node refuses a new directory that has other files.
+    with contextlib.suppress(OSError):  # the node works without both
+        if not (ignore := directory / ".gitignore").exists():
+            ignore.write_text("*\n")
+        (directory / PORTS_FILE).write_text(json.dumps({name: parse_address(text).port for name, text in node.addresses().items() if text}))
+    return node
+
+
+def _with_last_ports(config: Config) -> Config:
+    try:
+        ports = dict(json.loads(Path(config.data_dir, PORTS_FILE).read_bytes()))
+    except (OSError, ValueError, TypeError):
+        return config
+    wanted = {name: (getattr(config, name), ports.get(purpose)) for name, purpose in _PURPOSES.items()}
+    changes: dict[str, Any] = {}
+    second = "grpc" if config.mgmt_proto == "http" else "http"
+    if parse_address(config.mgmt_addr).port == 0:  # otherwise the second protocol would take the port after the kept one
+        changes[f"{second}_addr"] = getattr(config, f"{second}_addr") or config.mgmt_addr
+        wanted[f"{second}_addr"] = changes[f"{second}_addr"], ports.get(second)
+    for name, (text, port) in wanted.items():
+        host, given = parse_address(text)
+        if given == 0 and isinstance(port, int) and 0 < port < 1 << 16 and _is_free(Address(host, port), name):
+            changes[name] = str(Address(host, port))
+    return attrs.evolve(config, **changes)
+
+
+def _is_free(address: Address, setting: str) -> bool:
+    from coterie.transport.listener import bind_socket
+
+    try:
+        for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM) if setting == "mem_bind" else (socket.SOCK_STREAM,):
+            bind_socket(address, kind, setting).close()
+    except BindError:
+        return False
+    return True
+
+
+def announce(config: Config, addresses: Mapping[str, str]) -> None:
+    """Log that this process uses a node for development.
+
+    It is a warning, because Python shows only those by default, and because in production it means that the variables are missing.
+    """
+    LOG.warning(
+        "coterie runs a single node for development in %s, because COTERIE_HOSTS is not set; status page: %s://%s/",
+        escaped(config.data_dir),
+        "https" if config.tls_enable or config.tls_from_secret else "http",
+        addresses["http"],
+        extra={"node": config.node_id, "concern": "cluster"},
+    )
+
+
+def reloader() -> int:
+    """Return the id of the process that replaces this one after an edit, or 0."""
+    environ, multiprocessing = os.environ, sys.modules.get("multiprocessing")
+    if multiprocessing is not None and (parent := multiprocessing.parent_process()) is not None:  # uvicorn, hypercorn, granian
+        return int(parent.pid)
+    by_flask_or_django = "true" in (environ.get("WERKZEUG_RUN_MAIN"), environ.get("RUN_MAIN"))
+    by_gunicorn = environ.get("SERVER_SOFTWARE", "").startswith("gunicorn") and "--reload" in sys.argv
+    return os.getppid() if (by_flask_or_django or by_gunicorn) and os.getppid() > 1 else 0
