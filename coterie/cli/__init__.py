@@ -1,4 +1,4 @@
-"""`clusterctl`: runs a node, shows the state of a cluster, and changes it.
+"""The command `coterie`, which is also installed as `clusterctl`.
 
 Commands start fast, because only `run` and the maintenance commands import the code of a node.
 An error is printed as one line on standard error, without a traceback.
@@ -17,8 +17,10 @@ import click
 
 from coterie import __version__
 from coterie.cli import cluster, data, jobs, maintenance, state, tasks, ui
-from coterie.cli.flags import LOG, OUTPUT, PATH, PATH_TEXT, SETTINGS, ask_node, command, examples, flag, variable_of
-from coterie.cli.output import FAILED, REFUSED, as_table, print_json, print_note
+from coterie.cli.choice import ask_node, development_directory, one_secret
+from coterie.cli.flags import LOG, OUTPUT, PATH, PATH_TEXT, SETTINGS, command, examples, flag, typed_flags, variable_of
+from coterie.cli.invocation import Program, hide_secret
+from coterie.cli.output import FAILED, REFUSED, CommandError, as_table, print_json, print_note, program
 
 __all__ = ["app", "commands", "main"]
 
@@ -27,7 +29,9 @@ app: Any
 
 @click.group(
     name="clusterctl",
-    epilog="You can set most flags with environment variables: for --raft-addr, set COTERIE_RAFT_ADDR. "
+    cls=Program,
+    epilog="Commands find the cluster through COTERIE_HOSTS and COTERIE_SECRET, or the node in .coterie of the current project. "
+    "You can set most flags with environment variables: for --raft-addr, set COTERIE_RAFT_ADDR. "
     "Exit codes: 0 healthy or done; 1 degraded or refused; 2 no quorum, no answer, or invalid usage.",
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
 )
@@ -38,6 +42,7 @@ def commands() -> None:
 
 @command(
     "run",
+    "--hosts shop --secret-file /run/secrets/coterie --data /var/lib/shop",
     "--id n1 --bootstrap --data /var/lib/n1",
     "--id n2 --join 127.0.0.1:7946 --data /var/lib/n2 --raft-addr 127.0.0.1:9522 --mem-bind 127.0.0.1:8946 --mgmt-addr 127.0.0.1:18946",
 )
@@ -50,6 +55,8 @@ def run_command(log_level: str, log_format: str, **settings: Any) -> None:
     """
     from coterie.cli.run import run_node
 
+    secrets = one_secret(settings["secret"] or "", settings["secret_file"] or "", typed_flags())
+    settings["secret"], settings["secret_file"] = (each or None for each in secrets)
     run_node({name: value for name, value in settings.items() if value is not None}, log_level, log_format, variables())
 
 
@@ -74,8 +81,8 @@ def variables() -> set[str]:
 
 
 @command("restart", "--data /var/lib/orders")
-@flag("data", "Data directory of the node.", required=True, type=PATH, metavar="DIRECTORY")
-def restart(data: Path) -> None:
+@flag("data", "Data directory of the node. Default: .coterie of the current project.", type=PATH, metavar="DIRECTORY")
+def restart(data: Path | None) -> None:
     """Restart the node that a service has started on this machine.
 
     The node first transfers its leadership. The service then starts it with its current settings and version.
@@ -83,10 +90,24 @@ def restart(data: Path) -> None:
     """
     from coterie.actors.process.messages import Restart
 
-    ask_node(data, Restart())
+    if (directory := data or development_directory()) is None:
+        raise CommandError("there is no .coterie in this directory or above; give the node's data directory with --data")
+    ask_node(directory, Restart())
 
 
-@commands.group(name="tls")
+@command("secret", "", "> /run/secrets/coterie")
+def secret() -> None:
+    """Print a new secret for a cluster.
+
+    Give it to all replicas and clients as COTERIE_SECRET, or in the file that COTERIE_SECRET_FILE names.
+    Everybody who has the secret can act as any node.
+    """
+    from coterie.transport.secret import new_secret
+
+    click.echo(new_secret())
+
+
+@click.group(name="tls")
 def tls_commands() -> None:
     """Create certificates for development."""
 
@@ -148,13 +169,15 @@ def completion(shell: str) -> None:
 
     kind = get_completion_class(shell)
     assert kind is not None
-    click.echo(kind(commands, {}, "clusterctl", "_CLUSTERCTL_COMPLETE").source())
+    click.echo(kind(commands, {}, program(), f"_{program().upper()}_COMPLETE").source())
 
 
 for each in (
     run_command,
     worker_command,
     restart,
+    secret,
+    tls_commands,
     token,
     *cluster.COMMANDS,
     ui.ui,
@@ -176,7 +199,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Run a command and end the process with its exit code."""
     sys.stdout = sys.stdout or _devnull()  # None if the caller closed the stream; then the exit code is the only answer
     sys.stderr = sys.stderr or _devnull()
-    sys.exit(_run(commands, list(sys.argv[1:] if arguments is None else arguments), "clusterctl"))
+    if arguments is None:
+        hide_secret()
+    sys.exit(_run(commands, list(sys.argv[1:] if arguments is None else arguments), program()))
 
 
 def _run(command: click.Command, arguments: list[str], name: str) -> int:

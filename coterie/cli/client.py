@@ -35,6 +35,8 @@ class Target(NamedTuple):
         grpc: Whether to use gRPC instead of HTTP.
         tls: The TLS configuration, or None for plain TCP.
         token: The token to send, or "" for none.
+        local: Whether a node of this machine has named the address as its own.
+        tls_of_others: Replaces `tls` for other nodes.
     """
 
     addrs: tuple[Address, ...]
@@ -42,24 +44,12 @@ class Target(NamedTuple):
     grpc: bool
     tls: Tls | None = None
     token: str = ""
-
-    @classmethod
-    def from_flags(cls, addrs: str, timeout: str, proto: str, tls: Mapping[str, Any], token_file: str | None = None) -> Target:
-        """Create a target from the flags of a command. Raises CommandError.
-
-        Args:
-            tls: {name of a `--tls-*` flag, with underscores: value}.
-        """
-        from coterie.actors.runtime.arguments import items
-
-        several = [_without_scheme(part, bool(tls.get("tls_enable"))) for part in items(addrs)]
-        if not several:
-            raise CommandError("--addr is empty: give the management address of a node, host:port")
-        token = _read_token(token_file) if token_file else ""
-        return cls(tuple(parse_address(addr) for addr in several), parse_duration("--timeout", timeout), proto == "grpc", _tls(tls), token)
+    local: bool = False
+    tls_of_others: Tls | None = None
 
     def at(self, addr: str) -> Target:
-        return self._replace(addrs=(parse_address(addr),))
+        """Return the target for another node of the same cluster."""
+        return self._replace(addrs=(parse_address(addr),), tls=self.tls_of_others or self.tls, local=False)
 
     def require_http(self, what: str) -> Target:
         """Return this target, after checking that it uses HTTP.
@@ -77,7 +67,7 @@ class Target(NamedTuple):
         """
         from coterie.transport.addresses import is_loopback
 
-        verified = self.tls is not None and not self.tls.settings.skip_verify
+        verified = self.local or (self.tls is not None and not self.tls.settings.skip_verify)
         if self.token and not verified and not is_loopback(addr[0]):
             raise CommandError(
                 f"--token-file: the token is not sent to {format_address(addr)}, because the identity of that node is not verified: "
@@ -149,6 +139,8 @@ def connect(target: Target, addr: Address) -> HTTPConnection:
             connection.connect()
             if target.tls is not None:
                 connection.sock = target.tls.client().wrap_socket(connection.sock, server_hostname=target.tls.name_of(addr[0]))
+                if target.tls.verifies_ids and (refusal := target.tls.refusal(connection.sock.getpeercert(binary_form=True) or b"")):
+                    raise NoAnswer(f"{format_address(addr)} is not a node: {refusal}", sent=False)
         except BaseException:
             connection.close()
             raise
@@ -277,25 +269,26 @@ def _connection_errors(target: Target, addr: Address, sent: bool, timeout: float
 
 
 def _unknown_path(addr: Address, method: str, path: str) -> CommandError:
-    return CommandError(f"{format_address(addr)} does not know {method} {path}: check that the node runs the same version as clusterctl")
+    return CommandError(f"{format_address(addr)} does not know {method} {path}: check that the node runs the same version as this command")
 
 
 def _explain(error: BaseException, target: Target) -> str:
     from http.client import HTTPException, RemoteDisconnected
+    from socket import gaierror
 
     text, tls = str(error) or type(error).__name__, target.tls
     if isinstance(error, RemoteDisconnected | ConnectionResetError):
         if tls is None:
-            return f"{text}; if the node uses HTTPS, give --tls-enable"
+            return f"{text}; if the cluster has a secret, set COTERIE_SECRET; if the node uses HTTPS, give --tls-enable"
         return f"{text}; check that the node uses HTTPS, and whether it requires a client certificate (--tls-cert, --tls-key)"
     if isinstance(error, HTTPException):
         if target.grpc:
             return "the answer is not HTTP, which this command needs; give the HTTP address of the node"
         return "the answer is not HTTP; if this is the gRPC port, give --mgmt-proto grpc"
+    if isinstance(error, gaierror):
+        return f"{text}; check the name"
     if tls is not None and not isinstance(error, ConnectionRefusedError):
-        from coterie.transport.tls import explain
-
-        return str(explain(error))
+        return str(tls.explain(error))
     return f"{text}; check that a node is running at this address"
 
 
@@ -311,7 +304,8 @@ def parse_object(text: bytes) -> Document | None:
 # -- values of flags ----------------------------------------------------------------------------------------------------------------
 
 
-def _tls(flags: Mapping[str, Any]) -> Tls | None:
+def tls_of_flags(flags: Mapping[str, Any]) -> Tls | None:
+    """Return the TLS of the flags `--tls-*`, if any is given. Raises CommandError."""
     given = {name: value for name, value in flags.items() if value}
     if not given:
         return None
@@ -330,7 +324,8 @@ def _tls(flags: Mapping[str, Any]) -> Tls | None:
         raise CommandError(f"--tls-{error.setting} {error.path!r}: {error.remedy}") from None
 
 
-def _read_token(path: str) -> str:
+def read_token(path: str) -> str:
+    """Return the token in a file. Raises CommandError."""
     from coterie.transport.text_files import ascii_text
 
     remedy = "give a file that `clusterctl token` has created"
@@ -341,6 +336,15 @@ def _read_token(path: str) -> str:
     if not token or not token.isascii() or any(c.isspace() or not c.isprintable() for c in token):
         raise CommandError(f"--token-file {path!r} does not contain a token; {remedy}")
     return token
+
+
+def parse_addresses(text: str, tls: bool) -> tuple[Address, ...]:
+    """Parse the value of `--addr`. Raises CommandError."""
+    from coterie.actors.runtime.arguments import items
+
+    if not (several := items(text)):
+        raise CommandError("--addr is empty: give the management address of a node, host:port")
+    return tuple(parse_address(_without_scheme(addr, tls)) for addr in several)
 
 
 def _without_scheme(addr: str, tls: bool) -> str:

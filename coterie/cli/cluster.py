@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import itertools
 import json
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import click
 
 from coterie.cli.addresses import Address, format_address
 from coterie.cli.answers import print_answer
+from coterie.cli.choice import Choice, NoNode
 from coterie.cli.client import StreamedAnswer, Target, exchange, parse_duration, parse_object, request, stream
 from coterie.cli.flags import ID, OUTPUT, Size, combine, command, examples, flag, target_options
 from coterie.cli.output import (
@@ -34,9 +36,12 @@ from coterie.cli.output import (
     status_code,
 )
 
+T = TypeVar("T")
+
 # The kinds of errors after which the same request may succeed later.
 RETRYABLE: Final = ("NoQuorum", "NotLeader", "Unreachable", "Indeterminate", "DeadlineExceeded")
 RETRY_INTERVAL: Final = 0.5  # seconds
+WAIT_INTERVAL: Final = 0.2  # seconds between the attempts of --wait
 EVENT_TIMEOUT: Final = 30.0  # seconds; a node sends a heartbeat every ten
 
 WATCH: Final = combine(
@@ -55,15 +60,34 @@ WATCH: Final = combine(
 # -- status, members, topics ----------------------------------------------------------------------------------------------------------
 
 
-@command("status", "--addr 10.0.0.1:17946,10.0.0.2:17946", "--output json | jq .LeaderID", "--watch=1s")
-@target_options("3s")
+@command("status", "--addr 10.0.0.1:17946,10.0.0.2:17946", "--output json | jq .LeaderID", "--watch=1s", "--wait 60s")
+@target_options("3s", late=True)
 @combine(OUTPUT, WATCH)
-def status(target: Target, output: str | None, watch: str | None, count: int | None) -> None:
+@flag("wait", "Wait up to this long for a healthy cluster.", variable=False, metavar="DURATION")
+def status(choice: Choice, output: str | None, watch: str | None, count: int | None, wait: str | None) -> None:
     """Show the leader, members, topics and warnings of a cluster.
 
     Exit code: 0 healthy, 1 degraded, 2 no quorum or no answer.
     """
-    _show_status(target, "status", output, watch, count)
+    if wait is None:
+        _show_status(choice.target(), "status", output, watch, count)
+        return
+    if watch is not None or count is not None:
+        raise CommandError("--wait can't be used together with --watch or --count; give one of them")
+    code, document = _wait_for(wait, lambda: _fetch(choice.target(), "status"), lambda answer: answer[0] == OK)
+    print_answer(document, "status_view", output)
+    exit_with(code)
+
+
+def _wait_for(wait: str, ask: Callable[[], T], is_good: Callable[[T], bool]) -> T:
+    """Ask until the answer is good, or the time is over. Returns the last answer."""
+    until = time.monotonic() + parse_duration("--wait", wait, zero=True)
+    while time.monotonic() < until:
+        with contextlib.suppress(NoAnswer, NoNode), contextlib.redirect_stderr(io.StringIO()):  # only the last attempt may complain
+            if is_good(answer := ask()):
+                return answer
+        time.sleep(WAIT_INTERVAL)
+    return ask()
 
 
 @command("members", "--addr 10.0.0.1:17946", "--watch")
@@ -330,16 +354,22 @@ def _write_event(event: Document) -> None:
 # -- probe ----------------------------------------------------------------------------------------------------------------------------
 
 
-@command("probe", "ready", "live --addr 10.0.0.1:17946")
+@command("probe", "ready", "ready --data /var/lib/orders --wait 60s", "live --addr 10.0.0.1:17946")
 @click.argument("what", type=click.Choice(["ready", "live"]))
-@target_options("3s")
-def probe(target: Target, what: str) -> None:
+@target_options("3s", late=True)
+@flag("wait", "Wait up to this long for the answer yes.", variable=False, default="0", metavar="DURATION")
+def probe(choice: Choice, what: str, wait: str) -> None:
     """Check whether a node is ready or live.
 
     Use this as the health check of a container. Ready means that the node can serve requests. If a node is not live, only a restart helps.
     Exit code: 0 yes; 1 no, with the reason; 2 no answer.
     """
-    status, text = target.first_answer(lambda addr: exchange(target, addr, "GET", f"/{what}z"), repeatable=True)
+
+    def ask() -> tuple[int, bytes]:
+        target = choice.target(any_replica=False)
+        return target.first_answer(lambda addr: exchange(target, addr, "GET", f"/{what}z"), repeatable=True)
+
+    status, text = _wait_for(wait, ask, lambda answer: answer[0] == 200)
     well, reason = status == 200, text.decode(errors="replace").strip()
     print_result({what: well, "reason": "" if well else reason}, what if well else "", None)
     if not well:

@@ -14,12 +14,10 @@ from typing import Any, Final, TypeVar
 import click
 from click.core import ParameterSource
 
-from coterie.cli.client import Target
-from coterie.cli.output import REFUSED, CommandError
+from coterie.cli.choice import DEFAULT_ADDRESS, Choice
+from coterie.cli.output import CommandError
 
 F = TypeVar("F", bound=Callable[..., Any])
-
-LOCAL_TIMEOUT: Final = 10.0  # seconds for an answer of a node on this machine
 
 
 class UserPath(click.Path):
@@ -53,6 +51,8 @@ class _Option(click.Option):
 
     def resolve_envvar_value(self, ctx: click.Context) -> str | None:
         value = super().resolve_envvar_value(ctx)
+        if self.name == "dns_port" and value is not None and "://" in value:  # Kubernetes describes a service `coterie-dns`
+            return None
         if value is None or self.type is click.STRING or isinstance(self.type, UserPath):  # their parsers decide
             return value
         from coterie.actors.runtime.arguments import trimmed
@@ -103,30 +103,59 @@ TLS: Final = combine(
     flag("tls-server-name", "Name that a server's certificate must contain, instead of the address of the server.", metavar="NAME"),
 )
 TLS_NAMES: Final = ("tls_enable", "tls_ca", "tls_cert", "tls_key", "tls_skip_verify", "tls_server_name")
+SECRET: Final = combine(
+    flag("secret", "Secret of the cluster. Prefer its variable or --secret-file, because other users can see flags.", metavar="SECRET"),
+    flag("secret-file", "File with the secret of the cluster.", type=PATH_TEXT, metavar="FILE"),
+)
+REPLICAS: Final = combine(
+    flag("hosts", "DNS name of all replicas, or a list. If one doesn't answer, the command tries the next one.", metavar="HOSTS"),
+    SECRET,
+    click.option(
+        "--data",
+        "directory",
+        help="Data directory of a node on this machine. The command gets the address and the credentials from that node.",
+        type=PATH,
+        metavar="DIRECTORY",
+    ),
+)
+TOKEN: Final = flag(
+    "token-file",
+    "File with a token. The command sends the token only over verified TLS, or to this machine.",
+    type=PATH_TEXT,
+    metavar="FILE",
+)
 
 
-def target_options(timeout: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+def typed_flags() -> list[str]:
+    """Return the flags of the current command that are on the command line."""
+    context = click.get_current_context()
+    return [p.opts[0] for p in context.command.params if context.get_parameter_source(p.name or "") is ParameterSource.COMMANDLINE]
+
+
+def take_choice(flags: dict[str, Any]) -> Choice:
+    """Remove the values of `REPLICAS`, `TLS` and `TOKEN`, and return them."""
+    tls = {name: flags.pop(name) for name in TLS_NAMES}
+    hosts, secret, secret_file, token_file = (flags.pop(name, None) or "" for name in ("hosts", "secret", "secret_file", "token_file"))
+    return Choice(typed_flags(), flags.pop("directory"), hosts, secret, secret_file, tls, token_file)
+
+
+def target_options(timeout: str, late: bool = False) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
     """Add the flags that choose a node.
 
     The command receives them as a `Target`, its first argument.
 
     Args:
         timeout: The default of --timeout.
+        late: Pass the `Choice` instead, for a command that waits for a node, or may need none.
     """
     flags = combine(
+        REPLICAS,
         flag(
             "addr",
             "Management address of a node, host:port. Separate several addresses with commas. If a node doesn't answer, the command tries the next one.",
-            default="127.0.0.1:17946",
+            default=DEFAULT_ADDRESS,
             show_default=True,
             metavar="ADDRESSES",
-        ),
-        click.option(
-            "--data",
-            "directory",
-            help="Data directory of a node on this machine, instead of --addr.",
-            type=PATH,
-            metavar="DIRECTORY",
         ),
         flag(
             "timeout",
@@ -137,49 +166,25 @@ def target_options(timeout: str) -> Callable[[Callable[..., Any]], Callable[...,
         ),
         flag("mgmt-proto", "Protocol that --addr uses.", type=click.Choice(["http", "grpc"]), default="http", show_default=True),
         TLS,
-        flag(
-            "token-file",
-            "File with a token. The command sends the token only over verified TLS, or to this machine.",
-            type=PATH_TEXT,
-            metavar="FILE",
-        ),
+        TOKEN,
     )
 
     def decorate(command: Callable[..., Any]) -> Callable[..., Any]:
         @flags
         @functools.wraps(command)
-        def gathered(addr: str, directory: Path | None, timeout: str, mgmt_proto: str, token_file: str | None, **rest: Any) -> Any:
-            context = click.get_current_context()
-            given = [p.opts[0] for p in context.command.params if context.get_parameter_source(p.name or "") is ParameterSource.COMMANDLINE]
-            if given and context.invoked_subcommand is not None:  # the subcommand has its own flags, and would choose another node
-                raise CommandError(f"{given[0]} must come after `{context.info_name} {context.invoked_subcommand}`; nothing was done")
-            if directory is not None and "--addr" not in given:
-                addr = _address_of(directory, mgmt_proto)
-            tls = {name: rest.pop(name) for name in TLS_NAMES}
-            return command(Target.from_flags(addr, timeout, mgmt_proto, tls, token_file), **rest)
+        def gathered(addr: str, timeout: str, mgmt_proto: str, **rest: Any) -> Any:
+            context, choice = click.get_current_context(), take_choice(rest)
+            if context.invoked_subcommand is not None:  # the subcommand has its own flags, and would choose another node
+                for given in choice.typed:
+                    raise CommandError(f"{given} must come after `{context.info_name} {context.invoked_subcommand}`; nothing was done")
+                return None
+            is_default = context.get_parameter_source("addr") is ParameterSource.DEFAULT
+            choice = choice._replace(addr=None if is_default else addr, timeout=timeout, protocol=mgmt_proto)
+            return command(choice if late else choice.target(), **rest)
 
         return gathered
 
     return decorate
-
-
-def _address_of(directory: Path, protocol: str) -> str:
-    """Return the management address of a data directory's node. Raises CommandError."""
-    from coterie.actors.messages import GetAddresses
-
-    addresses: dict[str, str] = ask_node(directory, GetAddresses())
-    return addresses[protocol]
-
-
-def ask_node(directory: Path, message: Any) -> Any:
-    """Ask the node that serves a data directory on this machine. Raises CommandError."""
-    import coterie.actors.service.client as client
-    from coterie.actors.errors import CoterieError
-
-    try:
-        return client.ask_node(directory, message, LOCAL_TIMEOUT)
-    except (CoterieError, OSError) as error:
-        raise CommandError(f"--data: {error}", REFUSED) from None
 
 
 def examples(name: str, *arguments: str) -> str:
@@ -207,12 +212,15 @@ def variable_of(parameter: str) -> str:
 # -- flags of `clusterctl run`: fields of `Config`, whose documentation has the details -----------------------------------------------
 
 SETTINGS: Final = combine(
-    ID,
+    flag("hosts", "DNS name of all replicas, or a list. With --data and a secret, the node needs no other flag.", metavar="HOSTS"),
+    SECRET,
+    flag("id", "Id of the node. With --hosts, the node can choose one.", metavar="ID"),
     flag("raft-addr", "Address to bind for Raft.", show_default="127.0.0.1:9520", metavar="HOST:PORT"),
     flag("mem-bind", "Address to bind for gossip, over UDP and TCP.", show_default="127.0.0.1:7946", metavar="HOST:PORT"),
     flag("mem-adv", "Gossip address that the node announces to other nodes.", show_default="the bound address", metavar="HOST:PORT"),
     flag("join", "Gossip addresses of other nodes: host:port,host:port.", metavar="ADDRESSES"),
     flag("mgmt-addr", "Address to bind for the management API.", show_default="127.0.0.1:17946", metavar="HOST:PORT"),
+    flag("client-addr", "Address to bind for clients on other machines. Default: none, unless --hosts implies it.", metavar="HOST:PORT"),
     flag("mgmt-hosts", "Additional host names that clients may use for the management API over plain HTTP.", metavar="NAMES"),
     flag("mgmt-proto", "Protocol at the management address.", show_default="http", type=click.Choice(["http", "grpc"])),
     flag("auth-file", "File with the tokens that the management API accepts. Requires --tls-ca.", metavar="FILE"),

@@ -17,9 +17,23 @@ import click
 
 from coterie.cli.addresses import Address
 from coterie.cli.answers import print_answer
+from coterie.cli.choice import Choice
 from coterie.cli.client import Target, stream
 from coterie.cli.flags import ID, OUTPUT, PATH, command, flag, target_options
-from coterie.cli.output import FAILED, OK, REFUSED, CommandError, Document, NoAnswer, as_table, exit_with, print_json, print_line, progress
+from coterie.cli.output import (
+    FAILED,
+    OK,
+    REFUSED,
+    CommandError,
+    Document,
+    NoAnswer,
+    as_table,
+    exit_with,
+    print_json,
+    print_line,
+    program,
+    progress,
+)
 
 if TYPE_CHECKING:
     from coterie.actors.maintenance.backup import Verified
@@ -126,9 +140,9 @@ def _backup_document(file: Path, content: IO[bytes], verified: Verified) -> Docu
 @click.argument("paths", type=PATH, metavar="[DATA_DIR] FILE", nargs=-1, required=True)
 @BUFFER_DIR
 @click.option("--force", is_flag=True, help="Replace FILE if it exists.")
-@target_options("60s")
+@target_options("60s", late=True)
 @OUTPUT
-def backup(target: Target, paths: Sequence[Path], repl_buffer_dir: Path | None, force: bool, output: str | None) -> None:
+def backup(choice: Choice, paths: Sequence[Path], repl_buffer_dir: Path | None, force: bool, output: str | None) -> None:
     """Back up a running or stopped node to FILE.
 
     Without DATA_DIR, the command backs up the running node at --addr. The backup contains everything that the node has acknowledged:
@@ -141,6 +155,7 @@ def backup(target: Target, paths: Sequence[Path], repl_buffer_dir: Path | None, 
         )
     file = paths[-1]
     if len(paths) == 1:
+        target = choice.target()
         document = _write(file, force, lambda out: _from_node(target, out))
     else:
         document = _write(file, force, lambda out: _from_directory(paths[0], repl_buffer_dir, out))
@@ -332,7 +347,7 @@ def _pending_lines(pending: Pending, skipped: bool) -> Iterator[str]:
         yield "these tasks will run, although the old cluster may have completed them:"
         for name, counts in pending.tasks.items():
             yield f"  {name}: {', '.join(f'{count} {state}' for state, count in counts.items() if count)}"
-        yield "to review them, start the node with clusterctl run before any worker, and see clusterctl tasks"
+        yield f"to review them, start the node with {program()} run before any worker, and see {program()} tasks"
 
 
 def _single_server(node: str, raft_addr: str) -> Configuration:

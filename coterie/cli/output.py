@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import io
 import json
+import re
 import select
 import sys
 import time
@@ -42,6 +43,19 @@ class NoAnswer(CommandError):
         self.sent = sent
 
 
+def program() -> str:
+    """Return the name by which the user has called the command."""
+    return "coterie" if sys.argv and sys.argv[0].rpartition("/")[2] == "coterie" else "clusterctl"
+
+
+def named(text: str) -> str:
+    """Return help or a message with that name in the command lines that it suggests.
+
+    This also covers the messages of nodes, which don't know the name.
+    """
+    return re.sub(r"(?<![\w'\"/.-])clusterctl(?=\s+[a-z-]|`)|(?<=/completions/)clusterctl|(?<=`)coterie(?= [a-z])", program(), text)
+
+
 def exit_with(code: int) -> None:
     """End the command with this exit code. Does nothing if the code is 0."""
     if code:
@@ -66,7 +80,7 @@ def print_line(text: str) -> None:
 
 def print_note(text: str) -> None:
     """Print a message for the operator on standard error."""
-    sys.stderr.write(f"clusterctl: {escaped(text)}\n")
+    sys.stderr.write(f"{program()}: {escaped(named(text))}\n")
 
 
 def for_table(part: Any) -> Any:

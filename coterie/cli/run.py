@@ -32,6 +32,7 @@ from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, SimpleSpanProcessor, SpanExporter, SpanExportResult
 
 from coterie import __version__
+from coterie.actors import environment
 from coterie.actors.config import Config
 from coterie.actors.errors import ConfigError, CoterieError
 from coterie.actors.messages import NO_LEADER, ElectionEnd, ElectionStart, Event, GetFailure, LeaderChanged, MemberEvent, Subscribe
@@ -51,17 +52,10 @@ START_EXTENSION: Final = 60.0  # seconds of additional start time that a node re
 EXPORT_TIMEOUT: Final = 5.0  # seconds to export the last spans
 
 # The flags whose name differs from the name of the field in Config.
-FIELDS: Final = {
-    "id": "node_id",
-    "join": "seeds_csv",
-    "discovery": "discovery_kind",
-    "dns_names": "dns_names_csv",
-    "dns_servers": "dns_servers_csv",
-    "data": "data_dir",
-}
-FLAGS: Final = {field: flag for flag, field in FIELDS.items()}
+FLAGS: Final = environment.SHORT_NAMES
+FIELDS: Final = {flag: field for field, flag in FLAGS.items()}
 # If one of these files is invalid, the operator can replace it without changing the configuration.
-FILES: Final = {"tls_ca", "tls_cert", "tls_key", "auth_file"}
+FILES: Final = {"tls_ca", "tls_cert", "tls_key", "auth_file", "secret_file"}
 # Fields that error messages mention. We replace them with the names of the flags.
 FIELDS_IN_TEXTS: Final = {*FIELDS.values(), *TLS_NAMES, "tls_verify_ids", "gossip_key", "insecure_network", "file_path", "file_env"}
 
@@ -72,9 +66,14 @@ def configuration(given: Mapping[str, Any]) -> Config:
     Args:
         given: {name of a flag, with underscores: value}.
     """
+    settings = {FIELDS.get(flag, flag): value for flag, value in given.items()}
     try:
+        if settings.get("hosts"):
+            environment.require_secret(settings)
+            if not settings.get("data_dir"):
+                raise ConfigError("hosts", settings["hosts"], "needs data_dir (COTERIE_DATA), because a replica keeps its id and its votes")
         # A bare node has no functions, so COTERIE_WORKER must not matter.
-        return Config(worker=True, **{FIELDS.get(flag, flag): value for flag, value in given.items()})
+        return Config(worker=True, **settings)
     except ConfigError as error:
         remedy = re.sub(
             r"\b([a-z]+(?:_[a-z]+)+)\b(=True)?", lambda word: flag_of(word[1]) if word[1] in FIELDS_IN_TEXTS else word[0], error.remedy
@@ -97,6 +96,8 @@ def ignored_variables(environ: Mapping[str, str], known: Collection[str]) -> lis
     """
     warnings = []
     for name in sorted(name for name in environ if name.startswith("COTERIE_") and name not in known):
+        if environment.is_service_link(name, environ[name]) or name == "COTERIE_WORKER":  # the service beside the node reads that one
+            continue
         field = name.removeprefix("COTERIE_").lower()
         of_field = f"COTERIE_{FLAGS.get(field, field).upper()}"
         near = difflib.get_close_matches(field.upper(), [each.removeprefix("COTERIE_") for each in known], 1, 0.8)
@@ -122,17 +123,22 @@ def run_node(given: Mapping[str, Any], log_level: str = "info", log_format: str 
     for flag, value, known in (("--log-level", log_level, LEVELS), ("--log-format", log_format, STYLES)):
         if value not in known:
             raise CommandError(f"{flag} {value!r}: give one of {', '.join(known)}")
+    ignored = ignored_variables(os.environ, variables)
+    if "id" not in given and not given.get("hosts"):
+        raise CommandError(
+            "; ".join(["give --hosts (COTERIE_HOSTS) for identical replicas, or --id for a node that you set up by hand", *ignored])
+        )
     try:
         config = configuration({flag: value for flag, value in given.items() if flag != "trace"})
     except ConfigError as error:
-        raise CommandError(str(error)) from None
+        raise CommandError("; ".join([str(error), *ignored])) from None
     handler = configure(log_level, log_format, sys.stderr)
     try:
         end_tracing = start_tracing(config.node_id, console=bool(given.get("trace")))
         try:
             raise_file_limit()
             log = Log(f"coterie.{config.node_id}.node", config.node_id, "node")
-            for warning in ignored_variables(os.environ, variables):
+            for warning in ignored:
                 log.warning("%s", warning)
             _run(config, ServiceManager(), log)
         except CommandError:

@@ -11,16 +11,16 @@ import stat
 import subprocess
 import threading
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 from typing import Any, Final
 
 import click
 
 from coterie.cli.answers import print_answer
+from coterie.cli.choice import LOCAL_TIMEOUT, Choice, ask_node, one_secret
 from coterie.cli.client import Target, parse_duration
 from coterie.cli.cluster import follow, refusal
 from coterie.cli.data import MAX_INPUT, read_argument
-from coterie.cli.flags import LOCAL_TIMEOUT, OUTPUT, PATH, ask_node, command, examples, flag, target_options
+from coterie.cli.flags import OUTPUT, REPLICAS, TLS, combine, command, examples, flag, take_choice, target_options
 from coterie.cli.output import REFUSED, CommandError, Document, as_table, format_value, print_json, print_line, print_result
 
 # Exit codes of `clusterctl lock` besides those of the command; `timeout` and shells use the same.
@@ -215,10 +215,10 @@ def break_lock(target: Target, lock: str, token: int | None, output: str | None)
         raise CommandError(f"lock {lock}: nobody holds it{' with this token' if token else ''}", REFUSED)
 
 
-@command("lock", "nightly --data /var/lib/orders -- pg_dump shop", "nightly --wait 0 --data /var/lib/orders -- ./report.sh")
+@command("lock", "nightly -- pg_dump shop", "nightly --wait 0 --data /var/lib/orders -- ./report.sh")
 @click.argument("name")
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED, metavar="-- COMMAND...")
-@flag("data", "Data directory of a node on this machine.", required=True, type=PATH, metavar="DIRECTORY")
+@combine(REPLICAS, TLS)
 @flag("wait", "Maximum time to wait for the lock. 0: don't wait. Default: no limit.", variable=False, metavar="DURATION")
 @flag(
     "ttl",
@@ -228,31 +228,27 @@ def break_lock(target: Target, lock: str, token: int | None, output: str | None)
     show_default=True,
     metavar="DURATION",
 )
-def lock(name: str, command: Sequence[str], data: Path, wait: str | None, ttl: str) -> int:
+def lock(name: str, command: Sequence[str], wait: str | None, ttl: str, **flags: Any) -> int:
     """Run a command while holding the lock NAME.
 
-    NAME is the name of the lock. The command needs a node on this machine, which renews the lock.
+    NAME is the name of the lock. The command uses the node of this machine, or one of --hosts.
     If the lock is lost, or when this program ends, the whole process group of the command ends too.
     The command finds the fencing token in COTERIE_LOCK_TOKEN.
     Exit code: that of the command; 124 the lock was not free in time; 125 the lock was lost; 126 or 127 the command can't run, or there is
     no node.
     """
-    from coterie.actors.config import Config
     from coterie.actors.errors import CoterieError, LockLost, LockTimeout
-    from coterie.actors.messages import Status
-    from coterie.actors.service.reference import SharedRef
     from coterie.locks import Lock, Locks
 
     seconds_to_wait = None if wait is None else parse_duration("--wait", wait, zero=True)
     ttl_seconds = parse_duration("--ttl", ttl)
     try:
-        node = ask_node(data, Status(local=True, timeout=LOCAL_TIMEOUT)).answered_by
-        ref = SharedRef(Config(node_id=node, data_dir=str(data)), guest=True)
+        ref = _connect(take_choice(flags))
     except CommandError as error:
         raise CommandError(error.message, NOT_RUN) from None
     except CoterieError as error:
-        raise CommandError(f"--data: {error}", NOT_RUN) from None
-    keeper = Locks(lambda: ref, node)
+        raise CommandError(str(error), NOT_RUN) from None
+    keeper = Locks(lambda: ref, ref.node)
     try:
         with Lock(keeper, name, seconds_to_wait, ttl_seconds) as held:
             return _run(command, held, ttl_seconds)
@@ -265,6 +261,25 @@ def lock(name: str, command: Sequence[str], data: Path, wait: str | None, ttl: s
     finally:
         keeper.close()
         ref.stop()
+
+
+def _connect(choice: Choice) -> Any:
+    """Return the reference of a node. Raises CommandError, CoterieError."""
+    from coterie.actors.config import Config
+    from coterie.actors.messages import Status
+    from coterie.actors.service.isolation import ClusterSupervisor
+    from coterie.actors.service.reference import SharedRef
+
+    if local := choice.local_node():
+        node = ask_node(local[0], Status(local=True, timeout=LOCAL_TIMEOUT)).answered_by
+        return SharedRef(Config(node_id=node, data_dir=str(local[0]), worker=False), guest=True)
+    if not choice.hosts:
+        raise CommandError(
+            "no node was found; give --hosts (COTERIE_HOSTS), or --data with the directory of a running node on this machine"
+        )
+    secret, secret_file = one_secret(choice.secret, choice.secret_file, choice.typed)
+    tls = {name: value for name, value in choice.tls.items() if value}
+    return ClusterSupervisor.start(Config(hosts=choice.hosts, secret=secret, secret_file=secret_file, worker=False, **tls))
 
 
 def _run(command: Sequence[str], held: Any, ttl: float) -> int:

@@ -18,7 +18,7 @@ from rich.padding import Padding
 from rich.table import Column, Table
 from rich.text import Text
 
-from coterie.cli.output import FAILED, OK, REFUSED, Document, format_value, printable, status_code
+from coterie.cli.output import FAILED, OK, REFUSED, Document, format_value, printable, program, status_code
 
 _VERDICTS = {OK: ("healthy", "green"), REFUSED: ("degraded", "bold yellow"), FAILED: ("no quorum", "bold red")}
 _COLOURS = {"alive": "green", "suspect": "yellow", "failed": "red", "unknown": "red", "left": "dim"}
@@ -85,7 +85,7 @@ def status_view(document: Document) -> RenderableType:
         parts.append(_seeds(failed))
     if letters := document.get("DeadLetters"):
         counts = ", ".join(f"{count} of {topic}" for topic, count in letters.items())
-        parts.append(Text(f"dead letters: {counts}; see clusterctl dead-letters", "yellow"))
+        parts.append(Text(f"dead letters: {counts}; see {program()} dead-letters", "yellow"))
     return Group(*parts, *_warnings(document))
 
 
@@ -125,7 +125,7 @@ def _jobs(jobs: list[Document]) -> RenderableType:
     for job in jobs[:_SHOWN_JOBS]:
         table.add_row(Text(job["Name"]), _next(job), _moment(job["LastSuccess"]), _outcome(job["LastOutcome"] or "none"))
     more = len(jobs) - _SHOWN_JOBS
-    return Group(table, Text(f"and {more} more jobs; see clusterctl jobs", "dim")) if more > 0 else table
+    return Group(table, Text(f"and {more} more jobs; see {program()} jobs", "dim")) if more > 0 else table
 
 
 def _next(job: Document) -> str:
@@ -374,7 +374,7 @@ def _preview(data: bytes) -> str:
 def _busiest_queues(queues: list[Document]) -> RenderableType:
     chosen = sorted(queues, key=lambda queue: (-(queue["Oldest"] or 0), -queue["Failed"], -queue["Running"]))[:_SHOWN_QUEUES]
     table, more = queues_view({"Tasks": [queue for queue in queues if queue in chosen]}), len(queues) - len(chosen)
-    return Group(table, Text(f"and {more} more; see clusterctl tasks", "dim")) if more else table
+    return Group(table, Text(f"and {more} more; see {program()} tasks", "dim")) if more else table
 
 
 def queues_view(document: Document) -> RenderableType:

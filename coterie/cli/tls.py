@@ -25,7 +25,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from coterie.actors.runtime.arguments import items
-from coterie.cli.output import CommandError, as_table, print_json
+from coterie.cli.output import CommandError, as_table, print_json, program
 from coterie.transport.addresses import is_ip
 from coterie.transport.certificate_ids import is_dns_name, node_uri
 from coterie.transport.text_files import usual_pem
@@ -239,8 +239,8 @@ def _instructions(made: Credentials) -> str:
         f"gossip key: {made.gossip_key}",
         "",
         f"gossip:   export COTERIE_GOSSIP_KEY=$(cat {made.gossip_key})",
-        f"a node:   clusterctl run --id {name} … --tls-enable --tls-ca {made.ca} --tls-cert {certificate} --tls-key {key}",
-        f"a client: clusterctl status {client}",
+        f"a node:   {program()} run --id {name} … --tls-enable --tls-ca {made.ca} --tls-cert {certificate} --tls-key {key}",
+        f"a client: {program()} status {client}",
         f"curl:     curl --cacert {made.ca} --cert {made.client[0]} --key {made.client[1]} https://127.0.0.1:17946/status",
     ]
     return "\n".join(lines) + "\n"

@@ -16,7 +16,7 @@ import click
 from coterie.cli.addresses import Address
 from coterie.cli.client import Target, exchange
 from coterie.cli.flags import command, flag, target_options
-from coterie.cli.output import FAILED, CommandError
+from coterie.cli.output import FAILED, CommandError, program
 
 if TYPE_CHECKING:
     from http.server import ThreadingHTTPServer
@@ -78,7 +78,7 @@ def page_server(target: Target, port: int, token: str) -> ThreadingHTTPServer:
                 body, headers = status_page()
                 self._answer(200, body, headers)
             elif not secrets.compare_digest(self.headers.get("Authorization", "").encode(), f"Bearer {token}".encode()):
-                self._refuse(401, "open the address that clusterctl ui has printed")
+                self._refuse(401, f"open the address that {program()} ui has printed")
             elif self.path.partition("?")[0] not in PATHS:
                 self._refuse(404, f"{self.path}: the status page doesn't use this path")
             else:

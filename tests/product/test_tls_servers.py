@@ -19,7 +19,7 @@ import pytest
 
 from coterie import Cluster, Config
 from coterie.actors.management.http_app import http_app
-from coterie.cli.client import Target, connect
+from coterie.cli.client import Target, connect, parse_address
 from coterie.transport.grpc_client import CallResult, ChannelPool
 from coterie.transport.grpc_server import Call, GrpcServer, Method
 from coterie.transport.http_server import HttpServer
@@ -276,7 +276,7 @@ def test_an_expiring_certificate_appears_in_the_status_and_the_metrics(tmp_path:
         warnings = cluster.status().warnings
         assert [text for text in warnings if text.startswith(f"TLS of n1: the certificate in {files.cert} expires at ")]
         client = Tls(files.settings, "", "client", watch=False)
-        http = Target.from_flags(cluster.ref.addresses()["http"], "10s", "http", {})._replace(tls=client)
+        http = Target((parse_address(cluster.ref.addresses()["http"]),), 10, grpc=False, tls=client)
         connection = connect(http, http.addrs[0])
         wanted = pytest.approx((now() + 9 * HOUR).timestamp(), abs=120)
         seen: list[float] = []

@@ -125,7 +125,7 @@ def test_every_option_has_a_help_text(words: str) -> None:
 
 
 def test_command_list_shows_whole_sentences() -> None:
-    commands_help = CliRunner().invoke(cli.commands, ["--help"], terminal_width=80).output.partition("Commands:")[2]
+    commands_help = CliRunner().invoke(cli.commands, ["--help"], terminal_width=80).output.partition("Look:")[2]
     assert "dead-letters" in commands_help and "..." not in commands_help
 
 

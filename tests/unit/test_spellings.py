@@ -17,7 +17,7 @@ from coterie.actors.messages import Retention
 from coterie.actors.runtime.arguments import warn_once
 from coterie.actors.state.schedules import cron
 from coterie.cli import variables
-from coterie.cli.client import Target
+from coterie.cli.choice import Choice
 from coterie.cli.run import ignored_variables
 from coterie.cli.tls import make_files
 from coterie.transport import logs
@@ -210,7 +210,7 @@ def test_files_are_read_however_they_were_saved(tmp_path, save):
     file.write_bytes(save(f"# Jürgen\n{line_of('read', 'secret')}\n"))
     assert TokenFile(str(file)).role_of("secret") is Role.READ
     file.write_bytes(save("secret\n"))
-    assert Target.from_flags("http://a:1/", "1", "http", {}, str(file))[::4] == ((("a", 1),), "secret")
+    assert Choice(["--addr"], None, "", "", "", {}, str(file), "http://a:1/").target()[::4] == ((("a", 1),), "secret")
     file.write_bytes(save('[{"id": "n1", "address": "a:1"}]'))
     assert [server.id for server in parse_peers(file.read_bytes()).servers] == ["n1"]
 

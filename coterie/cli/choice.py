@@ -1,0 +1,230 @@
+"""Chooses the node that a command asks, and the credentials for it.
+
+Flags come before variables. Among both, the order is `addr`, `data`, `hosts`. Then come the development node of the current project, and
+the default address. Only a node of the same user answers on its socket, so it may tell the command its credentials.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from coterie.cli.addresses import Address
+from coterie.cli.client import Target, parse_address, parse_addresses, parse_duration, read_token, tls_of_flags
+from coterie.cli.output import REFUSED, CommandError, print_note
+
+if TYPE_CHECKING:
+    from coterie.actors.process.messages import Access
+    from coterie.transport.tls import Tls
+
+DEFAULT_ADDRESS: Final = "127.0.0.1:17946"
+LOCAL_TIMEOUT: Final = 10.0  # seconds for an answer of a node on this machine
+# As in `actors.environment`, whose import would slow down every command.
+DEVELOPMENT_DIRECTORY: Final = ".coterie"
+
+
+class NoNode(CommandError):
+    """No node serves a data directory at the moment."""
+
+
+class Choice(NamedTuple):
+    """The flags and variables that choose a node.
+
+    Attributes:
+        typed: The names of the flags on the command line, such as `--addr`.
+        tls: {name of a `--tls-*` flag, with underscores: value}.
+        addr: The value of `--addr` or its variable, or None if neither is given.
+    """
+
+    typed: Collection[str]
+    directory: Path | None
+    hosts: str
+    secret: str
+    secret_file: str
+    tls: Mapping[str, Any]
+    token_file: str = ""
+    addr: str | None = None
+    timeout: str = "10s"
+    protocol: str = "http"
+
+    def target(self, any_replica: bool = True) -> Target:
+        """Return the nodes to ask. Raises CommandError.
+
+        Args:
+            any_replica: Whether another replica may answer if the node of this machine doesn't run.
+        """
+        target = Target((), parse_duration("--timeout", self.timeout), self.protocol == "grpc")
+        if self.token_file:
+            target = target._replace(token=read_token(self.token_file))
+        if local := self.local_node(any_replica):
+            return self._local(target, local[1])
+        tls = self._remote_tls()
+        if self.hosts and (self.addr is None or ("--hosts" in self.typed and "--addr" not in self.typed)):
+            # A certificate of the user's own names the host, and not its addresses.
+            return target._replace(
+                addrs=_replicas(self.hosts, self.protocol, by_name=tls is not None and not tls.settings.server_name), tls=tls
+            )
+        return target._replace(addrs=parse_addresses(DEFAULT_ADDRESS if self.addr is None else self.addr, tls is not None), tls=tls)
+
+    def local_node(self, any_replica: bool = True) -> tuple[Path, Access] | None:
+        """Return the directory and the details of this machine's node, if it is meant.
+
+        Raises NoNode if it is meant, but doesn't run.
+        """
+        if "--addr" in self.typed:
+            return None
+        if self.directory is not None:
+            return self.directory, _access(self.directory)
+        if "--hosts" in self.typed or self.addr is not None:
+            return None
+        if directory := _directory_of_variable():
+            try:
+                return directory, _access(directory, "COTERIE_DATA")
+            except NoNode as error:
+                if self.hosts and not any_replica:
+                    raise
+                if self.hosts:
+                    print_note(f"{error.message.partition(';')[0]}; asking COTERIE_HOSTS instead")
+                return None  # without hosts, the variable may only be meant for `run`
+        if self.hosts or self.secret or self.secret_file or (directory := development_directory()) is None:
+            return None
+        try:
+            return directory, _access(directory)
+        except NoNode:
+            raise NoNode(f"the development node in {directory} is not running; start your application, or give --hosts or --addr") from None
+
+    def _remote_tls(self) -> Tls | None:
+        """Return the TLS of the flags, or else that of the secret."""
+        secret, secret_file = one_secret(self.secret, self.secret_file, self.typed)
+        return _tls_of_secret(secret, secret_file) if (secret or secret_file) and not self._own_certificates else tls_of_flags(self.tls)
+
+    @property
+    def _own_certificates(self) -> bool:
+        return any(value for name, value in self.tls.items() if name != "tls_enable")
+
+    def _local(self, target: Target, access: Access) -> Target:
+        """Return the target for a node of this machine, with that node's credentials."""
+        target = target._replace(addrs=(parse_address(access.addresses[self.protocol]),), local=True)
+        security = access.security
+        if security is None or any(flag.startswith("--tls-") for flag in self.typed):  # an older node tells nothing
+            return target._replace(tls=self._remote_tls())
+        if security["tls_from_secret"]:
+            return target._replace(tls=_tls_of_secret(security["secret"], security["secret_file"]))
+        if security["tls_enable"]:
+            own, others = _tls_of_node(security)
+            # HTTP has all operations, and only there can we check the id of another node instead of its address.
+            return target._replace(addrs=(parse_address(access.addresses["http"]),), grpc=False, tls=own, tls_of_others=others)
+        return target
+
+
+def one_secret(secret: str, secret_file: str, typed: Collection[str]) -> tuple[str, str]:
+    """Return the secret and its file, after a flag has overridden either variable.
+
+    Raises CommandError if both remain.
+    """
+    if not (secret and secret_file):
+        return secret, secret_file
+    if ("--secret" in typed) == ("--secret-file" in typed):
+        raise CommandError("--secret (COTERIE_SECRET) and --secret-file (COTERIE_SECRET_FILE) are both set; give only one of them")
+    return (secret, "") if "--secret" in typed else ("", secret_file)
+
+
+def development_directory() -> Path | None:
+    """Return the data directory of the project that contains the current directory."""
+    with contextlib.suppress(OSError):
+        for folder in (Path.cwd(), *Path.cwd().parents):
+            directory = folder / DEVELOPMENT_DIRECTORY
+            if directory.is_dir() and directory.stat().st_uid == os.geteuid():  # anybody can create /tmp/.coterie
+                return directory
+    return None
+
+
+def _directory_of_variable() -> Path | None:
+    if not (text := os.environ.get("COTERIE_DATA", "").strip()):
+        return None
+    from coterie.actors.runtime.arguments import path
+
+    return Path(found) if (found := path(text)) else None
+
+
+def ask_node(directory: Path, message: Any, source: str = "--data") -> Any:
+    """Ask the node that serves a data directory on this machine. Raises CommandError."""
+    import coterie.actors.service.client as client
+    from coterie.actors.errors import CoterieError, StorageError, Unreachable
+
+    try:
+        return client.ask_node(directory, message, LOCAL_TIMEOUT)
+    except (Unreachable, StorageError, OSError) as error:
+        raise NoNode(f"{source}: {error}", REFUSED) from None
+    except CoterieError as error:
+        raise CommandError(f"{source}: {error}", REFUSED) from None
+
+
+def _access(directory: Path, source: str = "--data") -> Access:
+    from coterie.actors.messages import GetAddresses
+    from coterie.actors.process.messages import Access, GetAccess
+
+    try:
+        access: Access = ask_node(directory, GetAccess(), source)
+    except NoNode:
+        raise
+    except CommandError:  # an older node doesn't know the request
+        return Access(ask_node(directory, GetAddresses(), source), None)
+    return access
+
+
+def _replicas(hosts: str, protocol: str, by_name: bool) -> tuple[Address, ...]:
+    """Return the management address of each replica. Raises CommandError."""
+    from coterie.actors.hosts import parse_hosts
+    from coterie.actors.runtime.arguments import items
+    from coterie.transport.errors import AddressError
+
+    try:
+        entries = parse_hosts(",".join(items(hosts)))
+    except AddressError as error:
+        raise CommandError(f"--hosts (COTERIE_HOSTS): {error}") from None
+    if not entries:
+        raise CommandError(f"--hosts (COTERIE_HOSTS) {hosts!r}: give the DNS name or the list of the replicas")
+    found: list[Address] = []
+    for host in entries:
+        names: tuple[str, ...] = (host.name,)
+        with contextlib.suppress(AddressError):  # the attempt to connect reports it, and the other hosts may be up
+            names = names if by_name else host.lookup()
+        found += [(name, getattr(host.ports, protocol)) for name in names]
+    return tuple(dict.fromkeys(found))
+
+
+def _tls_of_secret(secret: str, secret_file: str) -> Tls:
+    from coterie.transport.errors import SecretError
+    from coterie.transport.secret_tls import SecretTls
+
+    try:
+        return SecretTls(secret, secret_file)
+    except SecretError as error:
+        # The path is left out, because it may be the secret in the wrong variable.
+        raise CommandError(f"{'--secret-file (COTERIE_SECRET_FILE)' if secret_file else 'the secret (COTERIE_SECRET)'} {error}") from None
+
+
+def _tls_of_node(security: Mapping[str, Any]) -> tuple[Tls, Tls]:
+    """Return the TLS for a node with its own certificates, and that for its peers.
+
+    The node itself has named its address, which its certificate need not contain. Its peers are verified as the node verifies them.
+    """
+    from coterie.transport.errors import TlsFileError
+    from coterie.transport.tls import Tls
+    from coterie.transport.tls_settings import TlsSettings
+
+    ca, server_name = security["tls_ca"], security["tls_server_name"]
+    cert, key = (security["tls_cert"], security["tls_key"]) if ca else ("", "")
+    try:
+        own = Tls(TlsSettings(ca, cert, key, skip_verify=True), role="client", watch=False)
+        by_id = security["node_id"] if ca and security["tls_verify_ids"] else ""
+        others = Tls(TlsSettings(ca, cert, key, server_name, security["tls_skip_verify"], by_id), role="client", watch=False)
+    except TlsFileError as error:
+        raise CommandError(f"the node's tls_{error.setting} {error.path!r}: {error.remedy}; or give the flags --tls-*") from None
+    if others.verifies_ids:
+        others.client().check_hostname = False  # `client.connect` checks the id
+    return own, others
