@@ -234,9 +234,11 @@ class SeedSearch:
             self.schedule.failed(result.seed, result.address, result.error, now)
         elif result.address is None:
             self.schedule.resolved_to_me(result.seed, now)
+        elif not result.answer.nodes:  # such an answer doesn't show that the seed knows no cluster
+            self.schedule.failed(result.seed, result.address, "it is still starting", now)
         else:
-            sender = next(((state.name, format_address(state.ip, state.port)) for state in result.answer.nodes), None)
-            self.schedule.answered(result.seed, result.address, now, sender)
+            sender = result.answer.nodes[0]
+            self.schedule.answered(result.seed, result.address, now, (sender.name, format_address(sender.ip, sender.port)))
             absent = (state for state in result.answer.nodes if state.state in (DEAD, SUSPECT))
             self._reported |= {state.name: state for state in islice(absent, MAX_REPORTED - len(self._reported))}
 
