@@ -112,7 +112,10 @@ class TaskResult(Generic[R]):
 
         Raises UnknownTask.
         """
-        return self._found(self._ask(StateRead("task", pack((self.id,))))).state
+        return self._record().state
+
+    def _record(self) -> TaskRecord:
+        return self._found(self._ask(StateRead("task", pack((self.id,)))))
 
     async def astatus(self) -> TaskState:
         """Return the state of the task. See `status`."""

@@ -166,7 +166,7 @@ class TaskRunner(Actor[RunnerMessage]):
                 args, kwargs = task.codec().decode(attempt.task.arguments)
                 value = self._loop.call(partial(task.function, *args, **kwargs), began=run._began_async)
         except BaseException as error:  # noqa: BLE001 - this is application code; the attempt counts as failed
-            ending = self._failed(attempt, error)
+            ending = self._failed(attempt, error)._replace(data=run._notes)
         else:
             ending = self._succeeded(task, attempt, value)
         return partial(self.ref.send, _Ended(attempt, ending))

@@ -82,6 +82,7 @@ class EndAttempt(NamedTuple):
             postponed: The task runs again at `due`. The attempt doesn't count.
             stopped: The task runs again at once. The attempt doesn't count.
             hung: Like `raised`, from the node of a process that has not ended the attempt in time. The process must register again.
+        data: With the other endings, notes that the task keeps as its `result`, for later attempts. Empty: earlier notes stay.
     """
 
     id: str
@@ -153,6 +154,7 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False, omit_defaults=True, 
         attempt: How often it was given to a process.
         failures: How many attempts count against its retries.
         forgiven: Whether it has had its one attempt that ended with the lease of a silent host, and did not count.
+        result: What its function has returned. Until then, the notes of a failed attempt. See `EndAttempt`.
         error: Why the last attempt failed.
     """
 

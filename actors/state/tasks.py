@@ -314,6 +314,8 @@ class TaskTable:
             return NOTHING
         run, error = task.run, error[:MAX_TEXT]
         self.queues[task.name].totals["ran"] += max(0, time - run.started)
+        if data:
+            task = replace(task, result=data)
         if ending == "succeeded":
             self._end(replace(task, arguments=b"", result=data), "succeeded", error, time)
         elif ending == "rejected":

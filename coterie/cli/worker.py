@@ -37,18 +37,26 @@ def run_worker(target: str, log_level: str, log_format: str) -> None:
     """Run the cluster object `target` until a signal arrives. Raises CommandError."""
     handler = configure(log_level, log_format, sys.stderr)  # before the import, so that the application can replace it
     try:
-        cluster, over = _load(target), threading.Event()
-        os.register_at_fork(after_in_child=_restore_signals)
-        with stop_signals(over), _start_errors(target):
-            cluster._functions.insist_on_work()
-            if isinstance(cluster, AsyncCluster):
-                asyncio.run(_work_async(cluster, target, over))
-            else:
-                with cluster:
-                    _work(cluster, target, over)
+        work_until_stopped(_load(target), target)
     finally:
         logs.backlog.drain(FLUSH_TIMEOUT)
         handler.close()
+
+
+def work_until_stopped(cluster: Cluster | AsyncCluster, target: str) -> None:
+    """Run the functions of a cluster object until a signal arrives.
+
+    `target` names the object in messages. Raises CommandError.
+    """
+    over = threading.Event()
+    os.register_at_fork(after_in_child=_restore_signals)
+    with stop_signals(over), _start_errors(target):
+        cluster._functions.insist_on_work()
+        if isinstance(cluster, AsyncCluster):
+            asyncio.run(_work_async(cluster, target, over))
+        else:
+            with cluster:
+                _work(cluster, target, over)
 
 
 def _load(target: str) -> Cluster | AsyncCluster:

@@ -86,6 +86,17 @@ def test_a_retry_keeps_its_id_and_holds_back_only_its_key(state):
     assert state.tasks.running["a"].attempt == 2
 
 
+def test_the_notes_of_a_failed_attempt_stay_until_other_notes_or_a_result_replace_them(state):
+    state.work()
+    state.enqueue("a")
+    seen = []
+    for ending, data in (("raised", b"first"), ("stopped", b""), ("postponed", b"second"), ("succeeded", b"")):
+        state.do(EndAttempt("a", state.tasks.running["a"].run.token, ending, data, time=NOW))
+        seen.append(state.tasks.records["a"].result)
+    assert seen == [b"first", b"first", b"second", b""]
+    assert (state.tasks.open_bytes, state.tasks.ended_bytes) == (0, TASK_OVERHEAD + 1)
+
+
 def test_a_delayed_task_has_no_owner_and_joins_its_key_when_it_is_due(state):
     state.work()
     state.enqueue("late", key="k", due=NOW + HOUR)

@@ -1,0 +1,26 @@
+"""Connects the project's cluster to Django's start."""
+
+from __future__ import annotations
+
+from django.apps import AppConfig
+from django.conf import settings
+from django.utils.module_loading import autodiscover_modules, import_string
+
+from coterie.django import servers
+from coterie.django.project import cluster
+
+
+class CoterieConfig(AppConfig):
+    """Imports the `tasks` module of each app. Starts no node."""
+
+    name = "coterie.django"
+    label = "coterie"
+    verbose_name = "coterie"
+
+    def ready(self) -> None:
+        if not cluster.in_tests():
+            servers.watch()
+        autodiscover_modules("tasks")
+        for alias, params in getattr(settings, "TASKS", {}).items():
+            if str(params.get("BACKEND")).startswith("coterie."):  # a worker serves the queues before it has imported any of their tasks
+                import_string(params["BACKEND"])(alias, params)

@@ -1,0 +1,285 @@
+"""A backend for `django.tasks`, or for its backport `django-tasks` before Django 6.
+
+Each queue is one task of coterie, whose argument names the function. So `concurrency` limits a queue, and its tasks start in order.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import sys
+import time
+from collections.abc import Collection
+from datetime import UTC, datetime
+from importlib import import_module
+from typing import Any, Final, cast
+
+import django
+from django.apps import apps
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.utils import timezone
+from msgspec.structs import replace
+
+from coterie.actors.errors import InvalidRequest, RejectRecord, Retry, UnknownTask
+from coterie.actors.runtime.forks import ProcessLock
+from coterie.actors.service.run import Run, current_run
+from coterie.actors.service.task import Task, options_of
+from coterie.actors.service.task_runs import Attempt, TaskOptions
+from coterie.actors.state.task_commands import ENDED, TaskRecord, TaskState
+from coterie.django import reports
+from coterie.django.project import cluster, lower_keys
+from coterie.django.reports import Report
+
+_PACKAGE: Final = "django.tasks" if django.VERSION >= (6,) else "django_tasks"
+try:
+    _tasks: Any = import_module(_PACKAGE)
+except ImportError:
+    raise ImproperlyConfigured(f"coterie's TaskBackend needs Django 6, not {django.__version__}; or install django-tasks") from None
+_base: Any = import_module(f"{_PACKAGE}.base")
+_signals: Any = import_module(f"{_PACKAGE}.signals")
+_DoesNotExist: Any = import_module(f"{_PACKAGE}.exceptions").TaskResultDoesNotExist
+_BaseBackend: Any = import_module(f"{_PACKAGE}.backends.base").BaseTaskBackend
+_normalize: Any = import_module("django.utils.json" if django.VERSION >= (6,) else "django_tasks.utils").normalize_json
+
+# Django's own backends don't retry, and its users expect to find a result the next day.
+DEFAULTS: Final = {"retries": 0, "backoff": 1, "concurrency": 4, "limit": None, "timeout": None, "keep": "24h", "grace": 10, "ttl": 10}
+DEPLOY_PATIENCE: Final = 600.0  # seconds after it was due for which a task waits for a worker that has its function
+DEPLOY_PAUSE: Final = 5.0  # seconds between these tries
+_STATUS: Final = {"delayed": "READY", "waiting": "READY", "running": "RUNNING", "succeeded": "SUCCESSFUL", "failed": "FAILED"}
+
+# Django creates a backend for each thread, so the state of the process is here.
+_declared: Final[dict[str, Any]] = {}  # {path of a function: its task}
+_queues: Final[dict[tuple[str, str], Task[..., Any, Any]]] = {}  # by the names of backend and queue
+_only: Final[set[str]] = set()  # the queues that this process runs; empty: all
+_adding: Final = ProcessLock()
+
+
+class TaskBackend(_BaseBackend):
+    """Runs the tasks of `django.tasks` in the project's cluster.
+
+    `OPTIONS` takes the arguments of `Cluster.task`, except `name`. They apply to each queue.
+    """
+
+    supports_defer = True
+    supports_async_task = True
+    supports_get_result = True
+    supports_priority = False
+
+    def __init__(self, alias: str, params: dict[str, Any]) -> None:
+        super().__init__(alias, params)
+        if not any(str(app).startswith("coterie.django") for app in settings.INSTALLED_APPS):
+            raise ImproperlyConfigured('no process would run the tasks of coterie\'s TaskBackend; add "coterie.django" to INSTALLED_APPS')
+        self._options = DEFAULTS | lower_keys(f"TASKS[{alias!r}]['OPTIONS']", self.options)
+        if unknown := sorted(self._options.keys() - DEFAULTS.keys()):
+            raise ImproperlyConfigured(f"settings.TASKS[{alias!r}] has no option {unknown[0]!r}; the options are {', '.join(DEFAULTS)}")
+        for name in sorted(self.queues) or [_tasks.DEFAULT_TASK_QUEUE_NAME]:
+            self._queue(name)
+
+    def _queue(self, name: str) -> Task[..., Any, Any]:
+        """Return the task of coterie for a queue, and let this process run it."""
+        try:
+            options = options_of(_name_of(self.alias, name), **self._options)
+        except InvalidRequest as error:
+            raise ImproperlyConfigured(f"settings.TASKS[{self.alias!r}]: {error}") from None
+        with _adding():
+            queue = _queues.get((self.alias, name))
+            if queue is None or queue.options != options:  # tests may override the settings
+                queue = _queues[self.alias, name] = Task(_run, options, cluster._task_node, {})
+                if not _only or name in _only:
+                    cluster._functions.add_task(queue)
+        return queue
+
+    def validate_task(self, task: Any) -> None:
+        """Raise InvalidTask for a task that can't run. Django calls this for each one."""
+        super().validate_task(task)
+        _declared[task.module_path] = task
+        if (self.alias, task.queue_name) not in _queues:  # with empty QUEUES, any name is valid
+            self._queue(task.queue_name)
+
+    def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
+        """Enqueue a task. Returns when a quorum has it on disk.
+
+        Raises:
+            TypeError, ValueError, PayloadTooLarge: The arguments are no JSON, or too large.
+            CoterieError: See `Task.enqueue`.
+        """
+        self.validate_task(task)
+        run_after = task.run_after
+        if run_after is not None and timezone.is_naive(run_after):  # only without USE_TZ
+            run_after = timezone.make_aware(run_after, timezone.get_default_timezone())
+        call = {
+            "function": task.module_path,
+            "args": _normalize(args),
+            "kwargs": _normalize(kwargs),
+            "backend": self.alias,
+            "queue": task.queue_name,
+            "run_after": None if run_after is None else run_after.isoformat(),
+        }
+        data = reports.to_json(call, f"the arguments of {task.module_path} have", reports.MAX_CALL)
+        queue, now = self._queue(task.queue_name), int(time.time() * 1000)
+        task_id = queue.using(run_after=run_after).enqueue(data).id
+        result = _result(task, json.loads(data), TaskRecord(0, task_id, queue.name, b"", "waiting", now, now), Report())
+        _signals.task_enqueued.send(type(self), task_result=result)
+        return result
+
+    def get_result(self, result_id: str) -> Any:
+        """Return a task with its current state. Raises TaskResultDoesNotExist."""
+        try:
+            found = cluster.task_result(str(result_id))
+        except InvalidRequest as error:  # ids often come from URLs
+            raise _DoesNotExist(str(error)) from None
+        try:
+            record = found._record()
+        except UnknownTask as error:
+            raise _DoesNotExist(str(error)) from None
+        if not record.name.startswith(_name_of(self.alias, "")):
+            raise _DoesNotExist(f"task {record.id!r} belongs to {record.name!r}, not to the backend {self.alias!r}")
+        report = reports.report_of(record)
+        if (call := reports.call_of(record, report)) is None:
+            raise _DoesNotExist(f"task {record.id!r} was cancelled")
+        if not isinstance(task := _find(call["function"]), _base.Task):
+            raise _DoesNotExist(f"task {record.id!r} belongs to {call['function']!r}, which is no task in this version of the project")
+        return _result(_as_enqueued(task, call), call, record, report)
+
+
+def serve_only(names: Collection[str]) -> None:
+    """Let this process run only some queues. Call this before it works.
+
+    Raises:
+        ValueError: No backend has one of the queues.
+    """
+    backends = [backend for backend in _tasks.task_backends.all() if isinstance(backend, TaskBackend)]
+    for name in names:
+        having = [backend for backend in backends if name in backend.queues or not backend.queues]
+        if not having:
+            known = ", ".join(sorted({each for backend in backends for each in backend.queues})) or "none"
+            raise ValueError(f"there is no queue {name!r}; coterie's queues in settings.TASKS: {known}")
+        for backend in having:
+            backend._queue(name)
+    _only.update(names)
+    for (_, name), queue in _queues.items():
+        if name not in _only:
+            cluster._functions.tasks.pop(queue.name, None)
+
+
+def _name_of(alias: str, queue: str) -> str:
+    return f"django:{alias}:{queue}"
+
+
+def _find(path: str) -> Any:
+    """Return the task of a path, else whatever has this path, else None.
+
+    It imports only modules of the installed apps, since an import runs code too.
+    """
+    module, _, name = path.rpartition(".")
+    if (
+        path not in _declared
+        and "__main__" not in module
+        and any(f"{module}.".startswith(f"{app.name}.") for app in apps.get_app_configs())
+    ):
+        try:
+            import_module(module)
+        except ModuleNotFoundError as error:
+            if not f"{module}.".startswith(f"{error.name}."):
+                raise
+    # A task of another backend gets here with `using(backend=…)`, which only the caller has seen.
+    return _declared.get(path) or getattr(sys.modules.get(module), name, None)
+
+
+def _as_enqueued(task: Any, call: dict[str, Any]) -> Any:
+    run_after = call["run_after"] and _local(datetime.fromisoformat(call["run_after"]))
+    return dataclasses.replace(task, backend=call["backend"], queue_name=call["queue"], run_after=run_after, priority=0)
+
+
+def _local(moment: datetime) -> datetime:
+    return moment if settings.USE_TZ else timezone.make_naive(moment, timezone.get_default_timezone())
+
+
+def _moment(milliseconds: int) -> datetime | None:
+    return _local(datetime.fromtimestamp(milliseconds / 1000, UTC)) if milliseconds else None
+
+
+def _result(task: Any, call: dict[str, Any], record: TaskRecord, report: Report) -> Any:
+    """Return Django's `TaskResult`."""
+    attempts = report.attempts
+    result = _base.TaskResult(
+        task=task,
+        id=record.id,
+        status=_base.TaskResultStatus[_STATUS[record.state]],
+        enqueued_at=_moment(record.enqueued),
+        started_at=_moment(report.started),
+        last_attempted_at=_moment(max((each.started for each in attempts), default=0)),
+        finished_at=_moment(record.ended) if record.state in ENDED else None,
+        args=call["args"],
+        kwargs=call["kwargs"],
+        backend=call["backend"],
+        errors=[_base.TaskError(exception_class_path=each.exception, traceback=each.traceback) for each in attempts if each.exception],
+        worker_ids=[reports.UNKNOWN_WORKER] * report.omitted + [each.worker for each in attempts],
+    )
+    object.__setattr__(result, "_return_value", report.value)
+    return result
+
+
+# -- in the thread of an attempt ------------------------------------------------------------------------------------------------------
+
+
+def _run(call: bytes) -> bytes:
+    """Run one attempt of a task of Django. Returns its report."""
+    run, given = current_run(), json.loads(call)
+    attempt = cast(Attempt, run._item)
+    record, report = attempt.task, reports.report_of(attempt.task)
+    task = _task_to_run(given, run, record, report)
+    sender = type(task.get_backend())
+    result = _result(task, given, record, report)
+    _signals.task_started.send_robust(sender, task_result=result)
+
+    def finished(state: TaskState) -> None:
+        ended = replace(record, state=state, ended=int(time.time() * 1000))
+        _signals.task_finished.send_robust(sender, task_result=_result(task, given, ended, report))
+
+    returned = False
+    try:
+        context = [_base.TaskContext(task_result=result)] if task.takes_context else []
+        value = task.call(*context, *result.args, **result.kwargs)
+        returned = True
+        report.value = json.loads(reports.to_json(_normalize(value), f"the result of {task.module_path} has", reports.MAX_VALUE))
+    except BaseException as error:
+        if not isinstance(error, Retry):
+            report.fail(error)
+        run._notes = report.encode()
+        if not run.stopping and (returned or _is_last(error, record, attempt.options)):
+            finished("failed")  # here, so that Django logs the traceback
+        if returned:  # the work is done, and a retry would repeat it
+            raise RejectRecord(f"the result of {task.module_path} can't be stored: {error}") from error
+        raise
+    finished("succeeded")
+    report.call = given
+    return report.encode()
+
+
+def _is_last(error: BaseException, record: TaskRecord, options: TaskOptions) -> bool:
+    return isinstance(error, RejectRecord) or (record.failures >= options.retries and not isinstance(error, Retry))
+
+
+def _task_to_run(call: dict[str, Any], run: Run, record: TaskRecord, report: Report) -> Any:
+    """Return the task that a call names.
+
+    Raises:
+        Retry: This process doesn't have the function, but another one may during a deploy.
+        RejectRecord: It is no task.
+    """
+    path = call["function"]
+    try:
+        if isinstance(found := _find(path), _base.Task):
+            return _as_enqueued(found, call)
+        due = max(record.enqueued / 1000, datetime.fromisoformat(call["run_after"]).timestamp() if call["run_after"] else 0)
+        if found is not None or time.time() >= due + DEPLOY_PATIENCE:
+            raise RejectRecord(f"{path!r} is not declared as a task in this process; deploy it with @task, or delete this task")
+    except Exception as error:
+        report.fail(error)
+        run._notes = report.encode()
+        raise
+    report.withdraw()
+    run._notes = report.encode()
+    raise Retry(f"this process has no task {path!r}; waiting for one that has", after=DEPLOY_PAUSE)

@@ -1,0 +1,144 @@
+"""The cluster of a Django project.
+
+One object serves all kinds of processes, so that modules can create maps, locks and tasks when they are imported.
+It runs no functions until `work` is called, and it uses a node in memory in tests.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final, Self
+
+import attrs
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+
+from coterie.actors.config import Config
+from coterie.actors.environment import DEVELOPMENT_DIRECTORY, DEVELOPMENT_ID
+from coterie.actors.errors import ConfigError
+from coterie.actors.runtime.imports import IMPORTING
+from coterie.actors.service.functions import Functions
+from coterie.cluster import Cluster
+from coterie.django import surroundings
+
+
+class _ProjectFunctions(Functions):
+    """Functions that run only where they are wanted, and without a reminder to start.
+
+    Attributes:
+        wanted: Whether this process serves requests or runs tests.
+        runs_jobs: False in tests, whose results must not depend on the time of day.
+    """
+
+    wanted = False
+    runs_jobs = True
+
+    def configure(self, config: Config) -> Config:
+        if self.wanted:
+            return super().configure(config)
+        idle = super().configure(attrs.evolve(config, worker=False))
+        # A server may use the cluster while it loads the project. Unlike a command, it must bring its settings to the node.
+        return attrs.evolve(idle, worker=config.worker) if self.works or surroundings.in_server() else idle
+
+    def _run_jobs(self) -> None:
+        if self.runs_jobs:
+            super()._run_jobs()
+
+
+class ProjectCluster(Cluster):
+    """The type of `coterie.django.cluster`."""
+
+    _functions: _ProjectFunctions
+
+    def __init__(self) -> None:
+        super().__init__(node_id=DEVELOPMENT_ID)  # a placeholder for `config`
+        self._functions = _ProjectFunctions()
+        self._in_tests = False
+
+    @functools.cached_property
+    def config(self) -> Config:
+        """The configuration from the variables and `settings.COTERIE`.
+
+        It is read at its first use, so that `collectstatic` works while the variables are incomplete.
+        """
+        try:
+            return _for_tests() if self.in_tests() else _from_environment()
+        except (ConfigError, TypeError) as error:
+            raise ImproperlyConfigured(f"coterie: {error}") from None
+
+    @property
+    def ref(self) -> Any:
+        """The reference of the node. See `Cluster.ref`."""
+        if not self._in_tests and surroundings.has_test_environment():  # a script has used the real cluster, and now runs tests
+            self.in_tests()
+        return super().ref
+
+    @ref.setter
+    def ref(self, ref: Any) -> None:
+        self._ref = ref
+
+    def start(self) -> Self:
+        """Connect to the cluster. See `Cluster.start`."""
+        self.in_tests()
+        return super().start()
+
+    def work(self) -> None:
+        """Start, and run the functions in this process unless `worker` is off."""
+        self._functions.wanted = True
+        self.start()
+        if self.config.worker:
+            self._functions.insist_on_work()  # the process may have started the cluster earlier
+
+    def in_tests(self) -> bool:
+        """Return whether this process runs tests, and if so, leave the real cluster.
+
+        That is for good, because threads and exit handlers may outlast the tests.
+        """
+        if not self._in_tests and surroundings.runs_tests():
+            with IMPORTING:
+                from coterie.django.isolation import around_each_test
+
+            self._in_tests = True
+            self.reset()
+            self._functions.wanted, self._functions.runs_jobs = True, False
+            around_each_test(self.reset)
+        return self._in_tests
+
+    def reset(self) -> None:
+        """Stop, and let the next use start again with the settings of that moment."""
+        self.stop()
+        self._ref = None
+        vars(self).pop("config", None)
+
+
+def lower_keys(name: str, given: object) -> dict[str, Any]:
+    """Return a setting with keys in lower case, since Django's own have upper case."""
+    if not isinstance(given, Mapping):
+        raise ImproperlyConfigured(f"settings.{name} must be a dict, got a {type(given).__name__}")
+    return {str(key).lower(): value for key, value in given.items()}
+
+
+def _defaults() -> dict[str, Any]:
+    return lower_keys("COTERIE", getattr(settings, "COTERIE", {}))
+
+
+def _from_environment() -> Config:
+    config, base = Config.from_env(**_defaults()), getattr(settings, "BASE_DIR", None)
+    develops = not config.hosts and config.data_dir == str(Path(DEVELOPMENT_DIRECTORY).absolute())
+    if develops and base and Path(base, "manage.py").exists():  # otherwise a command from another directory would get another cluster
+        return config.replace(data_dir=Path(base, DEVELOPMENT_DIRECTORY).absolute())
+    return config
+
+
+def _for_tests() -> Config:
+    """Return the configuration of a node in memory. It ignores all variables."""
+    with IMPORTING:
+        from coterie.testing import _IN_MEMORY
+
+    given = {name: value for name, value in _defaults().items() if value is not None}
+    return Config(**given | _IN_MEMORY | {"node_id": DEVELOPMENT_ID, "worker": True})
+
+
+cluster: Final = ProjectCluster()

@@ -1,0 +1,117 @@
+"""What the cluster stores for a task of `django.tasks`, besides a `TaskRecord`.
+
+Django's results have the arguments and all attempts, but a record keeps neither. So each attempt writes a `Report`: as its result, or as
+its notes if it fails. An attempt whose process dies writes none, and `report_of` infers it from the record.
+"""
+
+from __future__ import annotations
+
+import json
+from traceback import format_exception
+from typing import Any, Final
+
+import msgpack
+import msgspec
+
+from coterie.actors.errors import PayloadTooLarge
+from coterie.actors.state.task_commands import TaskRecord
+
+# Together, these limits keep a report below the 1 MiB of a result.
+MAX_CALL: Final = 512 << 10  # bytes of JSON
+MAX_VALUE: Final = 256 << 10
+MAX_TRACEBACK: Final = 16 << 10  # for the latest `FULL_TRACEBACKS` attempts
+MAX_OLD_TRACEBACK: Final = 500
+FULL_TRACEBACKS: Final = 5
+MAX_ATTEMPTS: Final = 100  # with details; a task that raises `Retry` may have any number
+
+UNKNOWN_WORKER: Final = "unknown"
+LOST: Final = "coterie.actors.errors.RunLost"
+
+
+class Attempt(msgspec.Struct, frozen=True):
+    """One attempt. `started` is in milliseconds since the epoch, or 0 if unknown."""
+
+    worker: str
+    started: int = 0
+    exception: str = ""
+    traceback: str = ""
+
+
+class Report(msgspec.Struct):
+    """The history of a task.
+
+    Attributes:
+        seen: `TaskRecord.attempt` when this was written.
+        omitted: The number of attempts before `attempts`.
+        started: When the first known attempt began.
+        call, value: The call and the return value, after a success.
+    """
+
+    seen: int = 0
+    omitted: int = 0
+    started: int = 0
+    attempts: list[Attempt] = []
+    call: Any = None
+    value: Any = None
+
+    def add(self, attempt: Attempt) -> None:
+        self.started = self.started or attempt.started
+        self.attempts.append(attempt)
+        if len(self.attempts) > FULL_TRACEBACKS:
+            old = self.attempts[-FULL_TRACEBACKS - 1]
+            self.attempts[-FULL_TRACEBACKS - 1] = msgspec.structs.replace(old, traceback=_end_of(old.traceback, MAX_OLD_TRACEBACK))
+        if len(self.attempts) > MAX_ATTEMPTS:
+            del self.attempts[0]
+            self.omitted += 1
+
+    def withdraw(self) -> None:
+        """Remove the latest attempt, because it has not called the function."""
+        if self.attempts.pop().started == self.started and not any(each.started for each in self.attempts):
+            self.started = 0
+
+    def fail(self, error: BaseException) -> None:
+        """Add an error to the latest attempt."""
+        kind, text = type(error), _end_of("".join(format_exception(error)), MAX_TRACEBACK)
+        self.attempts[-1] = msgspec.structs.replace(self.attempts[-1], exception=f"{kind.__module__}.{kind.__qualname__}", traceback=text)
+
+    def encode(self) -> bytes:
+        # Not msgspec's JSON, which lacks NaN and lone surrogates. Django's other backends accept both.
+        fields = msgspec.structs.asdict(self) | {"attempts": [msgspec.structs.asdict(each) for each in self.attempts]}
+        return to_json(fields)
+
+
+def to_json(value: Any, what: str = "", limit: int | None = None) -> bytes:
+    """Encode a normalized value. Raises PayloadTooLarge."""
+    data = json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode(errors="surrogatepass")
+    if limit is not None and len(data) > limit:
+        raise PayloadTooLarge(f"{what} {len(data)} bytes of JSON, and the limit is {limit}; store the data elsewhere, and pass its id")
+    return data
+
+
+def report_of(record: TaskRecord) -> Report:
+    """Return the history of a task, with lost attempts and the one that runs."""
+    report, run = msgspec.convert(json.loads(record.result or b"{}"), Report), record.run
+    lost = record.attempt - report.seen - (run is not None)
+    for left in range(lost, 0, -1):
+        reason = record.error if left == 1 and record.state == "failed" else "its process has stopped, died or run out of time"
+        report.add(Attempt(UNKNOWN_WORKER, 0, LOST, f"The attempt was lost: {reason}\n"))
+    if run is not None:
+        report.add(Attempt(f"{run.node}/{run.process}", run.started))
+    report.seen = record.attempt
+    return report
+
+
+def call_of(record: TaskRecord, report: Report) -> dict[str, Any] | None:
+    """Return the function, arguments and options of a task. A cancelled one has none."""
+    call: dict[str, Any] | None = json.loads(msgpack.unpackb(record.arguments)["call"]) if record.arguments else report.call
+    return call
+
+
+def _end_of(text: str, limit: int) -> str:
+    """Return the end of a traceback, which has at most `limit` bytes as JSON."""
+    if len(to_json(text)) <= limit:
+        return text
+    text = text[-limit:]
+    while (excess := len(to_json(f"…{text}")) - limit) > 0:
+        text = text[max(1, excess // 6) :]  # a character has up to six bytes
+    return f"…{text}"

@@ -1,0 +1,136 @@
+"""Lets the processes of a web server run the project's functions.
+
+Django doesn't report that a server has started, so this module wraps the method with which each server's worker begins to serve.
+A reloader and a master never get there. Under other servers, the first request starts the work.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import logging
+import os
+import sys
+import threading
+import time
+from importlib import import_module
+from typing import Any, Final
+
+from django.apps import apps
+from django.conf import settings
+from django.core.handlers.asgi import ASGIHandler
+from django.core.handlers.wsgi import WSGIHandler
+from django.core.management.commands import runserver
+from django.core.signals import request_started
+
+from coterie.actors.errors import CoterieError, describe
+from coterie.actors.runtime import forks
+from coterie.django import surroundings
+from coterie.django.project import cluster
+
+LOG: Final = logging.getLogger("coterie.django")
+LONGEST_PAUSE: Final = 30.0  # seconds between two attempts to start
+
+_serving: Final[dict[int, object]] = {}  # by process id, since the next worker may be a fork of this process
+
+
+@functools.cache
+def watch() -> None:
+    """Arrange to call `serve` if this process, or a fork of it, serves requests.
+
+    Raises:
+        ImproperlyConfigured: A server loads the project, and a setting of coterie is invalid.
+    """
+    if surroundings.in_server():
+        _ = cluster.config  # so that the deploy fails, and not each request
+    request_started.connect(_on_request)
+    _serve_before(runserver.Command, "on_bind")
+    if (gunicorn := sys.modules.get("gunicorn.workers.base")) is not None:
+        _watch_gunicorn(gunicorn.Worker)
+    if (uvicorn := sys.modules.get("uvicorn.server")) is not None:
+        _watch_uvicorn(uvicorn.Server)
+    if surroundings.uwsgi_worker() is not None:
+        _watch_uwsgi(sys.modules["uwsgi"])
+
+
+def serve() -> None:
+    """Start the work of this process, once. Doesn't wait for the cluster."""
+    mine = object()
+    if _serving.setdefault(os.getpid(), mine) is mine and not cluster.in_tests():
+        forks.notice()
+        cluster._functions.wanted = True  # a request may start the cluster before the thread does
+        forks.own_thread("coterie/django", _start).start()
+
+
+def _start() -> None:
+    apps.ready_event.wait()
+    try:
+        if urls := getattr(settings, "ROOT_URLCONF", None):
+            import_module(urls)  # views may define functions
+    except Exception as error:  # noqa: BLE001 - each request reports it
+        LOG.warning("the functions in views may not run, because importing the URLs failed: %s", describe(error))
+    pause = 1.0
+    while True:
+        try:
+            return cluster.work()
+        except CoterieError as error:
+            LOG.error("this process runs no tasks or jobs yet: %s; trying again in %g s", describe(error), pause)
+        time.sleep(pause)
+        pause = min(2 * pause, LONGEST_PAUSE)
+
+
+def _on_request(sender: object, **_: object) -> None:
+    if os.getpid() not in _serving and isinstance(sender, type) and issubclass(sender, (WSGIHandler, ASGIHandler)):  # not the test client
+        serve()
+
+
+def _serve_before(owner: Any, name: str) -> None:
+    if (method := vars(owner).get(name)) is None:
+        return
+
+    @functools.wraps(method)
+    def serving(*args: Any, **kwargs: Any) -> Any:
+        serve()
+        return method(*args, **kwargs)
+
+    setattr(owner, name, serving)
+
+
+def _watch_gunicorn(worker: Any) -> None:
+    """Wrap `run`, which follows the fork, the change of user and gevent's patches."""
+    _serve_before(worker, "run")
+    for subclass in worker.__subclasses__():
+        _watch_gunicorn(subclass)
+
+
+def _watch_uvicorn(server: Any) -> None:
+    startup, shutdown = server.startup, server.shutdown
+
+    def is_web_server() -> bool:
+        return threading.current_thread() is threading.main_thread()  # a node in a thread has a uvicorn too
+
+    async def start(self: Any, *args: Any, **kwargs: Any) -> None:
+        await startup(self, *args, **kwargs)
+        if is_web_server() and self.started:
+            serve()
+
+    async def stop(self: Any, *args: Any, **kwargs: Any) -> None:
+        await shutdown(self, *args, **kwargs)
+        if is_web_server():  # uvicorn then raises the signal again, so no exit handler would give tasks their grace period
+            await asyncio.to_thread(cluster._functions.end)
+
+    server.startup, server.shutdown = start, stop
+
+
+def _watch_uwsgi(uwsgi: Any) -> None:
+    earlier = getattr(uwsgi, "post_fork_hook", lambda: None)
+
+    def after_fork() -> None:
+        earlier()
+        if surroundings.uwsgi_worker():  # not a mule or the spooler
+            serve()
+
+    if surroundings.uwsgi_worker():  # lazy-apps
+        serve()
+    else:
+        uwsgi.post_fork_hook = after_fork

@@ -1,0 +1,139 @@
+"""Tests of a project that uses the backend for `django.tasks`."""
+
+import json
+import math
+import sys
+from datetime import timedelta
+
+from django.contrib.auth.models import Group
+from django.core.exceptions import ImproperlyConfigured
+from django.test import TransactionTestCase, override_settings
+from django.utils import timezone
+
+from coterie import PayloadTooLarge, RejectRecord
+from coterie.django import TaskBackend, cluster
+from coterie.testing import run_delayed_tasks, wait_for_tasks
+
+from . import tasks
+from .compat import PACKAGE, InvalidTask, api, exceptions, signals
+
+
+def with_options(**options):
+    return override_settings(TASKS={"default": {"BACKEND": "coterie.django.TaskBackend", "OPTIONS": options}})
+
+
+def finished(result):
+    wait_for_tasks(cluster, 60, delayed=True)
+    result.refresh()
+    return result
+
+
+class Backend(TransactionTestCase):
+    def record_signals(self):
+        seen = []
+        for name in ("enqueued", "started", "finished"):
+
+            def receive(sender, task_result, name=name, **_):
+                seen.append((name, sender, task_result.status))
+
+            getattr(signals, f"task_{name}").connect(receive, weak=False)
+            self.addCleanup(getattr(signals, f"task_{name}").disconnect, receive)
+        return seen
+
+    def test_a_result_has_its_call_times_and_value(self):
+        seen, arguments = self.record_signals(), [(1, 2), 2**70, math.inf, "\ud800ü", None]
+        first = tasks.echo.using(queue_name="mail").enqueue(*arguments, call={"a": 1.5})
+        assert (first.status, first.attempts, first.started_at) == ("READY", 0, None)
+        result = tasks.echo.get_result(finished(first).id)
+        assert (result.args, result.kwargs) == ([[1, 2], *arguments[1:]], {"call": {"a": 1.5}})
+        assert result.return_value == first.return_value == [result.args, result.kwargs]
+        assert (result.status, result.attempts, result.errors, result.task.queue_name) == ("SUCCESSFUL", 1, [], "mail")
+        assert result.enqueued_at <= result.started_at == result.last_attempted_at <= result.finished_at <= timezone.now()
+        assert sorted(seen, key=str) == [
+            ("enqueued", TaskBackend, "READY"),
+            ("finished", TaskBackend, "SUCCESSFUL"),
+            ("started", TaskBackend, "RUNNING"),
+        ]
+        assert {queue.name: queue.succeeded for queue in cluster.status().tasks}["django:default:mail"] == 1
+
+    async def test_coroutines_enqueue_and_run(self):
+        result = await tasks.create_group.aenqueue("staff")
+        await cluster.task_result(result.id).aresult(60)
+        await result.arefresh()
+        assert result.return_value == (await Group.objects.aget()).name == "staff"
+
+    def test_an_error_has_its_traceback_and_is_not_retried(self):
+        seen = self.record_signals()
+        with self.assertLogs(PACKAGE, "ERROR") as logged:
+            result = finished(tasks.succeed_in.enqueue(2))
+        (error,) = result.errors
+        assert (result.status, result.attempts, result.args, error.exception_class) == ("FAILED", 1, [2], KeyError)
+        assert "in succeed_in" in error.traceback and error.traceback.endswith("attempt 1'\n")
+        assert logged.records[0].exc_info[0] is KeyError and ("finished", TaskBackend, "FAILED") in seen
+        assert cluster.task_result(result.id).status() == "failed", "operators see it too"
+
+    @with_options(RETRIES=200, BACKOFF=0)
+    def test_retries_keep_earlier_errors_within_the_limit_of_a_result(self):
+        seen = self.record_signals()
+        few, many = tasks.succeed_in.enqueue(3), tasks.succeed_in.enqueue(104, padding=20_000)
+        assert finished(few).return_value == [few.id, "RUNNING", 2]
+        assert [error.traceback[-3] for error in few.errors] == ["1", "2"] and few.attempts == 3
+        assert (finished(many).status, many.attempts, len(many.errors)) == ("SUCCESSFUL", 104, 99)
+        assert many.errors[0].traceback.endswith("attempt 5'\n") and many.started_at < many.last_attempted_at
+        assert [status for name, _, status in seen if name == "finished"] == ["SUCCESSFUL"] * 2
+        postponed = finished(tasks.postpone_once.enqueue())
+        assert (postponed.status, postponed.attempts, postponed.errors) == ("SUCCESSFUL", 2, [])
+
+    def test_run_after_waits_with_and_without_time_zones(self):
+        for use_tz in (True, False):
+            with override_settings(USE_TZ=use_tz, TIME_ZONE="Asia/Tokyo"):
+                later = timezone.now() + timedelta(hours=1)
+                result = tasks.echo.using(run_after=later).enqueue()
+                wait_for_tasks(cluster, 60)
+                result = tasks.echo.get_result(result.id)
+                assert (result.status, result.task.run_after) == ("READY", later)
+                assert run_delayed_tasks(cluster) == 1
+                assert finished(result).finished_at < later
+
+    def test_a_running_task_says_so(self):
+        self.addCleanup(tasks.release.set)
+        running = tasks.block.enqueue()
+        assert tasks.entered.wait(60)
+        running.refresh()
+        assert (running.status, running.attempts, running.finished_at) == ("RUNNING", 1, None) and running.started_at
+
+    @with_options(RETRIES=3)
+    def test_bad_input_is_refused(self):
+        with self.assertRaisesRegex(InvalidTask, "priority"):
+            tasks.echo.using(priority=1)
+        with self.assertRaisesRegex(InvalidTask, "Queue"):
+            tasks.echo.using(queue_name="typo")
+        with self.assertRaises(TypeError):
+            tasks.echo.enqueue(timezone.now())
+        with self.assertRaisesRegex(PayloadTooLarge, "shop.tasks.echo"):
+            tasks.echo.enqueue("x" * 600_000)
+        for size, kind in ((0, TypeError), (300_000, PayloadTooLarge)):
+            result = finished(tasks.unstorable.enqueue(size))
+            assert (result.status, [error.exception_class for error in result.errors]) == ("FAILED", [kind])
+        cancelled = tasks.echo.using(run_after=timezone.now() + timedelta(1)).enqueue().id
+        assert cluster.task_result(cancelled).cancel()
+        for wrong in ("unknown", "", "x" * 1000, "\ud800", cancelled, tasks.native.enqueue("a").id):
+            with self.assertRaises(exceptions.TaskResultDoesNotExist):
+                tasks.echo.get_result(wrong)
+        with self.assertRaises(exceptions.TaskResultMismatch):
+            tasks.echo.get_result(result.id)
+        for options, text in (({"RETRYS": 1}, "no option 'retrys'"), ({"RETRIES": -1}, "retries=-1")):
+            with with_options(**options), self.assertRaisesRegex(ImproperlyConfigured, text):
+                tasks.echo.enqueue()
+
+    def test_only_declared_functions_run(self):
+        def enqueue(path):
+            call = {"function": path, "args": [], "kwargs": {}, "backend": "default", "queue": "default", "run_after": None}
+            return api.default_task_backend._queue("default").enqueue(json.dumps(call).encode())
+
+        late, plain, foreign = map(enqueue, ("shop.late.found", "shop.tasks.undeclared", "this.task"))
+        with self.assertRaisesRegex(Exception, f"{RejectRecord.__name__}.*not declared as a task"):
+            plain.result(60)
+        wait_for_tasks(cluster, 60)
+        assert api.default_task_backend.get_result(late.id).return_value == "found"
+        assert "this" not in sys.modules and foreign.status() in ("delayed", "waiting", "running"), "it waits for a newer worker"

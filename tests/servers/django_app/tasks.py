@@ -1,0 +1,93 @@
+"""Functions that write down which process has run them."""
+
+import os
+import threading
+import time
+from pathlib import Path
+
+from django.conf import settings
+from django.contrib.auth.models import Group
+
+from coterie import Retry
+from coterie.django import cluster
+
+from .compat import task
+
+flags = cluster.map("flags")
+view = flags.view
+billing = cluster.lock("billing", wait=0)
+entered, release = threading.Event(), threading.Event()
+
+
+def note(what):
+    with Path(settings.BASE_DIR, "ran").open("a") as file:
+        file.write(f"{what} {os.getpid()}\n")
+
+
+@cluster.task
+def native(label: str) -> str:
+    note(label)
+    return label.upper()
+
+
+@cluster.job()
+def always(run):
+    note("job")
+    run.stopping.wait()
+
+
+@cluster.on("orders", start="oldest")
+def order(label: str):
+    note(label)
+
+
+@task
+def label(text):
+    note(text)
+    return text.upper()
+
+
+@task
+def wait_for_file(name):
+    note("began")
+    while not Path(settings.BASE_DIR, name).exists():
+        time.sleep(0.01)
+    return "finished"
+
+
+@task
+def echo(*args, **kwargs):
+    return [args, kwargs]
+
+
+@task
+async def create_group(name):
+    return (await Group.objects.acreate(name=name)).name
+
+
+@task(takes_context=True)
+def succeed_in(context, attempt, padding=0):
+    if context.attempt < attempt:
+        raise KeyError(f"{'ü' * padding} attempt {context.attempt}")
+    return [context.task_result.id, context.task_result.status, len(context.task_result.errors)]
+
+
+@task(takes_context=True)
+def postpone_once(context):
+    if context.attempt == 1:
+        raise Retry(after=0)
+
+
+@task
+def unstorable(size):
+    return "x" * size or object()
+
+
+@task
+def block():
+    entered.set()
+    release.wait(60)
+
+
+def undeclared():
+    note("undeclared")

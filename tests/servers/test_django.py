@@ -1,0 +1,237 @@
+"""A project from `django-admin startproject`, under servers, commands and test runners."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from coterie.transport.secret import new_secret
+from tests.guides.test_setups import answer
+from tests.ports import free_port
+from tests.product.nodes import node_of
+from tests.servers.support import running
+from tests.waiting import eventually
+
+PATIENCE = 120
+PATH = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+SETTINGS = """
+INSTALLED_APPS += ["coterie.django", "shop"]
+TASKS = {"default": {"BACKEND": "coterie.django.TaskBackend", "QUEUES": ["default", "mail"], "OPTIONS": {"GRACE": 100}}}
+COTERIE = {"REQUEST_TIMEOUT": 60, "LINGER": 100}
+ROOT_URLCONF = "shop.urls"
+STATIC_ROOT = BASE_DIR / "static"
+"""
+SCRIPT = "import django; django.setup(); from django.core.management import call_command; "
+PRODUCED = "sale=True queues=[('django:default:default', 0), ('native', 0)] jobs=0"
+long = pytest.mark.long
+
+
+class Project:
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.environment = {"PATH": PATH, "DJANGO_SETTINGS_MODULE": "mysite.settings", "PYTHONPATH": str(directory), "PYTEST_ADDOPTS": ""}
+
+    def run(self, *command: str, code: int = 0, cwd: Path | None = None, **variables: str) -> str:
+        environment = os.environ | self.environment | variables
+        done = subprocess.run(
+            command, cwd=cwd or self.directory, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=PATIENCE
+        )
+        output = done.stdout.decode(errors="replace")
+        assert done.returncode == code, output[-20_000:]
+        return output
+
+    def manage(self, *arguments: str, **more) -> str:
+        return self.run("python", "manage.py", *arguments, **more)
+
+    def shell(self, code: str) -> str:
+        return self.manage("shell", "-v0", "-c", f"from shop.tasks import *; {code}").splitlines()[-1]
+
+    def start(self, command: str, **variables: str):
+        return running(self.directory, *command.split(), **self.environment, **variables)
+
+    def ran(self) -> list[tuple[str, int]]:
+        """Return what the functions have noted, with their process ids."""
+        path = self.directory / "ran"
+        return [(line.rsplit(" ", 1)[0], int(line.split()[-1])) for line in path.read_text().splitlines()] if path.exists() else []
+
+    def await_runs(self, *labels: str) -> None:
+        eventually(lambda: set(labels) <= set(dict(self.ran())), f"the runs of {labels}", within=PATIENCE)
+
+    @property
+    def node(self) -> int:
+        return node_of(self.directory / ".coterie")
+
+
+@pytest.fixture
+def project(tmp_path: Path) -> Iterator[Project]:
+    subprocess.run([sys.executable, "-m", "django", "startproject", "mysite", str(tmp_path)], check=True)
+    shutil.copytree(Path(__file__).with_name("django_app"), tmp_path / "shop")
+    with (tmp_path / "mysite" / "settings.py").open("a") as settings:
+        settings.write(SETTINGS)
+    made = Project(tmp_path)
+    yield made
+    if node := made.node:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(node, signal.SIGKILL)
+
+
+@pytest.fixture
+def production() -> Iterator[dict[str, str]]:
+    """The variables of a client, whose host must get no connection."""
+    with socket.create_server(("127.0.0.1", 0)) as host:
+        yield {"COTERIE_HOSTS": f"127.0.0.1:{host.getsockname()[1] - 4}", "COTERIE_SECRET": new_secret()}
+        assert not select.select([host], [], [], 0)[0]
+
+
+# -- servers and commands -------------------------------------------------------------------------------------------------------------
+
+GUNICORN = "gunicorn --workers 2 --bind 127.0.0.1:PORT --timeout 120"
+UWSGI = "uwsgi --master --processes 2 --enable-threads --die-on-term --http-socket 127.0.0.1:PORT --module mysite.wsgi"
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        f"{GUNICORN} --preload mysite.wsgi",
+        pytest.param(f"{GUNICORN} mysite.wsgi", marks=long),
+        pytest.param(f"{GUNICORN} --preload -k gevent mysite.wsgi", marks=long),
+        pytest.param("uvicorn --workers 2 --timeout-worker-healthcheck 120 --port PORT mysite.asgi:application", marks=long),
+        pytest.param("python manage.py runserver PORT", marks=long),
+        pytest.param(UWSGI, marks=long),
+        pytest.param(f"{UWSGI} --lazy-apps", marks=long),
+    ],
+)
+def test_a_command_leaves_its_work_to_the_workers_of_a_server(project: Project, command: str) -> None:
+    if not shutil.which(command.split()[0], path=PATH):
+        pytest.skip("this server is not installed")
+    assert PRODUCED in project.manage("produce")
+    assert project.ran() == []
+    port = free_port()
+    with project.start(command.replace("PORT", str(port))) as server:
+        project.await_runs("native", "django", "job")  # before any request
+        assert answer("GET", f"http://127.0.0.1:{port}/flags/sale")["value"] is True
+        enqueued = answer("GET", f"http://127.0.0.1:{port}/enqueue/view")["id"]
+        assert answer("GET", f"http://127.0.0.1:{port}/results/{enqueued}") == {"value": "VIEW"}
+        project.await_runs("record")
+        assert server.pid not in dict(project.ran()).values(), "neither a master nor a reloader"
+        assert sorted(label for label, _ in project.ran() if label != "job") == ["django", "native", "record", "view"]
+
+
+@long
+def test_a_reload_runs_the_new_code_on_the_same_node(project: Project) -> None:
+    port, views = free_port(), project.directory / "shop" / "urls.py"
+    with project.start(f"python manage.py runserver {port}"):
+        project.await_runs("job")
+        node, before = project.node, dict(project.ran())["job"]
+
+        def reloaded() -> bool:
+            views.touch()  # again and again, since the reloader may not have seen the file yet
+            return dict(project.ran())["job"] != before
+
+        eventually(reloaded, within=PATIENCE)
+        assert project.node == node
+
+
+@long
+def test_another_server_works_from_its_first_request_also_after_an_import_has_used_the_cluster(project: Project) -> None:
+    port = free_port()
+    (project.directory / "serve.py").write_text(
+        "from wsgiref.simple_server import make_server\nfrom mysite.wsgi import application\nfrom shop import tasks\n"
+        f"tasks.label.enqueue('early')\nmake_server('127.0.0.1', {port}, application).serve_forever()\n"
+    )
+    with project.start("python serve.py"):
+        answer("GET", f"http://127.0.0.1:{port}/flags/sale")
+        project.await_runs("early", "job")
+
+
+@long
+def test_uvicorn_lets_a_task_finish_and_a_killed_worker_fails_it(project: Project) -> None:
+    for how, expected in ((signal.SIGTERM, "SUCCESSFUL 1 []"), (signal.SIGKILL, "FAILED 1 ['RunLost']")):
+        (project.directory / "ran").unlink(missing_ok=True)
+        enqueued = project.shell(f"print(wait_for_file.enqueue({how.name!r}).id)")
+        with project.start(f"uvicorn --port {free_port()} mysite.asgi:application") as server:
+            project.await_runs("began")
+            server.send_signal(how)
+            eventually(lambda: server.poll() is not None or "Shutting down" in (project.directory / "output").read_text(), within=PATIENCE)
+            (project.directory / "SIGTERM").touch()
+            server.wait(PATIENCE)
+        report = "print(r.status, r.attempts, [e.exception_class.__name__ for e in r.errors])"
+        wait = "from coterie.testing import wait_for_tasks; wait_for_tasks(cluster, 60)"
+        assert project.shell(f"{wait}; r = wait_for_file.get_result({enqueued!r}); {report}") == expected
+
+
+@long
+def test_a_dedicated_worker_runs_its_queues(project: Project) -> None:
+    assert "no queue 'typo'" in project.manage("coterie_worker", "--queue", "typo", code=2)
+    waiting = project.shell("print(label.enqueue('default').id); label.using(queue_name='mail').enqueue('mail')")
+    with project.start("python manage.py coterie_worker --queue mail", COTERIE_WORKER="false") as worker:
+        project.await_runs("mail", "job")
+        worker.terminate()
+        assert worker.wait(PATIENCE) == 0
+    assert "tasks: native, django:default:mail;" in (project.directory / "output").read_text()
+    assert project.shell(f"print(label.get_result({waiting!r}).status)") == "READY"
+
+
+@long
+def test_no_way_to_call_a_command_runs_functions(project: Project) -> None:
+    assert PRODUCED in project.run("django-admin", "produce", cwd=project.directory / "shop")
+    assert PRODUCED in project.run("python", "-m", "django", "produce")
+    assert PRODUCED in project.run("python", "-c", f"import pytest, mysite.wsgi; {SCRIPT} call_command('produce')")
+    assert project.shell("print(sum(queue.waiting for queue in cluster.status().tasks))") == "6", "all in one cluster"
+    assert project.ran() == []
+
+
+def test_commands_that_do_not_use_the_cluster_need_none(project: Project) -> None:
+    commands = "call_command('migrate'); call_command('collectstatic', interactive=False); call_command('check')"
+    assert "no issues" in project.manage("shell", "-c", SCRIPT + commands, COTERIE_SECRET_FILE="/missing")
+    assert not (project.directory / ".coterie").exists() and project.ran() == []
+
+
+@long
+def test_a_server_with_incomplete_variables_does_not_start(project: Project) -> None:
+    output = project.run("gunicorn", "--bind", f"127.0.0.1:{free_port()}", "mysite.wsgi", code=3, COTERIE_DATA=str(project.directory))
+    assert "needs COTERIE_HOSTS" in output
+
+
+# -- tests ----------------------------------------------------------------------------------------------------------------------------
+
+SPAWN = "import multiprocessing; multiprocessing.set_start_method('spawn'); "
+
+
+@pytest.mark.parametrize(
+    ("command", "summary"),
+    [
+        (("python", "manage.py", "test", "shop.isolated"), "Ran 4 tests"),
+        pytest.param(("python", "manage.py", "test", "shop.isolated", "--parallel", "2"), "Ran 4 tests", marks=long),
+        pytest.param(("python", "-c", f"{SPAWN}{SCRIPT} call_command('test', 'shop.isolated', parallel=2)"), "Ran 4 tests", marks=long),
+        pytest.param(("pytest", "shop/isolated.py"), "5 passed", marks=long),
+        pytest.param(("pytest", "shop/isolated.py", "-n", "2"), "5 passed", marks=long),
+    ],
+    ids=["manage", "parallel", "spawn", "pytest", "xdist"],
+)
+def test_each_test_gets_an_empty_cluster_in_memory(project: Project, production, command: tuple[str, ...], summary: str) -> None:
+    assert summary in project.run(*command, **production, COTERIE_WORKER="false")
+    assert not (project.directory / ".coterie").exists()
+    assert {label for label, _ in project.ran()} == {"in a test"}
+
+
+@long
+def test_tests_leave_the_real_cluster_that_their_script_has_used(project: Project) -> None:
+    use = "from shop import tasks; tasks.flags.put('sale', True); tasks.view['sale']; "
+    assert "Ran 4 tests" in project.run("python", "-c", f"{SCRIPT}{use} call_command('test', 'shop.isolated')")
+    assert project.shell("print(flags.items())") == "[('sale', True)]"
+
+
+def test_the_backend_for_django_tasks(project: Project) -> None:
+    assert "Ran 8 tests" in project.manage("test", "shop.backend")
+    assert "undeclared" not in dict(project.ran())
