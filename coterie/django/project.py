@@ -22,6 +22,7 @@ from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.functions import Functions
 from coterie.cluster import Cluster
 from coterie.django import surroundings
+from coterie.locks import Lock, Locks
 
 
 class _ProjectFunctions(Functions):
@@ -55,6 +56,7 @@ class ProjectCluster(Cluster):
     def __init__(self) -> None:
         super().__init__(node_id=DEVELOPMENT_ID)  # a placeholder for `config`
         self._functions = _ProjectFunctions()
+        self._locks = Locks(lambda: self.ref, "")  # without an id, which would need `config`, and differs in tests
         self._in_tests = False
 
     @functools.cached_property
@@ -83,6 +85,14 @@ class ProjectCluster(Cluster):
         """Connect to the cluster. See `Cluster.start`."""
         self.in_tests()
         return super().start()
+
+    def lock(self, name: str, wait: Any = None, ttl: Any = 10.0) -> Lock:
+        """Return a lock. See `Cluster.lock`."""
+        return Lock(self._locks, name, wait, ttl)
+
+    def _close_maps_and_locks(self) -> None:
+        super()._close_maps_and_locks()
+        self._locks.close()
 
     def work(self) -> None:
         """Start, and run the functions in this process unless `worker` is off."""
@@ -138,7 +148,8 @@ def _for_tests() -> Config:
         from coterie.testing import _IN_MEMORY
 
     given = {name: value for name, value in _defaults().items() if value is not None}
-    return Config(**given | _IN_MEMORY | {"node_id": DEVELOPMENT_ID, "worker": True})
+    given |= {**_IN_MEMORY, "node_id": DEVELOPMENT_ID, "worker": True}
+    return Config(**given)
 
 
 cluster: Final = ProjectCluster()

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -14,29 +16,49 @@ from typing import Any
 import httpx
 import pytest
 
-from coterie import Cluster, Config
 from tests.guides.page import blocks
 from tests.guides.shell import ROOT
 from tests.ports import free_port
 from tests.product.nodes import node_of
 from tests.waiting import eventually
 
-ANY = 'raft_addr="127.0.0.1:0", mem_bind="127.0.0.1:0", mgmt_addr="127.0.0.1:0"'  # so that the test can run beside others
 PATIENCE = 60.0
+ENVIRONMENT = {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}", "PYTHONPATH": str(ROOT)}
+
+
+def run(directory: Path, command: str, **environment: str) -> str:
+    done = subprocess.run(
+        shlex.split(command), cwd=directory, env=os.environ | ENVIRONMENT | environment, capture_output=True, text=True, check=False
+    )
+    assert done.returncode == 0, done.stderr
+    return done.stdout + done.stderr
+
+
+def write_project(directory: Path, setup: str) -> list[str]:
+    """Create the project of a page. Returns the page's other commands."""
+    commands = []
+    for block in blocks(ROOT / "docs" / "setups" / f"{setup}.md"):
+        if block.title:
+            (directory / block.title).parent.mkdir(exist_ok=True)
+            with (directory / block.title).open("a" if block.title.endswith("settings.py") else "w") as file:
+                file.write(block.text)
+        for command, _ in block.commands if any("test_setups.py" in comment for comment in block.comments) else ():
+            if "startproject" in command or "startapp" in command:
+                run(directory, command)
+            else:
+                commands.append(command)
+    return commands
 
 
 @contextlib.contextmanager
-def served(directory: Path, setup: str, change: tuple[str, str] = ("", ""), **environment: str) -> Iterator[str]:
-    """Write the files of a page, and run its command. Yields the address."""
-    port, (program, server) = free_port(), blocks(ROOT / "docs" / "setups" / f"{setup}.md")
-    (directory / program.title).write_text(program.text.replace('data_dir="data"', f'data_dir="data", {ANY}'))
-    ((command, _),) = server.commands
-    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+def served(directory: Path, command: str, **environment: str) -> Iterator[str]:
+    """Run the command of a page. Yields the address."""
+    port = free_port()
     with (directory / "output").open("wb") as output:
         process = subprocess.Popen(
-            command.replace("8000", str(port)).replace(*change).split(),
+            shlex.split(command.replace("8000", str(port))),
             cwd=directory,
-            env=os.environ | {"PATH": path, "PYTHONPATH": str(ROOT), **environment},
+            env=os.environ | ENVIRONMENT | environment,
             stdout=output,
             stderr=output,
             start_new_session=True,
@@ -53,7 +75,7 @@ def served(directory: Path, setup: str, change: tuple[str, str] = ("", ""), **en
         finally:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
-        if node := node_of(directory / "data"):  # it would end later by itself
+        if node := node_of(directory / ".coterie"):  # it would end later by itself
             with contextlib.suppress(ProcessLookupError):
                 os.kill(node, signal.SIGKILL)
 
@@ -72,36 +94,43 @@ def answer(method: str, url: str) -> Any:
 
 
 @pytest.mark.parametrize(
-    ("setup", "change"),
+    ("setup", "which", "without"),
     [
-        ("fastapi", ("", "")),
-        ("gunicorn", ("", "")),
-        pytest.param("gunicorn", (" --preload", ""), marks=pytest.mark.long),
-        pytest.param("flask", ("", ""), marks=pytest.mark.long),
-        pytest.param("flask", (" --preload", ""), marks=pytest.mark.long),
-        pytest.param("django", ("", ""), marks=pytest.mark.long),
+        ("fastapi", 0, ""),
+        ("gunicorn", 0, ""),
+        pytest.param("gunicorn", 0, " --preload", marks=pytest.mark.long),
+        pytest.param("flask", 0, "", marks=pytest.mark.long),
+        pytest.param("flask", 0, " --preload", marks=pytest.mark.long),
+        pytest.param("flask", 1, "", marks=pytest.mark.long),
+        pytest.param("django", 0, "", marks=pytest.mark.long),
+        pytest.param("django", 1, "", marks=pytest.mark.long),
     ],
 )
-def test_all_workers_share_one_node(tmp_path: Path, setup: str, change: tuple[str, str]) -> None:
-    with served(tmp_path, setup, change) as address:
+def test_all_workers_share_one_node(tmp_path: Path, setup: str, which: int, without: str) -> None:
+    with served(tmp_path, write_project(tmp_path, setup)[which].replace(without, "")) as address:
         seqs = [answer("POST", f"{address}/orders/{number}")["seq"] for number in range(20)]
         assert seqs == list(range(1, 21))
         for _ in range(8):  # several workers answer
             eventually(lambda: answer("GET", f"{address}/orders") == [str(number) for number in range(20)], within=PATIENCE)
-        status = subprocess.run(
-            [sys.executable, "-m", "coterie.cli", "status", "--data", str(tmp_path / "data"), "--output", "json"],
-            capture_output=True, text=True, check=True, cwd=ROOT,
-        )  # fmt: skip
-        assert status.stdout.count('"Suffrage"') <= 1, status.stdout
+        output = tmp_path / "output"
+        eventually(lambda: len(set(re.findall(r"receipt for order (\d+)", output.read_text()))) == 20, within=PATIENCE)
+        assert run(tmp_path, "python -m coterie.cli status --data .coterie --output json").count('"Suffrage"') <= 1
+
+
+@pytest.mark.long
+def test_the_test_on_the_page_for_django_passes(tmp_path: Path) -> None:
+    assert "Ran 1 test" in run(tmp_path, write_project(tmp_path, "django")[-1])
+    assert not (tmp_path / ".coterie").exists()
 
 
 def test_a_node_ends_gracefully_before_the_first_process_of_a_container(tmp_path: Path) -> None:
+    (command,) = write_project(tmp_path, "gunicorn")
     (hooks,) = (block for block in blocks(ROOT / "docs" / "processes.md") if block.title == "gunicorn.conf.py")
     (tmp_path / hooks.title).write_text(hooks.text)
-    with served(tmp_path, "gunicorn") as address:
+    with served(tmp_path, command) as address:
         assert answer("POST", f"{address}/orders/1") == {"seq": 1}
-        assert (tmp_path / "data" / "node.sock").exists()
-    assert not (tmp_path / "data" / "node.sock").exists()
+        assert (tmp_path / ".coterie" / "node.sock").exists()
+    assert not (tmp_path / ".coterie" / "node.sock").exists()
 
 
 @pytest.mark.long
@@ -109,22 +138,11 @@ def test_all_processes_of_a_celery_worker_share_one_node(tmp_path: Path) -> None
     for name in ("control", "data_in"):
         (tmp_path / name).mkdir()
     (tmp_path / "data_out").symlink_to("data_in")  # a broker of files instead of Redis
-    records: list[bytes] = []
-
-    class View:
-        each = "process"
-        start_at = "oldest"
-
-        def handle_sync(self, topic: str, data: bytes) -> None:
-            records.append(data)
-
-    with served(tmp_path, "celery", BROKER="filesystem://"):
-        send = "import service; [service.create.delay(str(number)) for number in range(20)]"
-        environment = os.environ | {"PYTHONPATH": str(ROOT), "BROKER": "filesystem://"}
-        subprocess.run([sys.executable, "-c", send], cwd=tmp_path, env=environment, check=True)
-        any_port = {"raft_addr": "127.0.0.1:0", "mem_bind": "127.0.0.1:0", "mgmt_addr": "127.0.0.1:0"}
-        with Cluster(Config(node_id="n1", bootstrap=True, data_dir=tmp_path / "data", **any_port), View()):
-            eventually(lambda: sorted(records) == sorted(b"%d" % number for number in range(20)), within=PATIENCE)
+    (command,) = write_project(tmp_path, "celery")
+    with served(tmp_path, command, BROKER="filesystem://"):
+        run(tmp_path, "python -c 'from shop.tasks import create; [create.delay(str(n)) for n in range(20)]'", BROKER="filesystem://")
         output = tmp_path / "output"
         eventually(lambda: all(f"handled order {number}\n" in output.read_text() for number in range(20)), within=PATIENCE)
+        publish = """python -c 'from shop.cluster import cluster; print("seq", cluster.publish("orders", "last").seq)'"""
+        assert "seq 21\n" in run(tmp_path, publish), "another process uses the same node"
         assert "another configuration" not in output.read_text()

@@ -19,7 +19,7 @@ from coterie.transport.secret import new_secret
 from tests.guides.test_setups import answer
 from tests.ports import free_port
 from tests.product.nodes import node_of
-from tests.servers.support import running
+from tests.servers.support import output_of, running
 from tests.waiting import eventually
 
 PATIENCE = 120
@@ -43,10 +43,8 @@ class Project:
 
     def run(self, *command: str, code: int = 0, cwd: Path | None = None, **variables: str) -> str:
         environment = os.environ | self.environment | variables
-        done = subprocess.run(
-            command, cwd=cwd or self.directory, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=PATIENCE
-        )
-        output = done.stdout.decode(errors="replace")
+        done = subprocess.run(command, cwd=cwd or self.directory, env=environment, capture_output=True, timeout=PATIENCE, check=False)
+        output = (done.stderr + done.stdout).decode(errors="replace")
         assert done.returncode == code, output[-20_000:]
         return output
 
@@ -195,6 +193,29 @@ def test_commands_that_do_not_use_the_cluster_need_none(project: Project) -> Non
     commands = "call_command('migrate'); call_command('collectstatic', interactive=False); call_command('check')"
     assert "no issues" in project.manage("shell", "-c", SCRIPT + commands, COTERIE_SECRET_FILE="/missing")
     assert not (project.directory / ".coterie").exists() and project.ran() == []
+
+
+OWN_CLUSTER = """
+import django
+from django.conf import settings
+from coterie import Cluster
+
+cluster = Cluster(SETTINGS, data_dir="data")
+
+@cluster.task
+def double(number: int) -> int:
+    return 2 * number
+
+settings.configure(INSTALLED_APPS=["coterie.django"])
+django.setup()
+with cluster:
+    print(double.enqueue(21).result(timeout=60))
+"""
+
+
+@long
+def test_the_app_leaves_other_cluster_objects_alone(tmp_path: Path) -> None:
+    assert output_of(tmp_path, OWN_CLUSTER).splitlines()[-1] == "42"
 
 
 @long
