@@ -31,7 +31,7 @@ def part_of(module: str, packages: frozenset[str]) -> str:
     if path[0] in ("transport", "proto"):
         return path[0]
     if path[0] != "actors":
-        return "coterie/cli" if path[0] == "cli" else "coterie"
+        return f"coterie/{path[0]}" if path[0] in ("cli", "django") else "coterie"
     if f"coterie.actors.{path[1]}" in packages:
         return f"actors/{path[1]}"
     return f"actors/{path[1]}.py" if path[1] in ("supervisor", "errors") else SHARED

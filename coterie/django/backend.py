@@ -1,4 +1,4 @@
-"""A backend for `django.tasks`, or for its backport `django-tasks` before Django 6.
+"""A backend for `django.tasks`, or for its backport before Django 6.
 
 Each queue is one task of coterie, whose argument names the function. So `concurrency` limits a queue, and its tasks start in order.
 """

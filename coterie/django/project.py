@@ -124,7 +124,7 @@ class ProjectCluster(Cluster):
 
 
 def lower_keys(name: str, given: object) -> dict[str, Any]:
-    """Return a setting with keys in lower case, since Django's own have upper case."""
+    """Return a setting with keys in lower case. Django's own have upper case."""
     if not isinstance(given, Mapping):
         raise ImproperlyConfigured(f"settings.{name} must be a dict, got a {type(given).__name__}")
     return {str(key).lower(): value for key, value in given.items()}

@@ -102,7 +102,7 @@ def report_of(record: TaskRecord) -> Report:
 
 
 def call_of(record: TaskRecord, report: Report) -> dict[str, Any] | None:
-    """Return the function, arguments and options of a task. A cancelled one has none."""
+    """Return a task's function, arguments and options. None if it was cancelled."""
     call: dict[str, Any] | None = json.loads(msgpack.unpackb(record.arguments)["call"]) if record.arguments else report.call
     return call
 

@@ -28,7 +28,7 @@ def frames_of(*packages: str) -> Iterator[FrameType]:
 
 
 def has_test_environment() -> bool:
-    """Return whether Django's `setup_test_environment` is in effect. This is cheap."""
+    """Return whether Django's `setup_test_environment` is in effect."""
     return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
 
 

@@ -11,6 +11,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -72,6 +73,8 @@ class Project:
 
 @pytest.fixture
 def project(tmp_path: Path) -> Iterator[Project]:
+    if not (find_spec("django.tasks") or find_spec("django_tasks")):
+        pytest.skip("needs Django 6, or django-tasks from the extra `dev`")
     subprocess.run([sys.executable, "-m", "django", "startproject", "mysite", str(tmp_path)], check=True)
     shutil.copytree(Path(__file__).with_name("django_app"), tmp_path / "shop")
     with (tmp_path / "mysite" / "settings.py").open("a") as settings:

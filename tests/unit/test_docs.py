@@ -27,6 +27,7 @@ ELSEWHERE = {
     "coterie/unstarted",
     "data.mdb",
     "lock.mdb",
+    "manage.py",
     "node.json",
     "members.json",
     "peers.json",
@@ -143,6 +144,11 @@ def test_errors_and_messages_exist(page: Path) -> None:
     """A CamelCase name must be defined in the code or listed here."""
     theirs = {
         "KillMode",
+        "ImproperlyConfigured",
+        "InvalidTask",
+        "TaskResultDoesNotExist",
+        "TestCase",
+        "TransactionTestCase",
         "WatchdogSec",
         "DynamicUser",
         "AddNode",
@@ -217,7 +223,7 @@ def test_navigation_readme_and_index_link_every_page() -> None:
 
 def test_metrics_and_settings_in_the_pages_exist() -> None:
     metrics = declared(Metrics("n1").text().decode())
-    fixtures = definitions("coterie/pytest_plugin.py")
+    fixtures = definitions("coterie/pytest_plugin.py") | {path.stem for path in ROOT.glob("coterie/django/management/commands/*.py")}
     for page in PAGES:
         for text in in_backticks(page):
             for name in re.findall(r"\b(?:coterie|go_cluster)_\w+", text):

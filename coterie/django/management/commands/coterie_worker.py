@@ -1,4 +1,4 @@
-"""`manage.py coterie_worker`, a process that runs functions and serves no requests."""
+"""`manage.py coterie_worker`, a process that only runs functions."""
 
 from __future__ import annotations
 
