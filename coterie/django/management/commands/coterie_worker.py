@@ -1,5 +1,6 @@
 """`manage.py coterie_worker`, a process that only runs functions."""
 
+# mypy: allow-subclassing-any, disable-error-code="import-untyped"
 from __future__ import annotations
 
 import logging
