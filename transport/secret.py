@@ -44,17 +44,16 @@ def parse_secrets(text: str) -> tuple[str, ...]:
     """
     if len(text) > MAX_LENGTH:
         raise SecretError(f"has more than {MAX_LENGTH} characters: {_REMEDY}")
-    found = [part.strip() for part in text.removeprefix("\ufeff").split(",")]
+    # Split as `Config` splits every list, so that a file and a variable with the same text give the same keys.
+    found = [part.strip("\ufeff\"'[]") for part in re.split(r"[,;\s]+", text)]
     found = list(dict.fromkeys(filter(None, found)))  # a template such as "$OLD,$NEW" may leave one empty
     if not found:
         raise SecretError(f"is empty: {_REMEDY}")
     if len(found) > 2:
-        raise SecretError(f"has {len(found)} parts between commas: give one secret, or `old,new` during a rotation")
+        raise SecretError(f"has {len(found)} parts between commas or spaces: {_REMEDY}, and rotate it with `old,new`")
     for position, secret in zip(("its first part ", "its second part ") if len(found) > 1 else ("",), found, strict=True):
         if not re.fullmatch(r"[!-~]+", secret):
-            raise SecretError(
-                f"{position}contains a space, a line break or a character outside ASCII: {_REMEDY}, and rotate with `old,new`"
-            )
+            raise SecretError(f"{position}contains a character that is not printable ASCII: {_REMEDY}")
         if weakness := _weakness(secret):
             raise SecretError(f"{position}has less than {MIN_BITS} random bits, because {weakness}: {_REMEDY}")
     return tuple(found)
@@ -116,7 +115,9 @@ def _alphabet(text: str) -> int:
     """Return the size of the alphabet from which a generator has probably drawn."""
     if text != text.lower() and text != text.upper():
         return 64 if re.fullmatch(r"[\w+/-]+", text) else 94
-    return 26 if text.isalpha() else 36 if text.isalnum() else 64
+    if text.isalpha():
+        return 32 if text.isupper() else 26  # base32 can happen to have no digit
+    return 36 if text.isalnum() else 64
 
 
 def _surprises(text: str) -> int:

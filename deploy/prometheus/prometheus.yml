@@ -25,6 +25,7 @@ scrape_configs:
       - files: ["nodes/*.json"]
 
   # With TLS. If the nodes set `tls_ca`, Prometheus needs a client certificate.
+  # If they have a secret, `coterie tls export` writes the three files. Then add `server_name: localhost`.
   - job_name: payments
     scheme: https
     tls_config:
