@@ -16,7 +16,7 @@ from typing import Any, TextIO
 import click
 
 from coterie import __version__
-from coterie.cli import cluster, data, jobs, maintenance, state, tasks, ui
+from coterie.cli import cluster, data, jobs, maintenance, state, tasks, tls_export, ui
 from coterie.cli.choice import ask_node, development_directory, one_secret
 from coterie.cli.flags import LOG, OUTPUT, PATH, PATH_TEXT, SETTINGS, command, examples, flag, typed_flags, variable_of
 from coterie.cli.invocation import Program, hide_secret
@@ -109,7 +109,10 @@ def secret() -> None:
 
 @click.group(name="tls")
 def tls_commands() -> None:
-    """Create certificates for development."""
+    """Create certificate files."""
+
+
+tls_commands.add_command(tls_export.export)
 
 
 @tls_commands.command("init", epilog=examples("tls init", "--dir certs --nodes n1,n2,n3 --hosts node1.lan,10.0.0.1"))

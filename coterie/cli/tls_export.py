@@ -11,7 +11,8 @@ from typing import Final
 
 import click
 
-from coterie.cli.flags import PATH, PATH_TEXT, examples, flag
+from coterie.cli.choice import one_secret
+from coterie.cli.flags import PATH, SECRET, examples, flag, typed_flags
 from coterie.cli.output import CommandError
 
 MARK: Final = b"# Written by `coterie tls export`, which may replace this file.\n"
@@ -19,11 +20,11 @@ MARK: Final = b"# Written by `coterie tls export`, which may replace this file.\
 
 @click.command("export", epilog=examples("tls export", "/etc/prometheus/shop", "certs --days 1"))
 @click.argument("directory", type=PATH)
-@flag("secret-file", "File with the secret, instead of COTERIE_SECRET.", type=PATH_TEXT, metavar="FILE")
+@SECRET
 @flag(
     "days", "Days until the certificate expires.", variable=False, type=click.IntRange(1, 3650), default=365, show_default=True, metavar="N"
 )
-def export(directory: Path, secret_file: str | None, days: int) -> None:
+def export(directory: Path, secret: str | None, secret_file: str | None, days: int) -> None:
     """Write a client certificate of the secret, for Prometheus or curl.
 
     Its holder can't act as a node, and can't learn the secret. Run the command again to renew the files.
@@ -33,10 +34,11 @@ def export(directory: Path, secret_file: str | None, days: int) -> None:
     from coterie.transport.secret import parse_secrets, read_secrets
     from coterie.transport.secret_authority import issue
 
-    if not secret_file and not os.environ.get("COTERIE_SECRET"):
+    secret, secret_file = one_secret(secret or "", secret_file or "", typed_flags())
+    if not secret and not secret_file:
         raise CommandError("this command needs the secret of the cluster: set COTERIE_SECRET, or give --secret-file")
     try:
-        secrets = read_secrets(secret_file) if secret_file else parse_secrets(os.environ["COTERIE_SECRET"])
+        secrets = read_secrets(secret_file) if secret_file else parse_secrets(secret)
     except SecretError as error:
         raise CommandError(f"{'--secret-file' if secret_file else 'COTERIE_SECRET'} {error}") from None
     issued = issue(secrets, "", datetime.datetime.now(datetime.UTC), datetime.timedelta(days=days))

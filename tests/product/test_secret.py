@@ -142,13 +142,16 @@ def test_a_changed_secret_file_rotates_three_nodes_under_writes(tmp_path: Path) 
 
 
 @pytest.mark.long
-def test_two_rolling_restarts_rotate_the_secret_without_a_failed_write(tmp_path: Path) -> None:
+def test_two_rolling_restarts_rotate_the_secret_under_writes(tmp_path: Path) -> None:
     with process_cluster(tmp_path, 3, secret=OLD) as cluster:
         publishers = []
         for step, secret in enumerate((BOTH, NEW)):
             for node in cluster.nodes:
                 loads = [
-                    (other, other.load(f"{other.name}-{step}-{node.name}", topics=["orders"], pause=0.005, in_flight=8, timeout=60))
+                    (
+                        other,
+                        other.load(f"{other.name}-{step}-{node.name}", topics=["orders"], pause=0.005, in_flight=8, ids=True, timeout=60),
+                    )
                     for other in cluster.others(node)
                 ]
                 node.stop()
@@ -158,7 +161,8 @@ def test_two_rolling_restarts_rotate_the_secret_without_a_failed_write(tmp_path:
                 cluster.wait_all_alive(TIMEOUT)
                 for other, load in loads:
                     line = other.load_done(load, stop=True)
-                    assert (line["acked"], line["failed"]) == (line["number"], {}) and line["number"], line
+                    assert line["acked"] == line["number"] > 0, line
+                    assert line["failed"].keys() <= {"Indeterminate"}, line  # in flight when the leader stopped, and then retried
                     publishers.append(load)
         cluster.wait_settled()
         check_outcomes(check_same(cluster.nodes), cluster.nodes, publishers)
