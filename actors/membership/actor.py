@@ -271,7 +271,6 @@ class MembershipActor(Actor[MembershipMessage]):
         for event in events:
             match event:
                 case effects.MemberJoined(member):
-                    self._search.schedule.moved(member.name, format_address(member.ip, member.port))
                     self._search.schedule.member_joined()
                     changes.append(MembershipEvent("join", Member.of(member)))
                 case effects.MemberUpdated(member):

@@ -133,12 +133,6 @@ class SeedSchedule:
             if seed.heard and seed.address == address:
                 seed.heard, seed.state, seed.due = False, UNHEARD, min(seed.due, seed.tried + SHORTEST_PAUSE)
 
-    def moved(self, name: str, address: str) -> None:
-        """Make the seeds due whose last answer had only this name or only this address."""
-        for seed in self._seeds.values():
-            if seed.heard and seed.member is not None and (seed.member[0] == name) != (seed.member[1] == address):
-                seed.heard, seed.state, seed.due = False, UNHEARD, min(seed.due, seed.tried + SHORTEST_PAUSE)
-
     def member_joined(self) -> None:
         """Make the seeds that have not answered due soon: the new member may be one."""
         for seed in self._seeds.values():

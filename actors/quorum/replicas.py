@@ -198,10 +198,12 @@ def _unanswered(membership: MembershipView, group: Mapping[str, Member]) -> str:
     if not membership.sought or not membership.seeds:
         return "hosts is not looked up yet"
     members = {(name, member.addr) for name, member in group.items()}
+    # A member may announce another address than DNS has. The digest covers the announced one, so a member that has moved doesn't count.
+    covered = {address for _, address in members} | {seed for seed, member in membership.answered_by.items() if member in members}
     missing = [
         seed if state == REACHED else f"{seed} ({state})"
         for seed, state in membership.seeds.items()
-        if state != THIS_NODE and (state != REACHED or membership.answered_by.get(seed) not in members)
+        if state != THIS_NODE and (state != REACHED or seed not in covered)
     ]
     if missing:
         return (

@@ -11,7 +11,7 @@ from typing import Any, Final
 from coterie.actors.errors import AlreadyMember, CoterieError, Indeterminate, NoQuorum, NotLeader, UnknownMember, Unreachable
 from coterie.actors.messages import TransferLeadership
 from coterie.actors.raft import refusals
-from coterie.actors.raft.configurations import AddNonvoter, AddVoter, Change, RemoveServer
+from coterie.actors.raft.configurations import PARKED, AddNonvoter, AddVoter, Change, RemoveServer
 from coterie.actors.raft.core import RaftCore
 from coterie.actors.raft.messages import ChangeQuorum
 from coterie.actors.raft.node import RaftRole
@@ -72,6 +72,7 @@ class QuorumChange:
             return None
         if self.kind == "move":
             self.ask_at = server.address if self._own else self.address
+            self.asks = self.asks and self.ask_at != PARKED
             return True if server.address == self.address else None
         if server.address != self.address:
             return AlreadyMember(
