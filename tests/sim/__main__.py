@@ -1,8 +1,8 @@
 """Run the simulator: `python -m tests.sim --seeds 1000`.
 
-Each seed runs in four worlds: `raft` (elections, replication, quorum changes, snapshots, and clients with linearizable histories),
-`publish` (the replicated state machine and its publishers on top of Raft), `state` (maps, locks, jobs and tasks on top of Raft) and
-`membership` (gossip).
+Each seed runs in five worlds: `raft` (elections, replication, quorum changes, snapshots, and clients with linearizable histories),
+`publish` (the replicated state machine and its publishers on top of Raft), `state` (maps, locks, jobs and tasks on top of Raft),
+`membership` (gossip) and `founding` (identical replicas with partial DNS answers).
 A failing seed prints the end of its trace and the command that repeats it; `--smaller` removes faults as long as the seed still fails.
 At the end, a campaign counts how often each feature occurred, and fails if one never did in 1000 seeds.
 """
@@ -20,9 +20,11 @@ from collections.abc import Iterator, Mapping
 from contextlib import nullcontext
 from typing import NamedTuple
 
+from tests.sim import founding_world
 from tests.sim.acks_world import AllAcked
 from tests.sim.bugs import BUGS, planted
 from tests.sim.coverage import ENOUGH, groups, missing
+from tests.sim.founding_bugs import FOUNDING_BUGS
 from tests.sim.kernel import InvariantViolated
 from tests.sim.membership_world import run_membership
 from tests.sim.raft_world import RaftWorld, size_of
@@ -32,7 +34,7 @@ from tests.sim.state import world as state
 from tests.sim.state.bugs import STATE_BUGS
 
 APPLICATIONS = {"raft": Registers, "publish": AllAcked}
-WORLDS = ("raft", "publish", "state", "membership")
+WORLDS = ("raft", "publish", "state", "membership", "founding")
 REPORT_EVERY = 15.0  # seconds
 
 
@@ -74,7 +76,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--seed", type=int, help="run only this seed, or start with it if --seeds is given, too")
     parser.add_argument("--world", choices=(*WORLDS, "all"), default="all")
     parser.add_argument("--nodes", type=int, choices=(3, 5, 7), help="default: depends on the seed, mostly 3")
-    parser.add_argument("--bug", choices=sorted(BUGS | STATE_BUGS), help="plant a deliberate bug")
+    parser.add_argument("--bug", choices=sorted(BUGS | STATE_BUGS | FOUNDING_BUGS), help="plant a deliberate bug")
     parser.add_argument("--trace", type=int, default=40, help="trace lines to print for a failing seed")
     parser.add_argument("--smaller", action="store_true", help="for a failing seed: remove faults as long as it still fails")
     parser.add_argument("--processes", type=int, default=os.cpu_count() or 1)
@@ -87,7 +89,7 @@ def arguments() -> argparse.Namespace:
 def attempt(job: Job) -> Outcome:
     """Run one seed in one world, and explain a failure."""
     with planted(job.bug) if job.bug else nullcontext():
-        return membership(job) if job.world == "membership" else raft(job)
+        return {"membership": membership, "founding": founding}.get(job.world, raft)(job)
 
 
 def membership(job: Job) -> Outcome:
@@ -97,6 +99,16 @@ def membership(job: Job) -> Outcome:
         explain(job, problem, "")
         return Outcome(job, True)
     return Outcome(job, False)
+
+
+def founding(job: Job) -> Outcome:
+    world = founding_world.FoundingWorld(job.seed, job.nodes)
+    try:
+        world.run()
+    except Exception as problem:  # noqa: BLE001 - any exception is a finding
+        explain(job, problem, world.kernel.trace(job.trace))
+        return Outcome(job, True)
+    return Outcome(job, False, world.kernel.steps, dict(world.kernel.seen))
 
 
 def raft(job: Job) -> Outcome:
@@ -132,7 +144,7 @@ def jobs(options: argparse.Namespace) -> Iterator[Job]:
     worlds = WORLDS if options.world == "all" else (options.world,)
     for seed in range(first, first + options.seeds):
         for world in worlds:
-            size = state.size_of(seed) if world == "state" else size_of(seed)
+            size = {"state": state.size_of, "founding": founding_world.size_of}.get(world, size_of)(seed)
             yield Job(world, seed, options.nodes or size, options.bug, options.trace, options.smaller)
 
 

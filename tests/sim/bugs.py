@@ -19,6 +19,7 @@ from coterie.actors.raft.node import Node, RaftRole
 from coterie.actors.raft.ready import AppendToken, ReadConfirmed, Ready
 from coterie.actors.raft.settings import Settings
 from coterie.actors.replication.sessions import Row, Sessions, Verdict
+from tests.sim.founding_bugs import FOUNDING_BUGS
 from tests.sim.reads import ReadRequest, ReadRequests
 from tests.sim.state.bugs import STATE_BUGS, Patch
 
@@ -392,6 +393,6 @@ BUGS: dict[str, Callable[[], Patch]] = {
 
 @contextmanager
 def planted(name: str) -> Iterator[None]:
-    target, attribute, replacement = (BUGS | STATE_BUGS)[name]()
+    target, attribute, replacement = (BUGS | STATE_BUGS | FOUNDING_BUGS)[name]()
     with mock.patch.object(target, attribute, replacement):
         yield

@@ -152,12 +152,32 @@ STATE: Final = {
 }
 
 # By world. A node refuses to start when its state machine is ahead of an older log, which is usual in the publish world.
-RARE: Final = {"publish": frozenset({"servers rolled back"})}
+FOUNDING: Final = {
+    "DNS and gossip": ("partial answers", "failed lookups", "late messages"),
+    "faults": (
+        "crashes",
+        "moves",
+        "swaps",
+        "replacements",
+        "partitions",
+        "restarts of all",
+        "founders cut off at once",
+        "clusters lost but for a witness",
+    ),
+    "outcomes": (
+        "foundings during faults",
+        "foundings after faults",
+        "foundings by a part of the replicas",
+        "proposals given up",
+        "waits for a lost founder",
+    ),
+}
+RARE: Final = {"publish": frozenset({"servers rolled back"}), "founding": frozenset({"waits for a lost founder"})}
 
 
 def groups(world: str) -> Iterator[tuple[str, tuple[str, ...]]]:
     """Return the features of a world by subject."""
-    yield from (STATE if world == "state" else {**COMMON, "clients": CLIENTS[world]}).items()
+    yield from ({"state": STATE, "founding": FOUNDING}.get(world) or {**COMMON, "clients": CLIENTS[world]}).items()
 
 
 def missing(world: str, seen: Mapping[str, int]) -> list[str]:

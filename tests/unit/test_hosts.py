@@ -1,0 +1,203 @@
+"""What `hosts` means for a node: entries, id, addresses, seeds and readiness."""
+
+import json
+import socket
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from coterie import Config, ConfigError
+from coterie.actors.disk.data_dir import DataDir
+from coterie.actors.hosts import DEFAULT_PORTS, Host, Ports, parse_hosts
+from coterie.actors.membership.messages import Member, MembershipView
+from coterie.actors.membership.replica_seeds import FORGET, SETTLE, HostSeeds, RecentSeeds
+from coterie.actors.membership.seed_source import Found
+from coterie.actors.node import replica
+from coterie.actors.node_id import with_node_id
+from coterie.actors.quorum.manager import QuorumPolicy
+from coterie.actors.quorum.replicas import DETECTION, REPLACE_PATIENCE, Newcomer, ReplicaFounding
+from coterie.actors.raft.messages import RaftView, ServerView
+from coterie.transport.errors import AddressError
+from coterie.transport.secret import new_secret
+
+
+def test_an_entry_has_the_default_ports_or_five_in_a_row():
+    assert parse_hosts("Shop, b:7000,::1,[::1]:7000,shop") == (
+        Host("shop", Ports(7946, 9520, 17946, 17947, 17948)),
+        Host("b", Ports(7000, 7001, 7002, 7003, 7004)),
+        Host("::1", DEFAULT_PORTS),
+        Host("::1", Ports(7000, 7001, 7002, 7003, 7004)),
+    )
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        ("a:7000,a:7001", "both need port 7001"),
+        ("a:0", "from 1 to 65531"),
+        ("a:65532", "from 1 to 65531"),
+        (":7000", "names no machine"),
+        ("0.0.0.0", "names no machine"),
+        ("http://a", "neither a name nor an IP address"),
+    ],
+)
+def test_bad_entries_are_refused(text, said):
+    with pytest.raises(AddressError, match=said):
+        parse_hosts(text)
+
+
+def test_processes_that_start_together_choose_one_id(tmp_path):
+    config = Config(hosts="shop", data_dir=tmp_path / "data")
+    with ThreadPoolExecutor(8) as pool:
+        (chosen,) = set(pool.map(lambda _: with_node_id(config).node_id, range(32)))
+    DataDir.open(config.data_dir, chosen).close()
+    assert with_node_id(config).node_id == chosen != with_node_id(config.replace(data_dir=tmp_path / "other")).node_id
+
+
+def test_a_directory_from_before_hosts_keeps_its_id(tmp_path):
+    DataDir.open(tmp_path / "data", "n1").close()
+    assert with_node_id(Config(hosts="shop", data_dir=tmp_path / "data")).node_id == "n1"
+    assert json.loads((tmp_path / "data" / "node.json").read_text())["node_id"] == "n1"
+
+
+@pytest.fixture
+def names(monkeypatch):
+    """A machine with the addresses 10.0.0.2 and 172.17.0.2, whose default route uses the second."""
+    table = {}
+
+    def getaddrinfo(name, *_, **__):
+        if name not in table:
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        return [(0, 0, 0, "", (ip, 0)) for ip in table[name]]
+
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+    monkeypatch.setattr(replica, "_is_local", lambda ip: ip in ("10.0.0.2", "172.17.0.2") or ip.startswith("127."))
+    monkeypatch.setattr(replica, "_source", lambda ip: "10.0.0.2" if ip.startswith("10.") else "")
+    monkeypatch.setattr(replica, "local_ipv4", lambda: "172.17.0.2")
+    monkeypatch.setattr(replica, "LOOKUP_PATIENCE", 0)
+    return table
+
+
+def complete(directory, **settings):
+    with replica.as_replica(Config(data_dir=directory, **{"secret": new_secret(), **settings})) as config:
+        return config
+
+
+@pytest.mark.parametrize(
+    ("hosts", "table", "gossip"),
+    [
+        ("shop", {"shop": ["10.0.0.1", "10.0.0.2", "fd00::1"]}, "10.0.0.2:7946"),
+        ("shop", {"shop": ["10.0.0.1"]}, "10.0.0.2:7946"),
+        ("shop", {}, "172.17.0.2:7946"),
+        ("a:7000,b:8000", {"a": ["10.0.0.1"], "b": ["127.0.1.1"]}, "10.0.0.2:8000"),
+    ],
+)
+def test_a_node_listens_where_it_reaches_the_others(names, tmp_path, hosts, table, gossip):
+    names.update(table)
+    assert complete(tmp_path, hosts=hosts).mem_bind == gossip
+
+
+def test_explicit_settings_override_what_hosts_implies(names, tmp_path):
+    names["shop"] = ["10.0.0.2"]
+    implied = complete(tmp_path, hosts="shop")
+    assert (implied.raft_addr, implied.client_addr) == ("10.0.0.2:9520", "10.0.0.2:17948")
+    assert (implied.bootstrap_expect, implied.auto_join, implied.remove_dead_after) == (3, True, 10)
+    given = complete(
+        tmp_path, hosts="shop", node_id="n1", mgmt_addr="127.0.0.1:17946", auto_join=False, remove_dead_after=0, bootstrap=True
+    )
+    assert (given.node_id, given.mgmt_addr, given.grpc_addr, given.raft_addr) == ("n1", "127.0.0.1:17946", "", "10.0.0.2:9520")
+    assert (given.bootstrap_expect, given.auto_join, given.remove_dead_after) == (0, False, 0)
+
+
+def test_a_node_that_other_machines_can_reach_needs_a_secret(names, tmp_path):
+    names["shop"] = ["10.0.0.2"]
+    with pytest.raises(ConfigError, match=r"reach this node at 10\.0\.0\.2; set secret"):
+        complete(tmp_path, hosts="shop", secret="")
+
+
+def test_seeds_name_this_node_by_its_real_address_and_report_unknown_names(names):
+    names.update(a=["10.0.0.1"], b=["127.0.1.1"])
+    found = HostSeeds(parse_hosts("a,b,c"), "10.0.0.2", 5).find()
+    assert found == Found(("10.0.0.1:7946", "10.0.0.2:7946"), ("c does not resolve: Name or service not known",))
+
+
+class Answers:
+    refresh, now, answer = 1.0, 0.0, Found()
+
+    def __init__(self):
+        self.recent = RecentSeeds(self, clock=lambda: self.now)
+
+    def find(self):
+        return self.answer
+
+    def give(self, answer, seconds, every=0.5):
+        self.answer = answer
+        for _ in range(round(seconds / every)):
+            self.now += every
+            found = self.recent.find()
+        return found
+
+
+def test_seeds_settle_and_expire_only_while_lookups_succeed():
+    dns = Answers()
+    assert not dns.give(Found(("a:1",)), SETTLE).settled
+    assert dns.give(Found(("b:1",)), 0.5) == Found(("b:1", "a:1"), (), False)
+    assert dns.give(Found((), ("down",)), 2 * FORGET) == Found(("b:1", "a:1"), ("down",), False)
+    assert dns.give(Found(("b:1",)), 2 * FORGET, every=2 * FORGET) == Found(("b:1", "a:1"), (), False)  # the process was paused
+    assert dns.give(Found(("b:1",)), SETTLE) == Found(("b:1", "a:1"))
+    assert dns.give(Found(("b:1",)), FORGET) == Found(("b:1",))
+
+
+def test_a_single_replica_says_how_to_run_alone():
+    view = MembershipView((Member("a", "a:1", {}),), seeds={"a:1": "this node"}, sought=True)
+    decision = ReplicaFounding("a", "a:2", "d", 3).decide(view, 0)
+    assert not decision.servers and "1 of 3 replicas found so far (a); start more, or set bootstrap_expect=1" in decision.note
+    assert ReplicaFounding("a", "a:2", "d", 1).decide(view, 0).servers == (("a", "a:2"),)
+
+
+def test_a_dead_member_that_a_seed_reports_shows_that_a_cluster_exists():
+    dead = Member("old", "o:1", {"raft": "o:2", "cluster": "c1"}, "failed")
+    view = MembershipView((Member("a", "a:1", {}),), seeds={"a:1": "this node"}, sought=True, unheard=(dead,))
+    founding = ReplicaFounding("a", "a:2", "d", 1)
+    for now in (0, 100 * FORGET):
+        decision = founding.decide(view, now)
+        assert (decision.servers, decision.saw) == ((), "c1")
+
+
+def servers(**suffrages):
+    return [ServerView(name, f"{name}:2", suffrage) for name, suffrage in suffrages.items()]
+
+
+def alive(names):
+    return [Member(name, f"{name}:1", {}) for name in names]
+
+
+def test_a_replacement_is_ready_only_when_the_dead_voter_is_removed():
+    new = Newcomer("d", 3)
+    for now, quorum, members in (
+        (0, [], "abcd"),
+        (1, servers(a="voter", b="voter", c="voter", d="learner"), "abcd"),  # gossip has not noticed yet
+        (20, servers(a="voter", b="voter", c="voter", d="learner"), "bcd"),
+        (21, servers(a="voter", b="voter", c="voter", d="voter"), "bcd"),
+    ):
+        new.update(quorum, alive(members), now)
+        assert new.waits_for
+    new.update(servers(b="voter", c="voter", d="voter"), alive("bcd"), 22)
+    assert not new.waits_for
+
+
+@pytest.mark.parametrize(("members", "seconds"), [("abcd", DETECTION), ("bcd", REPLACE_PATIENCE)])
+def test_a_spare_becomes_ready_and_stays_so(members, seconds):
+    new, quorum = Newcomer("d", 3), servers(a="voter", b="voter", c="voter", d="learner")
+    new.update(quorum, alive(members), 0)
+    new.update(quorum, alive(members), seconds)
+    new.update(quorum, alive("cd"), seconds + 1)
+    assert not new.waits_for
+
+
+def test_the_leader_of_one_of_two_clusters_adds_nobody():
+    policy = QuorumPolicy(Config(node_id="a", hosts="shop", auto_join=True))
+    raft = RaftView("leader", 1, "a", servers=tuple(servers(a="voter")))
+    new, stranger = Member("n", "n:1", {"raft": "n:2", "cluster": "new", "wants": "t"}), Member("x", "x:1", {"cluster": "c2"})
+    assert policy.next_step(raft, [new, stranger], {}, "c1", 0) is None
+    assert policy.next_step(raft, [new], {}, "c1", 0).kind == "learn"
