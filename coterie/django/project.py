@@ -137,7 +137,7 @@ def _defaults() -> dict[str, Any]:
 
 def _from_environment() -> Config:
     config, base = Config.from_env(**_defaults()), getattr(settings, "BASE_DIR", None)
-    develops = not config.hosts and config.data_dir == str(Path(DEVELOPMENT_DIRECTORY).absolute())
+    develops = config.development and config.data_dir == str(Path(DEVELOPMENT_DIRECTORY).absolute())
     if develops and base and Path(base, "manage.py").exists():  # otherwise a command from another directory would get another cluster
         return config.replace(data_dir=Path(base, DEVELOPMENT_DIRECTORY).absolute())
     return config

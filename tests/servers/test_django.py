@@ -33,7 +33,7 @@ ROOT_URLCONF = "shop.urls"
 STATIC_ROOT = BASE_DIR / "static"
 """
 SCRIPT = "import django; django.setup(); from django.core.management import call_command; "
-PRODUCED = "sale=True queues=[('django:default:default', 0), ('native', 0)] jobs=0"
+PRODUCED = "sale=True tasks=waiting,READY"
 long = pytest.mark.long
 
 

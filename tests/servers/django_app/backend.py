@@ -54,7 +54,7 @@ class Backend(TransactionTestCase):
             ("finished", TaskBackend, "SUCCESSFUL"),
             ("started", TaskBackend, "RUNNING"),
         ]
-        assert {queue.name: queue.succeeded for queue in cluster.status().tasks}["django:default:mail"] == 1
+        assert cluster.task_result(result.id)._record().name == "django:default:mail"
 
     async def test_coroutines_enqueue_and_run(self):
         result = await tasks.create_group.aenqueue("staff")
