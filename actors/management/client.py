@@ -15,16 +15,18 @@ from google.protobuf.message import DecodeError, Message
 from opentelemetry.trace import SpanContext
 
 from coterie.actors.buffer.contract import StoredBatch
-from coterie.actors.errors import CoterieError, Indeterminate, NotLeader, Unreachable
+from coterie.actors.errors import CoterieError, Indeterminate, NotLeader, Unreachable, VersionMismatch
 from coterie.actors.management.access import ON_BEHALF_OF
 from coterie.actors.management.failures import from_answer, from_failure
 from coterie.actors.management.grpc_api import FORWARDED
 from coterie.actors.management.messages import StateEnd, StateReach
 from coterie.actors.management.node_api import StoredPosition, decode_cursors, encode_cursors
 from coterie.actors.management.requests import parse_status
+from coterie.actors.management.service import then
 from coterie.actors.messages import Applied, Joined, Left, Published, Retention
 from coterie.actors.replication.messages import HandlerTrouble, ReadFrom
-from coterie.actors.runtime import LightFuture
+from coterie.actors.runtime import LightFuture, gather
+from coterie.actors.state.ownership import client_node, is_client
 from coterie.actors.tracing import headers_of
 from coterie.proto import cluster_json
 from coterie.proto.command import COMMANDS_TOPIC, STATE_TOPIC
@@ -127,17 +129,34 @@ class NodeClient:
         return self._call(address, _NODE + "ReadIndex", request, timeout, node.ReadIndexReply, result, repeatable=True)
 
     def renew_lease(self, address: str, processes: Sequence[str], timeout: float) -> LightFuture:
-        """Renew the leases of this node's processes at the leader.
+        """Renew the leases of this node's processes, or clients, at the leader.
 
         Returns the number of shared-state commands that this node must have applied before the renewal counts.
         """
+        renewed, answer = self._renew(address, self._node_id, processes, timeout), LightFuture()
 
+        def answered() -> None:
+            if not isinstance(renewed.error, VersionMismatch):
+                renewed.pass_to(answer)
+                return
+            # A leader of version 0.1.0 takes each client for a node.
+            calls = [self._renew(address, client_node(process), (), timeout) for process in processes]
+            then(gather(calls), lambda _: max(call.get() for call in calls)).pass_to(answer)
+
+        if not any(map(is_client, processes)):
+            return renewed
+        renewed.on_done(answered)
+        return answer
+
+    def _renew(self, address: str, owner: str, processes: Sequence[str], timeout: float) -> LightFuture:
         def result(reply: node.ReadIndexReply) -> int:
             if reply.topic != STATE_TOPIC:
                 raise NotLeader  # an earlier version
+            if not reply.renews_clients and any(map(is_client, processes)):
+                raise VersionMismatch("the leader has not renewed the leases of the clients")
             return reply.commands
 
-        request = node.ReadIndexRequest(topic=STATE_TOPIC, renews=self._node_id, processes=processes)
+        request = node.ReadIndexRequest(topic=STATE_TOPIC, renews=owner, processes=processes)
         return self._call(address, _NODE + "ReadIndex", request, timeout, node.ReadIndexReply, result, repeatable=True)
 
     def join(self, address: str, member_id: str, raft_addr: str, timeout: float) -> LightFuture:

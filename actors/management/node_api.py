@@ -239,9 +239,8 @@ class _Node:
         patience = READ_PATIENCE if remaining is None else remaining
         if request.renews:
             self._check_caller(call, request.renews)
-            return node.ReadIndexReply(
-                commands=wait_for(self._ports.renew(request.renews, tuple(request.processes)), call, patience), topic=request.topic
-            )
+            revision = wait_for(self._ports.renew(request.renews, tuple(request.processes)), call, patience)
+            return node.ReadIndexReply(commands=revision, topic=request.topic, renews_clients=True)
         point = wait_for(self._ports.read_from(request.lease, request.topic or COMMANDS_TOPIC), call, patience)
         return node.ReadIndexReply(commands=point.commands, by_lease=point.by_lease, topic=request.topic)
 

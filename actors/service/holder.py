@@ -16,7 +16,7 @@ import msgpack
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime import LightFuture, WhenDone
 from coterie.actors.state.messages import StateRead
-from coterie.actors.state.ownership import ASK_BEFORE, MARGIN, Owned
+from coterie.actors.state.ownership import ASK_BEFORE, CLIENTS_ASK_BEFORE, MARGIN, Owned, is_client
 from coterie.proto.packing import pack
 
 ASK, LOST = "ask", "lost"  # what a holder must do, see `HolderLease`
@@ -78,6 +78,10 @@ class HolderLease:
         """Ask the node in the next step."""
         if self._asked is None:
             self.wake_at = now
+
+    def ask_early(self, now: float) -> None:
+        """Ask while enough of the lease is left for a move to another node."""
+        self.wake_at = min(self.wake_at, max(now + self._patience, self.until - self._ttl * CLIENTS_ASK_BEFORE))
 
     def step(self, now: float) -> str:
         """Return what the holder must do now.
@@ -153,9 +157,14 @@ class Holder:
         item.token, item.starting, self._items[item] = token, starting, None
         if item.lease.fresh(self._ports.now()):
             self._start(item, True)
-            self.wake_at = min(self.wake_at, item.lease.wake_at)
+            self._plan(item)
         else:
             self.verify(item)
+
+    def _plan(self, item: Item) -> None:
+        if is_client(item.owned.process):
+            item.lease.ask_early(self._ports.now())
+        self.wake_at = min(self.wake_at, item.lease.wake_at)
 
     def drop(self, item: Item) -> None:
         """Stop watching an item that this process gives up."""
@@ -229,7 +238,7 @@ class Holder:
             elif item.starting is not None:  # the node renews the lease at once
                 item.lease.wake_at = min(item.lease.wake_at, now + START_PAUSE)
             self._answer(item, item.valid)
-            self.wake_at = min(self.wake_at, item.lease.wake_at)
+            self._plan(item)
 
     @staticmethod
     def _start(item: Item, held: bool) -> None:

@@ -41,7 +41,7 @@ from coterie.actors.state.commands import (
 )
 from coterie.actors.state.jobs import RUNNING, JobRecord, RunRecord
 from coterie.actors.state.messages import OwnedChanges, StateRead, WatchOwned, request
-from coterie.actors.state.ownership import Owned
+from coterie.actors.state.ownership import Owned, node_of
 from coterie.actors.state.queries import job_document
 
 SPREAD: Final = 0.05  # seconds over which the processes spread their claims, so that most of them see that another one was faster
@@ -129,6 +129,7 @@ class JobRunner(Actor[JobRunnerMessage]):
         super().__init__(node)
         self.node_ref, self.loop = ref, loop
         self._process = ref.process
+        self._owner = node_of(self._process, node)
         self._entries = {job.name: _Entry(job) for job in jobs}
         self._runs: list[_JobRun] = []
         self._numbers = itertools.count(1)
@@ -230,7 +231,7 @@ class JobRunner(Actor[JobRunnerMessage]):
 
     def _register(self, entry: _Entry) -> None:
         job, entry.registering = entry.job, True
-        command = RegisterJob(job.name, self.node, self._process, job.schedule, job.ttl, job.repeat, _milliseconds())
+        command = RegisterJob(job.name, self._owner, self._process, job.schedule, job.ttl, job.repeat, _milliseconds())
         self._ask(command, partial(self._registered, entry))
 
     def _registered(self, entry: _Entry, result: Any) -> None:
@@ -283,12 +284,12 @@ class JobRunner(Actor[JobRunnerMessage]):
         if (
             entry.revision
             and known >= entry.revision
-            and (self.node, self._process) not in [tuple(each[:2]) for each in row["registrations"]]
+            and (self._owner, self._process) not in [tuple(each[:2]) for each in row["registrations"]]
         ):
             entry.revision = 0
         running = {run.token: run for run in map(_run_row, row["runs"]) if run.outcome == RUNNING}
         for record in running.values():
-            if (record.node, record.process) == (self.node, self._process):
+            if (record.node, record.process) == (self._owner, self._process):
                 self._return_unknown(entry, record)
         cancelled = {run.token for run in map(_run_row, (*row["runs"], *row["recent"])) if run.cancelled} if self._runs else ()
         for run in tuple(self._runs):
@@ -316,7 +317,7 @@ class JobRunner(Actor[JobRunnerMessage]):
             if self._left is not None or entry.due is None or not entry.revision:
                 return
             job, now = entry.job, _milliseconds()
-            entry.claim = Claim(job.name, entry.due, self.node, self._process, next(self._numbers), job.ttl, now)
+            entry.claim = Claim(job.name, entry.due, self._owner, self._process, next(self._numbers), job.ttl, now)
             entry.item, entry.doubtful = Item(Owned("run", job.name, self._process, entry.due), job.ttl, clock.now, Flag()), False
         # The time becomes the start of the run. With that of the first attempt, runs that were missed since would count as overlapping.
         self._ask(entry.claim._replace(time=_milliseconds()), partial(self._claimed, entry))
@@ -435,7 +436,7 @@ class JobRunner(Actor[JobRunnerMessage]):
         for run in self._runs:
             job = run._job
             run.stopping.set()
-            self._ask(UnregisterJob(job.name, self.node, self._process, _milliseconds()), lambda result: None)
+            self._ask(UnregisterJob(job.name, self._owner, self._process, _milliseconds()), lambda result: None)
             if job.schedule == schedules.ALWAYS:
                 run._cancel()  # it would never end
             run._grace_until = time.monotonic() + job.grace

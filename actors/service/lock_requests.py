@@ -27,7 +27,7 @@ from coterie.actors.service.holder import Holder, HolderLease, HolderPorts, Item
 from coterie.actors.service.outbox import Outbox, Outcome
 from coterie.actors.state.commands import NOTHING, Acquire, Granted, Queued, Release, Taken, decode_result
 from coterie.actors.state.messages import OwnedChanges
-from coterie.actors.state.ownership import Owned
+from coterie.actors.state.ownership import Owned, node_of
 
 FIRST_ANSWER: Final = 2.0  # minimum seconds to wait for the first answer, so that `wait=0` gets one
 RETRY_PAUSE: Final = 0.2  # seconds before the next attempt after the cluster could not answer
@@ -77,7 +77,7 @@ class LockRequests:
     """
 
     def __init__(self, node: str, process: str, ports: HolderPorts, wall: Callable[[], float]) -> None:
-        self._node, self._process, self._ports, self._wall = node, process, ports, wall
+        self._node, self._process, self._ports, self._wall = node_of(process, node), process, ports, wall
         self.holder = Holder(ports)
         self._items: dict[int, LockItem] = {}  # by number
         self._releasing: set[int] = set()

@@ -20,7 +20,7 @@ from coterie.actors.service.holder import Flag, Holder, HolderLease, HolderPorts
 from coterie.actors.service.outbox import Outbox, Outcome
 from coterie.actors.state.commands import Granted, decode_result
 from coterie.actors.state.messages import TaskChanges
-from coterie.actors.state.ownership import Owned
+from coterie.actors.state.ownership import Owned, node_of
 from coterie.actors.state.task_commands import LEAVING, EndAttempt, TaskRecord, Work, decode_tasks
 from coterie.transport.logs import Log
 
@@ -115,7 +115,7 @@ class TaskRuns:
     """Call `flush` after each batch of calls, and `wake` at `wake_at`."""
 
     def __init__(self, node: str, process: str, holder_ports: HolderPorts, ports: TaskPorts) -> None:
-        self._node, self._process, self._now, self._ports = node, process, holder_ports.now, ports
+        self._node, self._process, self._now, self._ports = node_of(process, node), process, holder_ports.now, ports
         self.holder = Holder(holder_ports)
         # A node that can't apply the log refuses `Work`, so the two kinds stay apart.
         self._work, self._ends = Outbox(holder_ports), Outbox(holder_ports)

@@ -14,7 +14,7 @@ from typing import Final
 import attrs
 
 from coterie.actors.state.commands import RETRY, BeginTerm, ExpireLeases
-from coterie.actors.state.ownership import MARGIN, Items
+from coterie.actors.state.ownership import MARGIN, Items, client_node, is_client
 from coterie.actors.state.state import SharedState
 
 PRECISION: Final = 0.02  # of the time to live: how much later than its acquisition the leader may begin to time an item
@@ -68,17 +68,21 @@ class LeaderLeases:
         Between receiving the request and sending the answer, the caller must confirm with a quorum that this node leads in its term.
 
         Args:
-            processes: Empty for a node of version 0.1.0, which renews for all its processes.
+            processes: Empty for a node of version 0.1.0, which renews for all its processes. A node's clients have a request
+                of their own.
 
         Returns:
             The revision that the node must have applied before the renewal counts. None if the renewal is refused: the node should retry.
         """
         state = self.state
-        if state.term != self.term or (self._unsettled() and self._ending is not None and node in self._ending.leases):
+        nodes = [client_node(process) for process in processes if is_client(process)] or [node]
+        if state.term != self.term or (self._unsettled() and self._ending is not None and self._ending.leases.keys() & nodes):
             return None
-        for process in state.ownership.processes(node):
-            if not processes or process in processes:
-                self._leases[node, process] = _Lease([(state.revision, now)])
+        named = frozenset(processes)
+        for each in nodes:
+            for process in state.ownership.processes(each):
+                if not named or process in named:
+                    self._leases[each, process] = _Lease([(state.revision, now)])
         return state.revision
 
     def check(self, now: float) -> BeginTerm | ExpireLeases | None:

@@ -139,11 +139,14 @@ class WatchMap:
 
     Attributes:
         sliced: The receiver accepts a snapshot in parts, and messages that only lower the age of its copy.
+        after: The receiver has the map as of this revision, from another node. If this node remembers the later changes, the first message
+            has only these.
     """
 
     map: str
     ref: Any
     sliced: bool = False
+    after: int | None = None
 
 
 @attrs.define(eq=False)
@@ -254,7 +257,18 @@ class ProcessEnded:
     process: str
 
 
-StateRequest = StateCommand | StateRead | WatchMap | WatchOwned | StopWatch | ProcessStarted | ProcessEnded
+@attrs.define(eq=False)
+class ClientsHeard:
+    """These clients use this node now. The first message says that clients can come.
+
+    Attributes:
+        until: {process: when to stop renewing for it, by `runtime.clock`}. So a node that was paused renews for nobody.
+    """
+
+    until: dict[str, float]
+
+
+StateRequest = StateCommand | StateRead | WatchMap | WatchOwned | StopWatch | ProcessStarted | ProcessEnded | ClientsHeard
 
 
 @attrs.define(frozen=True)

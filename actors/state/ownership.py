@@ -11,6 +11,26 @@ from typing import Final, NamedTuple
 MARGIN: Final = 0.1  # of the time to live: how much earlier the node considers its lease lost
 RENEWALS: Final = 3  # renewals per time to live
 ASK_BEFORE: Final = 0.3  # of the time to live: how long before the end of its lease a holder asks again
+CLIENTS_ASK_BEFORE: Final = 0.55  # the same for a client, which needs the time to find another node
+CLIENT_MARK: Final = "@"  # in the name of a client's process, before the name of its machine
+
+
+def is_client(process: str) -> bool:
+    """Return whether a process is a client, which belongs to no node."""
+    return CLIENT_MARK in process
+
+
+def client_node(process: str) -> str:
+    """Return the name that stands for a client's node in commands and in the state.
+
+    Each client has its own, because `ExpireLeases` can name only nodes. So the state needs no new format for clients.
+    """
+    return f"client:{process}"
+
+
+def node_of(process: str, node: str) -> str:
+    """Return the node under which a process that uses `node` owns its items."""
+    return client_node(process) if is_client(process) else node
 
 
 class Owned(NamedTuple):

@@ -13,6 +13,7 @@ from coterie.actors.state.commands import NOTHING, Done, MovePositions, PutKey, 
 from coterie.actors.state.locks import LockTable
 from coterie.actors.state.maps import MapTable
 from coterie.actors.state.messages import StateCommand, TaskBatch, random_id
+from coterie.actors.state.ownership import is_client
 from coterie.proto.packing import pack
 
 PREFIX: Final = "coterie.on/"  # of the lock and the map, before the function's name
@@ -43,8 +44,8 @@ def move(maps: MapTable, locks: LockTable, command: MovePositions, index: int) -
         store(TOKEN, token)
     elif stored(BEGUN):
         return NOTHING
-    elif holder is not None and holder.node != sender:  # it has had the function longest, for example during a rolling upgrade
-        return Taken(holder.node)
+    elif holder is not None and holder.node != sender and not is_client(holder.process):
+        return Taken(holder.node)  # it has had the function longest, for example during a rolling upgrade
     for topic, seq in positions.items():
         before = stored(NEXT + topic)
         # Several nodes may propose a beginning at once. The earliest one misses no record.

@@ -16,6 +16,7 @@
     task_counts []          {name: {state: number of tasks}}
     lease   [ttl]           the same for any item of the node; processes of version 0.1.0 ask this
     age     []              seconds since the node's copy was last known to be current
+    progress []             [index of the last command, skipped, epoch]; the last two change when the cluster is restored
 
 Data and answers are msgpack. A named tuple, such as `maps.StoredValue` or `locks.LockRequest`, becomes an array of its values.
 """
@@ -29,9 +30,10 @@ import msgpack
 import msgspec
 
 from coterie.actors.errors import InvalidRequest
+from coterie.actors.state.clients import Clients
 from coterie.actors.state.jobs import JobRecord
 from coterie.actors.state.maps import sorted_keys
-from coterie.actors.state.ownership import Owned
+from coterie.actors.state.ownership import Owned, is_client
 from coterie.actors.state.processes import Processes
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.task_node import TaskNode
@@ -49,6 +51,7 @@ class Sources(NamedTuple):
     processes: Processes
     tasks: TaskNode
     age: float
+    clients: Clients | None = None
 
 
 def job_document(job: JobRecord, now: int) -> dict[str, Any]:
@@ -87,7 +90,8 @@ def _locks(state: SharedState) -> Callable[[], bytes]:
 def _held(node: Sources, kind: str, name: str, process: str, number: int, token: int, ttl: float) -> float | bool | None:
     if kind == "task" and not node.tasks.allows(name, token):
         return False
-    return node.processes.seconds_left(Owned(kind, name, process, number), token, ttl)
+    leases = node.clients if is_client(process) and node.clients is not None else node.processes
+    return leases.seconds_left(Owned(kind, name, process, number), token, ttl)
 
 
 QUERIES: Final[dict[str, Callable[..., Any]]] = {
@@ -105,6 +109,7 @@ QUERIES: Final[dict[str, Callable[..., Any]]] = {
     "held": _held,
     "lease": lambda node, ttl: node.processes.seconds_left_for_all(ttl),
     "age": lambda node: node.age,
+    "progress": lambda node: (node.state.index, node.state.skipped, node.state.epoch),
 }
 
 

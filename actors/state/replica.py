@@ -22,11 +22,13 @@ from coterie.actors.replication.publish_queue import check_data, check_timeout
 from coterie.actors.replication.sessions import Result, Sessions, StateSessions
 from coterie.actors.runtime import LightFuture
 from coterie.actors.state import job_reports, queries, task_reports
+from coterie.actors.state.clients import Clients
 from coterie.actors.state.commands import ACQUIRING, Command, encode
 from coterie.actors.state.job_commands import JOB_OPS
 from coterie.actors.state.leading import DELAY, Leading
 from coterie.actors.state.locks import LockGranted
 from coterie.actors.state.messages import (
+    ClientsHeard,
     GetJobs,
     GetTasks,
     ProcessEnded,
@@ -81,6 +83,7 @@ class Replica:
         self._reads = StateReads(ports, self.progress)
         self._proposals = StateProposals(origin, timeout, ports, self.progress, self._reads.catch_up, lambda: self.sessions)
         self._processes = Processes(node, self.state, ports, self._propose, origin.hex())
+        self._clients = Clients(self.state, ports)
         self._leading = Leading(self.state, ports, self._propose)
         self._watches = StateWatches(node, self.state, ports, self.progress)
         self._tasks = TaskNode(node, self.state, ports, self._propose)
@@ -106,17 +109,21 @@ class Replica:
             self._note(message)
             reply.set(True)
 
-    def _note(self, message: WatchMap | WatchOwned | StopWatch | ProcessStarted | ProcessEnded | Topology) -> None:
+    def _note(self, message: WatchMap | WatchOwned | StopWatch | ProcessStarted | ProcessEnded | ClientsHeard | Topology) -> None:
         if isinstance(message, Topology):
             self._has_leader = bool(message.leader_id)
             self._reads.set_topology(message)
             self._leading.set_topology(message)
             self._processes.set_leader(message.leader_id)
+            self._clients.set_leader(message.leader_id)
             self._watches.set_live(self._has_leader)
         elif isinstance(message, ProcessStarted):
             self._processes.started(message.process)
         elif isinstance(message, ProcessEnded):
             self._processes.ended(message.process)
+        elif isinstance(message, ClientsHeard):
+            self._clients.heard(message.until)
+            self._watches.remember_changes()
         elif isinstance(message, StopWatch):
             self._watches.close(message.ref)
         else:
@@ -130,6 +137,8 @@ class Replica:
         now = self._ports.now()
         if self._processes.applied():
             self._watches.list_locks()
+        if self._clients.applied():
+            self._watches.list_locks(of_clients=True)
         # One confirmation ends the replay, so that the watches needn't wait until the log is quiet.
         self._reads.watched = self._watches.of_maps or (bool(self._watches) and self.progress.confirmed_at == -math.inf)
         self._reads.flush(now)
@@ -138,7 +147,7 @@ class Replica:
 
     @property
     def wake_at(self) -> float:
-        parts = self._proposals, self._reads, self._processes, self._leading, self._watches, self._tasks
+        parts = self._proposals, self._reads, self._processes, self._clients, self._leading, self._watches, self._tasks
         return min([part.wake_at for part in parts])
 
     def wake(self) -> None:
@@ -152,6 +161,8 @@ class Replica:
             self._tasks.check(now)
         if now >= self._processes.wake_at:
             self._processes.check(now, not self._processes.settled and self.progress.replaying(now))
+        if now >= self._clients.wake_at:
+            self._clients.check(now)
 
     def stop(self) -> None:
         self._proposals.fail_all(Indeterminate("the node stopped before the outcome was known"))
@@ -215,6 +226,8 @@ class Replica:
         state.changes.clear()
         if state.ownership.version != version:
             self._processes.wake_at = min(self._processes.wake_at, now + DELAY)
+            if self._clients:
+                self._clients.wake_at = min(self._clients.wake_at, now + DELAY)
 
     def _apply(self, index: int, record: bytes) -> None:
         try:
@@ -256,7 +269,7 @@ class Replica:
 
     def restore(self, index: int, state: SharedState, sessions: Sessions) -> None:
         """Continue with a snapshot as of the command `index`."""
-        self.state = self._processes.state = state
+        self.state = self._processes.state = self._clients.state = state
         self.sessions, self.progress.error = sessions, None
         self.progress.advance(index, self._ports.now())
         self._processes.wake_at = -math.inf
@@ -284,7 +297,7 @@ class Replica:
 
     def _query(self, message: StateRead) -> bytes | Callable[[], bytes]:
         age = self._ports.now() - self.progress.confirmed_at
-        return queries.answer(queries.Sources(self.state, self._processes, self._tasks, age), message.op, message.data)
+        return queries.answer(queries.Sources(self.state, self._processes, self._tasks, age, self._clients), message.op, message.data)
 
     def _answer(self, message: StateRead, reply: LightFuture) -> None:
         if message.op == "await_task":

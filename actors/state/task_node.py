@@ -95,6 +95,8 @@ class TaskNode:
         task = self._state.tasks.running.get(task_id)
         if task is None or task.run is None or task.run.token != token or not task.run.timeout:
             return True
+        if task.run.node != self._node:  # of a client, which loses its lease if it is paused
+            return True
         timer = self._timers.setdefault((task_id, token), _Timer(0.0))
         if not timer.asked and timer.proposed_at == -math.inf:
             timer.since, timer.asked = self._ports.now(), True

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import abc
 import math
+from collections import deque
 from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Any, Final
@@ -21,7 +22,7 @@ from coterie.actors.state.jobs import JobChanged
 from coterie.actors.state.locks import LockGranted
 from coterie.actors.state.maps import KeyChanged, StoredValue, sorted_keys
 from coterie.actors.state.messages import KeyRow, MapChanges, OwnedChanges, TaskChanges, WatchMap, WatchOwned
-from coterie.actors.state.ownership import Lost, Owned
+from coterie.actors.state.ownership import Lost, Owned, is_client, node_of
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.progress import CommandProgress
 from coterie.actors.state.state import Change, SharedState
@@ -53,6 +54,33 @@ class _Image:
         self.later_bytes = 0
         self.used_at = ports.now()
         ports.when_done(self.parts, lambda _: None)  # the actor then serves the watches
+
+
+class _History:
+    """The latest changes of all maps, for clients that come from another node.
+
+    Attributes:
+        since: It has every change after this revision.
+    """
+
+    def __init__(self, since: int) -> None:
+        self.since = since
+        self._changes: deque[KeyChanged] = deque()
+        self._size = 0
+
+    def add(self, changes: Iterable[Change]) -> None:
+        kept = self._changes
+        for change in changes:
+            if change.__class__ is KeyChanged:
+                kept.append(change)
+                self._size += len(change.value or b"")
+        while len(kept) > MAX_WAITING or self._size > MAX_WAITING_BYTES:
+            oldest = kept.popleft()
+            self.since = oldest.revision
+            self._size -= len(oldest.value or b"")
+
+    def after(self, name: str, revision: int) -> list[KeyChanged]:
+        return [change for change in self._changes if change.revision > revision and change.map == name]
 
 
 def _slices(entries: Mapping[str, StoredValue]) -> list[tuple[list[KeyRow], bytes]]:
@@ -130,6 +158,10 @@ class MapWatch(WatchQueue):
         self._later: tuple[KeyRow, ...] = ()
         self._revision = 0
 
+    def resume(self, changes: list[KeyChanged]) -> None:
+        """Send these changes next, instead of the whole content."""
+        self._whole, self._waiting, self._live = False, changes, False
+
     def message(self, watches: StateWatches) -> MapChanges | None:
         state, confirmed_at = watches.state, watches.confirmed_at
         if self._image is not None:
@@ -175,8 +207,8 @@ class MapWatch(WatchQueue):
 class OwnedWatch(WatchQueue):
     def __init__(self, request: WatchOwned, node: str, now: float) -> None:
         super().__init__(request.ref, now)
-        self._node, self.process, self.kind = node, request.process, request.kind
-        self.subjects = (("owner", node, request.process),) + (() if self.kind == "lock" else (("jobs",),))
+        self.node, self.process, self.kind = node_of(request.process, node), request.process, request.kind
+        self.subjects = (("owner", self.node, request.process),) + (() if self.kind == "lock" else (("jobs",),))
 
     def message(self, watches: StateWatches) -> OwnedChanges | None:
         if not self._whole and not self._waiting:
@@ -184,7 +216,7 @@ class OwnedWatch(WatchQueue):
         state, whole, changes = watches.state, self._whole, self._taken()
         granted: dict[Owned, int] = {}
         if whole:
-            granted = {each: state.token(self._node, each) for each in state.ownership.of_process(self._node, self.process)}
+            granted = {each: state.token(self.node, each) for each in state.ownership.of_process(self.node, self.process)}
         for change in changes:
             if isinstance(change, LockGranted):
                 granted[Owned("lock", change.lock, self.process, change.owner.number)] = change.token
@@ -202,7 +234,7 @@ class OwnedWatch(WatchQueue):
 class TaskWatch(WatchQueue):
     def __init__(self, request: WatchOwned, node: str, now: float) -> None:
         super().__init__(request.ref, now)
-        self._place = node, request.process
+        self._place = node_of(request.process, node), request.process
         self.subjects = (("tasks", *self._place),)
         self._ids: dict[str, None] = {}  # of tasks that did not fit into the last message
         self._doubtful = self._rest = False  # whether that was part of a snapshot, and whether more follows
@@ -257,6 +289,7 @@ class StateWatches:
         self._images: dict[str, _Image] = {}
         self._job_rows: dict[str, bytes] = {}
         self._skipped = 0
+        self._history: _History | None = None  # only a node with a port for clients needs it
         self.live, self.confirmed_at = False, -math.inf
         self.of_maps = False  # whether any map is watched
         self.wake_at = math.inf
@@ -264,10 +297,17 @@ class StateWatches:
     def __bool__(self) -> bool:
         return bool(self._all)
 
+    def remember_changes(self) -> None:
+        """Keep the latest changes from now on. See `WatchMap.after`."""
+        self._history = self._history or _History(self.state.revision)
+
     def open(self, request: WatchMap | WatchOwned) -> None:
         now = self._ports.now()
+        watch: WatchQueue
         if isinstance(request, WatchMap):
-            watch: WatchQueue = MapWatch(request, now)
+            watch, history = MapWatch(request, now), self._history
+            if history is not None and request.after is not None and history.since <= request.after <= self.state.revision:
+                watch.resume(history.after(request.map, request.after))
         else:
             watch = (TaskWatch if request.kind == "task" else OwnedWatch)(request, self._node, now)
         self._keep([*(other for other in self._all if other.ref.is_alive()), watch])
@@ -292,17 +332,20 @@ class StateWatches:
     def restored(self, state: SharedState) -> None:
         """Send the whole content of this state next."""
         self.state, self._skipped, self._images, self._job_rows = state, state.skipped, {}, {}
+        self._history = self._history and _History(state.revision)
         for watch in self._all:
             watch.begin()
         self._due.update(self._all)
 
-    def list_locks(self) -> None:
+    def list_locks(self, of_clients: bool = False) -> None:
         """Let each process compare its locks with those that it has in the state.
 
         A request may take effect after its caller has given up. The process would hold that lock for as long as it lives.
         """
         for watch in self._all:
-            if isinstance(watch, OwnedWatch) and watch.kind == "lock" and self.state.ownership.items(self._node, watch.process):
+            if not isinstance(watch, OwnedWatch) or watch.kind != "lock" or is_client(watch.process) != of_clients:
+                continue
+            if self.state.ownership.items(watch.node, watch.process):
                 watch.begin()
                 self._due[watch] = None
 
@@ -311,6 +354,8 @@ class StateWatches:
         if self.state.skipped != self._skipped:  # the cluster was restored, so what the processes know may be wrong
             self.restored(self.state)
             return
+        if self._history is not None:
+            self._history.add(changes)
         if not (self._all or self._images or self._job_rows):
             return
         grouped: dict[Subject, list[Any]] = {}

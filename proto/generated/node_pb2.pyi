@@ -59,16 +59,18 @@ class ReadIndexRequest(_message.Message):
     def __init__(self, lease: bool = ..., topic: _Optional[str] = ..., renews: _Optional[str] = ..., processes: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ReadIndexReply(_message.Message):
-    __slots__ = ("commands", "by_lease", "failure", "topic")
+    __slots__ = ("commands", "by_lease", "failure", "topic", "renews_clients")
     COMMANDS_FIELD_NUMBER: _ClassVar[int]
     BY_LEASE_FIELD_NUMBER: _ClassVar[int]
     FAILURE_FIELD_NUMBER: _ClassVar[int]
     TOPIC_FIELD_NUMBER: _ClassVar[int]
+    RENEWS_CLIENTS_FIELD_NUMBER: _ClassVar[int]
     commands: int
     by_lease: bool
     failure: Failure
     topic: str
-    def __init__(self, commands: _Optional[int] = ..., by_lease: bool = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., topic: _Optional[str] = ...) -> None: ...
+    renews_clients: bool
+    def __init__(self, commands: _Optional[int] = ..., by_lease: bool = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., topic: _Optional[str] = ..., renews_clients: bool = ...) -> None: ...
 
 class TransferRequest(_message.Message):
     __slots__ = ("id",)
