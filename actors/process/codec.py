@@ -62,18 +62,23 @@ def encode(value: Any) -> bytes:
     return encoded
 
 
-def decoder() -> msgpack.Unpacker:
-    """Return a decoder for a stream of objects. Lists become tuples."""
-    return msgpack.Unpacker(max_buffer_size=MAX_BYTES, **_options())
+def decoder(local: bool = True) -> msgpack.Unpacker:
+    """Return a decoder for a stream of objects. Lists become tuples.
+
+    Args:
+        local: Whether the sender runs on this machine. Only then may it name a file.
+    """
+    return msgpack.Unpacker(max_buffer_size=MAX_BYTES, **_options(local))
 
 
-def decode(data: bytes) -> Any:
+def decode(data: bytes, local: bool = True) -> Any:
     """Decode one object. Raises ValueError for garbage."""
-    return msgpack.unpackb(data, **_options())  # an `Unpacker` would allocate 1 MB
+    return msgpack.unpackb(data, **_options(local))  # an `Unpacker` would allocate 1 MB
 
 
-def _options() -> dict[str, Any]:
-    return {"ext_hook": _extension, "use_list": False, "strict_map_key": False, "unicode_errors": "surrogatepass"}
+def _options(local: bool) -> dict[str, Any]:
+    hook = _extension if local else _remote_extension
+    return {"ext_hook": hook, "use_list": False, "strict_map_key": False, "unicode_errors": "surrogatepass"}
 
 
 def _default(value: Any) -> Any:
@@ -99,9 +104,15 @@ def _default(value: Any) -> Any:
     raise TypeError(f"{type(value).__name__} can't be sent to another process")
 
 
-def _extension(code: int, data: bytes) -> Any:
+def _remote_extension(code: int, data: bytes) -> Any:
+    if code == _FILE:
+        raise ValueError("a message from another machine names a file")
+    return _extension(code, data, local=False)
+
+
+def _extension(code: int, data: bytes, local: bool = True) -> Any:
     if code == _ERROR:
-        return _error(*decode(data))
+        return _error(*decode(data, local))
     if code == _CONTEXT:
         return from_text(data.decode())
     if code == _FILE:
@@ -110,7 +121,7 @@ def _extension(code: int, data: bytes) -> Any:
             return StateFile.take_over(path, blocks, size)
         except OSError as error:
             return Unreadable(f"{path}: {error.strerror}; use the same path for the data directory in all processes")
-    name, fields = decode(data)
+    name, fields = decode(data, local)
     made = _CLASSES.get(name)
     if made is None:
         return Unreadable(f"this version of coterie does not know {name}; restart the service and its node with the same version")

@@ -17,7 +17,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import IO, Any, ClassVar, Final
 
 from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, PayloadTooLarge, describe
 from coterie.actors.handler import Deliver, Delivered
@@ -66,7 +66,12 @@ class Connection:
 
     Attributes:
         unsent: Bytes of memory in messages that the other side has not taken yet. The sender must limit them.
+        local: Whether the other side runs on this machine, so that it may pass files.
+        max_frame: The most bytes that the other side may send in one frame.
     """
+
+    local: ClassVar[bool] = True
+    max_frame = MAX_BYTES
 
     def __init__(
         self,
@@ -182,7 +187,7 @@ class Connection:
 
     def tell(self, message: Any) -> None:
         """Send a message without an answer."""
-        self._send(encode([_ASK, 0, message]))
+        self._send(encode_tell(message))
 
     def wait_closed(self, timeout: float | None = None) -> None:
         """Wait until the other side has ended the connection."""
@@ -216,7 +221,7 @@ class Connection:
                     return True  # the thread that is sending checks for more afterwards
                 self._idle, sending = False, True
             data = item if item.__class__ is bytes else encode(item)
-            frame = HEAD.pack(len(data)) + data
+            frame = self._seal(HEAD.pack(len(data)) + data)
             with contextlib.suppress(OSError):  # no room in the socket, or closed, which the reader notices
                 sent.extend(map(self._sock.send, (frame,), (AT_ONCE,)))  # one call, so that no signal comes before `sent` has the result
             with self._lock:
@@ -227,6 +232,10 @@ class Connection:
                 self._rest = frame[sent[0] :] if sent else frame
                 self._wake.put(None)
         return True
+
+    def _seal(self, frames: bytes) -> bytes:
+        """Return the bytes for the socket. Only the thread that is sending calls this."""
+        return frames
 
     def _write(self) -> None:
         pack = encoder().pack  # faster than `encode`, but only for one thread
@@ -248,7 +257,7 @@ class Connection:
                         break
                 try:
                     # If there are no parts, an empty frame follows the rest.
-                    send_all(self._sock, b"".join((rest, HEAD.pack(size), *parts)), NO_SIGNAL)
+                    send_all(self._sock, rest + self._seal(b"".join((HEAD.pack(size), *parts))), NO_SIGNAL)
                 except OSError:
                     self.close()
                     return
@@ -284,26 +293,29 @@ class Connection:
 
     # -- receiving ------------------------------------------------------------------------------------------------------------
 
+    def _open_stream(self) -> IO[bytes]:
+        return self._sock.makefile("rb", READ_BYTES)
+
     def _read(self) -> None:
-        unpacker = decoder()
+        unpacker = decoder(self.local)
         try:
-            with self._sock.makefile("rb", READ_BYTES) as stream:
+            with self._open_stream() as stream:
                 while len(head := stream.read(HEAD.size)) == HEAD.size:
                     (length,) = HEAD.unpack(head)
-                    if length > MAX_BYTES:
-                        raise ValueError(f"a frame has {length} bytes, more than {MAX_BYTES}")
+                    if length > self.max_frame:
+                        raise ValueError(f"a frame has {length} bytes, more than {self.max_frame}")
                     unpacker.feed(stream.read(length))
                     items = tuple(unpacker)
                     self.alone = len(items) == 1
                     for item in items:
                         self._received(*item)
                     if length > BATCH_BYTES:
-                        unpacker = decoder()  # the old one would keep its memory
+                        unpacker = decoder(self.local)  # the old one would keep its memory
         except OSError:
             pass
         except Exception as error:  # noqa: BLE001 - garbage from the other process must not end this one
             self._on_garbage()
-            LOG.warning("closed the connection to a process of this service: %s", describe(error))
+            LOG.warning("closed the connection to %s: %s", "a process of this service" if self.local else "another machine", describe(error))
         finally:
             self.close()
             with self._lock:
@@ -364,6 +376,11 @@ class Connection:
         else:
             if answer is not LATER:
                 reply.set(answer)
+
+
+def encode_tell(message: Any) -> bytes:
+    """Return the item for a message without an answer."""
+    return encode([_ASK, 0, message])
 
 
 def _prepare(sock: socket.socket) -> None:

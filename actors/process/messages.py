@@ -180,3 +180,60 @@ class Detach:
 
     If it was the last one, the node ends first.
     """
+
+
+# -- clients on other machines ----------------------------------------------------------------------------------------------------
+
+
+@attrs.define(eq=False)
+class ClientHello:
+    """The first message of a client.
+
+    Returns ClientWelcome, once the node has all changes of the shared state that were committed before. Raises NoQuorum, VersionMismatch.
+
+    Attributes:
+        protocol: The version of the protocol.
+        version: The version of coterie.
+        process: The client's name as an owner of items. See `ownership.is_client`.
+    """
+
+    protocol: int
+    version: str
+    process: str
+
+
+@attrs.define(eq=False)
+class ClientWelcome:
+    """The node accepts a client.
+
+    Attributes:
+        history: Changes when the cluster is restored or replaced. Revisions and sequence numbers are comparable only within one history.
+        index: The index of a command of the shared state that is applied.
+        time: The node's clock, in seconds since the epoch.
+    """
+
+    protocol: int
+    version: str
+    node: str
+    addresses: dict[str, str]
+    history: str
+    index: int
+    time: float
+
+
+@attrs.define(eq=False)
+class Attach:
+    """The client has chosen this node, and wants events, heartbeats and renewals."""
+
+
+@attrs.define(eq=False)
+class Heartbeat:
+    """The node is alive. The heartbeat of a client is an empty frame.
+
+    Attributes:
+        serving: Whether the node hears the client, has contact with a quorum, and can store.
+        index: As in `ClientWelcome`.
+    """
+
+    serving: bool
+    index: int

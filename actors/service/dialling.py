@@ -5,7 +5,6 @@ A node that is paused or cut off answers nothing. So the attempts overlap, and t
 
 from __future__ import annotations
 
-import os
 import queue
 import random
 import time
@@ -133,7 +132,7 @@ class Dialler:
             sock.close()
             raise
         answer = LightFuture()
-        connection.ask(ClientHello(PROTOCOL, __version__, self._process, os.getpid()), answer, at_once=True)
+        connection.ask(ClientHello(PROTOCOL, __version__, self._process), answer, at_once=True)
         try:
             welcome = answer.get(timeout=TIMEOUT)
             if not isinstance(welcome, ClientWelcome):

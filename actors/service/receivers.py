@@ -56,6 +56,10 @@ class Handlers:
         owner: The actor that calls `withdraw` for a handler that has stopped.
         inherited: The `positions` of the parent process.
         directory: The real path of the node's data directory.
+
+    Attributes:
+        moves: Whether the next node may be another one, which may lag.
+        clock_ahead: Seconds by which the node's wall clock is ahead, at least.
     """
 
     def __init__(self, connection: CurrentConnection, owner: Ref[HandlerEnded], inherited: Positions, directory: str) -> None:
@@ -66,6 +70,9 @@ class Handlers:
         self._seen: dict[int, dict[str, int]] = {}  # {number: {topic: next record}} of handlers for each process
         self._since: dict[int, float] = {}  # {number: time of the registration} of handlers that no node has called yet
         self._inherited = inherited  # of handlers that are not registered in this process yet
+        self._delivering: dict[tuple[int, str], LightFuture] = {}  # {(number, topic): the answer to the latest `Deliver`}, if `moves`
+        self._failed: set[tuple[int, str]] = set()  # those whose next record may have become a dead letter
+        self.moves, self.clock_ahead = False, 0.0
 
     def register(self, message: RegisterHandler, answer: LightFuture) -> None:
         """Add a handler, which replaces one with the same name. Raises InvalidRequest."""
@@ -125,7 +132,8 @@ class Handlers:
         handler = self._handlers[number]
         support = getattr(handler.ref.actor, "command_support", None)
         seen = dict(self._seen[number]) if number in self._seen else None
-        if handler.each not in ("node", "process"):
+        since = None if since is None else since + self.clock_ahead
+        if handler.each not in ("node", "process") and not self.moves:
             answer, caller = LightFuture(), answer
             answer.on_done(partial(_explain_refusal, answer, caller))
         connection.ask(OfferHandler(number, attrs.evolve(handler, ref=None, seen=seen, since=since), support), answer)
@@ -137,6 +145,10 @@ class Handlers:
         """
         objects = {number: handler.name for number, handler in self._handlers.items() if handler.ref.actor_class is ObjectHandler}
         return self._inherited | {name: self._seen[number] for number, name in objects.items() if number in self._seen}
+
+    def forget_positions(self) -> None:
+        """Let the handlers for each process begin again with the oldest records."""
+        self._seen = {number: {} for number in self._seen}
 
     def call(self, message: CallHandler, reply: LightFuture) -> Any:
         """Pass a call of the node on to the handler."""
@@ -156,10 +168,40 @@ class Handlers:
             seen = self._seen.setdefault(message.number, {})
             for topic, cursor in call.cursors.items():
                 seen[topic] = max(cursor, seen.get(topic, 0))  # the handler may have got records already
+        elif isinstance(call, Deliver) and handler.each == "process" and self.moves:
+            self._deliver_in_turn(message.number, handler, call, reply)
+            return LATER
         elif isinstance(call, Deliver) and handler.each == "process":
             reply.on_done(partial(self._note_position, message.number, call, reply))
         handler.ref.ask_for(call, reply)  # if the actor has stopped, the reply is an ActorDeadError
         return LATER
+
+    def _deliver_in_turn(self, number: int, handler: RegisterHandler, call: Deliver, reply: LightFuture) -> None:
+        """Deliver after the batch that the previous node has sent, and repeat no record."""
+        place, answer = (number, call.topic), LightFuture()
+
+        def deliver() -> None:
+            expected = self._seen.get(number, {}).get(call.topic, 0)
+            if expected > call.first_seq:
+                answer.set(Delivered(min(expected - call.first_seq, sum(len(batch.records) for batch in call.batches()))))
+                return
+            if 1 < expected < call.first_seq and place not in self._failed:
+                text = "the function or handler %r misses records %d to %d of %r, which its node no longer has"
+                LOG.warning(text, handler.name, expected, call.first_seq - 1, call.topic)
+            handler.ref.ask_for(call, answer)
+
+        def answered() -> None:
+            result, seen = Delivered.of(answer), self._seen.setdefault(number, {})
+            seen[call.topic] = max(call.first_seq + result.count, seen.get(call.topic, 0))
+            (self._failed.discard if result.error is None else self._failed.add)(place)
+            answer.pass_to(reply)
+
+        before, self._delivering[place] = self._delivering.get(place), reply
+        answer.on_done(answered)
+        if before is None:
+            deliver()
+        else:
+            before.on_done(deliver)
 
     def _note_position(self, number: int, call: Deliver, answer: LightFuture) -> None:
         """Remember the position of a handler with `each="process"`.
@@ -197,6 +239,9 @@ class Watches:
     def __init__(self, connection: CurrentConnection) -> None:
         self._connection = connection
         self._watches: dict[int, WatchMap | WatchOwned] = {}  # by the number that the node uses
+        self._revisions: dict[int, int] = {}  # {number: the revision that the receiver of a map has reached}
+        self._holders: list[Ref[Any]] = []
+        self.moves = False  # see `Handlers`
         self._last = 0
 
     def update(self, message: WatchMap | WatchOwned | StopWatch) -> bool:
@@ -205,22 +250,37 @@ class Watches:
         if not isinstance(message, StopWatch):
             self._last += 1
             self._watches[self._last] = message
+            if isinstance(message, WatchOwned):
+                self._holders = [*(ref for ref in self._holders if ref.is_alive()), message.ref]
             if connection is not None:
                 self._open(connection, self._last)
             return True
         for number in [number for number, watch in self._watches.items() if watch.ref is message.ref]:
             del self._watches[number]
+            self._revisions.pop(number, None)
             if connection is not None:
                 connection.ask(CloseWatch(number), LightFuture())
         return True
 
     def open_all(self, connection: Connection) -> None:
         """Open all watches on a new node."""
-        for number in self._watches:
+        for number in tuple(self._watches):
             self._open(connection, number)
 
     def _open(self, connection: Connection, number: int) -> None:
-        connection.ask(OpenWatch(number, attrs.evolve(self._watches[number], ref=None)), LightFuture())
+        if (watch := self._watches.get(number)) is None:  # its actor has just stopped
+            return
+        if isinstance(watch, WatchMap) and self.moves:
+            watch = attrs.evolve(watch, after=self._revisions.get(number))
+        connection.ask(OpenWatch(number, attrs.evolve(watch, ref=None)), LightFuture())
+
+    def forget_revisions(self) -> None:
+        """Let the next node send whole maps."""
+        self._revisions = {}
+
+    def holders(self) -> list[Ref[Any]]:
+        """Return the actors that may hold items, including those that have stopped."""
+        return [*self._holders]
 
     def mark_stale(self) -> None:
         """Tell the copies of maps that their node has ended."""
@@ -238,5 +298,9 @@ class Watches:
             return None  # `CloseWatch` is on its way
         if not watch.ref.is_alive():
             self._watches.pop(message.number, None)
+            self._revisions.pop(message.number, None)
+        elif self.moves and isinstance(changes := message.message, MapChanges) and not changes.rows:
+            self._revisions[message.number] = changes.revision
+            reply.on_done(lambda: reply.error is None or self._revisions.pop(message.number, None))
         watch.ref.ask_for(message.message, reply)
         return LATER

@@ -26,7 +26,7 @@ from coterie.actors.process.messages import Attach, Heartbeat, Leaving
 from coterie.actors.process.remote_connection import HEARTBEAT, OVERDUE, SILENCE
 from coterie.actors.runtime import LightFuture, clock, run_in_thread
 from coterie.actors.runtime.imports import IMPORTING
-from coterie.actors.service.client import ANSWER_PATIENCE, SharedNode, SharedNodeMessage
+from coterie.actors.service.client import ANSWER_PATIENCE, SharedNode
 from coterie.actors.service.dialling import Dialler, Found, close_unused
 from coterie.actors.service.receivers import Positions
 from coterie.actors.state.messages import request
@@ -47,7 +47,7 @@ class RemoteNode(SharedNode):
     def __init__(self, config: Config, forked: bool = False, inherited: Positions | None = None, **_: Any) -> None:
         super().__init__(config, forked, may_start=False, inherited=inherited)
         self.process += CLIENT_MARK + re.sub(r"[^\w.-]", "", socket.gethostname(), flags=re.ASCII)[:64]
-        self.handlers.moves = True
+        self.handlers.moves = self._watches.moves = True
         self._dialler = Dialler(config.hosts, self.process, partial(open_client_tls, config), self._respond, self._closed)
         self._found: Found | None = None  # the latest node, also after its connection has ended
         self._better: Address | None = None  # a node that has welcomed this client while its own was of no use
@@ -59,11 +59,6 @@ class RemoteNode(SharedNode):
     @property
     def where(self) -> str:
         return f"the node {self._found.welcome.node}" if self._found is not None else "a node"
-
-    def on_receive(self, message: SharedNodeMessage) -> Any:
-        if isinstance(message, RegisterHandler):
-            _check_handler(complete(message))
-        return super().on_receive(message)
 
     def _register(self, message: RegisterHandler, answer: LightFuture) -> None:
         _check_handler(complete(message))
@@ -89,8 +84,9 @@ class RemoteNode(SharedNode):
             time.sleep(PAUSE)
 
     def _connect_later(self) -> None:
-        pause = PAUSE * (0.5 + random.random()) if self._failure is not None else 0.0
-        self._connect_at = time.monotonic() + pause
+        now = time.monotonic()
+        at_once = self._failure is None and now > self._connected_at + HEARTBEAT
+        self._connect_at = now if at_once else now + PAUSE * (0.5 + random.random())
 
     def _connect_directly(self) -> None:
         """A client has only one connection."""
