@@ -85,6 +85,7 @@ from coterie.actors.raft.doubt import Outgrown
 from coterie.actors.raft.messages import GetRaftReport, GetRaftView, PeerSeen, RaftView
 from coterie.actors.raft.ready import ElectionStarted
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref, presence, run_in_thread
+from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.state.messages import (
     ProcessEnded,
     ProcessStarted,
@@ -245,6 +246,11 @@ class Supervisor(Actor[SupervisorMessage]):
             self._requests.register(RegisterHandler(handler))
         if config.runs_in_thread:
             self._interpreter = InterpreterWatch(config.node_id, components.metrics.interpreter_wait.observe)
+        if config.client_addr:
+            with IMPORTING:
+                from coterie.actors.process.client_port import open_port  # it builds on the server of the local socket
+
+            open_port(config, ref, components)
         if components.data_path is not None:
             self._watch_directory(components.data_path)
 
@@ -282,6 +288,7 @@ class Supervisor(Actor[SupervisorMessage]):
 
     def on_stop(self) -> None:
         self._stopping = True
+        self._components.close_client_port()  # first, so that the clients' last requests still succeed
         self.refuse_waiting()  # a peer that stops too may wait for its answer, while this node waits for that peer
         self._router.close()
         # First, because the next node may start as soon as the directory is unlocked. In a thread, because the disk may hang.

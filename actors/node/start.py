@@ -82,7 +82,7 @@ class Components:
         on_crash: Called for each crash of an actor, in the thread of that actor.
 
     Attributes:
-        addresses: The addresses that other nodes dial. The keys are raft, gossip, mgmt, http and grpc.
+        addresses: The addresses that other nodes dial. The keys are raft, gossip, mgmt, http and grpc, and client if there is such a port.
         stores: The stores "raft" and "buffer" of a node with a data directory.
         app_handlers: References of the handlers in `Config.app_handlers`.
     """
@@ -117,6 +117,7 @@ class Components:
         self._others: dict[str, Ref[Any]] = {}  # {concern: actor}, for actors without an attribute of their own
         self._closing: list[Callable[[], object]] = []  # functions that close the open components, in the order of opening
         self._closing_since = 0.0
+        self.close_client_port: Callable[[], object] = lambda: None
         self._only_here: dict[str, str] = {}  # {setting: address that other machines can't reach}
         self._elsewhere = False  # whether gossip knows members on other machines
 
@@ -265,7 +266,7 @@ class Components:
             ReplicationSettings.of(config, self.data_path),
             past=lambda last: read_entries(log, log.first_index, last),
             lacks_room=lambda: self.reserve.lacks_room("buffer"),
-            can_store=lambda: all(room.level != FULL for room in tuple(self.reserve.rooms.values())),
+            can_store=self.can_store,
             metrics=self.metrics,
             on_crash=self.on_crash,
         )
@@ -344,6 +345,15 @@ class Components:
             self._closing.append(partial(ref.stop, timeout=STOP_PATIENCE))
         self.peers.replication = replication
         self.raft.tell(SetSink(self.publisher))
+
+    def add_client_port(self, port: Ref[Any], address: str, close: Callable[[], object]) -> None:
+        """Add the port for clients, which opens last. `close` may be called twice."""
+        self._others["clients"], self.addresses["client"], self.close_client_port = port, address, close
+        self._closing.append(close)
+
+    def can_store(self) -> bool:
+        """Return False while a disk is too full for the log. Thread-safe."""
+        return all(room.level != FULL for room in tuple(self.reserve.rooms.values()))
 
     # -- while it runs --------------------------------------------------------------------------------------------------------
 

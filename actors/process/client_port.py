@@ -374,7 +374,13 @@ class ClientPort(Actor[ClientPortMessage]):
             self._confirmed_at, self._index = clock.now(), msgpack.unpackb(read.get())[0]
 
 
-def close_port(port: Ref[ClientPortMessage]) -> None:
+def open_port(config: Config, node: ClusterRef, components: Components) -> None:
+    """Open the port as one of the node's components. Raises BindFailed."""
+    port = ClientPort.start(config, node, components)
+    components.add_client_port(port, port.actor.address, partial(_close_port, port))
+
+
+def _close_port(port: Ref[ClientPortMessage]) -> None:
     """Let the clients move to other nodes, and close the port."""
     with contextlib.suppress(pykka.Timeout, pykka.ActorDeadError):  # a client is paused
         port.ask(Leaving(), timeout=LEAVE_PATIENCE)

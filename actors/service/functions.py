@@ -134,7 +134,7 @@ def _stop_nodes() -> None:
 def _leave_at_exit() -> None:
     """Arrange to hand over runs and attempts when a process exits without `stop`.
 
-    A gunicorn worker does that, for example.
+    A gunicorn worker does that, for example. A client also gives up its locks.
     """
     atexit.register(_leave)
 
@@ -142,8 +142,12 @@ def _leave_at_exit() -> None:
 def _leave() -> None:
     forks.notice()
     for functions in tuple(_begun):
+        ref = functions._ref
         if functions._runner is not None or functions._task_runner is not None or functions._turns:
             functions.end()
+        # The reference of a client. Other exit handlers may still use it, unless a late release could take their locks.
+        if hasattr(ref, "release") and not ref.release():
+            ref.stop()
 
 
 class Functions:
@@ -329,6 +333,8 @@ class Functions:
             _begun.add(self)
             if isinstance(ref, Ref):
                 _stop_at_exit()
+            elif hasattr(ref, "release"):
+                _leave_at_exit()
             self._register_others()
         elif self._given or self.topics:  # the child sends no request before the node has registered its handlers
             self._await_registrations(ref.ask(GetFailure(), block=False))

@@ -26,15 +26,19 @@ class ClusterSupervisor(pykka.ThreadingActor):
     def start(cls, *args: Any, **kwargs: Any) -> Any:
         """Start a node, or connect to the one that serves the data directory.
 
+        A client (`Config.is_client`) connects to one of `hosts` instead.
+
         Takes a `Config`, and returns the reference that accepts all requests.
 
         Raises:
             ConfigError, StorageError, BindFailed: The node can't start.
+            Unreachable, NoQuorum, AccessDenied, VersionMismatch: A client has found no node.
         """
         if len(args) != 1 or not isinstance(args[0], Config) or kwargs:
             raise TypeError("ClusterSupervisor.start takes one argument, a Config")
         config = args[0]
-        if config.runs_in_thread and (library := green.patcher()):
+        in_thread = config.runs_in_thread and not config.is_client
+        if in_thread and (library := green.patcher()):
             raise ConfigError(
                 "isolation",
                 config.isolation,
@@ -49,7 +53,11 @@ class ClusterSupervisor(pykka.ThreadingActor):
         forks.prepare_uwsgi()
         if config.switch_interval:
             sys.setswitchinterval(config.switch_interval)
-        if config.runs_in_thread:
+        if config.is_client:
+            with IMPORTING:
+                from coterie.actors.service.remote import RemoteRef
+            return RemoteRef(config)
+        if in_thread:
             with IMPORTING:
                 from coterie.actors.supervisor import Supervisor
             ref = development.start_node(config, Supervisor.start)

@@ -7,7 +7,7 @@ A `SharedNode` does the work. After a fork, the child gets its own.
 from __future__ import annotations
 
 import weakref
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 import attrs
 import pykka
@@ -37,12 +37,14 @@ class SharedRef(pykka.ActorRef[Any]):
     The constructor raises the errors of the node's start. See `SharedNode` for `guest`.
     """
 
+    _actor_type: ClassVar[type[SharedNode]] = SharedNode
+
     def __init__(self, config: Config, guest: bool = False) -> None:
         self._config = with_absolute_paths(config)
         self.node = config.node_id
         self._lock = forks.ProcessLock()
         self._parent: Any = None  # in a child, the parent's actor, until the child has its own
-        self._open(SharedNode.start(self._config, guest=guest))
+        self._open(self._actor_type.start(self._config, guest=guest))
         try:
             self._node.actor.started.get()
         except BaseException:
@@ -57,7 +59,7 @@ class SharedRef(pykka.ActorRef[Any]):
     def _open_in_child(self) -> None:
         parent, self._parent = self._parent, None
         may_start, inherited = (parent.may_start, parent.handlers.positions()) if parent is not None else (True, None)
-        self._open(SharedNode.start(self._config, forked=True, may_start=may_start, inherited=inherited))
+        self._open(self._actor_type.start(self._config, forked=True, may_start=may_start, inherited=inherited))
 
     def _current(self) -> Any:
         """Return the actor of this process."""

@@ -15,6 +15,7 @@ import time
 from functools import partial
 from typing import Any, Final
 
+import attrs
 import pykka
 
 from coterie.actors.config import Config, open_client_tls
@@ -24,11 +25,12 @@ from coterie.actors.messages import RegisterHandler
 from coterie.actors.process.connection import Connection, DirectConnection, Unanswered
 from coterie.actors.process.messages import Attach, Heartbeat, Leaving
 from coterie.actors.process.remote_connection import HEARTBEAT, OVERDUE, SILENCE
-from coterie.actors.runtime import LightFuture, clock, run_in_thread
+from coterie.actors.runtime import LightFuture, clock, forks, run_in_thread
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.client import ANSWER_PATIENCE, SharedNode
 from coterie.actors.service.dialling import Dialler, Found, close_unused
 from coterie.actors.service.receivers import Positions
+from coterie.actors.service.reference import SharedRef
 from coterie.actors.state.messages import request
 from coterie.actors.state.ownership import CLIENT_MARK, client_node
 from coterie.transport.addresses import Address
@@ -191,6 +193,34 @@ class RemoteNode(SharedNode):
 
     def _detach(self, connection: Connection) -> None:
         """Nothing to tell: the end of the connection says it all."""
+
+
+class RemoteRef(SharedRef):
+    """The reference of a client.
+
+    The constructor waits up to `request_timeout` for a node, and raises the errors of `Dialler.find`.
+    """
+
+    _actor_type = RemoteNode
+
+    def __init__(self, config: Config) -> None:
+        super().__init__(attrs.evolve(config, node_id=config.node_id or NAME))
+
+    def release(self) -> bool:
+        """Give up this process's locks and runs. Returns False if that is not confirmed.
+
+        No node takes the end of the connection for the end of a client.
+        """
+        forks.notice()
+        actor = None if self._forked or not self._node.is_alive() else self._node.actor
+        return actor is None or bool(actor.release())
+
+    def stop(self, *, block: bool = True, timeout: float | None = None) -> Any:
+        """Give up this process's locks and runs, and close the connection."""
+        if block:
+            self.release()
+            return super().stop(timeout=timeout)
+        return run_in_thread(f"{self.node}/stop", self.stop)
 
 
 def _check_handler(handler: RegisterHandler) -> None:
