@@ -288,7 +288,8 @@ class Supervisor(Actor[SupervisorMessage]):
 
     def on_stop(self) -> None:
         self._stopping = True
-        self._components.close_client_port()  # first, so that the clients' last requests still succeed
+        if self.takes_leave:
+            self._components.send_clients_away()  # first, so that their last requests still succeed
         self.refuse_waiting()  # a peer that stops too may wait for its answer, while this node waits for that peer
         self._router.close()
         # First, because the next node may start as soon as the directory is unlocked. In a thread, because the disk may hang.

@@ -117,7 +117,7 @@ class Components:
         self._others: dict[str, Ref[Any]] = {}  # {concern: actor}, for actors without an attribute of their own
         self._closing: list[Callable[[], object]] = []  # functions that close the open components, in the order of opening
         self._closing_since = 0.0
-        self.close_client_port: Callable[[], object] = lambda: None
+        self.send_clients_away: Callable[[], object] = lambda: None
         self._only_here: dict[str, str] = {}  # {setting: address that other machines can't reach}
         self._elsewhere = False  # whether gossip knows members on other machines
 
@@ -346,10 +346,10 @@ class Components:
         self.peers.replication = replication
         self.raft.tell(SetSink(self.publisher))
 
-    def add_client_port(self, port: Ref[Any], address: str, close: Callable[[], object]) -> None:
-        """Add the port for clients, which opens last. `close` may be called twice."""
-        self._others["clients"], self.addresses["client"], self.close_client_port = port, address, close
-        self._closing.append(close)
+    def add_client_port(self, port: Ref[Any], address: str, send_away: Callable[[], object]) -> None:
+        """Add the port for clients, which opens last."""
+        self._others["clients"], self.addresses["client"], self.send_clients_away = port, address, send_away
+        self._closing.append(partial(port.stop, timeout=STOP_PATIENCE))
 
     def can_store(self) -> bool:
         """Return False while a disk is too full for the log. Thread-safe."""

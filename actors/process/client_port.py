@@ -377,12 +377,10 @@ class ClientPort(Actor[ClientPortMessage]):
 def open_port(config: Config, node: ClusterRef, components: Components) -> None:
     """Open the port as one of the node's components. Raises BindFailed."""
     port = ClientPort.start(config, node, components)
-    components.add_client_port(port, port.actor.address, partial(_close_port, port))
+    components.add_client_port(port, port.actor.address, partial(_send_away, port))
 
 
-def _close_port(port: Ref[ClientPortMessage]) -> None:
-    """Let the clients move to other nodes, and close the port."""
+def _send_away(port: Ref[ClientPortMessage]) -> None:
+    """Let the clients move to other nodes."""
     with contextlib.suppress(pykka.Timeout, pykka.ActorDeadError):  # a client is paused
         port.ask(Leaving(), timeout=LEAVE_PATIENCE)
-    with contextlib.suppress(pykka.Timeout):
-        port.stop(timeout=LEAVE_PATIENCE)
