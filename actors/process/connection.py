@@ -315,7 +315,9 @@ class Connection:
             pass
         except Exception as error:  # noqa: BLE001 - garbage from the other process must not end this one
             self._on_garbage()
-            LOG.warning("closed the connection to %s: %s", "a process of this service" if self.local else "another machine", describe(error))
+            LOG.warning(
+                "closed the connection to %s: %s", "a process of this service" if self.local else "another machine", describe(error)
+            )
         finally:
             self.close()
             with self._lock:

@@ -43,7 +43,9 @@ def check_holders(history: History) -> Counter[str]:
     replaced = {}  # {(item, token): when a higher token was first granted}
     for item, times in granted.items():
         tokens = sorted(times, reverse=True)
-        replaced |= {(item, token): time for token, time in zip(tokens[1:], accumulate((times[each] for each in tokens), min), strict=False)}
+        replaced |= {
+            (item, token): time for token, time in zip(tokens[1:], accumulate((times[each] for each in tokens), min), strict=False)
+        }
     for client, item, token, time in history["checked"]:
         late = time - replaced.get((item, token), time)
         assert late <= 0, f"{item} had two holders: {client} relied on the token {token} {late:.3f} s after the next grant"
@@ -69,7 +71,9 @@ def check_views(history: History) -> Counter[str]:
         for time, age, revision in samples:
             count = bisect.bisect_left(puts, (time - max(age, RESOLUTION),))
             assert not count or revision >= newest[count - 1], f"the view of {client} lacked revision {newest[count - 1]} at the age {age}"
-    return Counter({"puts": len(puts), "views sampled": len(history["view"]), "views with an age": sum(row[2] > 0 for row in history["view"])})
+    return Counter(
+        {"puts": len(puts), "views sampled": len(history["view"]), "views with an age": sum(row[2] > 0 for row in history["view"])}
+    )
 
 
 def check_watches(history: History) -> Counter[str]:

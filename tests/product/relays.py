@@ -59,7 +59,9 @@ class Relay:
                 near, _ = self._listener.accept()
                 self._sockets.append(near)
                 try:
-                    far = socket.create_connection(parse_address(self._nodes[self._name].ref.addresses()["client"])) if self.accepts else None
+                    far = (
+                        socket.create_connection(parse_address(self._nodes[self._name].ref.addresses()["client"])) if self.accepts else None
+                    )
                 except Exception:  # noqa: BLE001 - the node is down
                     far = None
                 if far is None:

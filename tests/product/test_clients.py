@@ -144,9 +144,8 @@ def test_a_lock_outlives_its_connection_and_is_free_after_a_stop(nodes, roaming)
 def test_a_client_without_a_node_loses_its_lock_before_another_gets_it(nodes, roaming):
     held = roaming.client.lock("lost", ttl=1).__enter__()
     roaming.cut()
-    with nodes["n2"].lock("lost", wait=WAIT, ttl=NEVER):
-        with pytest.raises(Exception, match="was lost"):
-            held.check()
+    with nodes["n2"].lock("lost", wait=WAIT, ttl=NEVER), pytest.raises(Exception, match="was lost"):
+        held.check()
     roaming.move("n3")
 
 
