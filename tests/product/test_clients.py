@@ -161,7 +161,7 @@ def test_requests_under_way_take_effect_once_or_say_that_they_may_have(nodes, ro
         roaming.move("n2")
         assert put.result(WAIT) == entry.revision
         assert named.result(WAIT).seq == 1
-        with pytest.raises(Indeterminate, match="the connection to the node n. ended"):
+        with pytest.raises(Indeterminate, match=r"the connection to the node n. ended"):
             plain.result(WAIT)
     assert client.publish("once.plain", b"").seq == 2
 
@@ -247,7 +247,7 @@ def test_a_script_forks_and_frees_its_lock_when_it_exits(nodes, tmp_path, monkey
 def test_what_needs_a_node_is_refused(nodes):
     client = client_of(nodes)
     client.on("refused")(lambda data: None)
-    with pytest.raises(InvalidRequest, match='each="node", but this process is a client.*each="cluster"'):
+    with pytest.raises(InvalidRequest, match=r'each="node", but this process is a client.*each="cluster"'):
         client.start()
     with pytest.raises(InvalidRequest, match="the main handler"):
         client_of(nodes, handler=HandlerActor).start()
