@@ -23,6 +23,7 @@ from coterie.actors.service.task_runs import TaskOptions
 from coterie.actors.service.views import View
 from coterie.actors.state.commands import Command
 from coterie.actors.state.messages import MapChanges, ProcessEnded, ProcessStarted, StateCommand, WatchMap, WatchOwned, request
+from coterie.actors.state.ownership import node_of
 from tests.sim.state.machine import Mailbox, Simulated, Thread
 from tests.sim.state.node import TIMEOUT, NodeRun, StateNode
 from tests.sim.state.tasks import Worker
@@ -132,6 +133,11 @@ class Process:
         node.processes.append(self)
         self.socket.post(self._attach)
 
+    @property
+    def owner(self) -> str:
+        """The node under which this process owns its items."""
+        return node_of(self.process, self.node.id)
+
     def reachable(self) -> bool:
         return self.alive and self.kernel.now >= self._paused_until
 
@@ -222,6 +228,10 @@ class Process:
         self.kernel.note(self.id, "attaches")
         self._run = self.node.run
         self._tell(ProcessStarted(self.process))
+        self._continue()
+
+    def _continue(self) -> None:
+        """Open the watches on a new node, and send it the unanswered requests."""
         self._watches = [watch for watch in self._watches if isinstance(watch, WatchOwned) or watch.ref.is_alive()]
         for watch in self._watches:
             self._open(watch)

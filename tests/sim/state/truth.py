@@ -151,7 +151,7 @@ class Truth:
             self._holds(process, item, "rule 2")
 
     def _holds(self, process: Process, item: Item, rule: str) -> None:
-        if self.state.token(process.node.id, item.owned) != item.token and (item.owned.name, item.token) in self._protected:
+        if self.state.token(process.owner, item.owned) != item.token and (item.owned.name, item.token) in self._protected:
             rule = "task twice" if item.owned.kind == "task" else "rule 4" if process.clock.slept and rule == "rule 1" else rule
             left = item.lease.until - clock.now()
             self._kernel.fail(f"{rule}: {process.id} relies on {item.owned}, token {item.token}, for {left:.3f} s, but has lost it")

@@ -78,8 +78,11 @@ class StateWorld(RaftWorld):
     def processes(self) -> list[Process]:
         return [process for node in self.nodes.values() for process in node.processes]
 
+    def new_process(self, node: StateNode, name: str) -> Process:
+        return Process(node, name)
+
     def spawn(self, node: StateNode) -> Process:
-        kernel, process = self.kernel, Process(node, f"p{next(self._numbers)}")
+        kernel, process = self.kernel, self.new_process(node, f"p{next(self._numbers)}")
         if self._views and kernel.chance(0.5):
             process.open_view()
         if self._jobs and kernel.chance(0.5):
@@ -248,11 +251,11 @@ class StateWorld(RaftWorld):
         for name, process in processes.items():
             if process.waiting:
                 return f"{name} waits for a free lock"
-            if process.runner is not None and (process.node.id, name) not in getattr(state.jobs.get("job"), "registrations", ()):
+            if process.runner is not None and (process.owner, name) not in getattr(state.jobs.get("job"), "registrations", ()):
                 return f"{name} has not registered its job"
             if (worker := process.worker) is not None:
                 queue = state.tasks.queues.get(NAME)
-                registered = queue.workers.get((process.node.id, name)) if queue is not None else None
+                registered = queue.workers.get((process.owner, name)) if queue is not None else None
                 if worker.leaving or registered is None or registered.slots != worker.options.concurrency:
                     return f"{name} has {'not stopped' if worker.leaving else f'the registration {registered}'}"
             if not self.truth.is_current(process):
