@@ -15,6 +15,7 @@ from coterie.actors.errors import CoterieError, DeadlineExceeded, UndecodablePay
 from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, clock
 from coterie.actors.service.views import Change, Deleted, Expired, Follow, Put, Snapshot, Values, View, Watch
 from coterie.actors.state.messages import MapChanges, StateRead, WatchMap
+from coterie.actors.state.ownership import MARGIN
 from coterie.proto.packing import pack
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 
@@ -225,8 +226,9 @@ class MapCopy(Actor[MapCopyMessage]):
     def _note_age(self, message: MapChanges) -> None:
         view = self._view
         if message.confirmed is not None:
+            confirmed = message.confirmed - abs(message.confirmed) * MARGIN  # the clock of a client's node may have another speed
             # A restarted node may know nothing, but the copy is no older than before.
-            view._confirmed_at = max(min(view._confirmed_at, clock.now()), self._answered_at + message.confirmed)
+            view._confirmed_at = max(min(view._confirmed_at, clock.now()), self._answered_at + confirmed)
         elif message.live:  # a node of version 0.1.0 says only that it follows a leader
             view._confirmed_at = math.inf
         view._live = message.live
