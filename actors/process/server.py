@@ -118,13 +118,10 @@ class ServiceProcess:
         self._checks: dict[int, LeadershipCheck] = {}
         self._watchers: dict[int, _Watcher] = {}
         self._numbers = itertools.count(1)
-        self.connection = Connection(
-            sock,
-            name,
-            self._respond,
-            lambda _, unanswered: server.send(_Closed(self, unanswered)),
-            lambda: node.refused_connections.labels("garbage").inc(),
-        )
+        self.connection = self._connect(sock, name, lambda: node.refused_connections.labels("garbage").inc())
+
+    def _connect(self, sock: socket.socket, name: str, on_garbage: Callable[[], object]) -> Connection:
+        return Connection(sock, name, self._respond, lambda _, unanswered: self._server.send(_Closed(self, unanswered)), on_garbage)
 
     def call(self, handler: int, message: Any, answer: LightFuture) -> None:
         """Send a message to a handler of this process."""
@@ -531,7 +528,7 @@ class ServiceServer(Actor[ServiceServerMessage]):
         # Register the next handler before failing the requests. Otherwise the node would briefly have no handler,
         # and would acknowledge records that nobody has handled. An earlier call may have begun that registration.
         self._withdraw(process)
-        gather(list(self._registering.values())).on_done(partial(_fail, unanswered))
+        gather(list(self._registering.values())).on_done(partial(fail_calls, unanswered))
         if hello is None:
             return
         if hello.process and all(other.process != hello.process for other in self._processes.values()):  # otherwise it has connected again
@@ -685,7 +682,7 @@ def _installed() -> bytes:
         return b""
 
 
-def _fail(unanswered: Unanswered) -> None:
+def fail_calls(unanswered: Unanswered) -> None:
     """Fail the requests that an ended process left unanswered."""
     for request, answer in unanswered:
         if answer.done:

@@ -63,6 +63,7 @@ from coterie.actors.process.launch import OUTPUT, connect, connect_or_start, loc
 from coterie.actors.process.messages import (
     CallHandler,
     CallWatch,
+    ClientHello,
     CloseWatch,
     Detach,
     Hello,
@@ -197,23 +198,34 @@ class SharedNode(Actor[SharedNodeMessage]):
         with self._lock:
             connection, self._connection, waiting, self._waiting = self._latest, None, self._waiting, []
         if self._attempt is not None:
-            self._attempt.on_done(partial(_close_unused, self._attempt))
+            self._attempt.on_done(partial(self._abandon, self._attempt))
         if connection is not None:
-            with contextlib.suppress(pykka.Timeout):
-                self._all_answered().get(timeout=ANSWER_PATIENCE)
-            connection.ask(Detach(), LightFuture())
-            connection.wait_closed(STOP_TIMEOUT)
+            self._detach(connection)
             connection.close()
         if self._direct is not None:
             self._direct.close()
         for request in waiting:
-            request.answer.fail(_unknown_outcome(request.message, self.node) if request.sent else self._stopped(request.message))
+            request.answer.fail(self._unknown_outcome(request.message) if request.sent else self._stopped(request.message))
         presence.withdraw(self.process)
         self._events.stop()
         until = time.monotonic() + HANDLER_TIMEOUT
         for actor in self.own_actors:
             with contextlib.suppress(pykka.Timeout):
                 actor.stop(timeout=max(0.1, until - time.monotonic()))
+
+    def _detach(self, connection: Connection) -> None:
+        with contextlib.suppress(pykka.Timeout):
+            self._all_answered().get(timeout=ANSWER_PATIENCE)
+        connection.ask(Detach(), LightFuture())
+        connection.wait_closed(STOP_TIMEOUT)
+
+    def _abandon(self, attempt: LightFuture) -> None:
+        """Close connections that this process no longer needs."""
+        if attempt.error is None:
+            connection, _, direct = attempt.get(timeout=0)
+            connection.close()
+            if direct is not None:
+                direct.close()
 
     # -- requests -------------------------------------------------------------------------------------------------------------
 
@@ -318,6 +330,22 @@ class SharedNode(Actor[SharedNodeMessage]):
     def _stopped(self, message: Any) -> pykka.ActorDeadError:
         return pykka.ActorDeadError(f"the node {self.node} was stopped before it got the {type(_untraced(message)).__name__}")
 
+    def _unknown_outcome(self, message: Any) -> CoterieError:
+        return Indeterminate(f"{type(_untraced(message)).__name__}: {self._ended()} before it answered; the request may have taken effect")
+
+    def _repeated(self, message: Any, attempt: LightFuture, answer: LightFuture) -> None:
+        """Pass on the answer to a request that an earlier node may have carried out."""
+        if isinstance(attempt.error, _REFUSALS):
+            answer.fail(Indeterminate(f"{self._unknown_outcome(message)}. The next attempt failed: {describe(attempt.error)}"))
+        else:
+            attempt.pass_to(answer)
+
+    def _ended(self) -> str:
+        return f"the process of node {self.node} ended"
+
+    def _not_running(self) -> str:
+        return f"the node {self.node} is not running"
+
     def _traces(self) -> bool:
         """Return whether the application has a tracer provider.
 
@@ -349,7 +377,7 @@ class SharedNode(Actor[SharedNodeMessage]):
                 self.log.warning("the handler actor %s has stopped; register another one", ended.ref.actor_class.__name__)
             return None
         if isinstance(message, RegisterHandler):
-            self.handlers.register(message, self.reply_to or LightFuture())
+            self._register(message, self.reply_to or LightFuture())
             return LATER
         if isinstance(message, (WatchMap, WatchOwned, StopWatch)):
             return self._watches.update(message)
@@ -358,7 +386,10 @@ class SharedNode(Actor[SharedNodeMessage]):
     def flush(self) -> None:
         # Other threads add requests without a message to this actor.
         self._check_at = min(self._check_at, time.monotonic() + (AGE_INTERVAL if self._connection is not None else EXPIRE_INTERVAL))
-        self.wake_at(self._check_at if self._connect_at is None else min(self._check_at, self._connect_at))
+        self.wake_at(self._next_time())
+
+    def _next_time(self) -> float:
+        return self._check_at if self._connect_at is None else min(self._check_at, self._connect_at)
 
     def on_wake(self, now: float) -> None:
         if self._connect_at is not None and self._connect_at <= now:
@@ -383,9 +414,7 @@ class SharedNode(Actor[SharedNodeMessage]):
             kind = Indeterminate if request.sent else NoQuorum
             outcome = "it may have taken effect" if request.sent else "it was not carried out"
             request.answer.fail(
-                kind(
-                    f"{type(_untraced(request.message)).__name__}: the node {self.node} is not running: {outcome}; {self._failure or 'it is starting'}"
-                )
+                kind(f"{type(_untraced(request.message)).__name__}: {self._not_running()}: {outcome}; {self._failure or 'it is starting'}")
             )
 
     def _expire(self, connection: Connection) -> None:
@@ -479,13 +508,13 @@ class SharedNode(Actor[SharedNodeMessage]):
 
     def _closed(self, connection: Connection | DirectConnection, unanswered: Unanswered) -> None:
         """Handle the end of a connection. Runs in the connection's thread."""
-        greetings = [answer for message, answer in unanswered if isinstance(message, Hello)]
+        greetings = [answer for message, answer in unanswered if isinstance(message, (Hello, ClientHello))]
         for answer in greetings:
             answer.fail(Unreachable(f"the node {self.node} has ended"))
         if not greetings and not self.ref.send(_Lost(connection, unanswered)):
             for message, answer in unanswered:
                 if not answer.done:
-                    answer.fail(_unknown_outcome(message, self.node))
+                    answer.fail(self._unknown_outcome(message))
 
     def _connected(self, attempt: LightFuture) -> None:
         self._attempt = None
@@ -495,12 +524,37 @@ class SharedNode(Actor[SharedNodeMessage]):
                 self.started.fail(attempt.error)
                 return
             if (held := self._unreached.held_back(str(attempt.error))) is not None:
-                self.log.warning("the node %s can't be reached: %s; trying again%s", self.node, attempt.error, not_logged(held))
+                self._warn_unreached(f"{attempt.error}; trying again{not_logged(held)}")
             self._connect_later()
             return
         self._failure = None
-        connection, welcome, direct = attempt.get()
-        self.addresses, self.may_start, self._connected_at = welcome.addresses, not (welcome.persistent or self._guest), time.monotonic()
+        connection, direct = self._welcomed(attempt.get())
+        self._connected_at = time.monotonic()
+        if self._direct is not None:
+            self._direct.close()
+        self._latest, self._direct, self._traced, self._ages = connection, direct, False, {}
+        self._tracer_at = 0.0
+        self._traces()  # also for a process that sends no requests
+        self._watches.open_all(connection)
+        registered = self.handlers.offer_all(connection)
+        if self._forked and not self.started.done:  # a child sends requests before its handlers have started
+            registered.append(self.started)
+        if registered:  # the node can't answer some requests without the handlers, and a new one would miss the records
+            self.when_done(gather(registered), lambda _: self._send_waiting(connection))
+        else:
+            self._send_waiting(connection)
+        if connection.closed:  # its `_Lost` may have arrived before this
+            self.ref.send(_Lost(connection, ()))
+        if not self.started.done:
+            self._start_handlers()
+
+    def _warn_unreached(self, why: str) -> None:
+        self.log.warning("the node %s can't be reached: %s", self.node, why)
+
+    def _welcomed(self, greeted: Any) -> tuple[Connection, DirectConnection | None]:
+        """Process the result of `_greet`. Returns its connections."""
+        connection, welcome, direct = greeted
+        self.addresses, self.may_start = welcome.addresses, not (welcome.persistent or self._guest)
         remedy = (
             "restart it" if welcome.persistent else f"run `clusterctl restart --data {self.config.data_dir}`, or stop the older processes"
         )
@@ -516,24 +570,8 @@ class SharedNode(Actor[SharedNodeMessage]):
         elif welcome.differing:
             names = ", ".join(welcome.differing)
             self.log.warning("the node %s runs with another configuration than this process: %s; %s", self.node, names, remedy)
-        if self._direct is not None:
-            self._direct.close()
-        self._latest, self._direct, self._traced, self._ages = connection, direct, False, {}
-        self._tracer_at = 0.0
-        self._traces()  # also for a process that sends no requests
         presence.announce(Path(self.config.data_dir), self.process)
-        self._watches.open_all(connection)
-        registered = self.handlers.offer_all(connection)
-        if self._forked and not self.started.done:  # a child sends requests before its handlers have started
-            registered.append(self.started)
-        if registered:  # the node can't answer some requests without the handlers, and a new one would miss the records
-            self.when_done(gather(registered), lambda _: self._send_waiting(connection))
-        else:
-            self._send_waiting(connection)
-        if connection.closed:  # its `_Lost` may have arrived before this
-            self.ref.send(_Lost(connection, ()))
-        if not self.started.done:
-            self._start_handlers()
+        return connection, direct
 
     def _send_waiting(self, connection: Connection) -> None:
         """Send the waiting requests, and then use the connection for new ones."""
@@ -547,10 +585,12 @@ class SharedNode(Actor[SharedNodeMessage]):
                     return
             for request in waiting:
                 answer, inner = request.answer, _untraced(request.message)
+                if request.new and isinstance(inner, StateCommand):
+                    inner.after = self._last_command
                 # The node keeps the outcome of a `StateCommand` open itself. An older node may refuse a `StateBatch`.
                 if request.sent and inner.__class__ is not StateCommand:
                     answer = LightFuture()
-                    answer.on_done(partial(_repeated, inner, self.node, answer, request.answer))
+                    answer.on_done(partial(self._repeated, inner, answer, request.answer))
                 connection.ask(_with_timeout(request.message, max(0.001, request.until - time.monotonic())), answer)
 
     def _connect_later(self) -> None:
@@ -584,7 +624,7 @@ class SharedNode(Actor[SharedNodeMessage]):
             if isinstance(request, (OfferHandler, OpenWatch, CloseWatch)):
                 answer.set(True)  # the next node gets the current handlers and watches anyway
             else:
-                answer.fail(_unknown_outcome(request, self.node))
+                answer.fail(self._unknown_outcome(request))
 
     def _all_answered(self) -> LightFuture:
         """Return a future that resolves when the node has answered all open requests."""
@@ -594,6 +634,9 @@ class SharedNode(Actor[SharedNodeMessage]):
         return gather([answer for _, answer in requests])
 
     # -- the application's handlers -------------------------------------------------------------------------------------------
+
+    def _register(self, message: RegisterHandler, answer: LightFuture) -> None:
+        self.handlers.register(message, answer)
 
     def _start_handlers(self) -> None:
         """Start and register the handlers of `config`, and then resolve `started`."""
@@ -609,7 +652,7 @@ class SharedNode(Actor[SharedNodeMessage]):
                     )
                     continue
                 registered.append(LightFuture())
-                self.handlers.register(RegisterHandler(handler), registered[-1])
+                self._register(RegisterHandler(handler), registered[-1])
         except Exception as error:
             if self._forked:
                 self.log.error("the handlers of this process did not start: %s", describe(error), exc_info=error)
@@ -637,15 +680,6 @@ class SharedNode(Actor[SharedNodeMessage]):
         assert isinstance(message, CallHandler)
         self._traces()
         return self.handlers.call(message, reply)
-
-
-def _close_unused(attempt: LightFuture) -> None:
-    """Close connections that this process no longer needs."""
-    if attempt.error is None:
-        connection, _, direct = attempt.get(timeout=0)
-        connection.close()
-        if direct is not None:
-            direct.close()
 
 
 def timeout_of(message: Any, default: float) -> float:
@@ -696,20 +730,6 @@ def _repeatable(message: Any) -> bool:
         or (isinstance(message, Publish) and message.message_id is not None)
         or (isinstance(message, Apply) and message.session is not None)
     )
-
-
-def _unknown_outcome(message: Any, node: str) -> CoterieError:
-    return Indeterminate(
-        f"{type(_untraced(message)).__name__}: the process of node {node} ended before it answered; the request may have taken effect"
-    )
-
-
-def _repeated(message: Any, node: str, attempt: LightFuture, answer: LightFuture) -> None:
-    """Pass on the answer to a request that an earlier node may have carried out."""
-    if isinstance(attempt.error, _REFUSALS):
-        answer.fail(Indeterminate(f"{_unknown_outcome(message, node)}. The next attempt failed: {describe(attempt.error)}"))
-    else:
-        attempt.pass_to(answer)
 
 
 def no_answer(message: Any, timeout: float) -> DeadlineExceeded:

@@ -93,7 +93,8 @@ class RemoteNode(SharedNode):
     def _connect_directly(self) -> None:
         """A client has only one connection."""
 
-    def _welcomed(self, found: Found) -> tuple[Connection, DirectConnection | None]:
+    def _welcomed(self, greeted: Any) -> tuple[Connection, DirectConnection | None]:
+        found: Found = greeted
         before, self._found, welcome = self._found, found, found.welcome
         if before is not None and before.welcome.history != welcome.history:
             self.log.warning("the cluster was restored or replaced; maps load again, and functions get all retained records again")
@@ -113,6 +114,9 @@ class RemoteNode(SharedNode):
             self._tick_at = math.inf
             self.log.info("the connection to %s has ended", self.where)
         super()._lost(connection, unanswered)
+
+    def _warn_unreached(self, why: str) -> None:
+        self.log.warning("%s", why)
 
     def _not_running(self) -> str:
         return "this client has no node"
