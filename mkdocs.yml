@@ -42,6 +42,7 @@ nav:
       - Migration from go-cluster: migration.md
   - Set up:
       - Several processes: processes.md
+      - Clients: clients.md
       - FastAPI: setups/fastapi.md
       - gunicorn: setups/gunicorn.md
       - Flask: setups/flask.md

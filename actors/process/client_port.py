@@ -1,4 +1,4 @@
-"""The node's port for clients: processes on other machines, without a node of their own.
+"""The node's port for clients, which are processes without a node of their own.
 
 A client sends the requests of a local process, so `ServiceProcess` answers most of them. Unlike a local process, a client may move to another
 node at any time. So the end of its connection only ends its handlers, its watches and the renewals of its leases here.
@@ -251,7 +251,7 @@ class ClientPort(Actor[ClientPortMessage]):
             self._clients[client] = None
 
     def _greet(self, client: Client, hello: ClientHello) -> Any:
-        """Welcome a client once this node has all that the client may have seen elsewhere."""
+        """Welcome a client once this node has all that the client may have seen."""
         if hello.protocol != PROTOCOL:
             raise VersionMismatch(
                 f"the node {self.node} ({__version__}) speaks protocol {PROTOCOL}, and the client {hello.protocol!r:.20}; upgrade the older one"

@@ -17,7 +17,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Sequence
-from typing import IO, Any, ClassVar, Final
+from typing import IO, Any, ClassVar, Final, cast
 
 from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, PayloadTooLarge, describe
 from coterie.actors.handler import Deliver, Delivered
@@ -294,7 +294,7 @@ class Connection:
     # -- receiving ------------------------------------------------------------------------------------------------------------
 
     def _open_stream(self) -> IO[bytes]:
-        return self._sock.makefile("rb", READ_BYTES)
+        return cast("IO[bytes]", self._sock.makefile("rb", READ_BYTES))
 
     def _read(self) -> None:
         unpacker = decoder(self.local)

@@ -42,7 +42,7 @@ NAME: Final = "client"  # in the names of threads and loggers, unless the config
 
 
 class RemoteNode(SharedNode):
-    """Keeps a connection to one node of the cluster. See `SharedNode` for the arguments."""
+    """Keeps a connection to one node at a time. See `SharedNode` for the arguments."""
 
     concern = "connection"
 
