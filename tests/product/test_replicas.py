@@ -115,3 +115,16 @@ def test_the_processes_of_a_single_replica_learn_the_id_that_it_chose(tmp_path):
             status = first.status(local=True)
         assert [member.id for member in status.members] == [first.ref.node] == [second.ref.node] == [status.leader_id]
         assert first.config.node_id == ""
+
+
+@pytest.mark.long
+def test_two_clusters_that_meet_report_it_as_an_error(replicas, caplog):
+    for name, entry in zip("ab", replicas.entries, strict=False):
+        replicas.start(name, hosts=entry, bootstrap_expect=1)
+        replicas.running[name].map("flags").put("sale", name, timeout=LONG)
+    replicas.stop("b")
+    replicas.start("b", hosts=replicas.entries[:2], bootstrap_expect=1)
+    for name in "ab":
+        replicas.waits(name, "belongs to another cluster")
+        assert not replicas.running[name].status(local=True).healthy
+    eventually(lambda: any(r.levelname == "ERROR" and "belongs to another cluster" in r.getMessage() for r in caplog.records), within=LONG)
