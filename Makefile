@@ -11,7 +11,7 @@ FAULTS := tests/chaos/test_rounds.py tests/chaos/test_upgrade.py
 INTEGRATION := tests/interop $(FAULTS)
 
 .DEFAULT_GOAL := help
-.PHONY: help install test lint types contracts bytecode checks alone parallel unit peers integration long sim chaos chaos-tasks chaos-replicas stress failover calm endurance bench demo wheel package docs reference screenshots proto clean
+.PHONY: help install test lint types contracts bytecode checks alone parallel unit peers integration long sim chaos chaos-tasks chaos-replicas chaos-clients stress failover calm endurance bench demo wheel package docs reference screenshots proto clean
 
 help:
 	@echo "make test       linter, type checker, import contracts and tests (creates the environment first)"
@@ -23,6 +23,7 @@ help:
 	@echo "make chaos      faults of processes, disks and the network on real nodes under load (ROUNDS=100)"
 	@echo "make chaos-tasks  20,000 tasks while workers, nodes and hosts are killed and paused"
 	@echo "make chaos-replicas  identical replicas found one cluster, and are all replaced under load (needs root)"
+	@echo "make chaos-clients  five clients work while their nodes are killed, paused and cut off (needs root)"
 	@echo "make failover   time without writes after a leader fails, beside hashicorp/raft"
 	@echo "make calm       ten minutes of full load without an election"
 	@echo "make endurance  half an hour of light load without growing memory, files or threads"
@@ -94,6 +95,9 @@ chaos: install
 
 chaos-tasks: install
 	$(BIN)/python -m tests.chaos.tasks
+
+chaos-clients: install
+	$(BIN)/python -m tests.chaos.remote
 
 chaos-replicas: install
 	$(BIN)/python -m tests.chaos.replicas

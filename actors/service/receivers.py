@@ -178,10 +178,10 @@ class Handlers:
 
     def _deliver_in_turn(self, number: int, handler: RegisterHandler, call: Deliver, reply: LightFuture) -> None:
         """Deliver after the batch that the previous node has sent, and repeat no record."""
-        place, answer = (number, call.topic), LightFuture()
+        place, answer, seen = (number, call.topic), LightFuture(), self._seen.setdefault(number, {})
 
         def deliver() -> None:
-            expected = self._seen.get(number, {}).get(call.topic, 0)
+            expected = seen.get(call.topic, 0)
             if expected > call.first_seq:
                 answer.set(Delivered(min(expected - call.first_seq, sum(len(batch.records) for batch in call.batches()))))
                 return
@@ -191,7 +191,7 @@ class Handlers:
             handler.ref.ask_for(call, answer)
 
         def answered() -> None:
-            result, seen = Delivered.of(answer), self._seen.setdefault(number, {})
+            result = Delivered.of(answer)
             seen[call.topic] = max(call.first_seq + result.count, seen.get(call.topic, 0))
             (self._failed.discard if result.error is None else self._failed.add)(place)
             answer.pass_to(reply)

@@ -38,10 +38,12 @@ class StateCommand(Apply):
     Attributes:
         after: Index of a command that was applied before this one was first sent.
         again: The node's previous process received this command, and ended without an answer.
+        moves: The sender is a client. If this node takes long, the client sends the command to another node too.
     """
 
     after: int = 0
     again: bool = False
+    moves: bool = False
 
 
 @attrs.define(slots=True)

@@ -22,6 +22,7 @@ from coterie.actors.errors import (
     Indeterminate,
     InvalidRequest,
     NoQuorum,
+    NotLeader,
     Overloaded,
     PayloadTooLarge,
     SessionExpired,
@@ -44,6 +45,9 @@ WINDOW: Final = 2048  # windowed commands that are proposed and not yet applied
 WINDOW_BYTES: Final = 4 << 20
 RETRY_MARGIN: Final = 0.1  # a request is not proposed again if it has fewer seconds left until its deadline
 EXPIRY_DELAY: Final = 0.2  # seconds to wait after the deadline for the publisher's error, which gives a better reason
+# A client sends a command to another node after two seconds. A first attempt that arrived much later could find its session forgotten.
+MOVING_FRESH: Final = 1.0  # seconds after a confirmed read for which a node proposes a client's command without catching up
+MOVING_ATTEMPT: Final = 1.0  # seconds for which that command may then wait for a leader
 TICK: Final = 0.05  # least seconds between two searches for late requests
 
 Outcome = tuple[int, bytes | CoterieError]  # the index of a command, and its result or error
@@ -61,12 +65,16 @@ class Request:
         newer: It is among the first for tasks, so the leader must check that all members can read it.
         last: The index of its last command, 0 until the publisher has reported it.
         doubt: An earlier error after which the log may still contain the commands.
+        moves: See `StateCommand`.
+        checked: The node has just caught up, and the log lacks the commands.
+        refusal: Why the request of a client waits for that check.
     """
 
     done = False  # for the publisher: every error is of interest
-    proposed = forced = newer = False
+    proposed = forced = newer = checked = False
     last = ticket = after = 0
     doubt: Indeterminate | None = None
+    refusal: CoterieError | None = None
     deadline = math.inf
     refused: Callable[[Request, CoterieError], object]
 
@@ -79,6 +87,7 @@ class Request:
         self.ops = {op for op, _ in self.commands}
         self.windowed = not self.ops.isdisjoint(WINDOWED)
         self.session, self.first, self.size, self.reply = message.session, message.number or 0, len(data), reply
+        self.moves = message.moves
         self.outcomes: list[Outcome] = []
 
     def set(self, published: PublishedMany) -> None:
@@ -133,7 +142,7 @@ class StateProposals:
     def add(self, request: Request, message: StateCommand) -> None:
         """Admit a request. Raises InvalidRequest."""
         request.deadline = self._ports.now() + check_timeout(message.timeout, self._timeout)
-        request.after = message.after if message.again else max(self._progress.stored, self._progress.applied)
+        request.after = message.after if message.again or message.moves else max(self._progress.stored, self._progress.applied)
         request.ticket = self._ticket = self._ticket + 1
         request.refused = self._refused_anywhere
         load, times = self._loads[request.windowed], 2 if request.ops.isdisjoint(GROWING) else 1
@@ -162,11 +171,26 @@ class StateProposals:
         if not self._ready:
             return
         ready, self._ready, now = [each for each in self._ready if each.ticket in self._pending], [], self._ports.now()
-        if not self._ports.propose(
-            ProposeState([(self._records(each), each.deadline - now, each.forced, each.newer, each) for each in ready])
+        ready = [each for each in ready if not each.moves or self._may_propose(each, now)]
+        if ready and not self._ports.propose(
+            ProposeState([(self._records(each), _patience(each, now), each.forced, each.newer, each) for each in ready])
         ):
             for request in ready:
                 self._end(request, request.doubt or NoQuorum("the node is stopping; nothing was changed", reason="stopping"))
+
+    def _may_propose(self, request: Request, now: float) -> bool:
+        """Return whether a client's request can go to the log now. If not, check it."""
+        checked, request.checked, request.refusal = request.checked, False, None
+        if checked or now < self._progress.confirmed_at + MOVING_FRESH:
+            return True
+        self._check(request, NoQuorum("no quorum answered within the deadline; nothing was changed", reason="no_leader"))
+        return False
+
+    def _check(self, request: Request, refusal: CoterieError | None = None) -> None:
+        """Catch up, and then find out whether the log has a request."""
+        request.refusal = refusal
+        if (left := request.deadline - self._ports.now()) > 0:
+            self._ports.when_done(self._catch_up(left), partial(self._caught_up, request))
 
     def _records(self, request: Request) -> list[bytes]:
         origin, ticket, session = self._origin, request.ticket, request.session
@@ -232,8 +256,10 @@ class StateProposals:
             return
         if isinstance(error, Indeterminate):
             request.doubt = error
-            if request.session is not None and (left := request.deadline - self._ports.now()) > 0:
-                self._ports.when_done(self._catch_up(left), partial(self._caught_up, request))
+            if request.session is not None:
+                self._check(request)
+        elif request.moves and isinstance(error, (NoQuorum, NotLeader, Overloaded)) and getattr(error, "reason", "") != "queue_full":
+            self._check(request, error)  # the attempt had only a part of the request's time
         elif isinstance(error, DiskFull) and request.ops.isdisjoint(GROWING) and not request.forced:
             request.forced = True  # not at the first attempt, since such a request can't share a log entry with others
             self._ready.append(request)
@@ -254,8 +280,9 @@ class StateProposals:
         if read.error is not None or request.ticket not in self._pending or self._answer_from_sessions(request):
             return  # after an error, the caller gets Indeterminate at its deadline
         if not self._sessions().remembers(request.after):
-            self._end(request, request.doubt)
+            self._end(request, request.doubt or Indeterminate("the change waited too long for a quorum: it may or may not take effect"))
         elif request.deadline - self._ports.now() > RETRY_MARGIN:
+            request.checked = True
             self._ready.append(request)
 
     def _answer_from_sessions(self, request: Request) -> bool:
@@ -302,9 +329,16 @@ def outcome_again(row: Row | None) -> Outcome:
     return outcome_of(row.index, row.result)
 
 
+def _patience(request: Request, now: float) -> float:
+    """Return the seconds for one attempt."""
+    return min(request.deadline - now, MOVING_ATTEMPT if request.moves else math.inf)
+
+
 def _late(request: Request, has_leader: bool) -> CoterieError:
     if request.last:
         return Indeterminate("the change is committed and takes effect, but this node did not apply it within the deadline")
+    if request.doubt is None and request.refusal is not None:
+        return request.refusal
     if request.doubt is not None or request.proposed or not request.windowed:
         return request.doubt or Indeterminate("no outcome within the deadline: the change may or may not take effect")
     if has_leader:

@@ -2,6 +2,7 @@
 
 Each seed runs in five worlds: `raft` (elections, replication, quorum changes, snapshots, and clients with linearizable histories),
 `publish` (the replicated state machine and its publishers on top of Raft), `state` (maps, locks, jobs and tasks on top of Raft),
+`clients` (the same with processes that move between the nodes),
 `membership` (gossip) and `founding` (identical replicas with partial DNS answers).
 A failing seed prints the end of its trace and the command that repeats it; `--smaller` removes faults as long as the seed still fails.
 At the end, a campaign counts how often each feature occurred, and fails if one never did in 1000 seeds.
@@ -32,9 +33,10 @@ from tests.sim.registers import Registers
 from tests.sim.smaller import smaller
 from tests.sim.state import world as state
 from tests.sim.state.bugs import STATE_BUGS
+from tests.sim.state.clients import ClientWorld
 
 APPLICATIONS = {"raft": Registers, "publish": AllAcked}
-WORLDS = ("raft", "publish", "state", "membership", "founding")
+WORLDS = ("raft", "publish", "state", "clients", "membership", "founding")
 REPORT_EVERY = 15.0  # seconds
 
 
@@ -113,6 +115,8 @@ def founding(job: Job) -> Outcome:
 
 def raft(job: Job) -> Outcome:
     def make() -> RaftWorld:
+        if job.world == "clients":
+            return ClientWorld(job.seed, job.nodes)
         return state.StateWorld(job.seed, job.nodes) if job.world == "state" else RaftWorld(job.seed, job.nodes, APPLICATIONS[job.world])
 
     world = make()
@@ -144,7 +148,9 @@ def jobs(options: argparse.Namespace) -> Iterator[Job]:
     worlds = WORLDS if options.world == "all" else (options.world,)
     for seed in range(first, first + options.seeds):
         for world in worlds:
-            size = {"state": state.size_of, "founding": founding_world.size_of}.get(world, size_of)(seed)
+            if world == "clients" and len(worlds) > 1 and seed % 5:  # most of its code is that of `state`
+                continue
+            size = {"state": state.size_of, "clients": state.size_of, "founding": founding_world.size_of}.get(world, size_of)(seed)
             yield Job(world, seed, options.nodes or size, options.bug, options.trace, options.smaller)
 
 
@@ -174,7 +180,7 @@ def tune_garbage_collector() -> None:
 
 def main() -> int:
     options = arguments()
-    count = options.seeds * (len(WORLDS) if options.world == "all" else 1)
+    count = sum(1 for _ in jobs(options))
     totals: dict[str, Total] = {world: Total() for world in WORLDS if options.world in ("all", world)}
     began = last_report = time.perf_counter()
     with multiprocessing.Pool(min(options.processes, count), tune_garbage_collector) as pool:

@@ -151,6 +151,8 @@ STATE: Final = {
     "maps": ("keys expired", "ages of stale views checked"),
 }
 
+MOVING: Final = {"clients": ("clients moved", "holders moved", "watches resumed", "items released by the leader")}
+
 # By world. A node refuses to start when its state machine is ahead of an older log, which is usual in the publish world.
 FOUNDING: Final = {
     "DNS and gossip": ("partial answers", "failed lookups", "late messages"),
@@ -177,7 +179,7 @@ RARE: Final = {"publish": frozenset({"servers rolled back"}), "founding": frozen
 
 def groups(world: str) -> Iterator[tuple[str, tuple[str, ...]]]:
     """Return the features of a world by subject."""
-    yield from ({"state": STATE, "founding": FOUNDING}.get(world) or {**COMMON, "clients": CLIENTS[world]}).items()
+    yield from ({"state": STATE, "clients": MOVING, "founding": FOUNDING}.get(world) or {**COMMON, "clients": CLIENTS[world]}).items()
 
 
 def missing(world: str, seen: Mapping[str, int]) -> list[str]:

@@ -8,7 +8,8 @@ import pytest
 from tests.campaigns import share_of
 from tests.sim.bugs import planted
 from tests.sim.kernel import InvariantViolated
-from tests.sim.state.bugs import PROMISES
+from tests.sim.state import clients
+from tests.sim.state.bugs import PROMISES, PROMISES_TO_CLIENTS
 from tests.sim.state.world import run
 
 # A seed that finds each bug. A change of the code may change what a seed does, and the test then searches for another.
@@ -32,6 +33,8 @@ FOUND_BY: dict[str, int] = {
     "retry_loses_its_turn": 8,
     "overdue_function_frees_its_slot": 8,
     "limit_counts_each_process": 29,
+    "leader_overlooks_clients": 0,
+    "watch_resumes_without_changes": 0,
 }
 SEEDS_FOR_A_BUG = 400
 
@@ -43,18 +46,19 @@ def test_the_shared_state_keeps_its_promises_under_faults(twenties):
         run(seed)
 
 
-@pytest.mark.parametrize("bug", PROMISES, ids=lambda bug: bug.__name__)
+@pytest.mark.parametrize("bug", PROMISES | PROMISES_TO_CLIENTS, ids=lambda bug: bug.__name__)
 def test_the_simulator_finds_each_planted_bug(bug):
+    play, promise = (run, PROMISES[bug]) if bug in PROMISES else (clients.run, PROMISES_TO_CLIENTS[bug])
     with planted(bug.__name__):
         for seed in (FOUND_BY[bug.__name__], *range(SEEDS_FOR_A_BUG)):
             try:
-                run(seed)
+                play(seed)
             except InvariantViolated as problem:
-                if f": {PROMISES[bug]}:" in str(problem):
+                if f": {promise}:" in str(problem):
                     break
         else:
-            pytest.fail(f"{bug.__name__} broke no promise of the kind {PROMISES[bug]!r} in {SEEDS_FOR_A_BUG} seeds")
-    run(seed)  # the bug is the cause
+            pytest.fail(f"{bug.__name__} broke no promise of the kind {promise!r} in {SEEDS_FOR_A_BUG} seeds")
+    play(seed)  # the bug is the cause
 
 
 def test_a_seed_always_gives_the_same_run():

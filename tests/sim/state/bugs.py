@@ -24,6 +24,7 @@ from coterie.actors.state.progress import CommandProgress
 from coterie.actors.state.replica import Replica
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.tasks import TaskQueue, TaskTable
+from coterie.actors.state.watches import _History
 
 Patch = tuple[Any, str, Any]
 
@@ -181,6 +182,17 @@ def limit_counts_each_process() -> Patch:
     return TaskQueue, "free_worker", free_worker
 
 
+def leader_overlooks_clients() -> Patch:
+    """The leader confirms a renewal for clients without renewing, as version 0.1.0 does."""
+    original = LeaderLeases.renew
+    return LeaderLeases, "renew", lambda self, node, now, processes=(): original(self, node, now, [p for p in processes if "@" not in p])
+
+
+def watch_resumes_without_changes() -> Patch:
+    """A node continues the watch of a client without the changes since its last node."""
+    return _History, "after", lambda self, name, revision: []
+
+
 # {bug: how the text of the violation begins}
 PROMISES: dict[Callable[[], Patch], str] = {
     silence_counts_as_death: "rule 1",
@@ -203,4 +215,5 @@ PROMISES: dict[Callable[[], Patch], str] = {
     overdue_function_frees_its_slot: "task concurrency",
     limit_counts_each_process: "task limit",
 }
-STATE_BUGS = {bug.__name__: bug for bug in PROMISES}
+PROMISES_TO_CLIENTS: dict[Callable[[], Patch], str] = {leader_overlooks_clients: "rule 1", watch_resumes_without_changes: "view"}
+STATE_BUGS = {bug.__name__: bug for bug in PROMISES | PROMISES_TO_CLIENTS}

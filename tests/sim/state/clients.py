@@ -115,7 +115,7 @@ class Client(Process):
     def _send(self, number: int) -> None:
         kept, connection = self._requests[number]._replace(sent=True), self.connection
         self._requests[number] = kept
-        message = attrs.evolve(kept.message) if isinstance(kept.message, StateCommand) else kept.message
+        message = attrs.evolve(kept.message, moves=True) if isinstance(kept.message, StateCommand) else kept.message
         self.socket.when_done(self._tell(message), lambda reply: self.connection is connection and self._answered(number, reply))
 
     def _open(self, watch: WatchMap | WatchOwned) -> None:
