@@ -128,3 +128,18 @@ def test_two_clusters_that_meet_report_it_as_an_error(replicas, caplog):
         replicas.waits(name, "belongs to another cluster")
         assert not replicas.running[name].status(local=True).healthy
     eventually(lambda: any(r.levelname == "ERROR" and "belongs to another cluster" in r.getMessage() for r in caplog.records), within=LONG)
+
+
+@pytest.mark.long
+def test_a_replica_that_was_removed_while_it_was_down_joins_again(replicas):
+    replicas.entries.append(free_entry())
+    replicas.start(*"abcd", remove_dead_after=1)
+    ids = replicas.ids()
+    eventually(lambda: len(replicas.servers("a")) == 4, within=LONG)
+    name = next(name for name in "bcd" if replicas.servers("a")[ids[name]].suffrage == "voter")
+    replicas.stop(name)
+    replicas.wait_one_quorum()
+    replicas.running["a"].map("flags").put("sale", 7, timeout=LONG)
+    replicas.start(name, remove_dead_after=1)
+    eventually(lambda: ids[name] in replicas.servers("a"), within=LONG)
+    assert replicas.running[name].map("flags").get("sale", timeout=LONG) == 7
