@@ -308,7 +308,9 @@ class Functions:
         config = attrs.evolve(config, **awaited) if awaited else config
         given = config.app_handlers
         self._given = list(given) if isinstance(given, (list, tuple)) else [] if given is None else [given]
-        self.works = config.worker or self._insists
+        if self._insists:  # so that the node follows the settings of this process
+            config = attrs.evolve(config, worker=True)
+        self.works = config.worker
         self._configured = self._on_each_host() if self.works else []
         for function in self.topics.values() if self.works else ():
             function.prepare()
