@@ -61,7 +61,8 @@ cluster = Cluster.from_env(retain_age="7d")
 
 ## Variables
 
-`from_env` reads a variable for each setting below, except handlers, callbacks and `development`. Its name is that of the flag, or else that of the field: `--join` is `COTERIE_JOIN`, and `linger` is `COTERIE_LINGER`.
+`from_env` reads a variable for each setting below, except handlers, callbacks and `development`.
+Its name is that of the flag, or else that of the field: `--join` is `COTERIE_JOIN`, and `linger` is `COTERIE_LINGER`.
 Keywords are defaults, which variables override. A keyword with the value `None` counts as not given.
 
 A replica with a mistake in its variables must not run as a cluster of its own. So `from_env` raises a `ConfigError` for these:
@@ -84,9 +85,11 @@ Without variables, the first request starts one node, and logs a warning with th
 coterie runs a single node for development in /home/me/shop/.coterie, because COTERIE_HOSTS is not set; status page: http://127.0.0.1:40913/
 ```
 
-- The data is in `.coterie` of the current directory, or in the keyword `data_dir`. A `.gitignore` there keeps it out of git. To begin anew, stop the application and delete the directory.
+- The data is in `.coterie` of the current directory, or in the keyword `data_dir`. A `.gitignore` there keeps it out of git.
+  To begin anew, stop the application and delete the directory.
 - The node listens on free ports of loopback, so several projects can run at once. After a restart, it takes the same ports if they are free.
-- The node continues while uvicorn, Flask, Django's `runserver` or `gunicorn --reload` reloads your code, and ends after the server. It restarts if your edit changes a setting.
+- The node continues while uvicorn, Flask, Django's `runserver` or `gunicorn --reload` reloads your code, and ends after the server.
+  It restarts if your edit changes a setting.
 - `coterie status` and the other commands find the node from the project's folder and its subfolders.
 - Keywords that describe production, such as `bootstrap_expect`, have no effect.
 

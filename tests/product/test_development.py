@@ -115,11 +115,12 @@ urlpatterns = [path("", lambda request: JsonResponse([VERSION, cluster.publish("
 SERVERS = {
     "uvicorn": (CLUSTER.format("AsyncCluster") + UVICORN, "uvicorn shop:app --reload --port {}"),
     "flask": (CLUSTER.format("Cluster") + FLASK, "flask --app shop run --reload --port {}"),
+    "gunicorn": (CLUSTER.format("Cluster") + FLASK, "gunicorn shop:app --reload --bind 127.0.0.1:{}"),
     "django": (CLUSTER.format("Cluster") + DJANGO, "django runserver --settings shop {}"),
 }
 
 
-@pytest.mark.parametrize("name", ["uvicorn", pytest.param("flask", marks=pytest.mark.long), pytest.param("django", marks=pytest.mark.long)])
+@pytest.mark.parametrize("name", ["uvicorn", *(pytest.param(name, marks=pytest.mark.long) for name in ("flask", "gunicorn", "django"))])
 def test_a_reload_keeps_the_node_and_the_end_of_the_server_ends_it(project, name, monkeypatch):
     monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")
     folder, port, (source, arguments) = project(), free_port(), SERVERS[name]

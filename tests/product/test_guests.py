@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coterie import Cluster, PayloadTooLarge, Unreachable
+from tests.product.commands import clusterctl
 from tests.product.nodes import node_of
 from tests.product.services import ALONE, kill_node, running_node
 from tests.waiting import eventually
@@ -56,3 +57,14 @@ def test_a_script_needs_only_the_directory_and_then_never_starts_a_node(services
     assert services()(PUBLISH) == 1
     with cluster, cluster.lock("report"):
         assert cluster.publish("t", b"x").seq == 2
+
+
+@pytest.mark.long
+def test_an_operator_applies_the_settings_of_a_service_that_has_only_such_processes(services, directory):
+    old = services(max_payload=5000, worker=False)
+    assert old(PUBLISH) == 1
+    with script(directory, max_payload=1000) as new:
+        old.kill()
+        assert new.publish("t", bytes(2000)).seq == 2
+        assert clusterctl("restart", "--data", str(directory)).returncode == 0
+        assert limit_is_that_of_the_service(new)
