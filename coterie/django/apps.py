@@ -1,6 +1,5 @@
 """Connects the project's cluster to Django's start."""
 
-# mypy: allow-subclassing-any, disable-error-code="import-untyped"
 from __future__ import annotations
 
 from django.apps import AppConfig

@@ -3,7 +3,6 @@
 Each queue is one task of coterie, whose argument names the function. So `concurrency` limits a queue, and its tasks start in order.
 """
 
-# mypy: allow-subclassing-any, disable-error-code="import-untyped"
 from __future__ import annotations
 
 import dataclasses

@@ -3,7 +3,6 @@
 Neither runner has a way to do that for a package in `INSTALLED_APPS`. Only processes that run tests import this module.
 """
 
-# mypy: allow-subclassing-any, disable-error-code="import-untyped"
 from __future__ import annotations
 
 import functools

@@ -4,7 +4,6 @@ One object serves all kinds of processes, so that modules can create maps, locks
 It runs no functions until `work` is called, and it uses a node in memory in tests.
 """
 
-# mypy: allow-subclassing-any, disable-error-code="import-untyped"
 from __future__ import annotations
 
 import functools

@@ -4,7 +4,6 @@ Django doesn't report that a server has started, so this module wraps the method
 A reloader and a master never get there. Under other servers, the first request starts the work.
 """
 
-# mypy: allow-subclassing-any, disable-error-code="import-untyped"
 from __future__ import annotations
 
 import asyncio

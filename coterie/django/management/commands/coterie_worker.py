@@ -1,6 +1,5 @@
 """`manage.py coterie_worker`, a process that only runs functions."""
 
-# mypy: allow-subclassing-any, disable-error-code="import-untyped"
 from __future__ import annotations
 
 import logging
