@@ -26,9 +26,9 @@ from typing import Final
 
 from coterie.actors.disk.flush import flush
 from coterie.actors.disk.lmdb_env import Identity, sync_directory
+from coterie.actors.disk.node_id import ID_FILE
 from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.errors import StorageError
-from coterie.actors.node_id import ID_FILE
 from coterie.actors.runtime import presence
 from coterie.actors.runtime.forks import reset_after_fork
 from coterie.transport.logs import Log

@@ -11,10 +11,10 @@ import pykka
 
 from coterie.actors import development
 from coterie.actors.config import Config
+from coterie.actors.disk.node_id import with_node_id
 from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.errors import ConfigError
 from coterie.actors.messages import Status
-from coterie.actors.node_id import with_node_id
 from coterie.actors.runtime import forks, green
 from coterie.actors.runtime.imports import IMPORTING
 

@@ -8,12 +8,12 @@ import pytest
 
 from coterie import Config, ConfigError
 from coterie.actors.disk.data_dir import DataDir
+from coterie.actors.disk.node_id import with_node_id
 from coterie.actors.hosts import DEFAULT_PORTS, Host, Ports, parse_hosts
 from coterie.actors.membership.messages import Member, MembershipView
 from coterie.actors.membership.replica_seeds import FORGET, SETTLE, HostSeeds, RecentSeeds
 from coterie.actors.membership.seed_source import Found
 from coterie.actors.node import replica
-from coterie.actors.node_id import with_node_id
 from coterie.actors.quorum.manager import QuorumPolicy
 from coterie.actors.quorum.replicas import DETECTION, REPLACE_PATIENCE, Newcomer, ReplicaFounding
 from coterie.actors.raft.messages import RaftView, ServerView
