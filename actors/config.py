@@ -109,9 +109,10 @@ class Config:
         tls_key: PEM file with the private key of `tls_cert`. The node reloads it when it changes.
         tls_server_name: Name that other nodes' certificates must contain. Empty: the dialled address.
         tls_skip_verify: Accept any server certificate when dialling. For experiments only.
-        auth_file: File with the tokens that the management API accepts, one line `role sha256:…` for each. `clusterctl token` makes them.
+        auth_file: File with the tokens of clients and of the management API, one line `role sha256:…` for each. `clusterctl token` makes them.
             The roles are `read`, `operate` and `admin`. The node reloads the file when it changes. Needs `secret` or `tls_ca`. Empty: every client that
             TLS admits may do everything.
+        token_file: File with the token of a client, from `clusterctl token`. A client needs it if the nodes have an `auth_file`.
         tls_verify_ids: With `tls_ca`, accept a node's certificate only for the node ids that it names. Turn this off only if some
             certificates name no node ids, for example those of Go nodes.
         insecure_network: Let other machines connect without TLS and `gossip_key`. Every machine on the network can then read and change the
@@ -212,6 +213,7 @@ class Config:
     tls_server_name: str = attrs.field(default="", validator=fields.text(253), converter=fields.to_text)
     tls_skip_verify: bool = attrs.field(default=False, validator=fields.flag, converter=fields.to_flag)
     auth_file: str = attrs.field(default="", validator=fields.text(4096), converter=fields.path)
+    token_file: str = attrs.field(default="", validator=fields.text(4096), converter=fields.path)
     tls_verify_ids: bool = attrs.field(default=True, validator=fields.flag, converter=fields.to_flag)
     insecure_network: bool = attrs.field(default=False, validator=fields.flag, converter=fields.to_flag)
     gossip_key: str = attrs.field(default="", validator=fields.gossip_key, repr=False, converter=fields.to_csv)
@@ -570,6 +572,24 @@ def open_tokens(config: Config) -> TokenFile | None:
         return TokenFile(config.auth_file, config.node_id)
     except TokenFileError as error:
         raise ConfigError("auth_file", config.auth_file, f"it {error}") from None
+
+
+def client_token(config: Config) -> str:
+    """Return the token that a client sends, or "".
+
+    Raises:
+        ConfigError: `token_file` can't be used, or anybody could pose as a node and get the token.
+    """
+    if not config.token_file:
+        return ""
+    if config.tls_skip_verify or not (config.tls_enable or config.tls_from_secret):
+        raise ConfigError("token_file", config.token_file, "needs verified TLS; set a secret, or tls_enable without tls_skip_verify")
+    from coterie.transport.tokens import TokenFileError, read_token
+
+    try:
+        return read_token(config.token_file)
+    except TokenFileError as error:
+        raise ConfigError("token_file", config.token_file, str(error)) from None
 
 
 def gossip_security(config: Config, secret: SecretTls | None = None) -> Security | None:

@@ -55,6 +55,7 @@ class ConfigKeywords(TypedDict, total=False):
     tls_server_name: object
     tls_skip_verify: object
     auth_file: object
+    token_file: object
     tls_verify_ids: object
     insecure_network: object
     gossip_key: object

@@ -31,7 +31,7 @@ SHORT_NAMES: Final = {
 }
 # Variables that the command reads or sets, and that are no fields of `Config`.
 OF_THE_COMMAND: Final = frozenset(
-    PREFIX + name for name in ("ADDR", "TIMEOUT", "OUTPUT", "TOKEN_FILE", "LOG_LEVEL", "LOG_FORMAT", "TRACE", "TRACEBACK", "LOCK_TOKEN")
+    PREFIX + name for name in ("ADDR", "TIMEOUT", "OUTPUT", "LOG_LEVEL", "LOG_FORMAT", "TRACE", "TRACEBACK", "LOCK_TOKEN")
 )
 _NOT_TEXT: Final = frozenset({"app_handlers", "on_leader_change", "on_election_start", "on_election_end", "explicit", "development"})
 _SECRETS: Final = ("secret", "secret_file")

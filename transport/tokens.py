@@ -55,6 +55,18 @@ def line_of(role: str, token: str) -> str:
     return f"{role} sha256:{hashlib.sha256(token.encode()).hexdigest()}"
 
 
+def read_token(path: str) -> str:
+    """Return the token in a client's file. Raises TokenFileError."""
+    remedy = "give a file that `clusterctl token` has created"
+    try:
+        token = ascii_text(Path(path).read_bytes()).strip()
+    except (OSError, ValueError) as error:
+        raise TokenFileError(f"cannot be read: {error}; {remedy}") from None
+    if not re.fullmatch(r"[!-~]{1,2048}", token):
+        raise TokenFileError(f"does not contain a token; {remedy}")
+    return token
+
+
 def bearer(authorization: str) -> str:
     """Return the token in an `Authorization` header, or "" if there is none."""
     match = _BEARER.fullmatch(authorization.strip())
@@ -73,6 +85,7 @@ class TokenFile:
         self._path, self._name = path, name
         self._text = _read(path)
         self._tokens = _parse(self._text)
+        self.changes = 0  # so that holders of open connections know when to check their tokens again
         self.problem = ""
 
     def reload(self) -> None:
@@ -84,7 +97,7 @@ class TokenFile:
             text = _read(self._path)
             if text != self._text:
                 self._tokens = _parse(text)
-                self._text = text
+                self._text, self.changes = text, self.changes + 1
                 LOG.info("%s: read %d tokens from auth_file %s", self._name, len(self._tokens), self._path)
         except TokenFileError as error:
             if str(error) != self.problem:

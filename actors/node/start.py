@@ -64,6 +64,7 @@ from coterie.transport.errors import AddressError, BindError
 from coterie.transport.gossip import check_bind
 from coterie.transport.grpc_client import ChannelPool
 from coterie.transport.grpc_server import CLIENT_STREAMS, StreamLimits
+from coterie.transport.limits import Counters
 from coterie.transport.logs import Log
 from coterie.transport.secret_tls import SecretTls
 from coterie.transport.tls import Tls
@@ -111,12 +112,13 @@ class Components:
         self.tls: Tls | None = None
         self._secret_of_gossip: SecretTls | None = None  # only if `tls` doesn't come from the secret
         self._gossip_security: Security | None = None
-        self._tokens: TokenFile | None = None
+        self.tokens: TokenFile | None = None
         self.stores: dict[str, LmdbLog | LmdbBuffer] = {}
         self.reserve = Reserve(self.stores, config.disk_reserve)
         self._others: dict[str, Ref[Any]] = {}  # {concern: actor}, for actors without an attribute of their own
         self._closing: list[Callable[[], object]] = []  # functions that close the open components, in the order of opening
         self._closing_since = 0.0
+        self.client_counters = Counters()  # of the port for clients
         self.send_clients_away: Callable[[], object] = lambda: None
         self._only_here: dict[str, str] = {}  # {setting: address that other machines can't reach}
         self._elsewhere = False  # whether gossip knows members on other machines
@@ -240,7 +242,7 @@ class Components:
             self.health,
             self._stream_limits,
             tls=self.tls,
-            tokens=self._tokens,
+            tokens=self.tokens,
             node=config.node_id,
             on_crash=self.on_crash,
         )
@@ -309,7 +311,7 @@ class Components:
             secret = self._secret_of_gossip = open_secret(config, config.node_id)
             self._closing.append(secret.close)
         self._gossip_security = gossip_security(config, secret)
-        self._tokens = open_tokens(config)
+        self.tokens = open_tokens(config)
 
     def _open_membership(self) -> None:
         config = self.config
@@ -396,6 +398,7 @@ class Components:
         return {
             **self._management.counters(),
             **{f"tls: {reason}": count for reason, count in tls.items()},
+            **{f"clients: {reason}": count for reason, count in self.client_counters.snapshot().items()},
             **self.replication.subscriptions.counters(),
             **self.interop.counters(),
         }
@@ -413,12 +416,7 @@ class Components:
         return (
             *([unreachable] if local and self._elsewhere else []),
             *([unverified] if unverified else []),
-            *(
-                warning
-                for source in (self.tls, self._secret_of_gossip, self._tokens)
-                if source is not None
-                for warning in source.warnings()
-            ),
+            *(warning for source in (self.tls, self._secret_of_gossip, self.tokens) if source is not None for warning in source.warnings()),
             *(self._gossip_security.warnings(self.config.node_id) if self._gossip_security is not None else ()),
             *self.interop.warnings(self.peers.topology),
         )

@@ -7,6 +7,7 @@ node at any time. So the end of its connection only ends its handlers, its watch
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import math
 import socket
@@ -20,58 +21,64 @@ import msgpack
 import pykka
 
 from coterie import __version__
-from coterie.actors import messages
 from coterie.actors.config import Config
 from coterie.actors.errors import BindFailed, InvalidRequest, NoQuorum, VersionMismatch, describe
 from coterie.actors.event_bus import CurrentState
 from coterie.actors.handler import OF_PROCESS
+from coterie.actors.management.access import shown_event
 from coterie.actors.messages import Event, Subscribe
 from coterie.actors.node.reference import ClusterRef
 from coterie.actors.node.start import Components
+from coterie.actors.process.client_guard import CLASSES, Guard, checked_answer
+from coterie.actors.process.client_input import ClientConnection, Decoder
 from coterie.actors.process.connection import Connection, Unanswered, encode_tell
 from coterie.actors.process.messages import (
     Attach,
     ClientHello,
     ClientWelcome,
-    CloseWatch,
     Heartbeat,
     Leaving,
     OfferHandler,
-    OpenWatch,
     StartTracing,
 )
-from coterie.actors.process.remote_connection import HEARTBEAT, OVERDUE, PROTOCOL, SILENCE, RemoteConnection
+from coterie.actors.process.remote_connection import HEARTBEAT, OVERDUE, PROTOCOL, SILENCE
 from coterie.actors.process.server import LEAVE_PATIENCE, MAX_EVENTS, MAX_UNREAD_BYTES, NamedHandlerRef, ServiceProcess, fail_calls
 from coterie.actors.process.telemetry import Losses
 from coterie.actors.replication.publish_run import PublishRun
 from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, clock, gather, run_in_thread
-from coterie.actors.state.messages import ClientsHeard, StateBatch, StateCommand, StateRead, TaskBatch
+from coterie.actors.state.messages import ClientsHeard, StateRead
 from coterie.actors.state.ownership import is_client
-from coterie.actors.tracing import Traced
+from coterie.proto.errors import brief
 from coterie.proto.packing import pack
 from coterie.proto.record_batch import MAX_NAME
-from coterie.transport.addresses import advertised, parse_address
+from coterie.transport.addresses import advertised, host_of, parse_address
+from coterie.transport.budget import Budget, Meter
 from coterie.transport.connection_limit import ConnectionLimit, allowed_connections
 from coterie.transport.errors import AddressError, BindError, TlsError
-from coterie.transport.limits import Complaints, Counters
+from coterie.transport.limits import Complaints
 from coterie.transport.listener import Listener, bind_socket
+from coterie.transport.quota import Quota
 from coterie.transport.stream import hang_up, tune
 from coterie.transport.tls_stream import TlsSession, accept_tls
+from coterie.transport.tokens import Role, TokenFile
 
 MAX_CLIENTS: Final = 4096  # connections; each has two threads
 TICK: Final = HEARTBEAT / 2  # seconds between checks of the quorum and of the clients
 QUORUM_PATIENCE: Final = 2.0  # seconds without a confirmed read after which the clients should look for another node
 HEARD_FOR: Final = OVERDUE + TICK  # seconds after a client's last bytes for which the node renews its leases
 
-# What a client may ask, besides the messages for the port itself.
-REQUESTS: Final = frozenset(
-    {
-        *(messages.Publish, PublishRun, messages.PublishMany, messages.Apply, messages.Write, messages.Read),
-        *(StateCommand, StateBatch, TaskBatch, StateRead, OpenWatch, CloseWatch, Losses),
-        *(messages.Status, messages.GetFailure, messages.GetAddresses, messages.DeadLetters, messages.Requeue),
-        *(messages.Join, messages.Leave, messages.TransferLeadership, messages.SetRetention, messages.DeleteTopics),
-    }
-)
+MAX_INCOMPLETE: Final = 256 << 20  # bytes of the large frames that all clients are sending
+MAX_UNSENT: Final = 512 << 20  # bytes that may wait for all clients together
+
+
+class _Limits(NamedTuple):
+    """What the clients of a port share. See `Guard` and `ClientConnection`."""
+
+    tokens: TokenFile | None
+    room: Quota
+    budget: Budget
+    reasons: set[str]
+    complain: Complaints
 
 
 class _Accepted(NamedTuple):
@@ -109,32 +116,43 @@ class Client(ServiceProcess):
         handlers: (number, proxy) by the handler's name.
     """
 
-    connection: RemoteConnection
+    connection: ClientConnection
 
-    def __init__(self, slot: _Slot, session: TlsSession | None, number: int, node: ClusterRef, port: Ref[Any]) -> None:
-        self.slot, self.number, self._session = slot, number, session
+    def __init__(self, slot: _Slot, session: TlsSession | None, number: int, node: ClusterRef, port: Ref[Any], limits: _Limits) -> None:
+        self.slot, self.number, self._session, self._limits = slot, number, session, limits
         self.process, self.attached, self.accepted_at = "", False, clock.now()
         self.handlers: dict[str, NamedHandlerRef] = {}
+        self.guard = Guard(slot.peer, limits.tokens, limits.reasons, self._complain)
         super().__init__(slot.sock, f"{node.node}/client-{number}", node, port)
+
+    def call(self, handler: int, message: Any, answer: LightFuture) -> None:
+        super().call(handler, message, checked_answer(message, answer))
+
+    def _complain(self, reason: str, detail: str) -> None:
+        self._limits.complain(reason, self.slot.peer, detail)
 
     def _connect(self, sock: socket.socket, name: str, on_garbage: Callable[[], object]) -> Connection:
         def closed(_: Connection, unanswered: Unanswered) -> None:
             if not self._server.send(_Closed(self, unanswered)):
                 fail_calls(unanswered)
 
-        return RemoteConnection(sock, self._session, name, self._respond, closed, on_garbage, SILENCE)
+        meter, garbage = partial(Meter, self._limits.budget, host_of(self.slot.peer)), partial(self._complain, "garbage")
+        return ClientConnection(sock, self._session, name, self._respond, closed, Decoder(CLASSES), self._limits.room, meter, garbage)
 
     def _respond(self, message: Any, reply: LightFuture) -> Any:
-        kind = (message.message if message.__class__ is Traced else message).__class__
+        if message.__class__ is PublishRun and not (self.process and self.guard.role >= Role.OPERATE):
+            return None  # each publish then comes alone, and gets its error
         if not self.process and message.__class__ is not ClientHello:
-            raise InvalidRequest(f"{kind.__name__}: a client must send ClientHello first, and wait for the answer")
+            raise InvalidRequest("a client must send ClientHello first, and wait for the answer")
+        message, reply = self.guard.admit(message, reply)
         if message.__class__ in (ClientHello, Attach, OfferHandler):
             self._server.ask_for(_Received(self, message), reply)
             return LATER
-        if kind is StartTracing:  # the spans of a node stay on its machine
+        if message.__class__ is StartTracing:  # the spans of a node stay on its machine
             return True
-        if kind not in REQUESTS:
-            raise InvalidRequest(f"a client can't send {kind.__name__}; send it from a process on the node's machine")
+        if message.__class__ is Losses:
+            super()._respond(message, reply)
+            return True
         return super()._respond(message, reply)
 
 
@@ -165,8 +183,11 @@ class ClientPort(Actor[ClientPortMessage]):
             self.address = str(advertised(bind, self._sock.getsockname()[1]))
         except (BindError, AddressError) as error:
             raise BindFailed(str(error)) from error
-        self.counters = Counters()
-        self._complain = Complaints(f"{self.node} clients", self.counters)
+        self._complain = Complaints(f"{self.node} clients", components.client_counters)
+        # As on every port, a certificate exempts a peer from the budget. But anybody can begin a handshake.
+        self._handshakes, budget = Budget(self._complain), Budget(self._complain, unlimited=config.mutual_tls)
+        self._limits = _Limits(components.tokens, Quota(MAX_CLIENTS, MAX_INCOMPLETE), budget, set(), self._complain)
+        self._token_changes = 0
         self._limit = ConnectionLimit(allowed_connections(MAX_CLIENTS))
         self._numbers = itertools.count(1)
         self._clients: dict[Client, None] = {}
@@ -198,6 +219,9 @@ class ClientPort(Actor[ClientPortMessage]):
 
     def _accept(self, sock: socket.socket, peer: str) -> None:
         slot = _Slot(sock, peer)
+        if self._handshakes.owed(host_of(peer)):
+            sock.close()
+            return
         if not self._limit.add(slot)[0]:
             self._refuse(slot, "too many connections", f"the limit is {self._limit.most}; add nodes, or raise the limit on open files")
             return
@@ -212,11 +236,12 @@ class ClientPort(Actor[ClientPortMessage]):
             tune(slot.sock)
             session = accept_tls(slot.sock, tls) if tls is not None else None
         except TlsError as error:
+            self._handshakes.spend(host_of(slot.peer), time.thread_time())  # this thread has done nothing else
             self._refuse(slot, error.reason, error)
         except OSError as error:
             self._refuse(slot, "connections broken off", error)
         else:
-            if not self.ref.send(_Accepted(Client(slot, session, next(self._numbers), self._node, self.ref))):
+            if not self.ref.send(_Accepted(Client(slot, session, next(self._numbers), self._node, self.ref, self._limits))):
                 slot.sock.close()
 
     def _refuse(self, slot: _Slot, reason: str, detail: object) -> None:
@@ -254,10 +279,10 @@ class ClientPort(Actor[ClientPortMessage]):
         """Welcome a client once this node has all that the client may have seen."""
         if hello.protocol != PROTOCOL:
             raise VersionMismatch(
-                f"the node {self.node} ({__version__}) speaks protocol {PROTOCOL}, and the client {hello.protocol!r:.20}; upgrade the older one"
+                f"the node {self.node} ({__version__}) speaks protocol {PROTOCOL}, and the client {brief(hello.protocol, 20)}; upgrade the older one"
             )
         if client.process or not (isinstance(hello.process, str) and is_client(hello.process) and len(hello.process) < MAX_NAME // 2):
-            raise InvalidRequest(f"process={hello.process!r:.80}: give one name of the form PID-RANDOM@HOST for each connection")
+            raise InvalidRequest(f"process={brief(hello.process)}: give one name of the form PID-RANDOM@HOST for each connection")
         self.when_done(self._read_progress(), partial(self._welcome, client, hello, self.reply_to or LightFuture()))
         return LATER
 
@@ -271,14 +296,17 @@ class ClientPort(Actor[ClientPortMessage]):
             history = "/".join(map(str, (self._components.quorum_file.now.cluster, *restores)))
             client.process = hello.process
             self._limit.prove(client.slot)
+            client.connection.trust()
             reply.set(ClientWelcome(PROTOCOL, __version__, self.node, dict(self._components.addresses), history, index, time.time()))
 
     def _attach(self, client: Client) -> bool:
+        if client.attached:
+            return True
         client.attached = True
         self._report_heard()  # now, since the client's next request may ask about a lease
         self.log.debug("the client %s uses this node, from %s", client.process, client.slot.peer)
         for event in self._state.events():
-            client.connection.tell(event)
+            client.connection.tell(shown_event(event, client.guard.role))
         if self._leaving:
             client.connection.close()
         return True
@@ -302,10 +330,10 @@ class ClientPort(Actor[ClientPortMessage]):
 
     def _pass_on(self, event: Event) -> None:
         self._state.update(event)
-        item = encode_tell(event) if self._clients else b""
+        item = functools.cache(lambda role: encode_tell(shown_event(event, role)))
         for client in self._clients:
             if client.attached and client.connection.backlog < MAX_EVENTS and client.connection.unsent < MAX_UNREAD_BYTES:
-                client.connection.send_encoded(item)
+                client.connection.send_encoded(item(client.guard.role))
             elif client.attached:
                 self._node.metrics.events_missed_elsewhere(1)
 
@@ -344,6 +372,7 @@ class ClientPort(Actor[ClientPortMessage]):
         for client in self._clients:
             if now > (client.connection.heard_at if client.attached else client.accepted_at) + SILENCE:
                 client.connection.close()
+        self._enforce_limits()
         self._report_heard()
         if self._probe is None or self._probe.done:
             self._probe = self._read_progress()
@@ -355,10 +384,28 @@ class ClientPort(Actor[ClientPortMessage]):
                 if client.attached and not client.connection.backlog:  # otherwise the client gets other bytes, or none
                     client.connection.send_encoded(beats[now < client.connection.heard_at + OVERDUE])
 
+    def _enforce_limits(self) -> None:
+        """Disconnect clients whose token is revoked, or for which too much waits."""
+        tokens = self._limits.tokens
+        if tokens is not None and tokens.changes != self._token_changes:
+            self._token_changes = tokens.changes
+            for client in self._clients:
+                if client.guard.revoked:
+                    self._complain("revoked tokens", client.slot.peer, "auth_file has changed, so the client must connect again")
+                    client.connection.close()
+        unsent = {client: client.connection.unsent for client in self._clients if client.connection.unsent}
+        total = sum(unsent.values())
+        while total > MAX_UNSENT:
+            slowest = max(unsent, key=unsent.__getitem__)
+            self._complain("clients that don't read", slowest.slot.peer, f"{unsent[slowest] >> 20} MiB wait for it")
+            slowest.connection.close()
+            total -= unsent.pop(slowest)
+
     def _report_heard(self) -> None:
         until: dict[str, float] = {}
         for client in self._clients:
-            if client.attached:  # its previous connection may still be open
+            # A reader owns nothing, and could keep the locks of a dead client by taking its name.
+            if client.attached and client.guard.role >= Role.OPERATE:  # its previous connection may still be open
                 until[client.process] = max(client.connection.heard_at + HEARD_FOR, until.get(client.process, -math.inf))
         self._heard_changed = False
         self._components.replication.state.send(ClientsHeard(until))

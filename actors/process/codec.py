@@ -29,7 +29,7 @@ from coterie.actors.tracing import Traced, from_text, to_text
 MAX_BYTES: Final = 256 << 20  # of one object
 MAX_TRACEBACK: Final = 4000  # characters
 
-_OBJECT, _ERROR, _CONTEXT, _FILE = range(1, 5)
+OBJECT, ERROR, CONTEXT, _FILE = range(1, 5)
 _CLASSES: Final[dict[str, type]] = {
     name: made
     for module in (messages, handler, own, telemetry, shared_state)
@@ -84,11 +84,11 @@ def _options(local: bool) -> dict[str, Any]:
 def _default(value: Any) -> Any:
     fields = _FIELDS.get(value.__class__)
     if fields is not None:
-        return msgpack.ExtType(_OBJECT, encode((value.__class__.__name__, {name: getattr(value, name) for name in fields})))
+        return msgpack.ExtType(OBJECT, encode((value.__class__.__name__, {name: getattr(value, name) for name in fields})))
     if isinstance(value, BaseException):
-        return msgpack.ExtType(_ERROR, encode(_parts(value)))
+        return msgpack.ExtType(ERROR, encode(_parts(value)))
     if isinstance(value, SpanContext):
-        return msgpack.ExtType(_CONTEXT, to_text(value).encode())
+        return msgpack.ExtType(CONTEXT, to_text(value).encode())
     if isinstance(value, StateFile):
         return msgpack.ExtType(_FILE, encode(value.give_away()))
     if isinstance(value, Path):
@@ -111,9 +111,9 @@ def _remote_extension(code: int, data: bytes) -> Any:
 
 
 def _extension(code: int, data: bytes, local: bool = True) -> Any:
-    if code == _ERROR:
-        return _error(*decode(data, local))
-    if code == _CONTEXT:
+    if code == ERROR:
+        return build_error(*decode(data, local))
+    if code == CONTEXT:
         return from_text(data.decode())
     if code == _FILE:
         path, blocks, size = decode(data)
@@ -121,10 +121,19 @@ def _extension(code: int, data: bytes, local: bool = True) -> Any:
             return StateFile.take_over(path, blocks, size)
         except OSError as error:
             return Unreadable(f"{path}: {error.strerror}; use the same path for the data directory in all processes")
-    name, fields = decode(data, local)
+    return build(*decode(data, local))
+
+
+def class_of(name: str) -> type | None:
+    """Return the class of messages with this name, or None."""
+    return _CLASSES.get(name)
+
+
+def build(name: str, fields: dict[str, Any]) -> Any:
+    """Return an object, or an `Unreadable` if its class is unknown."""
     made = _CLASSES.get(name)
     if made is None:
-        return Unreadable(f"this version of coterie does not know {name}; restart the service and its node with the same version")
+        return Unreadable(f"this version of coterie does not know {name:.80}; restart the service and its node with the same version")
     known = _FIELDS[made]
     return made(**{field: value for field, value in fields.items() if field in known})
 
@@ -142,7 +151,8 @@ def _parts(error: BaseException) -> tuple[Any, ...]:
     return names, text, {}, "".join(traceback.format_tb(error.__traceback__))[-MAX_TRACEBACK:]
 
 
-def _error(names: tuple[str, ...], text: str, attributes: dict[str, Any], trace: str) -> BaseException:
+def build_error(names: tuple[str, ...], text: str, attributes: dict[str, Any], trace: str) -> BaseException:
+    """Return an error for the result of `_parts`."""
     made = _ERRORS.get(names[0]) or _foreign(names)
     error: BaseException = made.__new__(made)
     error.args = (text,)  # some constructors build their text from other arguments

@@ -88,6 +88,7 @@ class Connection:
         self._numbers = itertools.count(1)
         self._asked: dict[int, tuple[Any, LightFuture]] = {}
         self.alone = False  # whether nothing else came with the message that `respond` gets
+        self._unpacker: Any = None  # only the reader uses it
         self._latest = 0  # the last request of the other side. Its answer is sent at once, since no further one is likely to follow soon
         self._lock = threading.Lock()  # guards the fields below, and `_asked` against requests after the end
         self._waiting: list[Item] = []  # not sent yet
@@ -109,6 +110,11 @@ class Connection:
             self._closed = self._reported = True
             self._wake.put(None)  # ends the writer
             raise
+
+    @property
+    def max_item(self) -> int:
+        """The most bytes that the other side accepts in one message."""
+        return MAX_ITEM
 
     @property
     def busy(self) -> bool:
@@ -147,8 +153,8 @@ class Connection:
         except (TypeError, ValueError, OverflowError) as error:
             answer.fail(InvalidRequest(f"{type(message).__name__}: a field has a wrong type or value: {error}"))
             return
-        if len(item) > MAX_ITEM:
-            answer.fail(PayloadTooLarge(f"{type(message).__name__} has {len(item)} bytes, and the limit is {MAX_ITEM}; split it"))
+        if len(item) > self.max_item:
+            answer.fail(PayloadTooLarge(f"{type(message).__name__} has {len(item)} bytes, and the limit is {self.max_item}; split it"))
             return
         self._asked[number] = message, answer
         # Until `_reported`, the reader reports this request, after the earlier ones.
@@ -278,8 +284,8 @@ class Connection:
             return
         try:
             data = encode([_REPLY, number, value] if error is None else [_FAILED, number, error])
-            if len(data) > MAX_ITEM:
-                raise ValueError(f"it has {len(data)} bytes, and the limit is {MAX_ITEM}")
+            if len(data) > self.max_item:
+                raise ValueError(f"it has {len(data)} bytes, and the limit is {self.max_item}")
         except (TypeError, ValueError, OverflowError, OSError) as problem:  # OSError: of a `StateFile`
             data = encode([_FAILED, number, CoterieError(f"the answer can't be sent to another process: {problem}")])
         if self.unsent > MAX_UNREAD and len(data) > MESSAGE_BYTES:
@@ -297,27 +303,17 @@ class Connection:
         return cast("IO[bytes]", self._sock.makefile("rb", READ_BYTES))
 
     def _read(self) -> None:
-        unpacker = decoder(self.local)
         try:
             with self._open_stream() as stream:
                 while len(head := stream.read(HEAD.size)) == HEAD.size:
                     (length,) = HEAD.unpack(head)
                     if length > self.max_frame:
                         raise ValueError(f"a frame has {length} bytes, more than {self.max_frame}")
-                    unpacker.feed(stream.read(length))
-                    items = tuple(unpacker)
-                    self.alone = len(items) == 1
-                    for item in items:
-                        self._received(*item)
-                    if length > BATCH_BYTES:
-                        unpacker = decoder(self.local)  # the old one would keep its memory
+                    self._read_frame(stream, length)
         except OSError:
             pass
         except Exception as error:  # noqa: BLE001 - garbage from the other process must not end this one
-            self._on_garbage()
-            LOG.warning(
-                "closed the connection to %s: %s", "a process of this service" if self.local else "another machine", describe(error)
-            )
+            self._refuse_garbage(error)
         finally:
             self.close()
             with self._lock:
@@ -327,6 +323,19 @@ class Connection:
             self._writer.join()
             self._sock.close()
             self._report_unanswered()
+
+    def _read_frame(self, stream: IO[bytes], length: int) -> None:
+        unpacker = self._unpacker or decoder(self.local)
+        self._unpacker = unpacker if length <= BATCH_BYTES else None  # it would keep its memory
+        unpacker.feed(stream.read(length))
+        items = tuple(unpacker)
+        self.alone = len(items) == 1
+        for item in items:
+            self._received(*item)
+
+    def _refuse_garbage(self, error: Exception) -> None:
+        self._on_garbage()
+        LOG.warning("closed the connection to %s: %s", "a process of this service" if self.local else "another machine", describe(error))
 
     def _report_unanswered(self) -> None:
         """Pass the unanswered requests to `closed`, also those that come meanwhile."""
@@ -383,6 +392,23 @@ class Connection:
 def encode_tell(message: Any) -> bytes:
     """Return the item for a message without an answer."""
     return encode([_ASK, 0, message])
+
+
+def is_item_of_client(item: Any) -> bool:
+    """Return whether an item is a request or an answer, as a client sends them."""
+    if item.__class__ is not tuple or len(item) < 3 or item[0].__class__ is not int:
+        return False
+    kind, number, content = item[:3]
+    if kind == _RUN:
+        data = item[-1]
+        if len(item) != 4 or number.__class__ is not tuple or data.__class__ is not tuple or not 0 < len(data) <= RUN_LENGTH:
+            return False
+        return content.__class__ is str and {*map(type, number)} == {int} and {*map(type, data)} == {bytes}
+    if number.__class__ is not int:
+        return False
+    if kind == _PUBLISH:
+        return len(item) == 8
+    return len(item) == 3 and (kind in (_ASK, _REPLY, _DELIVERED) or (kind == _FAILED and isinstance(content, Exception)))
 
 
 def _prepare(sock: socket.socket) -> None:

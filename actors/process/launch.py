@@ -36,10 +36,10 @@ LOCK_POLL: Final = 0.02  # seconds between attempts of a greenlet to lock the di
 OUTPUT: Final = "node.log"  # the output of the node's process, once it has started
 # Settings that concern only the service's process, not the node.
 LOCAL: Final = frozenset(
-    {"app_handlers", "on_leader_change", "on_election_start", "on_election_end", "isolation", "switch_interval", "worker"}
+    {"app_handlers", "on_leader_change", "on_election_start", "on_election_end", "isolation", "switch_interval", "worker", "token_file"}
 )
 _DEFAULTS: Final = {field.name: field.default for field in attrs.fields(Config)}  # other values are explicit anyway
-_PATHS: Final = ("data_dir", "repl_buffer_dir", "file_path", "tls_ca", "tls_cert", "tls_key", "auth_file", "secret_file")
+_PATHS: Final = ("data_dir", "repl_buffer_dir", "file_path", "tls_ca", "tls_cert", "tls_key", "auth_file", "secret_file", "token_file")
 
 # `ps` shows this code, so the node's name comes first. `main` answers on standard output.
 # The pipe becomes standard output only just before `main`, because `sitecustomize` and `.pth` files may print there.

@@ -189,17 +189,19 @@ class Detach:
 class ClientHello:
     """The first message of a client.
 
-    Returns ClientWelcome, once the node has all changes of the shared state that were committed before. Raises NoQuorum, VersionMismatch.
+    Returns ClientWelcome, once the node has all changes of the shared state that were committed before. Raises AccessDenied, NoQuorum, VersionMismatch.
 
     Attributes:
         protocol: The version of the protocol.
         version: The version of coterie.
         process: The client's name as an owner of items. See `ownership.is_client`.
+        token: Gives the client its role, if the node has an `auth_file`.
     """
 
     protocol: int
     version: str
     process: str
+    token: str = attrs.field(default="", repr=False)
 
 
 @attrs.define(eq=False)

@@ -13,7 +13,7 @@ import ssl
 from collections.abc import Callable
 from typing import IO, Any, Final
 
-from coterie.actors.process.connection import Connection, Unanswered
+from coterie.actors.process.connection import BATCH_BYTES, Connection, Unanswered
 from coterie.actors.runtime import LightFuture, clock
 from coterie.transport.errors import TlsError
 from coterie.transport.tls_stream import TlsSession
@@ -23,6 +23,7 @@ HEARTBEAT: Final = 1.0  # seconds between the heartbeats of each side
 OVERDUE: Final = 2.0  # seconds of silence after which a client looks for another node, and a node no longer renews its leases
 SILENCE: Final = 6.0  # seconds of silence after which each side closes the connection
 READ_BYTES: Final = 1 << 16
+MAX_CLIENT_FRAME: Final = 32 << 20  # bytes; as for gRPC, and enough for the largest `max_payload`
 
 
 class RemoteConnection(Connection):
@@ -55,6 +56,10 @@ class RemoteConnection(Connection):
         self.heard_at = clock.now()
         self.error: TlsError | None = None
         self._begun = False
+
+    @property
+    def max_item(self) -> int:
+        return MAX_CLIENT_FRAME - BATCH_BYTES
 
     def send_encoded(self, item: bytes) -> None:
         """Send an item from this thread if possible. b"" is a frame without items."""

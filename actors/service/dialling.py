@@ -54,6 +54,7 @@ class Dialler:
     Args:
         process: The name of the client.
         open_tls: Returns the current TLS configuration, or None.
+        token: Returns the current token, or "".
         respond, closed: See `Connection`.
     """
 
@@ -62,11 +63,12 @@ class Dialler:
         hosts: str,
         process: str,
         open_tls: Callable[[], Tls | None],
+        token: Callable[[], str],
         respond: Callable[[Any, LightFuture], Any],
         closed: Callable[[Connection, Unanswered], object],
     ) -> None:
         self._text, self._hosts, self._process = hosts, parse_hosts(hosts), process
-        self._open_tls, self._respond, self._closed = open_tls, respond, closed
+        self._open_tls, self._token, self._respond, self._closed = open_tls, token, respond, closed
         self._known: dict[Host, tuple[str, ...]] = {}  # the latest answers of DNS, for when it fails
         self._random = random.Random()  # the application may have seeded the shared one alike in all processes
 
@@ -77,7 +79,7 @@ class Dialler:
             Unreachable, NoQuorum: No node is of use now. The message has the cause for each address.
             AccessDenied, VersionMismatch: A node has refused this client, and no node has accepted it.
         """
-        tls, problems = self._open_tls(), dict[str, BaseException]()
+        tls, token, problems = self._open_tls(), self._token(), dict[str, BaseException]()
         outcomes: queue.SimpleQueue[tuple[Host | Address, LightFuture]] = green.new_queue()
         waiting: list[tuple[Host, Address]] = []
         running: dict[Host | Address, LightFuture] = {}
@@ -94,7 +96,7 @@ class Dialler:
                 self._random.shuffle(waiting)
                 waiting.sort(key=lambda each: (each[1] == first) - (each[1] == last))
                 host, address = waiting.pop()
-                begin(address, partial(self._greet, host, address, tls))
+                begin(address, partial(self._greet, host, address, tls, token))
                 next_at = time.monotonic() + STAGGER
             try:
                 target, attempt = outcomes.get(timeout=max(0.0, next_at - time.monotonic()) if waiting else None)
@@ -122,7 +124,7 @@ class Dialler:
                 raise
         return [Address(ip, host.ports.client) for ip in self._known[host]]
 
-    def _greet(self, host: Host, address: Address, tls: Tls | None) -> Found:
+    def _greet(self, host: Host, address: Address, tls: Tls | None, token: str) -> Found:
         sock = dial(address, TIMEOUT)
         try:
             session = dial_tls(sock, tls, host.name, TIMEOUT) if tls is not None else None
@@ -132,7 +134,7 @@ class Dialler:
             sock.close()
             raise
         answer = LightFuture()
-        connection.ask(ClientHello(PROTOCOL, __version__, self._process), answer, at_once=True)
+        connection.ask(ClientHello(PROTOCOL, __version__, self._process, token), answer, at_once=True)
         try:
             welcome = answer.get(timeout=TIMEOUT)
             if not isinstance(welcome, ClientWelcome):

@@ -18,7 +18,7 @@ from typing import Any, Final
 import attrs
 import pykka
 
-from coterie.actors.config import Config, open_client_tls
+from coterie.actors.config import Config, client_token, open_client_tls
 from coterie.actors.errors import CoterieError, InvalidRequest, NoQuorum, Unreachable
 from coterie.actors.handler import complete
 from coterie.actors.messages import RegisterHandler
@@ -50,7 +50,9 @@ class RemoteNode(SharedNode):
         super().__init__(config, forked, may_start=False, inherited=inherited)
         self.process += CLIENT_MARK + re.sub(r"[^\w.-]", "", socket.gethostname(), flags=re.ASCII)[:64]
         self.handlers.moves = self._watches.moves = True
-        self._dialler = Dialler(config.hosts, self.process, partial(open_client_tls, config), self._respond, self._closed)
+        self._dialler = Dialler(
+            config.hosts, self.process, partial(open_client_tls, config), partial(client_token, config), self._respond, self._closed
+        )
         self._found: Found | None = None  # the latest node, also after its connection has ended
         self._better: Address | None = None  # a node that has welcomed this client while its own was of no use
         self._serving = True  # what the node's last heartbeat has said

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import json
 from collections.abc import Callable, Iterator, Mapping
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from coterie.cli.addresses import Address, format_address
@@ -326,16 +325,12 @@ def tls_of_flags(flags: Mapping[str, Any]) -> Tls | None:
 
 def read_token(path: str) -> str:
     """Return the token in a file. Raises CommandError."""
-    from coterie.transport.text_files import ascii_text
+    from coterie.transport import tokens
 
-    remedy = "give a file that `clusterctl token` has created"
     try:
-        token = ascii_text(Path(path).read_bytes()).strip()
-    except (OSError, ValueError) as error:
-        raise CommandError(f"--token-file {path!r} cannot be read: {error}; {remedy}") from None
-    if not token or not token.isascii() or any(c.isspace() or not c.isprintable() for c in token):
-        raise CommandError(f"--token-file {path!r} does not contain a token; {remedy}")
-    return token
+        return tokens.read_token(path)
+    except tokens.TokenFileError as error:
+        raise CommandError(f"--token-file {path!r} {error}") from None
 
 
 def parse_addresses(text: str, tls: bool) -> tuple[Address, ...]:
