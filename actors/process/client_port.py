@@ -63,6 +63,8 @@ from coterie.transport.tls_stream import TlsSession, accept_tls
 from coterie.transport.tokens import Role, TokenFile
 
 MAX_CLIENTS: Final = 4096  # connections; each has two threads
+MAX_NEW: Final = 512  # of them, those that the node has not welcomed yet
+NEW_GRACE: Final = 0.5  # seconds before a newer one can evict such a connection; all clients of a dead node come at once
 TICK: Final = HEARTBEAT / 2  # seconds between checks of the quorum and of the clients
 QUORUM_PATIENCE: Final = 2.0  # seconds without a confirmed read after which the clients should look for another node
 HEARD_FOR: Final = OVERDUE + TICK  # seconds after a client's last bytes for which the node renews its leases
@@ -189,6 +191,7 @@ class ClientPort(Actor[ClientPortMessage]):
         self._limits = _Limits(components.tokens, Quota(MAX_CLIENTS, MAX_INCOMPLETE), budget, set(), self._complain)
         self._token_changes = 0
         self._limit = ConnectionLimit(allowed_connections(MAX_CLIENTS))
+        self._new = ConnectionLimit(MAX_NEW, NEW_GRACE)
         self._numbers = itertools.count(1)
         self._clients: dict[Client, None] = {}
         self._state = CurrentState()
@@ -222,6 +225,9 @@ class ClientPort(Actor[ClientPortMessage]):
         if self._handshakes.owed(host_of(peer)):
             sock.close()
             return
+        if not self._new.add(slot)[0]:
+            self._refuse(slot, "too many new connections", f"{MAX_NEW} have not finished their handshake; a client tries again")
+            return
         if not self._limit.add(slot)[0]:
             self._refuse(slot, "too many connections", f"the limit is {self._limit.most}; add nodes, or raise the limit on open files")
             return
@@ -247,6 +253,7 @@ class ClientPort(Actor[ClientPortMessage]):
     def _refuse(self, slot: _Slot, reason: str, detail: object) -> None:
         self._complain(reason, slot.peer, detail)
         self._limit.remove(slot)
+        self._new.remove(slot)
         slot.sock.close()
 
     # -- messages ---------------------------------------------------------------------------------------------------------------
@@ -296,6 +303,7 @@ class ClientPort(Actor[ClientPortMessage]):
             history = "/".join(map(str, (self._components.quorum_file.now.cluster, *restores)))
             client.process = hello.process
             self._limit.prove(client.slot)
+            self._new.remove(client.slot)
             client.connection.trust()
             reply.set(ClientWelcome(PROTOCOL, __version__, self.node, dict(self._components.addresses), history, index, time.time()))
 
@@ -313,6 +321,7 @@ class ClientPort(Actor[ClientPortMessage]):
 
     def _closed(self, client: Client, unanswered: Unanswered) -> None:
         self._limit.remove(client.slot)
+        self._new.remove(client.slot)
         self._clients.pop(client, None)
         self._heard_changed |= client.attached
         self._end_handlers(client)  # first, so that the node sends the failed calls to nobody else
