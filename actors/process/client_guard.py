@@ -96,7 +96,7 @@ def _one_of(*classes: type) -> Callable[[Any], bool]:
 
 # {internal class: {field: whether a value is valid}}
 _FIELDS: Final[dict[type, dict[str, Callable[[Any], bool]]]] = {
-    **{kind: {"after": _number, "again": _flag, "op": _text, "data": _one_of(bytes)} for kind in _COMMANDS},
+    **{kind: {"after": _number, "again": _flag, "moves": _flag, "op": _text, "data": _one_of(bytes)} for kind in _COMMANDS},
     StateRead: {"op": _text, "data": lambda data: data.__class__ is bytes and len(data) <= MAX_QUERY},
     OpenWatch: {"number": _number, "request": _one_of(WatchMap, WatchOwned)},
     CloseWatch: {"number": _number},
