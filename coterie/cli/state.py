@@ -20,7 +20,7 @@ from coterie.cli.choice import LOCAL_TIMEOUT, Choice, ask_node, one_secret
 from coterie.cli.client import Target, parse_duration
 from coterie.cli.cluster import follow, refusal
 from coterie.cli.data import MAX_INPUT, read_argument
-from coterie.cli.flags import OUTPUT, REPLICAS, TLS, combine, command, examples, flag, take_choice, target_options
+from coterie.cli.flags import OUTPUT, REPLICAS, TLS, TOKEN, combine, command, examples, flag, take_choice, target_options
 from coterie.cli.output import REFUSED, CommandError, Document, as_table, format_value, print_json, print_line, print_result
 
 # Exit codes of `clusterctl lock` besides those of the command; `timeout` and shells use the same.
@@ -218,7 +218,7 @@ def break_lock(target: Target, lock: str, token: int | None, output: str | None)
 @command("lock", "nightly -- pg_dump shop", "nightly --wait 0 --data /var/lib/orders -- ./report.sh")
 @click.argument("name")
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED, metavar="-- COMMAND...")
-@combine(REPLICAS, TLS)
+@combine(REPLICAS, TLS, TOKEN)
 @flag("wait", "Maximum time to wait for the lock. 0: don't wait. Default: no limit.", variable=False, metavar="DURATION")
 @flag(
     "ttl",
@@ -278,8 +278,8 @@ def _connect(choice: Choice) -> Any:
             "no node was found; give --hosts (COTERIE_HOSTS), or --data with the directory of a running node on this machine"
         )
     secret, secret_file = one_secret(choice.secret, choice.secret_file, choice.typed)
-    tls = {name: value for name, value in choice.tls.items() if value}
-    return ClusterSupervisor.start(Config(hosts=choice.hosts, secret=secret, secret_file=secret_file, worker=False, **tls))
+    more = {name: value for name, value in {**choice.tls, "token_file": choice.token_file}.items() if value}
+    return ClusterSupervisor.start(Config(hosts=choice.hosts, secret=secret, secret_file=secret_file, worker=False, **more))
 
 
 def _run(command: Sequence[str], held: Any, ttl: float) -> int:
