@@ -2,15 +2,17 @@
 
 Servers run in the background.
 
-As root, the page has its own network and process namespaces: the tutorial's ports are free, `pkill` cannot hit other processes,
+As root, the page has its own network and process namespaces: the tutorial's ports are free,
 and everything that the page leaves running ends with it.
 """
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import shutil
+import signal
 import subprocess
 import sys
 import threading
@@ -24,9 +26,9 @@ END: Final = "\x01end of command"
 COMMAND_TIMEOUT: Final = 90.0
 START_TIMEOUT: Final = 30.0
 
-# commands that keep running, and what they print when they are ready
+# commands that keep running in the foreground, and what they print when they are ready
 SERVERS: Final = re.compile(
-    r"^(?:\w+=\S+ )*(?:clusterctl run|uvicorn|python -m uvicorn|python -m examples\.(?:three_node_service|fastapi_app|leader_job))\b"
+    r"^(?:\w+=\S+ )*(?:(?:coterie|clusterctl) run|uvicorn|python -m uvicorn|python -m examples\.(?:three_node_service|fastapi_app|leader_job))\b(?!.* &( |$))"
 )
 READY_LINE: Final = re.compile(r"; SIGTERM or Ctrl|READY|[Rr]unning on|listening")
 
@@ -55,7 +57,14 @@ class Shell:
             "LANG": "C.UTF-8",
         }
         self._bash = subprocess.Popen(
-            words, cwd=directory, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+            words,
+            cwd=directory,
+            env=environment,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            start_new_session=True,
         )
         self._reader = threading.Thread(target=self._read, daemon=True)
         self._reader.start()
@@ -96,9 +105,8 @@ class Shell:
         )
 
     def close(self) -> None:
-        if not may_unshare():
-            self._send("kill -9 $(jobs -p); exit")
-        self._bash.kill()
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self._bash.pid, signal.SIGKILL)  # also the servers
         self._bash.wait(10)
         self._reader.join(10)
         for stream in (self._bash.stdin, self._bash.stdout):

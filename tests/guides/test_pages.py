@@ -16,7 +16,7 @@ from tests.product.test_tutorial import taken_port
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")), *sorted((ROOT / "examples").glob("*.md"))]
 RUNNING = [page for page in PAGES if any(map(runs, blocks(page)))]
 FIRST = ("README.md", "docs/tutorial.md")  # `make test` runs the pages that newcomers read first, `make long` the others
-LEFT_BEHIND = [Path(f"/tmp/cluster-n{number}") for number in (1, 2, 3)]  # by the tutorial
+LEFT_BEHIND = [Path(f"/tmp/cluster-n{number}") for number in (1, 2, 3)]  # by the walk by hand
 
 
 def run_block(shell: Shell, block: Block) -> None:
@@ -62,11 +62,11 @@ def test_every_command_of_a_page_runs_as_written(tmp_path: Path, page: Path) -> 
 
 
 @pytest.mark.long
-def test_the_tutorial_also_runs_with_nodes_in_threads(tmp_path: Path) -> None:
+def test_the_walk_by_hand_also_runs_with_nodes_in_threads(tmp_path: Path) -> None:
     """As written, its programs have a `data_dir`, so their nodes are processes."""
-    text, programs = re.subn("data_dir=", 'isolation="thread", data_dir=', (ROOT / "docs/tutorial.md").read_text())
+    text, programs = re.subn("data_dir=", 'isolation="thread", data_dir=', (ROOT / "docs/by-hand.md").read_text())
     assert programs
-    page = tmp_path / "tutorial.md"
+    page = tmp_path / "by-hand.md"
     page.write_text(text)
     with documented_ports():
         run_page(tmp_path, page)
@@ -97,6 +97,16 @@ def test_the_readme_has_commands_to_run() -> None:
     assert ROOT / "README.md" in RUNNING
 
 
+def test_the_tutorial_shows_the_files_of_the_shop() -> None:
+    shown = {block.title: block.text for block in blocks(ROOT / "docs/tutorial.md") if block.title}
+    assert shown == {name: (ROOT / "examples" / name).read_text() for name in ("shop/app.py", "shop/test_app.py")}
+
+
+@pytest.mark.parametrize("page", PAGES, ids=relative_name)
+def test_no_page_ends_processes_by_name(page: Path) -> None:
+    assert not re.search(r"\b(pkill|killall)\b", page.read_text())
+
+
 def test_an_ellipsis_in_a_sample_matches_anything() -> None:
     assert matches(["a … c", "…"], ["a b c", "d"])
     assert not matches(["a"], ["b"])
@@ -112,8 +122,8 @@ def test_blocks_are_read_with_the_comments_before_them(tmp_path: Path) -> None:
     assert (runs(console), runs(python), runs(file), file.text) == (True, False, True, "b: 1\n")
 
 
-def test_the_persian_tutorial_has_the_same_programs_and_commands_and_sections() -> None:
-    english, persian = ROOT / "docs/tutorial.md", ROOT / "docs/fa/tutorial.md"
+def test_the_persian_walk_has_the_same_programs_and_commands_and_sections() -> None:
+    english, persian = ROOT / "docs/by-hand.md", ROOT / "docs/fa/by-hand.md"
     bare = [(b.kind, b.title, b.comments, b.text) for b in blocks(english)]
     assert bare == [(b.kind, b.title, b.comments, b.text) for b in blocks(persian)]
     headings = [re.findall(r"^#+", page.read_text(), re.M) for page in (english, persian)]

@@ -1,0 +1,20 @@
+# Image of the tutorial's shop. Build it in the root of the repository: docker build -f deploy/shop/Dockerfile -t shop .
+FROM python:3.12-slim AS build
+WORKDIR /source
+COPY . .
+RUN python -m venv /opt/shop && /opt/shop/bin/pip install --no-cache-dir --disable-pip-version-check . fastapi
+
+FROM python:3.12-slim
+RUN groupadd --gid 10001 shop \
+ && useradd --uid 10001 --gid shop --no-create-home --shell /usr/sbin/nologin shop \
+ && install -d -o shop -g shop -m 0700 /data
+COPY --from=build /opt/shop /opt/shop
+WORKDIR /app
+COPY examples/shop shop
+# The image sets no COTERIE_DATA, because clients use it too.
+ENV PATH=/opt/shop/bin:$PATH \
+    PYTHONUNBUFFERED=1 \
+    PYTHONDONTWRITEBYTECODE=1
+USER 10001:10001
+EXPOSE 8000/tcp
+CMD ["uvicorn", "shop.app:app", "--host", "0.0.0.0", "--port", "8000"]

@@ -1,0 +1,64 @@
+# The tutorial's shop: three identical replicas, and any number of workers. docs/deployment.md has the commands.
+name: shop
+
+x-variables: &variables
+  COTERIE_HOSTS: shop
+  COTERIE_SECRET: ${COTERIE_SECRET:?write COTERIE_SECRET and the output of coterie secret into deploy/shop/.env}
+
+x-service: &service
+  image: shop
+  pull_policy: never
+  restart: unless-stopped
+  stop_grace_period: 60s
+  init: true # reaps the node's process
+  # By default Docker never deletes logs. This keeps 50 MB per container.
+  logging:
+    driver: json-file
+    options: {max-size: 10m, max-file: "5"}
+
+x-replica: &replica
+  <<: *service
+  environment:
+    <<: *variables
+    COTERIE_DATA: /data
+  networks:
+    default:
+      aliases: [shop] # this name has the addresses of all replicas
+  # A node whose publishes wait for a quorum uses up to 512 MiB. The rest is for the shop.
+  mem_limit: 1g
+  healthcheck:
+    test: [CMD, coterie, probe, ready]
+    interval: 5s
+    timeout: 5s
+    retries: 12
+    start_period: 10s
+
+services:
+  # Three services instead of `replicas: 3`, because each needs a named volume. After `down`, Compose would not reuse anonymous ones.
+  a:
+    <<: *replica
+    volumes: ["a:/data"]
+    ports: ["127.0.0.1:8001:8000"]
+  b:
+    <<: *replica
+    volumes: ["b:/data"]
+    ports: ["127.0.0.1:8002:8000"]
+  c:
+    <<: *replica
+    volumes: ["c:/data"]
+    ports: ["127.0.0.1:8003:8000"]
+  # Without COTERIE_DATA, these are clients. They store nothing, so you can scale them freely.
+  worker:
+    <<: *service
+    command: [coterie, worker, "shop.app:cluster"]
+    environment: *variables
+    mem_limit: 256m
+    depends_on:
+      a: {condition: service_healthy}
+    deploy:
+      replicas: 2
+
+volumes:
+  a: {}
+  b: {}
+  c: {}

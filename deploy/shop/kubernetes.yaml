@@ -1,0 +1,193 @@
+# The tutorial's shop: three identical replicas, and clients that scale with the load. docs/deployment.md has the commands.
+# It needs the secret `shop`, with the key `secret`.
+apiVersion: v1
+kind: Service
+metadata:
+  name: shop-replicas
+spec:
+  # Headless: the name has the address of each replica. That includes those that aren't ready, because replicas must find each other
+  # before they can become ready.
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {app: shop, role: replica}
+  ports:
+    - {name: raft, port: 9520, protocol: TCP}
+    - {name: gossip, port: 7946, protocol: TCP}
+    - {name: gossip-udp, port: 7946, protocol: UDP}
+    - {name: management, port: 17946, protocol: TCP}
+    - {name: grpc, port: 17947, protocol: TCP}
+    - {name: clients, port: 17948, protocol: TCP}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: shop
+spec:
+  # For customers. Replicas and clients run the same application.
+  selector: {app: shop}
+  ports:
+    - {name: http, port: 80, targetPort: http, protocol: TCP}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: shop-replicas
+spec:
+  # Drain one replica at a time, so that the other two keep the quorum.
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app: shop, role: replica}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: shop
+spec:
+  serviceName: shop-replicas
+  replicas: 3
+  # Start all pods together: the first one becomes ready only when the others run.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels: {app: shop, role: replica}
+  template:
+    metadata:
+      labels: {app: shop, role: replica}
+    spec:
+      terminationGracePeriodSeconds: 60
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        seccompProfile: {type: RuntimeDefault}
+      affinity:
+        podAntiAffinity:
+          # Two replicas on one machine would fail together.
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {app: shop, role: replica}
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app: shop, role: replica}
+      containers:
+        - name: shop
+          image: shop
+          imagePullPolicy: IfNotPresent
+          env:
+            - {name: COTERIE_HOSTS, value: shop-replicas}
+            - {name: COTERIE_SECRET_FILE, value: /secret/secret}
+            - {name: COTERIE_DATA, value: /data}
+          ports:
+            - {name: http, containerPort: 8000, protocol: TCP}
+          startupProbe:
+            tcpSocket: {port: http}
+            periodSeconds: 2
+            failureThreshold: 150
+          # These probes are commands, because the kubelet has no certificate for the node's port.
+          livenessProbe:
+            exec: {command: [coterie, probe, live]}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 3
+          readinessProbe:
+            exec: {command: [coterie, probe, ready]}
+            periodSeconds: 5
+            timeoutSeconds: 5
+          lifecycle:
+            preStop:
+              # Wait until the service no longer sends requests here.
+              exec: {command: [sleep, "5"]}
+          resources:
+            # A node whose publishes wait for a quorum uses up to 512 MiB. The rest is for the shop and the page cache.
+            requests: {cpu: 250m, memory: 512Mi}
+            limits: {memory: 1Gi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            - {name: secret, mountPath: /secret, readOnly: true}
+            - {name: tmp, mountPath: /tmp}
+      volumes:
+        - name: secret
+          secret: {secretName: shop, defaultMode: 0440}
+        - name: tmp
+          emptyDir: {medium: Memory, sizeLimit: 64Mi}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests:
+            storage: 10Gi
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: shop-clients
+spec:
+  selector:
+    matchLabels: {app: shop, role: client}
+  template:
+    metadata:
+      labels: {app: shop, role: client}
+    spec:
+      terminationGracePeriodSeconds: 60
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+        - name: shop
+          image: shop
+          imagePullPolicy: IfNotPresent
+          # Without COTERIE_DATA, these pods are clients. They store nothing and never vote.
+          env:
+            - {name: COTERIE_HOSTS, value: shop-replicas}
+            - {name: COTERIE_SECRET_FILE, value: /secret/secret}
+          ports:
+            - {name: http, containerPort: 8000, protocol: TCP}
+          readinessProbe:
+            httpGet: {path: /price, port: http}
+            periodSeconds: 5
+            timeoutSeconds: 5
+          lifecycle:
+            preStop:
+              exec: {command: [sleep, "5"]}
+          resources:
+            requests: {cpu: 250m, memory: 128Mi}
+            limits: {memory: 256Mi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: secret, mountPath: /secret, readOnly: true}
+            - {name: tmp, mountPath: /tmp}
+      volumes:
+        - name: secret
+          secret: {secretName: shop, defaultMode: 0440}
+        - name: tmp
+          emptyDir: {medium: Memory, sizeLimit: 64Mi}
+---
+apiVersion: autoscaling/v2
+kind: HorizontalPodAutoscaler
+metadata:
+  name: shop-clients
+spec:
+  scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, name: shop-clients}
+  minReplicas: 1
+  maxReplicas: 20
+  metrics:
+    - type: Resource
+      resource:
+        name: cpu
+        target: {type: Utilization, averageUtilization: 70}

@@ -1,0 +1,147 @@
+"""The shop's files for Compose and Kubernetes.
+
+No test starts a container. The last one runs the commands and variables of the compose file in network namespaces.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import kubernetes_validate
+import pytest
+import yaml
+
+from coterie import Config
+from coterie.actors.hosts import parse_hosts
+from coterie.transport.secret import new_secret
+from tests.deploy.manifests import check_command
+from tests.deploy.networks import HOSTS, Machines, missing_requirement
+from tests.product.commands import CLUSTERCTL, ROOT, Program
+from tests.waiting import eventually
+
+SHOP = ROOT / "deploy/shop"
+SERVICES = yaml.safe_load((SHOP / "compose.yaml").read_text())["services"]
+OBJECTS = {(d["kind"], d["metadata"]["name"]): d for d in yaml.safe_load_all((SHOP / "kubernetes.yaml").read_text())}
+REPLICA, CLIENT = (OBJECTS[key]["spec"]["template"] for key in (("StatefulSet", "shop"), ("Deployment", "shop-clients")))
+REPLICAS = ("a", "b", "c")
+WAIT = 90.0
+
+
+def configured(variables: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> Config:
+    with monkeypatch.context() as patch:
+        for name, value in variables.items():
+            patch.setenv(name, value)
+        return Config.from_env()
+
+
+def selects(selector: dict[str, str], pod: dict[str, Any]) -> bool:
+    return selector.items() <= pod["metadata"]["labels"].items()
+
+
+def test_the_replicas_of_the_compose_file_differ_only_in_volume_and_port(monkeypatch: pytest.MonkeyPatch) -> None:
+    a, b, c = ({key: value for key, value in SERVICES[name].items() if key not in ("volumes", "ports")} for name in REPLICAS)
+    assert a == b == c
+    assert [SERVICES[name]["volumes"] for name in REPLICAS] == [[f"{name}:/data"] for name in REPLICAS]
+    replica, worker = (
+        configured(SERVICES[name]["environment"] | {"COTERIE_SECRET": new_secret()}, monkeypatch) for name in ("a", "worker")
+    )
+    assert (replica.data_dir, worker.is_client) == ("/data", True)
+    assert [replica.hosts] == [worker.hosts] == a["networks"]["default"]["aliases"]
+    assert "networks" not in SERVICES["worker"], "the name must have only replicas"
+    check_command(a["healthcheck"]["test"][2:], {})
+
+
+@pytest.mark.skipif(shutil.which("docker-compose") is None, reason="docker-compose is not installed")
+def test_compose_accepts_the_file_only_with_a_secret() -> None:
+    command = ["docker-compose", "--env-file", os.devnull, "-f", str(SHOP / "compose.yaml"), "config", "--quiet"]
+    assert "coterie secret" in subprocess.run(command, capture_output=True, text=True, check=False).stderr
+    subprocess.run(command, env=os.environ | {"COTERIE_SECRET": new_secret()}, check=True)
+
+
+def test_the_image_has_the_shop_and_makes_no_client_a_replica() -> None:
+    instructions = re.sub(r"#.*", "", (SHOP / "Dockerfile").read_text())
+    assert "COTERIE_" not in instructions and "USER 10001:10001" in instructions
+    for_a_node, for_the_shop = (set((folder / "Dockerfile.dockerignore").read_text().split()) for folder in (SHOP.parent, SHOP))
+    assert for_the_shop == for_a_node | {"!examples/shop/"}
+
+
+def test_the_objects_match_the_kubernetes_schemas() -> None:
+    for document in OBJECTS.values():
+        kubernetes_validate.validate(document, kubernetes_validate.latest_version(), strict=True)
+
+
+def test_the_headless_service_has_all_replicas_and_no_client() -> None:
+    headless = OBJECTS["Service", "shop-replicas"]["spec"]
+    assert (headless["clusterIP"], headless["publishNotReadyAddresses"]) == ("None", True)
+    assert OBJECTS["StatefulSet", "shop"]["spec"]["podManagementPolicy"] == "Parallel"
+    for selector in (headless["selector"], OBJECTS["PodDisruptionBudget", "shop-replicas"]["spec"]["selector"]["matchLabels"]):
+        assert selects(selector, REPLICA) and not selects(selector, CLIENT)
+    ports = parse_hosts("shop-replicas")[0].ports
+    assert {port["port"] for port in headless["ports"]} == set(ports)
+
+
+def test_only_clients_are_autoscaled(monkeypatch: pytest.MonkeyPatch) -> None:
+    containers = [pod["spec"]["containers"][0] for pod in (REPLICA, CLIENT)]
+    replica, client = (configured({entry["name"]: entry["value"] for entry in each["env"]}, monkeypatch) for each in containers)
+    assert (replica.hosts, client.hosts, replica.is_client, client.is_client) == ("shop-replicas", "shop-replicas", False, True)
+    mounts = {mount["name"]: mount["mountPath"] for mount in containers[0]["volumeMounts"]}
+    assert (replica.data_dir, replica.secret_file, client.secret_file) == (mounts["data"], *[f"{mounts['secret']}/secret"] * 2)
+    target = OBJECTS["HorizontalPodAutoscaler", "shop-clients"]["spec"]["scaleTargetRef"]
+    assert OBJECTS[target["kind"], target["name"]]["spec"]["template"] is CLIENT
+    for probe in ("livenessProbe", "readinessProbe"):
+        check_command(containers[0][probe]["exec"]["command"][1:], {})
+
+
+@pytest.mark.long
+@pytest.mark.root
+@pytest.mark.timeout(300)
+def test_the_services_of_the_compose_file_form_a_cluster_and_survive_a_deploy(tmp_path: Path) -> None:
+    if reason := missing_requirement():
+        pytest.skip(reason)
+    server = json.loads(re.findall(r"^CMD (.*)$", (SHOP / "Dockerfile").read_text(), re.M)[0])
+    ours = {"COTERIE_SECRET": new_secret(), "PATH": f"{Path(CLUSTERCTL).parent}:{os.environ['PATH']}"}
+    with Machines(*SERVICES) as machines, contextlib.ExitStack() as stack:
+        for name in SERVICES:
+            with (HOSTS / machines.namespace(name) / "hosts").open("a") as hosts:
+                hosts.writelines(f"{machines.addresses[replica]} shop\n" for replica in REPLICAS)
+
+        def inside(name: str, *words: str) -> tuple[str, ...]:
+            variables = {key: str(tmp_path / name) if value == "/data" else value for key, value in SERVICES[name]["environment"].items()}
+            return machines.at(name, *words, **variables | ours)
+
+        def start(name: str, *words: str) -> Program:
+            program = Program(*inside(name, *words), cwd=ROOT / "examples")
+            stack.callback(program.stop, deadline=WAIT)
+            return program
+
+        def run(name: str, *words: str) -> subprocess.CompletedProcess[str]:
+            return subprocess.run(inside(name, *words), capture_output=True, text=True, timeout=WAIT, check=False)
+
+        def wait_healthy(name: str) -> None:
+            eventually(lambda: run(name, *SERVICES[name]["healthcheck"]["test"][1:]).returncode == 0, f"{name} is healthy", within=WAIT)
+
+        def call(name: str, path: str, *options: str) -> str:
+            patient = ("--retry", "60", "--retry-delay", "1", "--retry-connrefused", "--noproxy", "*")
+            return run("worker", "curl", "-fs", *patient, f"{name}:8000{path}", *options).stdout
+
+        replicas = {name: start(name, *server) for name in REPLICAS}
+        wait_healthy("a")
+        start("worker", *SERVICES["worker"]["command"])
+        start("worker", *server)  # like the clients on Kubernetes
+        assert run("worker", "coterie", "map", "put", "flags", "sale", "true").returncode == 0
+        eventually(lambda: call("worker", "/price") == "80", within=WAIT)
+        for number, name in enumerate(REPLICAS):
+            assert replicas[name].stop(deadline=WAIT) == -signal.SIGTERM, replicas[name].text
+            assert call("worker", "/orders", "--json", json.dumps({"number": number, "email": name})) == f'"receipt-{number}"'
+            replicas[name] = start(name, *server)
+            wait_healthy(name)
+        assert [call("b", f"/receipts/{number}") for number in range(3)] == [f'"{name} paid 80"' for name in REPLICAS]
+        eventually(lambda: run("worker", "coterie", "status").returncode == 0, "the cluster is healthy", within=WAIT)
