@@ -152,9 +152,9 @@ def test_a_compose_node_refuses_clients_without_a_certificate(machine: Machines,
 def test_a_kubernetes_pod_refuses_clients_without_a_certificate(machine: Machines, tmp_path: Path) -> None:
     """Its secret comes from the commands of the deployment page."""
     text = (ROOT / "docs/deployment.md").read_text()
-    made = re.search(r"^\$ (clusterctl tls init --dir pods .*)$", text, re.M)
+    made = re.search(r"^\$ coterie (tls init --dir pods .*)$", text, re.M)
     assert made is not None
-    subprocess.run([CLUSTERCTL, *called([made[1]])], cwd=tmp_path, check=True, capture_output=True)
+    subprocess.run([CLUSTERCTL, *made[1].split()], cwd=tmp_path, check=True, capture_output=True)
     given = {key: value.replace("/certs", str(tmp_path / "pods")) for key, value in environment(NODE, "coterie-0").items()}
     given |= {"COTERIE_DATA": str(tmp_path / "data"), "COTERIE_GOSSIP_KEY": (tmp_path / "pods/gossip.key").read_text()}
     program = Program(*machine.at(POD, CLUSTERCTL, "run", **given))
