@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import secrets
 from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
@@ -19,7 +20,7 @@ from coterie.cli.addresses import Address
 from coterie.cli.answers import print_answer
 from coterie.cli.choice import Choice
 from coterie.cli.client import Target, stream
-from coterie.cli.flags import ID, OUTPUT, PATH, command, flag, target_options
+from coterie.cli.flags import OUTPUT, PATH, command, flag, target_options
 from coterie.cli.output import (
     FAILED,
     OK,
@@ -252,10 +253,15 @@ def _from_node(target: Target, out: IO[bytes]) -> None:
 # -- restore ----------------------------------------------------------------------------------------------------------------------
 
 
-@command("restore", "n1.backup /var/lib/n1 --id n1 --raft-addr 10.0.0.1:9520", "n1.backup /var/lib/n2 --id n2 --peers peers.json")
+@command(
+    "restore",
+    "shop.backup /var/lib/shop",
+    "n1.backup /var/lib/n1 --id n1 --raft-addr 10.0.0.1:9520",
+    "n1.backup /var/lib/n2 --id n2 --peers peers.json",
+)
 @click.argument("file", type=PATH, metavar="FILE")
 @click.argument("data_dir", type=PATH, metavar="DATA_DIR")
-@ID
+@flag("id", "Id of the node. Needed with --raft-addr and --peers.", metavar="ID")
 @flag(
     "raft-addr", "Raft address at which other nodes reach this node. The new quorum then consists only of this node.", metavar="HOST:PORT"
 )
@@ -279,7 +285,7 @@ def _from_node(target: Target, out: IO[bytes]) -> None:
 def restore(
     file: Path,
     data_dir: Path,
-    id: str,  # noqa: A002 - the flag's name
+    id: str | None,  # noqa: A002 - the flag's name
     raft_addr: str | None,
     peers: Path | None,
     repl_buffer_dir: Path | None,
@@ -290,9 +296,15 @@ def restore(
     """Create the data directory of a new cluster from a backup.
 
     The new cluster has the records of the old cluster, and continues its sequence numbers. DATA_DIR must be new or empty.
+    A replica with --hosts needs no further flags. Start it before the other replicas.
     With --peers, restore the same backup on each server. Otherwise, let the other nodes join this node.
     Lists the runs of jobs and the tasks that the new cluster will carry out, although the old one may have done so.
     """
+    for_replica = id is None and raft_addr is None and peers is None
+    if for_replica:  # it reads its id from the directory, and corrects its address at its start
+        id, raft_addr = f"restored-{secrets.token_hex(4)}", "127.0.0.1:9520"  # noqa: A001
+    if id is None:
+        raise CommandError("give --id with --raft-addr or --peers; for a replica with --hosts, give none of them")
     if (raft_addr is None) == (peers is None):
         raise CommandError("give either --raft-addr, for a quorum of only this node, or --peers, for several servers")
     from coterie.actors.maintenance.backup import restore, verify
@@ -331,6 +343,8 @@ def restore(
     if others := [server.id for server in configuration.servers if server.id != id]:
         flags = "--peers and --skip-missed-runs" if skip_missed_runs else "--peers"
         print_line(f"next: restore the same backup with the same {flags} for {', '.join(others)}, then start all of them")
+    elif for_replica:
+        print_line(f"next: start one replica with COTERIE_DATA={data_dir}, and when it is ready the others, with empty directories")
     else:
         print_line(f"next: start {id} without --bootstrap, then let other nodes join it")
 
@@ -375,16 +389,16 @@ def _read_peers(path: Path) -> Configuration:
 # -- recover ----------------------------------------------------------------------------------------------------------------------
 
 
-@command("recover", "/var/lib/n3 --peers peers.json --dry-run", "/var/lib/n3 --peers peers.json")
+@command("recover", "/var/lib/shop --alone --dry-run", "/var/lib/n3 --peers peers.json --dry-run", "/var/lib/n3 --peers peers.json")
 @click.argument("data_dir", type=PATH, metavar="DATA_DIR")
 @flag(
     "peers",
     "File with a JSON list of the servers in the new quorum. Each has id, address and non_voter. Use the same file on each remaining server.",
     variable=False,
-    required=True,
     type=PATH,
     metavar="FILE",
 )
+@click.option("--alone", is_flag=True, help="Make this node the only server, instead of --peers. Other nodes then join it.")
 @click.option("--dry-run", is_flag=True, help="Show what would change, without changing anything.")
 @flag(
     "copy-to",
@@ -395,17 +409,21 @@ def _read_peers(path: Path) -> Configuration:
 )
 @BUFFER_DIR
 @OUTPUT
-def recover(data_dir: Path, peers: Path, dry_run: bool, copy_to: Path | None, repl_buffer_dir: Path | None, output: str | None) -> None:
+def recover(
+    data_dir: Path, peers: Path | None, alone: bool, dry_run: bool, copy_to: Path | None, repl_buffer_dir: Path | None, output: str | None
+) -> None:
     """Set a new quorum after the old quorum is permanently lost.
 
     Use this only as a last resort, if too few servers are left for a quorum.
-    Stop all remaining servers, then run the command on each of them with the same file.
+    Stop all remaining servers, then run the command on each of them with the same file, or on only one with --alone.
     Entries that only the lost servers had are lost. Never start a lost server again.
     """
     from coterie.actors.maintenance.configuration import peers_document
     from coterie.actors.maintenance.recover import plan, recover
 
-    configuration = _read_peers(peers)
+    if alone == (peers is not None):
+        raise CommandError("give either --alone, for a quorum of only this node, or --peers, for several servers")
+    listed = _read_peers(peers) if peers is not None else None
     for finding in _check_directory(data_dir, repl_buffer_dir)["findings"]:
         if finding["damage"]:
             raise CommandError(
@@ -415,6 +433,7 @@ def recover(data_dir: Path, peers: Path, dry_run: bool, copy_to: Path | None, re
             )
     copy: Path | None = None
     with _as_command_errors():
+        configuration = listed if listed is not None else _only_server(data_dir, repl_buffer_dir)
         if dry_run:
             planned = plan(data_dir, repl_buffer_dir, configuration)
         else:
@@ -439,6 +458,19 @@ def recover(data_dir: Path, peers: Path, dry_run: bool, copy_to: Path | None, re
         },
     }
     print_answer(document, "recover_view", output)
+
+
+def _only_server(data_dir: Path, buffer_dir: Path | None) -> Configuration:
+    """Return a quorum of only the node of this directory, at its last address."""
+    from coterie.actors.maintenance.stopped import stopped_node
+
+    with stopped_node(data_dir, buffer_dir) as node:
+        server = node.configuration.get(node.identity.node_id)
+        if server is None:
+            raise CommandError(
+                f"{node.identity.node_id} is in no quorum, so its data may be incomplete; recover another node, or use --peers"
+            )
+    return _single_server(server.id, server.address)
 
 
 COMMANDS: Final = (check, backup, restore, recover)

@@ -32,6 +32,7 @@ from coterie.proto import backup
 from coterie.proto.raft_messages import Configuration, Server
 from coterie.testing import LocalCluster
 from coterie.transport.http_server import HttpServer
+from tests.ports import free_entry
 from tests.product.management_world import FakeCluster
 from tests.unit.stored import change, fingerprints, make, rows
 from tests.waiting import eventually
@@ -205,6 +206,44 @@ def test_recover_shows_the_change_copies_the_directory_and_changes_it(tmp_path: 
             {"id": "n4", "address": "10.0.0.4:9520", "non_voter": True},
         ],
     }
+
+
+def test_recover_alone_keeps_only_this_node_at_its_address(tmp_path: Path, stopped: Path, clusterctl: Any) -> None:
+    code, _, err = clusterctl("recover", stopped, "--alone")
+    assert code == 2 and "n1 is in no quorum" in err
+    peers = tmp_path / "peers.json"
+    peers.write_text('[{"id": "n1", "address": "10.0.0.1:9520", "non_voter": true}, {"id": "n2", "address": "10.0.0.2:9520"}]')
+    assert clusterctl("recover", stopped, "--peers", peers, "--copy-to", tmp_path / "first")[0] == 0
+    for arguments in ((), ("--alone", "--peers", peers)):
+        code, _, err = clusterctl("recover", stopped, *arguments)
+        assert code == 2 and "give either --alone" in err
+    assert clusterctl("recover", stopped, "--alone")[0] == 0
+    assert clusterctl("check", stopped)[1]["raft"]["configuration"]["servers"] == [
+        {"id": "n1", "address": "10.0.0.1:9520", "non_voter": False}
+    ]
+
+
+def test_a_replica_starts_from_a_restore_without_flags(tmp_path: Path, clusterctl: Any) -> None:
+    file, data = tmp_path / "n1.backup", tmp_path / "new"
+    with Cluster(
+        node_id="n1",
+        bootstrap=True,
+        data_dir=tmp_path / "old",
+        isolation="thread",
+        raft_addr=ANY,
+        mem_bind=ANY,
+        mgmt_addr=ANY,
+        request_timeout=60,
+    ) as old:
+        old.map("flags").put("sale", True)
+    assert clusterctl("backup", tmp_path / "old", file)[0] == 0
+    code, _, err = clusterctl("restore", file, data, "--raft-addr", "h:1")
+    assert code == 2 and "give --id" in err
+    code, made, _ = clusterctl("restore", file, data)
+    assert code == 0
+    with Cluster(hosts=[free_entry(), free_entry(), free_entry()], data_dir=data, isolation="thread", request_timeout=60) as new:
+        assert new.map("flags").get("sale") is True
+        assert new.status().leader_id == made["node"]
 
 
 def test_recover_on_a_mounted_volume_keeps_the_owner_and_follows_no_links(
