@@ -35,10 +35,12 @@ nav:
   - Home: index.md
   - Start:
       - Tutorial: tutorial.md
-      - آموزش گام‌به‌گام: fa/tutorial.md
+      - Three nodes by hand: by-hand.md
+      - راه‌اندازی دستی سه نود: fa/by-hand.md
       - Concepts: concepts.md
       - Guarantees: guarantees.md
       - Versions and upgrades: upgrades.md
+      - When you outgrow coterie: outgrow.md
       - Migration from go-cluster: migration.md
   - Set up:
       - Several processes: processes.md
@@ -56,6 +58,7 @@ nav:
       - Maps: maps.md
       - Values: values.md
       - Locks: locks.md
+      - Actors and messages: actors.md
       - Events: events.md
       - Replicated commands: replicated-commands.md
       - Reads: reads.md
@@ -69,6 +72,7 @@ nav:
       - Why not rate limits: recipes/rate-limits.md
   - Operate:
       - Deployment: deployment.md
+      - Runbooks for replicas: runbooks.md
       - The quorum: quorum.md
       - Discovery: discovery.md
       - TLS and gossip keys: tls.md

@@ -108,6 +108,11 @@ class SecretTls(Tls):
             LOG.info("%s tls: the secret has changed; its fingerprint is now %s", self._name or "client", ",".join(self.fingerprints))
         return True
 
+    def refusal(self, certificate: bytes, node_id: str | None = None) -> str:
+        # Each node issues its own certificate, so the advice to issue another one doesn't apply.
+        problem, advice, _ = super().refusal(certificate, node_id).partition(": issue a certificate")
+        return f"{problem}: if a new node has taken this address, that ends when the old one is removed" if advice and node_id else problem
+
     def explain(self, error: BaseException) -> TlsError:
         code = error.verify_code if isinstance(error, ssl.SSLCertVerificationError) else None
         reason = (getattr(error, "reason", "") or "") if isinstance(error, ssl.SSLError) else ""

@@ -96,6 +96,7 @@ def combine(
     two_clusters: bool = False,
     jobs: tuple[JobStatus, ...] = (),
     max_voters: int = 0,
+    replicas: bool = False,
 ) -> ClusterStatus:
     """Combine the views of this node's components.
 
@@ -106,13 +107,15 @@ def combine(
         events: Numbers of events that listeners missed.
         two_clusters: Whether gossip shows a second cluster.
         max_voters: The setting of that name if `auto_join` is set, else 0.
+        replicas: Whether the seeds come from `hosts`, and so list every node that should run.
     """
     known = {member.id: member for member in membership.members}
     servers = {server.id: server for server in raft.servers}
+    replaced = _replaced(membership) if replicas else set()
     rows = tuple(
         _row(name, known.get(name), servers.get(name))
         for name in sorted(known.keys() | servers.keys())
-        if name in servers or known[name].state != "left"
+        if name in servers or (known[name].state != "left" and name not in replaced)
     )
     voters, living = living_voters(me, raft, membership)
     needed = len(voters) // 2 + 1
@@ -154,6 +157,17 @@ def combine(
         may_fail=max(0, len(set(living) - raft.doubtful) - needed) if healthy else 0,
         jobs=jobs,
     )
+
+
+def _replaced(membership: MembershipView) -> set[str]:
+    """Return the failed replicas that nobody expects back.
+
+    `hosts` no longer lists their address, or a live member has it. Gossip remembers them for a day, and each deploy may add some.
+    """
+    if not membership.seeds:  # no lookup has succeeded
+        return set()
+    vacant = membership.seeds.keys() - {member.addr for member in membership.members if member.state in LIVE}
+    return {member.id for member in membership.members if member.state == "failed" and member.addr not in vacant}
 
 
 def living_voters(me: str, raft: RaftView, membership: MembershipView) -> tuple[list[ServerView], list[str]]:
@@ -449,6 +463,7 @@ class StatusReporter:
                 TWO_CLUSTERS in self._notes,
                 views.get(_JOBS, ()),
                 components.config.max_voters if components.config.auto_join else 0,
+                bool(components.config.hosts),
             )
             members = {member.id for member in status.members}
             reported = components.peers.warnings.warnings(members, status.warnings, time.monotonic()) if raft.role == "leader" else []

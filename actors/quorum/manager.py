@@ -450,8 +450,10 @@ class QuorumManager:
         elif raft.role == "leader" and raft.ready and self._leads_in == raft.term:
             addresses = {**self._elsewhere, self._observed.me: self._components.addresses["raft"]}
             step = self._policy.next_step(raft, self._observed.membership.members, addresses, self._file.now.cluster, now)
+            automatic = self._components.config.remove_dead_after
+            remedy = "wait until the leader removes {}" if automatic else "remove {} from the quorum"
             conflicts = (
-                f"{name} can't join the quorum, because {server} has the same Raft address; if {name} has replaced {server}, remove {server} from the quorum"
+                f"{name} can't join the quorum, because {server} has the same Raft address; if {name} has replaced {server}, {remedy.format(server)}"
                 for name, server in self._policy.conflicts.items()
             )
             self._note("conflicts", "; ".join(conflicts))

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from coterie.transport.addresses import is_loopback, plain_ip
-from tests.deploy.manifests import called, command_of, compose
+from tests.deploy.manifests import command_of, compose
 from tests.deploy.networks import Machines, missing_requirement
 from tests.deploy.test_kubernetes import NODE, environment
 from tests.guides.page import blocks

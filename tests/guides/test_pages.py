@@ -15,7 +15,7 @@ from tests.product.test_tutorial import taken_port
 
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")), *sorted((ROOT / "examples").glob("*.md"))]
 RUNNING = [page for page in PAGES if any(map(runs, blocks(page)))]
-FIRST = ("README.md", "docs/tutorial.md")  # `make test` runs the pages that newcomers read first, `make long` the others
+FIRST = ("README.md",)  # `make test` runs what newcomers read first, `make long` the other pages
 LEFT_BEHIND = [Path(f"/tmp/cluster-n{number}") for number in (1, 2, 3)]  # by the walk by hand
 
 
@@ -57,6 +57,16 @@ def relative_name(page: Path) -> str:
     "page", [pytest.param(page, id=relative_name(page), marks=() if relative_name(page) in FIRST else pytest.mark.long) for page in RUNNING]
 )
 def test_every_command_of_a_page_runs_as_written(tmp_path: Path, page: Path) -> None:
+    with documented_ports():
+        run_page(tmp_path, page)
+
+
+def test_the_tutorial_runs_on_a_laptop(tmp_path: Path) -> None:
+    """The rest starts many processes, so only `make long` runs the whole page."""
+    laptop, heading, _ = (ROOT / "docs/tutorial.md").read_text().partition("## 4. Run three replicas")
+    assert heading
+    page = tmp_path / "tutorial.md"
+    page.write_text(laptop)
     with documented_ports():
         run_page(tmp_path, page)
 

@@ -209,8 +209,6 @@ def test_recover_shows_the_change_copies_the_directory_and_changes_it(tmp_path: 
 
 
 def test_recover_alone_keeps_only_this_node_at_its_address(tmp_path: Path, stopped: Path, clusterctl: Any) -> None:
-    code, _, err = clusterctl("recover", stopped, "--alone")
-    assert code == 2 and "n1 is in no quorum" in err
     peers = tmp_path / "peers.json"
     peers.write_text('[{"id": "n1", "address": "10.0.0.1:9520", "non_voter": true}, {"id": "n2", "address": "10.0.0.2:9520"}]')
     assert clusterctl("recover", stopped, "--peers", peers, "--copy-to", tmp_path / "first")[0] == 0

@@ -47,6 +47,31 @@ def test_healthy_cluster_has_no_warnings() -> None:
     assert (seen.answered_by, seen.role) == ("n1", "leader")
 
 
+@pytest.mark.parametrize(
+    ("address", "listed", "replicas", "shown"),
+    [
+        ("old:7946", "n1 n2 n3", True, False),
+        ("n3:7946", "n1 n2 n3", True, False),
+        ("old:7946", "n1 n2 n3 old", True, True),
+        ("old:7946", "", True, True),
+        ("old:7946", "n1 n2 n3", False, True),
+    ],
+)
+def test_a_removed_replica_is_a_problem_only_while_hosts_expects_it(address: str, listed: str, replicas: bool, shown: bool) -> None:
+    members = attrs.evolve(
+        ALL, members=(*ALL.members, Member("old", address, {}, "failed")), seeds={f"{name}:7946": "" for name in listed.split()}
+    )
+    seen = status(WELL, members, replicas=replicas)
+    assert seen.warnings == ((f"member old at {address} failed",) if shown else ())
+    assert ("old" in [member.id for member in seen.members]) == shown
+
+
+def test_a_dead_voter_is_a_problem_although_hosts_no_longer_lists_it() -> None:
+    members = attrs.evolve(gossip(n1="alive", n2="alive", n3="failed"), seeds={"n1:7946": "", "n2:7946": ""})
+    seen = status(leading(voter("n1"), voter("n2"), voter("n3", None)), members, replicas=True)
+    assert seen.warnings == ("voters that do not answer: n3; one more failure stops all writes",)
+
+
 @pytest.mark.parametrize(("voters", "silent", "may_fail"), [(1, 0, 0), (3, 0, 1), (3, 1, 0), (3, 2, 0), (5, 0, 2), (5, 1, 1)])
 def test_status_says_how_many_more_voters_may_fail(voters: int, silent: int, may_fail: int) -> None:
     names = [f"n{n}" for n in range(1, voters + 1)]
