@@ -158,7 +158,10 @@ class Dialler:
             kind = VersionMismatch
         elif any(isinstance(e, AccessDenied) or (isinstance(e, TlsError) and e.reason not in _NETWORK_TROUBLE) for e in errors):
             kind = AccessDenied
-        causes = [f"{target}: {_cause(error)}" for target, error in sorted(problems.items())[:MAX_NAMED]]
+        targets: dict[str, list[str]] = {}
+        for target, error in sorted(problems.items())[:MAX_NAMED]:
+            targets.setdefault(_cause(error), []).append(target)
+        causes = [f"{', '.join(each)}: {cause}" for cause, each in targets.items()]
         remedy = "Check COTERIE_HOSTS, and that its nodes run" if kind is Unreachable else "See the logs of the nodes"
         return kind(f"this client can use no node of hosts={self._text!r} ({'; '.join(causes) or 'there is no other one'}). {remedy}")
 

@@ -18,7 +18,7 @@ from rich.padding import Padding
 from rich.table import Column, Table
 from rich.text import Text
 
-from coterie.cli.output import FAILED, OK, REFUSED, Document, format_value, printable, program, status_code
+from coterie.cli.output import FAILED, OK, REFUSED, Document, format_value, named, printable, program, status_code
 
 _VERDICTS = {OK: ("healthy", "green"), REFUSED: ("degraded", "bold yellow"), FAILED: ("no quorum", "bold red")}
 _COLOURS = {"alive": "green", "suspect": "yellow", "failed": "red", "unknown": "red", "left": "dim"}
@@ -191,7 +191,7 @@ def _heading(document: Document) -> Text:
 
 
 def _warnings(document: Document) -> list[RenderableType]:
-    return [Text(f"warning: {warning}", "yellow") for warning in document.get("Warnings") or ()]
+    return [Text(f"warning: {named(str(warning))}", "yellow") for warning in document.get("Warnings") or ()]
 
 
 def _members(document: Document) -> RenderableType:
