@@ -102,7 +102,7 @@ class Work:
     def report(self) -> None:
         with contextlib.suppress(CoterieError):
             status = self.cluster.status(local=True)
-            self.note("node", status.node_id, status.leader_id, time.monotonic())
+            self.note("node", status.answered_by, status.leader_id, time.monotonic())
         time.sleep(0.3)
 
     def watch(self) -> None:
@@ -116,7 +116,6 @@ class Work:
 
     def run(self) -> None:
         """Work until SIGUSR1, and end with SIGTERM."""
-        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGUSR1, signal.SIGTERM})
         with self.cluster:
             steps = [self.write, self.enqueue, self.sample, self.report]
             steps += [lambda: self.lock("shared", TTL, random.uniform(0, 1.5)), lambda: self.lock("short", SHORT_TTL, random.uniform(0, 3))]
@@ -146,13 +145,13 @@ def results(path: str) -> None:
 
 
 def main(role: str, name: str, *more: str) -> None:
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGUSR1, signal.SIGTERM})  # before any thread starts
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     if role == "client":
         Work(name, *more).run()
     elif role == "results":
         results(*more)
     else:
-        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
         with Cluster.from_env(node_id=name, isolation="thread"):
             signal.sigwait({signal.SIGTERM})
 
