@@ -6,6 +6,7 @@ Only the node whose process holds the function's lock delivers. That process sto
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Mapping
 from fnmatch import fnmatchcase
@@ -31,6 +32,7 @@ from coterie.actors.state.messages import MapChanges, WatchMap, outcomes_of
 from coterie.actors.state.positions import BEGUN, MAX_MOVED, NEXT, PREFIX, TOKEN, move_request, number
 from coterie.proto.command import CHANNELS
 
+TAKEOVER: Final = 15.0  # seconds after the end of this node's last process in which another one may still continue
 PAUSE: Final = 0.5  # seconds between checks whether the processes still run, and before a failed command is sent again
 
 
@@ -97,6 +99,7 @@ class ClusterConsumer(AdditionalConsumer):
         self._saving = False
         self._save_at = 0.0
         self._check_at: float | None = None
+        self._continued_at = -math.inf  # when a process of another node last stored a position
         self._refusal = ""  # why the cluster does not accept the positions
 
     @property
@@ -180,6 +183,7 @@ class ClusterConsumer(AdditionalConsumer):
             for key, *_ in message.changes:
                 if key.startswith(NEXT):
                     self._follow(key.removeprefix(NEXT))
+                    self._continued_at = time.monotonic()
 
     def _follow(self, name: str) -> None:
         """Put the cursor of a topic at the cluster's position."""
@@ -284,4 +288,5 @@ class ClusterConsumer(AdditionalConsumer):
             self._unsaved[topic.topic] = topic.cursor
 
     def end_warning(self) -> str:
-        return self._refusal or super().end_warning()
+        elsewhere = time.monotonic() < max(self._handler_since, self._continued_at) + TAKEOVER  # for example, a client has moved
+        return self._refusal or ("" if elsewhere else super().end_warning())
