@@ -247,12 +247,12 @@ class Supervisor(Actor[SupervisorMessage]):
         if config.runs_in_thread:
             self._interpreter = InterpreterWatch(config.node_id, components.metrics.interpreter_wait.observe)
         if config.client_addr:
-            with IMPORTING:
-                from coterie.actors.process.client_port import open_port  # it builds on the server of the local socket
-
-            open_port(config, ref, components)
+            self._open_client_port()
         if components.data_path is not None:
             self._watch_directory(components.data_path)
+
+    def _open_client_port(self) -> None:
+        """Open the port for clients. `process.serving` overrides this."""
 
     def _watch_directory(self, directory: Path) -> None:
         """Remember the node's files, and report how its last run ended.

@@ -23,7 +23,7 @@ from coterie.actors.process.connection import drain
 from coterie.actors.process.launch import OUTPUT, read_with_length, unlock, with_length
 from coterie.actors.process.server import Retire, ServiceServer, stop_node
 from coterie.actors.process.telemetry import LogForwarder
-from coterie.actors.supervisor import Supervisor
+from coterie.actors.process.serving import ServingSupervisor
 from coterie.transport import logs
 from coterie.transport.connection_limit import raise_file_limit
 
@@ -51,7 +51,7 @@ def main() -> None:
     logging.basicConfig(level=logging.INFO, handlers=[forwarder])
     try:
         config = Config(**decode(read_with_length(sys.stdin.buffer)))
-        node = development.start_node(config, Supervisor.start)
+        node = development.start_node(config, ServingSupervisor.start)
         server = ServiceServer.start(config, node, config.linger, end)
         forwarder.start(server.actor.forward)
     except Exception as error:  # noqa: BLE001 - the process that started this one raises it

@@ -59,8 +59,8 @@ class ClusterSupervisor(pykka.ThreadingActor):
             return RemoteRef(config)
         if in_thread:
             with IMPORTING:
-                from coterie.actors.supervisor import Supervisor
-            ref = development.start_node(config, Supervisor.start)
+                from coterie.actors.process.serving import ServingSupervisor
+            ref = development.start_node(config, ServingSupervisor.start)
         else:
             with IMPORTING:
                 from coterie.actors.service.reference import SharedRef

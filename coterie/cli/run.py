@@ -157,13 +157,13 @@ def run_node(given: Mapping[str, Any], log_level: str = "info", log_format: str 
 def _run(config: Config, manager: ServiceManager, log: Log) -> None:
     from coterie.actors.process.server import ServiceServer, stop_node
     from coterie.actors.service.client import replacing
-    from coterie.actors.supervisor import Supervisor
+    from coterie.actors.process.serving import ServingSupervisor
 
     over = threading.Event()
     with stop_signals(over) as stopped_by:
         try:
             with replacing(Path(config.data_dir)) if config.data_dir else contextlib.nullcontext():
-                node = Supervisor.start(config)
+                node = ServingSupervisor.start(config)
                 # For services on this machine.
                 stop = partial(stop_node, node, ServiceServer.start(config, node)) if config.data_dir else node.stop
         except CoterieError as error:
