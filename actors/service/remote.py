@@ -31,7 +31,7 @@ from coterie.actors.service.client import ANSWER_PATIENCE, SharedNode
 from coterie.actors.service.dialling import Dialler, Found, close_unused
 from coterie.actors.service.receivers import Positions
 from coterie.actors.service.reference import SharedRef
-from coterie.actors.state.messages import request
+from coterie.actors.state.messages import StateCommand, request
 from coterie.actors.state.ownership import CLIENT_MARK, client_node
 from coterie.transport.addresses import Address
 
@@ -54,6 +54,7 @@ class RemoteNode(SharedNode):
             config.hosts, self.process, partial(open_client_tls, config), partial(client_token, config), self._respond, self._closed
         )
         self._found: Found | None = None  # the latest node, also after its connection has ended
+        self._history = "", ""  # the two parts of `ClientWelcome.history`
         self._better: Address | None = None  # a node that has welcomed this client while its own was of no use
         self._serving = True  # what the node's last heartbeat has said
         self._scouting: LightFuture | None = None  # the search for a better node
@@ -63,6 +64,10 @@ class RemoteNode(SharedNode):
     @property
     def where(self) -> str:
         return f"the node {self._found.welcome.node}" if self._found is not None else "a node"
+
+    def _track(self, command: StateCommand, answer: LightFuture) -> None:
+        command.moves = True
+        super()._track(command, answer)
 
     def _register(self, message: RegisterHandler, answer: LightFuture) -> None:
         _check_handler(complete(message))
@@ -98,7 +103,9 @@ class RemoteNode(SharedNode):
     def _welcomed(self, greeted: Any) -> tuple[Connection, DirectConnection | None]:
         found: Found = greeted
         before, self._found, welcome = self._found, found, found.welcome
-        if before is not None and before.welcome.history != welcome.history:
+        cluster, _, restores = welcome.history.partition("/")
+        known, self._history = self._history, (cluster or self._history[0], restores)  # a member outside the quorum knows no id
+        if before is not None and (known[0] or self._history[0], known[1]) != self._history:
             self.log.warning("the cluster was restored or replaced; maps load again, and functions get all retained records again")
             self.handlers.forget_positions()
             self._watches.forget_revisions()
