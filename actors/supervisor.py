@@ -85,7 +85,6 @@ from coterie.actors.raft.doubt import Outgrown
 from coterie.actors.raft.messages import GetRaftReport, GetRaftView, PeerSeen, RaftView
 from coterie.actors.raft.ready import ElectionStarted
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref, presence, run_in_thread
-from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.state.messages import (
     ProcessEnded,
     ProcessStarted,

@@ -22,8 +22,8 @@ from coterie.actors.process.codec import decode, encode
 from coterie.actors.process.connection import drain
 from coterie.actors.process.launch import OUTPUT, read_with_length, unlock, with_length
 from coterie.actors.process.server import Retire, ServiceServer, stop_node
-from coterie.actors.process.telemetry import LogForwarder
 from coterie.actors.process.serving import ServingSupervisor
+from coterie.actors.process.telemetry import LogForwarder
 from coterie.transport import logs
 from coterie.transport.connection_limit import raise_file_limit
 
