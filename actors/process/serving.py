@@ -10,7 +10,7 @@ from coterie.actors.supervisor import Supervisor
 
 
 class ServingSupervisor(Supervisor):
-    """A `Supervisor` that opens `Config.client_addr`. Start every node with this class."""
+    """A `Supervisor` that opens `Config.client_addr`. All nodes use this class."""
 
     def _open_client_port(self) -> None:
         with IMPORTING:
