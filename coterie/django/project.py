@@ -37,11 +37,11 @@ class _ProjectFunctions(Functions):
     runs_jobs = True
 
     def configure(self, config: Config) -> Config:
-        if self.wanted:
+        if self.wanted or self._insists:
             return super().configure(config)
         idle = super().configure(attrs.evolve(config, worker=False))
         # A server may use the cluster while it loads the project. Unlike a command, it must bring its settings to the node.
-        return attrs.evolve(idle, worker=config.worker) if self.works or surroundings.in_server() else idle
+        return attrs.evolve(idle, worker=config.worker) if surroundings.in_server() else idle
 
     def _run_jobs(self) -> None:
         if self.runs_jobs:

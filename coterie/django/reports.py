@@ -95,8 +95,8 @@ def report_of(record: TaskRecord) -> Report:
     for left in range(lost, 0, -1):
         reason = record.error if left == 1 and record.state == "failed" else "its process has stopped, died or run out of time"
         report.add(Attempt(UNKNOWN_WORKER, 0, LOST, f"The attempt was lost: {reason}\n"))
-    if run is not None:
-        report.add(Attempt(f"{run.node}/{run.process}", run.started))
+    if run is not None:  # the id of a client contains its process
+        report.add(Attempt(run.node if run.node.endswith(run.process) else f"{run.node}/{run.process}", run.started))
     report.seen = record.attempt
     return report
 

@@ -16,9 +16,10 @@ from pathlib import Path
 
 import pytest
 
+from coterie import Cluster
 from coterie.transport.secret import new_secret
 from tests.guides.test_setups import answer
-from tests.ports import free_port
+from tests.ports import free_entry, free_port
 from tests.product.nodes import node_of
 from tests.servers.support import output_of, running
 from tests.waiting import eventually
@@ -129,6 +130,16 @@ def test_a_command_leaves_its_work_to_the_workers_of_a_server(project: Project, 
 
 
 @long
+def test_a_master_that_reads_a_map_while_it_loads_leaves_the_work_to_its_workers(project: Project) -> None:
+    project.manage("produce")
+    with (project.directory / "shop" / "tasks.py").open("a") as tasks:
+        tasks.write("assert view['sale']\n")
+    with project.start(f"{GUNICORN} --preload mysite.wsgi".replace("PORT", str(free_port()))) as server:
+        project.await_runs("native", "django", "job", "record")
+        assert server.pid not in dict(project.ran()).values()
+
+
+@long
 def test_a_reload_runs_the_new_code_on_the_same_node(project: Project) -> None:
     port, views = free_port(), project.directory / "shop" / "urls.py"
     with project.start(f"python manage.py runserver {port}"):
@@ -181,6 +192,18 @@ def test_a_dedicated_worker_runs_its_queues(project: Project) -> None:
         assert worker.wait(PATIENCE) == 0
     assert "tasks: native, django:default:mail;" in (project.directory / "output").read_text()
     assert project.shell(f"print(label.get_result({waiting!r}).status)") == "READY"
+
+
+@long
+def test_commands_and_servers_work_as_clients(project: Project) -> None:
+    hosts, secret, tasks = free_entry(), new_secret(), project.directory / "shop" / "tasks.py"
+    tasks.write_text(tasks.read_text().replace('"orders",', '"orders", each="cluster",'))
+    project.environment |= {"COTERIE_HOSTS": hosts, "COTERIE_SECRET": secret}
+    with Cluster(hosts=hosts, secret=secret, bootstrap_expect=1, data_dir=project.directory / "node", isolation="thread"):
+        assert PRODUCED in project.manage("produce")
+        with project.start(f"{GUNICORN} --preload mysite.wsgi".replace("PORT", str(free_port()))):
+            project.await_runs("native", "django", "job", "record")
+    assert not (project.directory / ".coterie").exists()
 
 
 @long
