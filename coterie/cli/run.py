@@ -37,6 +37,7 @@ from coterie.actors.config import Config
 from coterie.actors.errors import ConfigError, CoterieError
 from coterie.actors.messages import NO_LEADER, ElectionEnd, ElectionStart, Event, GetFailure, LeaderChanged, MemberEvent, Subscribe
 from coterie.actors.node.messages import GetReadiness
+from coterie.actors.node_id import with_node_id
 from coterie.cli.flags import TLS_NAMES, variable_of
 from coterie.cli.output import FAILED, REFUSED, CommandError
 from coterie.logs import FLUSH_TIMEOUT, LEVELS, STYLES, configure
@@ -132,6 +133,10 @@ def run_node(given: Mapping[str, Any], log_level: str = "info", log_format: str 
         config = configuration({flag: value for flag, value in given.items() if flag != "trace"})
     except ConfigError as error:
         raise CommandError("; ".join([str(error), *ignored])) from None
+    try:
+        config = with_node_id(config)  # the log, the spans and the socket for services all need it
+    except CoterieError as error:
+        raise CommandError(f"the node did not start: {error}", REFUSED) from None
     handler = configure(log_level, log_format, sys.stderr)
     try:
         end_tracing = start_tracing(config.node_id, console=bool(given.get("trace")))

@@ -82,6 +82,15 @@ def test_a_probe_never_answers_for_another_replica(replica, run, monkeypatch, tm
     assert (code, error) == (0, "")
 
 
+def test_a_script_with_the_three_variables_uses_the_node_of_run(replica, monkeypatch):
+    program, data, hosts = replica
+    for name, value in (("HOSTS", hosts), ("SECRET", SECRET), ("DATA", data)):
+        monkeypatch.setenv(f"COTERIE_{name}", str(value))
+    with Cluster.from_env(worker=False, request_timeout=60) as script:
+        assert script.publish("of-a-script", 1).seq == 1
+        assert f"node {script.status().answered_by} is running" in program.text
+
+
 def test_lock_works_remotely(replica, monkeypatch):
     monkeypatch.setenv("COTERIE_HOSTS", replica[2])
     monkeypatch.setenv("COTERIE_SECRET", SECRET)
