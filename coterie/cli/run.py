@@ -34,10 +34,10 @@ from opentelemetry.sdk.trace.export import BatchSpanProcessor, SimpleSpanProcess
 from coterie import __version__
 from coterie.actors import environment
 from coterie.actors.config import Config
+from coterie.actors.disk.node_id import with_node_id
 from coterie.actors.errors import ConfigError, CoterieError
 from coterie.actors.messages import NO_LEADER, ElectionEnd, ElectionStart, Event, GetFailure, LeaderChanged, MemberEvent, Subscribe
 from coterie.actors.node.messages import GetReadiness
-from coterie.actors.node_id import with_node_id
 from coterie.cli.flags import TLS_NAMES, variable_of
 from coterie.cli.output import FAILED, REFUSED, CommandError
 from coterie.logs import FLUSH_TIMEOUT, LEVELS, STYLES, configure
