@@ -26,10 +26,9 @@ from typing import Final
 
 from coterie.actors.disk.flush import flush
 from coterie.actors.disk.lmdb_env import Identity, sync_directory
-from coterie.actors.disk.node_id import ID_FILE
+from coterie.actors.disk.node_id import HARMLESS
 from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.errors import StorageError
-from coterie.actors.runtime import presence
 from coterie.actors.runtime.forks import reset_after_fork
 from coterie.transport.logs import Log
 
@@ -41,8 +40,6 @@ NODE_FILE: Final = "node.json"
 POSITIONS_FILE: Final = "positions.jsonl"
 HANDLERS_FILE: Final = "handlers.jsonl"
 DAMAGE_FILE: Final = "damaged.json"
-# Names that a new node may find in its directory.
-HARMLESS: Final = frozenset({"lost+found", ".gitignore", LOCK_FILE, ID_FILE, f"{NODE_FILE}.tmp", presence.FOLDER})
 RESERVE: Final = 64 << 20  # bytes of the disk that snapshots leave free
 
 _open_directories: weakref.WeakSet[DataDir] = weakref.WeakSet()

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from coterie import Config, ConfigError
+from coterie import Config, ConfigError, StorageError
 from coterie.actors.disk.data_dir import DataDir
 from coterie.actors.disk.node_id import with_node_id
 from coterie.actors.hosts import DEFAULT_PORTS, Host, Ports, parse_hosts
@@ -58,6 +58,13 @@ def test_a_directory_from_before_hosts_keeps_its_id(tmp_path):
     DataDir.open(tmp_path / "data", "n1").close()
     assert with_node_id(Config(hosts="shop", data_dir=tmp_path / "data")).node_id == "n1"
     assert json.loads((tmp_path / "data" / "node.json").read_text())["node_id"] == "n1"
+
+
+def test_a_directory_with_other_files_gets_no_id(tmp_path):
+    (tmp_path / "thesis.txt").touch()
+    with pytest.raises(StorageError, match="nothing was changed"):
+        DataDir.open(tmp_path, with_node_id(Config(hosts="shop", data_dir=tmp_path)).node_id)
+    assert [path.name for path in tmp_path.iterdir()] == ["thesis.txt"]
 
 
 @pytest.fixture
