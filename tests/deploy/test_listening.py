@@ -77,15 +77,20 @@ def check_secured(machines: Machines, ca: Path) -> None:
         assert "hung up" in tried.stdout or re.search("CERTIFICATE_REQUIRED|ConnectionReset|HANDSHAKE_FAILURE", tried.stderr), tried
 
 
+@pytest.mark.parametrize("by_hand", [False, True])
 @pytest.mark.parametrize("machine", ["n1"], indirect=True)
-def test_the_first_example_listens_only_on_the_loopback_interface(machine: Machines, tmp_path: Path) -> None:
+def test_the_first_example_listens_only_on_the_loopback_interface(machine: Machines, tmp_path: Path, by_hand: bool) -> None:
     example = next(block for block in blocks(ROOT / "README.md") if block.kind == "python")
     script = tmp_path / "example.py"
-    script.write_text(f"{example.text}    print('published', flush=True)\n    __import__('threading').Event().wait()\n")
+    text = example.text.replace("Cluster.from_env()", 'Cluster(node_id="n1", data_dir="n1", bootstrap=True)') if by_hand else example.text
+    script.write_text(f"{text}    print('published', flush=True)\n    __import__('threading').Event().wait()\n")
     program = Program(*machine.at("n1", sys.executable, str(script)), cwd=tmp_path)
     try:
         program.wait_line("published", WAIT)
-        wait_ports(machine, program, beyond=False)
+        if by_hand:
+            wait_ports(machine, program, beyond=False)
+        else:  # the same five sockets, on free ports
+            eventually(lambda: [beyond for _, _, beyond in listening(machine)] == [False] * 5, within=WAIT)
     finally:
         program.kill()
 

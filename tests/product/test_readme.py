@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-import socket
 import subprocess
 import sys
 import threading
@@ -36,7 +35,6 @@ from coterie import (
     Write,
     aio,
 )
-from tests.ports import documented_ports
 from tests.waiting import eventually
 
 README = Path(__file__).parents[2] / "README.md"
@@ -49,32 +47,19 @@ def config(name: str = "n1", **more: Any) -> Config:
     return Config(**({"node_id": name, "bootstrap": True} | FREE | more))
 
 
-def default_ports_are_free() -> bool:
-    for port in (9520, 7946, 17946, 17947):
-        with socket.socket() as sock:
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            try:
-                sock.bind(("", port))
-            except OSError:
-                return False
-    return True
-
-
 @pytest.mark.parametrize("block", BLOCKS, ids=range(len(BLOCKS)))
 def test_every_python_block_of_the_readme_runs_as_written(tmp_path: Path, block: str) -> None:
-    with documented_ports():
-        if not default_ports_are_free():
-            pytest.skip("the default ports are taken on this machine")
-        ran = subprocess.run(
-            [sys.executable, "-W", "error::ResourceWarning", "-c", block],
-            cwd=tmp_path,
-            capture_output=True,
-            text=True,
-            timeout=60,
-            check=False,
-            env={"PATH": os.environ["PATH"], "HOME": str(tmp_path)},
-        )
-    assert (ran.returncode, ran.stderr) == (0, ""), ran.stderr
+    ran = subprocess.run(
+        [sys.executable, "-W", "error::ResourceWarning", "-c", block],
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+        env={"PATH": os.environ["PATH"], "HOME": str(tmp_path)},
+    )
+    assert ran.returncode == 0, ran.stderr
+    assert re.fullmatch(r"coterie runs a single node for development in .*; status page: http://127.0.0.1:\d+/\n", ran.stderr)
     promised = re.findall(r"^ *print\(.*\)  # (.*)$", block, re.M)
     lines = ran.stdout.splitlines()
     assert lines == promised
