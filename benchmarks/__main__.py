@@ -52,12 +52,12 @@ def measure(options: argparse.Namespace, progress: Console) -> dict[str, Any]:
             progress.print(figures["error"], markup=False, highlight=False)
         return figures
 
+    trials = {system.name: timed(system, "") for system in TRIALS if system.name in options.names}
     systems = [system for system in SYSTEMS if system.name in options.names]
     rounds = [
         {system.name: timed(system, f"round {number} of {options.rounds}: ") for system in systems}
         for number in range(1, options.rounds * bool(systems) + 1)
     ]
-    trials = {system.name: timed(system, "") for system in TRIALS if system.name in options.names}
     return {"rounds": rounds, "trials": trials}
 
 

@@ -15,6 +15,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 PAYLOAD = 128
@@ -93,10 +94,20 @@ class Skipped(Exception):
     """The benchmark can't run on this machine. The text says what is missing."""
 
 
-class Process:
-    """A process that answers each line of input with a line, and exits at the end of the input. quiet: show its standard error only if it fails."""
+def importing(directory: Path | None) -> dict[str, str]:
+    """Return the variables with which a process imports from `directory` instead of the current one."""
+    return {} if directory is None else {"PYTHONPATH": str(directory), "PYTHONSAFEPATH": "1"}
 
-    def __init__(self, name: str, command: list[str], quiet: bool = False) -> None:
+
+class Process:
+    """A process that answers each line of input with a line, and exits at the end of the input.
+
+    Args:
+        quiet: Show its standard error only if it fails.
+        imports: See `importing`.
+    """
+
+    def __init__(self, name: str, command: list[str], quiet: bool = False, imports: Path | None = None) -> None:
         self.name = name
         self._log = tempfile.TemporaryFile() if quiet else None  # noqa: SIM115 - it lives as long as the process
         self.process = subprocess.Popen(
@@ -105,7 +116,7 @@ class Process:
             stdout=subprocess.PIPE,
             stderr=self._log,
             text=True,
-            env=os.environ | {"PYTHONUNBUFFERED": "1"},
+            env=os.environ | {"PYTHONUNBUFFERED": "1"} | importing(imports),
         )
 
     def send(self, line: str) -> None:

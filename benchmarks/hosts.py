@@ -6,12 +6,43 @@ import contextlib
 import os
 import select
 import signal
-from collections.abc import Iterable
+import tempfile
+import time
+from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from tests.ports import free_address
 from tests.product.nodes import node_of
+
+ROOT = Path(__file__).parents[1]
+# Before 3.14, Python doesn't tell the system the names of threads. 15 is PR_SET_NAME, which keeps 15 bytes.
+NAME_THREADS = """
+import ctypes, threading
+prctl, begin = ctypes.CDLL(None).prctl, threading.Thread._bootstrap_inner
+def named(thread):
+    prctl(15, thread.name.rpartition("/")[2].encode())
+    begin(thread)
+threading.Thread._bootstrap_inner = named
+"""
+
+
+class Usage(NamedTuple):
+    """The processor time and the voluntary context switches of a thread, since its start."""
+
+    name: str
+    seconds: float
+    waits: int
+
+
+@contextlib.contextmanager
+def imports_of(checkout: Path) -> Iterator[Path]:
+    """Yield a directory with the library of `checkout`, and the benchmarks of this one."""
+    with tempfile.TemporaryDirectory(prefix="imports-") as name:
+        for package, source in (("coterie", checkout), ("benchmarks", ROOT), ("tests", ROOT)):
+            Path(name, package).symlink_to(source.resolve() / package)
+        Path(name, "sitecustomize.py").write_text(NAME_THREADS)
+        yield Path(name)
 
 
 def three_hosts(directory: Path) -> list[dict[str, Any]]:
@@ -41,8 +72,18 @@ def with_descendants(pids: Iterable[int]) -> set[int]:
 
 
 def processor_seconds(pids: Iterable[int]) -> float:
-    fields = [Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in pids]
-    return sum(int(each[11]) + int(each[12]) for each in fields) / os.sysconf("SC_CLK_TCK")
+    return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)  # the clock that clock_getcpuclockid(3) returns on Linux
+
+
+def thread_usage(pid: int) -> dict[str, Usage]:
+    """Return the usage of each running thread of a process, by its id."""
+    found = {}
+    for thread in Path(f"/proc/{pid}/task").iterdir():
+        with contextlib.suppress(OSError):  # the thread has just ended
+            status = dict(line.split(":\t", 1) for line in (thread / "status").read_text().splitlines() if ":\t" in line)
+            nanoseconds = int((thread / "schedstat").read_text().split()[0])
+            found[thread.name] = Usage(status["Name"], nanoseconds / 1e9, int(status["voluntary_ctxt_switches"]))
+    return found
 
 
 def mebibytes(pid: int, field: str) -> float:

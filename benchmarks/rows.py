@@ -73,6 +73,15 @@ def table(rows: Iterable[Row]) -> Table:
     return found
 
 
+def plain_table(lines: Iterable[list[str]]) -> Table:
+    """Make a table from its headings and its lines."""
+    headings, *rest = lines
+    found = Table(*headings)
+    for line in rest:
+        found.add_row(*line)
+    return found
+
+
 def number(value: float) -> str:
     """Format a number with three digits, and with commas between thousands."""
     if abs(value) >= 100:

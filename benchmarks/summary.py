@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.rows import Row, absolute, as_json, table
+from benchmarks.rows import Row, absolute, as_json, plain_table, table
 
 CEILING = {
     "raft": "bare",
@@ -23,9 +23,9 @@ TITLES = {
     "bare": "ceiling, an entry per proposal (bare)",
     "packed": "ceiling, packed, delivered to 3 handlers",
     "raft": "Raft alone, an entry per command",
-    "publish": "publish on the leader, delivered to 3 handlers",
-    "publish-many": "publish_many, 256 records a call, delivered to 3",
-    "publish-follower": "publish on a follower, delivered to 3 handlers",
+    "publish": "node in a thread: publish on the leader, delivered to 3 handlers",
+    "publish-many": "node in a thread: publish_many, 256 records a call, delivered to 3",
+    "publish-follower": "node in a thread: publish on a follower, delivered to 3 handlers",
     "pysyncobj": "PySyncObj, journal never synced, applied on 3",
     "hashicorp": "hashicorp/raft + raft-boltdb, its defaults",
 }
@@ -88,7 +88,7 @@ def summarize(measured: dict[str, Any]) -> dict[str, Any]:
         for name in names
         if name in CEILING
     }
-    targets = [*_targets(rounds, medians), *rows]
+    targets = [*rows, *_targets(rounds, medians)]
     return {
         "medians": medians,
         "ratios": ratios,
@@ -145,15 +145,13 @@ def show(result: dict[str, Any], console: Console) -> None:
         f"load {host['load_average']:.1f}; 128 B, three processes, medians of {rounds} round{'s' * (rounds > 1)}",
         highlight=False,
     )
+    for trial in result["trials"].values():
+        if "comparison" in trial:
+            console.print(plain_table(trial["comparison"]))
     if result["medians"]:
         _show_levels(result, console, "rate", "per second, and as a share of the ceiling in the same round", lambda value: f"{value:,.0f}")
         _show_levels(result, console, "p50_ms", "p50, ms", lambda value: f"{value:.2f}")
         _show_levels(result, console, "p99_ms", "p99, ms", lambda value: f"{value:.2f}")
-    for headings, *lines in (trial["comparison"] for trial in result["trials"].values() if "comparison" in trial):
-        comparison = Table(*headings)
-        for line in lines:
-            comparison.add_row(*line)
-        console.print(comparison)
     if result["targets"]:
         console.print(table(Row(**{name: row[name] for name in Row._fields}) for row in result["targets"]))
     for name, why in result["skipped"].items():

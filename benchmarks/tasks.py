@@ -84,7 +84,7 @@ class Starts:
         return self._found[label]
 
 
-def produce(scale: float, pids: Callable[[], set[int]]) -> Figures:
+def produce(scale: float, pids: Callable[[], set[int]], only_rate: bool) -> Figures:
     """Measure the system that the environment names."""
     application = importlib.import_module(APP)
     starts, count = Starts(application.settings["starts"]), max(1, round(TASKS * scale / PRODUCERS))
@@ -99,7 +99,7 @@ def produce(scale: float, pids: Callable[[], set[int]]) -> Figures:
             raise TimeoutError("not all workers take tasks")
         send("warm", 200, 0.02)
         sent += 200
-    singles = max(5, round(SINGLES * scale))
+    singles = 1 if only_rate else max(5, round(SINGLES * scale))
     for _ in range(singles):
         time.sleep(0.05)
         send("single")
@@ -112,11 +112,13 @@ def produce(scale: float, pids: Callable[[], set[int]]) -> Figures:
     many = starts.wait("many", count * PRODUCERS)
     used, took = hosts.processor_seconds(processes) - used, max(start.at for start in many) - began
 
-    send("slow", seconds=5.0)
-    os.kill(starts.wait("slow", 1)[0].pid, signal.SIGKILL)
-    killed, rerun = time.monotonic(), None
-    with contextlib.suppress(TimeoutError):
-        rerun = starts.wait("slow", 2, patience(scale))[1].at - killed
+    rerun = None
+    if not only_rate:
+        send("slow", seconds=5.0)
+        os.kill(starts.wait("slow", 1)[0].pid, signal.SIGKILL)
+        killed = time.monotonic()
+        with contextlib.suppress(TimeoutError):
+            rerun = starts.wait("slow", 2, patience(scale))[1].at - killed
     return Figures(len(many) / took, 1e3 * used / len(many), 1e3 * latency, rerun)
 
 
@@ -129,11 +131,19 @@ def producer(scale: float) -> None:
     application, others = importlib.import_module(APP), json.loads(input())
     directories = [Path(each) for each in others["directories"]]
     with application.app if directories else contextlib.nullcontext():
-        figures = produce(scale, lambda: hosts.with_descendants([os.getpid(), *others["pids"], *map(node_of, directories)]))
+        figures = produce(
+            scale, lambda: hosts.with_descendants([os.getpid(), *others["pids"], *map(node_of, directories)]), others["only_rate"]
+        )
         print(json.dumps(figures), flush=True)
 
 
-def measure(system: str, scale: float) -> Figures:
+def measure(system: str, scale: float, only_rate: bool = False, imports: Path | None = None) -> Figures:
+    """Start a system, and measure it.
+
+    Args:
+        only_rate: Measure only `rate` and `cpu_ms`, which is much quicker.
+        imports: See `common.importing`.
+    """
     with tempfile.TemporaryDirectory(prefix="tasks-") as name, contextlib.ExitStack() as stack:
         home = Path(name)
         (home / "starts").touch()
@@ -144,7 +154,7 @@ def measure(system: str, scale: float) -> Figures:
         pids: list[int] = []
 
         def environment(config: dict[str, Any]) -> dict[str, str]:
-            return os.environ | {VARIABLE: json.dumps(settings | {"config": config})}
+            return os.environ | {VARIABLE: json.dumps(settings | {"config": config})} | common.importing(imports)
 
         def start(command: list[str], config: dict[str, Any]) -> None:
             process = subprocess.Popen(
@@ -166,7 +176,7 @@ def measure(system: str, scale: float) -> Figures:
         done = subprocess.run(
             [sys.executable, "-m", "benchmarks.tasks", "--follower", "producer", "--scale", str(scale)],
             env=environment(configs[0] | {"worker": False}),
-            input=json.dumps({"pids": pids, "directories": directories}),
+            input=json.dumps({"pids": pids, "directories": directories, "only_rate": only_rate}),
             capture_output=True,
             text=True,
             check=False,
@@ -203,7 +213,7 @@ def targets(found: dict[str, Figures], waited: float) -> list[rows.Row]:
     if peer is None:
         return [rerun]
     return [
-        rows.ratio("tasks", ours.rate, "/s", "Dramatiq", peer.rate, 1.0),
+        rows.ratio("tasks", ours.rate, "/s", "Dramatiq", peer.rate, 1.5),
         rows.ratio("enqueue to start, p50", ours.start_ms, "ms", "Dramatiq", peer.start_ms, 1.0, at_least=False),
         rerun,
     ]
