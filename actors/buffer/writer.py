@@ -1,8 +1,8 @@
 """The actor that writes the replication buffer and enforces retention limits.
 
 Callers do not wait for these writes, because after a crash the Raft log still contains everything that the buffer lacks. So the actor
-collects changes for `gap` seconds and writes them in one transaction. If the disk is full, the actor tries again. Any other disk error
-stops the node.
+collects changes for `gap` seconds, or for longer while they trickle in, and writes them in one transaction. If the disk is full, the actor
+tries again. Any other disk error stops the node.
 """
 
 from __future__ import annotations
@@ -64,6 +64,9 @@ FIRST_PASS: Final = 5.0  # seconds after the node's start. The first pass begins
 # Seconds for which unhandled records wait for a new handler, after the node's start or the end of its handler.
 HANDLER_PATIENCE: Final = 60.0
 ROOM_PAUSE: Final = 1.0  # seconds between two checks of the free disk space while unhandled records are kept beyond the limits
+# A transaction costs as much as hundreds of records. Both limits also bound the records that a handler gets again after a crash.
+MOST_GAPS: Final = 10  # for which a trickle of records is collected
+TRICKLE: Final = 64  # records; with more, or with as many KiB, the writer waits for no further gap
 FULL_PAUSE: Final = 0.1  # seconds before the next attempt to write to a full disk
 TOTAL_GOAL: Final = 0.95  # a pass shrinks all topics together to this share of their limit, so that not every write starts a pass
 
@@ -99,6 +102,7 @@ class BufferWriter(Actor[BufferWriterMessage]):
         next_seqs: The next sequence number of each topic in the recovered state machine.
         on_stored: Called in this thread after each transaction. Must not block.
         gap: How long changes are collected, in seconds.
+        streams: Returns whether anybody reads new records from the buffer, and so waits for each transaction.
         lacks_room: Returns whether the free disk space is below the reserve.
         wall: Returns the time in seconds since the epoch.
     """
@@ -114,6 +118,7 @@ class BufferWriter(Actor[BufferWriterMessage]):
         on_stored: Callable[[Stored], None],
         *,
         gap: float = 0.02,
+        streams: Callable[[], bool] = lambda: True,
         retention: RetentionPolicy | None = None,
         lacks_room: Callable[[], bool] = lambda: False,
         wall: Callable[[], float] = time.time,
@@ -136,7 +141,9 @@ class BufferWriter(Actor[BufferWriterMessage]):
         self._lacks_room, self._short = lacks_room, False
         self._look_at_room: float | None = None  # when to check the disk again. None: nothing is kept beyond the limits
         self._dropped = Repeats(FAILURES_EVERY)
-        self._gathered = False
+        self._streams = streams
+        self._gaps = 0  # for which the present changes were collected
+        self._arrived = 0  # the batches that had arrived before the last of these gaps
         self._batches: list[StoredBatch] = []
         self._moved: dict[str, int] = {}
         self._applied: tuple[int, int] | None = None
@@ -209,13 +216,13 @@ class BufferWriter(Actor[BufferWriterMessage]):
         return None
 
     def flush(self) -> None:
-        if self._dirty and not self._gathered:
+        if self._dirty and (not self._gaps or self._trickles()):
             time.sleep(self._gap)  # waiting on the inbox would wake this thread for each message, which would slow down publishing
-            self._gathered = True
+            self._gaps, self._arrived = self._gaps + 1, len(self._batches)
             self.wake_at(0.0)  # write after handling the messages that have arrived in the meantime
             return
         if self._dirty:
-            self._gathered = False
+            self._gaps = 0
             if not self._write():
                 time.sleep(FULL_PAUSE)
         now = time.monotonic()
@@ -229,6 +236,12 @@ class BufferWriter(Actor[BufferWriterMessage]):
             self._go_on_with_pass(now)
         again = 0.0 if self._dirty else None  # a deletion may need several writes
         self.wake_at(min((when for when in (again, self._pass_at, self._look_at_room) if when is not None), default=None))
+
+    def _trickles(self) -> bool:
+        """Return whether a few records have just arrived, and may wait for more."""
+        if self._gaps >= MOST_GAPS or len(self._batches) <= self._arrived or self._deleted or self._rules is not None or self._streams():
+            return False
+        return sum(batch.count for batch in self._batches) <= TRICKLE and sum(len(batch.data) for batch in self._batches) <= TRICKLE << 10
 
     def on_stop(self) -> None:
         self._write()  # if the disk is full, the node reads the changes from the log after its next start

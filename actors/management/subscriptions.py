@@ -128,6 +128,10 @@ class Subscriptions:
             self._tails.add(tail)
         return tail
 
+    @property
+    def streaming(self) -> bool:
+        return bool(self._streams or self._tails)
+
     def tail_closed(self, tail: Tail) -> None:
         with self.lock:
             self._tails.discard(tail)

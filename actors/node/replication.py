@@ -57,7 +57,7 @@ class ReplicationSettings:
     """Settings of publishing and delivery.
 
     Attributes:
-        write_pause: Seconds between two transactions of the buffer.
+        write_pause: The least seconds between two transactions of the buffer.
     """
 
     delivery: DeliverySettings = attrs.field(factory=DeliverySettings)
@@ -199,6 +199,7 @@ class Replication:
             dict(self._machine.next_seqs),
             self._stored,
             gap=self._settings.write_pause,
+            streams=lambda: self.hub.streaming or self.subscriptions.streaming,
             retention=retention,
             lacks_room=self._lacks_room,
             **common,

@@ -60,6 +60,10 @@ class FollowHub:
                 stream.look_at(message.topics)
             self._changed.notify_all()
 
+    @property
+    def streaming(self) -> bool:
+        return bool(self._streams)
+
     def ends(self) -> dict[str, int]:
         """Return the next seq of each topic in the buffer."""
         with self._changed:
