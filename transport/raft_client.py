@@ -347,13 +347,13 @@ def give_up_after(sock: socket.socket, seconds: float) -> None:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(seconds * 1000))
 
 
-def set_receive_timeout(sock: socket.socket, seconds: float) -> None:
-    """Make a blocking `recv` raise BlockingIOError after `seconds`.
+def set_receive_timeout(sock: socket.socket, seconds: float | None) -> None:
+    """Make a blocking `recv` raise BlockingIOError after `seconds`. None: never.
 
     Unlike a timeout of Python, this needs no extra system call.
     """
-    whole = int(seconds)
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("@ll", whole, max(1, int((seconds - whole) * 1e6))))
+    microseconds = 0 if seconds is None else max(1, int(seconds * 1e6))
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("@ll", *divmod(microseconds, 1_000_000)))
 
 
 def identify(address: str | Address, header: Header, timeout: float = 2.0, tls: Tls | None = None) -> Header:

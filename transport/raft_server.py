@@ -3,6 +3,7 @@
 Each connection has a thread that decodes requests and calls `on_request`. Any thread may answer, and the server sends the answers in the
 order of the requests. The server closes a connection if its input is invalid, or if its TLS certificate does not belong to the sender.
 All memory is limited. If a connection has too many unanswered requests, the server stops reading from it (back-pressure).
+A connection may instead carry a direct stream (`direct_stream`).
 """
 
 from __future__ import annotations
@@ -12,8 +13,9 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable
 from itertools import count
-from typing import Final, cast
+from typing import Final, NamedTuple, cast
 
+from coterie.proto.direct_stream import BEGIN, Greeting, MessageDecoder, decode_greeting, encode_message
 from coterie.proto.errors import Stranger, WireError
 from coterie.proto.raft_codec import encode_response
 from coterie.proto.raft_messages import Header, Request, Response, RpcError, SnapshotRequest
@@ -28,7 +30,7 @@ from coterie.transport.stream import BACKLOG_BYTES, OutStream, hang_up, tune
 from coterie.transport.tls import HANDSHAKE_TIMEOUT, Tls
 from coterie.transport.tls_stream import TlsReader, accept_tls
 
-__all__ = ["RaftServer", "ReplyHandle", "reply_all"]
+__all__ = ["RaftServer", "ReplyHandle", "StreamSession", "reply_all"]
 
 MAX_CONNECTIONS: Final = 256  # each connection has a thread; if a thousand threads ended at once, they would block all others for seconds
 MAX_MESSAGE: Final = 64 << 20
@@ -41,6 +43,16 @@ READ_FIRST: Final = 16 << 10
 READ_MOST: Final = 256 << 10
 
 
+class StreamSession(NamedTuple):
+    """Takes the messages of a direct stream, and then its end. Must not block."""
+
+    on_message: Callable[[bytes], object]
+    on_closed: Callable[[], object]
+
+
+AcceptStream = Callable[[Greeting, Callable[[bytes], bool]], StreamSession]
+
+
 class RaftServer:
     """Listens on `bind`, and receives Raft requests.
 
@@ -49,6 +61,7 @@ class RaftServer:
         on_snapshot_data(handle, data): Called for each part of the snapshot after a SnapshotRequest. `data` is None if the connection
             ends early. May block, which delays only that connection. Without this callback, the data is dropped.
         on_closed(header): Called when a connection has ended. `header` is the header of its last request, or None if there was none.
+        on_stream(greeting, send): Accepts a direct stream, or raises WireError. Any thread may call `send`, which never blocks.
 
     Raises:
         AddressError, BindError.
@@ -63,6 +76,7 @@ class RaftServer:
         setting: str = "raft_addr",
         on_snapshot_data: Callable[[ReplyHandle, SnapshotData | None], None] | None = None,
         on_closed: Callable[[Header | None], None] | None = None,
+        on_stream: AcceptStream | None = None,
         max_connections: int | None = None,
         max_message: int = MAX_MESSAGE,
         max_unanswered: int = MAX_UNANSWERED,
@@ -77,6 +91,7 @@ class RaftServer:
         self.on_request = on_request
         self.on_snapshot_data = on_snapshot_data
         self.on_closed = on_closed
+        self.on_stream = on_stream
         self.max_message = max_message
         self.max_unanswered = max_unanswered
         self.backlog_bytes = backlog_bytes
@@ -173,6 +188,7 @@ class _Connection:
         self._sock = sock
         self._out = OutStream(sock, f"{name}/raft-conn", server.backlog_bytes)
         self._serving = Serving(self._out.send, server.on_request, server.on_snapshot_data, server.counts, peer, number, server.max_message)
+        self._stream: _Stream | None = None  # if the connection carries a direct stream instead of requests
         self._held = 0
         self._known = False
 
@@ -206,10 +222,13 @@ class _Connection:
         return TlsReader(self._sock, session, self._out).recv
 
     def _read(self, recv: Callable[[int], bytes]) -> None:
-        serving = self._serving
+        serving: Serving | _Stream = self._serving
         size = READ_FIRST
         meter = Meter(self._server.budget, host_of(self.peer))
-        while data := recv(size):
+        data = recv(size)
+        if data.startswith(BEGIN) and self._server.on_stream is not None:
+            serving = self._stream = _Stream(self._out.send, self._server.on_stream, self._serving.refusal)
+        while data:
             if len(data) == size:
                 size = min(size * 4, READ_MOST)
             serving.feed(data)
@@ -217,12 +236,13 @@ class _Connection:
                 self._server.complain("half messages refused", self.peer, "the incomplete requests of all connections exceed the limit")
                 return
             meter.read(len(data))
-            serving.wait_for_room(self._server.max_unanswered, MAX_UNANSWERED_BYTES)
+            self._serving.wait_for_room(self._server.max_unanswered, MAX_UNANSWERED_BYTES)
+            data = recv(size)
         if serving.half:
             self._server.complain("cut off", self.peer, f"the connection ended after {serving.half} bytes of a request")
 
     def _hold(self, half: int) -> bool:
-        if not self._known and self._serving.header is not None:
+        if not self._known and (self._serving.header if self._stream is None else self._stream.session) is not None:
             self._server.hold(-self._held, newcomer=True)
             self._held, self._known = 0, True
             self._server.limit.prove(self)
@@ -238,13 +258,54 @@ class _Connection:
             self._server.complain("answers unread", self.peer, "closed the connection because the peer does not read")
         self._out.close()
         self._sock.close()
-        if self._server.on_closed is not None:
-            try:
+        try:
+            if self._stream is not None and self._stream.session is not None:
+                self._stream.session.on_closed()
+            if self._server.on_closed is not None:
                 self._server.on_closed(self._serving.header)
-            except Exception:  # noqa: BLE001  # continue, because the connection must still be removed
-                self._server.counts.add("callbacks failed")
-                LOG.exception("callback for the end of the connection from %s failed", self.peer)
+        except Exception:  # noqa: BLE001  # continue, because the connection must still be removed
+            self._server.counts.add("callbacks failed")
+            LOG.exception("callback for the end of the connection from %s failed", self.peer)
         self._server.forget(self)
+
+
+class _Stream:
+    """The server's side of a direct stream. Only one thread may call `feed`.
+
+    Args:
+        send, refusal: As for `Serving`.
+    """
+
+    def __init__(self, send: Callable[[bytes], bool], accept: AcceptStream, refusal: Callable[[str], str]) -> None:
+        self.session: StreamSession | None = None
+        self._send, self._accept, self._refusal = send, accept, refusal
+        self._decoder = MessageDecoder()
+        self._skip = len(BEGIN)
+        self._accepting = threading.Lock()  # held until the peer has the acceptance, which no message may precede
+
+    @property
+    def half(self) -> int:
+        return len(self._decoder)
+
+    def feed(self, data: bytes) -> None:
+        """Pass on the complete messages. Raises WireError, and errors of the callbacks."""
+        data, self._skip = data[self._skip :], 0
+        for message in self._decoder.feed(data):
+            if self.session is None:
+                self._greeted(decode_greeting(message))
+            else:
+                self.session.on_message(message)
+
+    def _greeted(self, greeting: Greeting) -> None:
+        if refusal := self._refusal(greeting.caller):
+            raise Stranger("certificates of other nodes", f"the peer opens a stream as {greeting.caller!r}, but {refusal}")
+        with self._accepting:
+            self.session = self._accept(greeting, self._send_message)
+            self._send(encode_message(b""))
+
+    def _send_message(self, message: bytes) -> bool:
+        with self._accepting:
+            return self._send(encode_message(message))
 
 
 class ReplyHandle:

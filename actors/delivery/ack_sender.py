@@ -2,20 +2,22 @@
 
 Acknowledgements are cumulative: a sequence number covers all earlier records of the topic. Usually the node sends only the numbers that
 have changed. An *announcement* contains the numbers of all topics. The node sends one to each new leader, and repeats it regularly, because
-the leader may have dropped this node.
+the leader may have dropped this node. The node sends changes at once while a publish waits for them, and rarely otherwise.
 """
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
 from coterie.actors.buffer.patterns import PatternIndex
-from coterie.actors.replication.messages import AcksArrived, HandlerTrouble
+from coterie.actors.replication.messages import PROMPT_ACKS, AcksArrived, HandlerTrouble
 from coterie.proto.command import CHANNELS
 
-ACK_PAUSE: Final = 0.01  # seconds for which acknowledgements are collected before they are sent together
+ACK_PAUSE: Final = 0.1  # seconds for which acknowledgements are collected while nobody waits for them
+SHORT_PAUSE: Final = 0.01  # the same if the leader doesn't say when somebody waits, and for the problems of a handler
 UNSENT_PAUSE: Final = 0.2  # seconds before the node retries acknowledgements that it could not send
 MAX_PAUSE: Final = 10  # the longest pause between announcements, as a multiple of `retry`
 FREQUENT_ANNOUNCEMENTS: Final = 3  # number of announcements to a leader after which those with many topics become less frequent
@@ -62,6 +64,7 @@ class AckSender(Acks):
         batch: Number of newly acknowledged records after which they are sent immediately, because a publisher may wait for them.
         to_subscriber: Receives the acknowledgements while this node leads.
         send: Sends the acknowledgements to a leader on another node. Must not block.
+        leader_asks: Returns whether that leader says when somebody waits, see `wanted`.
         troubles: Returns the problems of the handler. Its argument says whether they are for an announcement.
     """
 
@@ -73,6 +76,7 @@ class AckSender(Acks):
         batch: int,
         to_subscriber: Callable[[AcksArrived], object],
         send: SendAcks,
+        leader_asks: Callable[[], bool],
         troubles: Callable[[bool], list[HandlerTrouble]],
     ) -> None:
         super().__init__()
@@ -80,6 +84,8 @@ class AckSender(Acks):
         self.others: PatternIndex[Acks] = PatternIndex()  # of this node's other handlers
         self._node, self._retry, self._batch = node, retry, batch
         self._to_subscriber, self._send, self._troubles = to_subscriber, send, troubles
+        self._leader_asks = leader_asks
+        self._wanted_until = 0.0
         self._leader, self._term = "", 0
         self._changed: dict[str, int] = {}
         self._unsent = 0  # records in `_changed`
@@ -120,12 +126,18 @@ class AckSender(Acks):
             self._announce, self._announcements = True, 0
         self._leader, self._term = leader, term
 
+    def wanted(self) -> None:
+        """Send changes at once for a while, because a publish waits for them."""
+        self._wanted_until = time.monotonic() + PROMPT_ACKS
+
     def flush(self) -> None:
-        """Send changes now if a publisher may wait for them, else after `ACK_PAUSE`."""
-        if self._announce or self._unsent >= self._batch:
+        """Send changes now if a publisher may wait for them, else after a pause."""
+        now = time.monotonic()
+        if self._announce or self._unsent >= self._batch or (self._changed and now < self._wanted_until):
             self._send_changes()
-        elif self._send_at is None and (self._changed or self.troubles_changed):
-            self._send_at = time.monotonic() + ACK_PAUSE
+        elif self._changed or self.troubles_changed:
+            may_wait = not self.troubles_changed and (self._leader == self._node or self._leader_asks())
+            self._send_at = min(self._send_at or math.inf, now + (ACK_PAUSE if may_wait else SHORT_PAUSE))
 
     def next_times(self) -> tuple[float | None, float | None]:
         """Return the times at which to call `on_wake`."""

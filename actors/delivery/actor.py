@@ -30,6 +30,7 @@ from coterie.actors.handler import ALL_TOPICS, SetHandler
 from coterie.actors.messages import Publish
 from coterie.actors.replication.messages import (
     AcksArrived,
+    AcksWanted,
     DeliveryView,
     GetDeliveryView,
     HandlerTrouble,
@@ -90,6 +91,7 @@ DeliveryMessage = (
     | Topology
     | CommandsMoved
     | Recalled
+    | AcksWanted
     | GetDeliveryView
     | PositionsChanged
 )
@@ -100,7 +102,7 @@ class Delivery(Actor[DeliveryMessage]):
 
     Args:
         writer: The buffer writer's reference.
-        to_subscriber, send_acks: See `AckSender`.
+        to_subscriber, send_acks, leader_asks: See `AckSender`.
         publish: Sends a `Publish` to this node's publisher.
         positions: Stores the main handler's position on other nodes. None: they don't store it.
         cursors: Stores the positions of the additional handlers with `each="node"`.
@@ -117,6 +119,7 @@ class Delivery(Actor[DeliveryMessage]):
         writer: Ref[CursorsMoved | HandlerPresent],
         to_subscriber: Callable[[AcksArrived], object],
         send_acks: SendAcks,
+        leader_asks: Callable[[], bool],
         emit: Callable[[Any], object],
         publish: Callable[[Publish], LightFuture],
         settings: DeliverySettings,
@@ -133,7 +136,7 @@ class Delivery(Actor[DeliveryMessage]):
         # Without a handler, acknowledge all stored records. On a new disk, the cursor may be ahead of the stored records.
         acked = {name: last for name, stored in state.topics.items() if (last := max(stored.next_seq, stored.cursor) - 1) > 0}
         batch = max(1, settings.limits.window // 8)
-        self._acks = AckSender(node, acked, settings.retry, batch, to_subscriber, send_acks, self._troubles)
+        self._acks = AckSender(node, acked, settings.retry, batch, to_subscriber, send_acks, leader_asks, self._troubles)
         self._main = Consumer(self._context, "", self._acks, metrics)
         # `Commands` delivers the commands and reports their position.
         topics = {name: stored for name, stored in state.topics.items() if name not in CHANNELS}
@@ -176,6 +179,8 @@ class Delivery(Actor[DeliveryMessage]):
         elif isinstance(message, CommandsMoved):
             self._commands[message.channel] = message
             self._acks.acknowledge(message.channel, message.acked)
+        elif isinstance(message, AcksWanted):
+            self._acks.wanted()
         elif isinstance(message, Restored):
             self._restored(message)
         elif isinstance(message, SetHandler):

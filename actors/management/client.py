@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from google.protobuf.empty_pb2 import Empty
@@ -35,6 +36,7 @@ from coterie.proto.generated import client_pb2 as client
 from coterie.proto.generated import cluster_pb2 as cluster
 from coterie.proto.generated import node_pb2 as node
 from coterie.proto.record_batch import FORMAT
+from coterie.transport.direct_stream import DirectStream
 from coterie.transport.grpc_client import CallResult, ChannelPool, ClientStream, Metadata
 
 _MANAGEMENT: Final = "/cluster.v1.Management/"
@@ -297,12 +299,7 @@ class NodeClient:
         Args:
             on_reply: Called once for each batch, with (forward_id, payload, error).
         """
-
-        def on_message(body: bytes) -> None:
-            reply = node.ForwardReply.FromString(body)
-            on_reply(reply.id, reply.payload if reply.ok else None, None if reply.ok else from_failure(reply.failure))
-
-        return ForwardLink(self._open(address, "Forward", on_message, on_closed))
+        return ForwardLink(self._open(address, "Forward", partial(take_reply, on_reply), on_closed))
 
     def open_acks(self, address: str, on_closed: OnClosed) -> AckStream:
         """Open a stream for this node's acknowledgements to the leader."""
@@ -378,7 +375,7 @@ class NodeClient:
 class ForwardLink:
     """The client side of a session in which a follower forwards publishes."""
 
-    def __init__(self, stream: ClientStream) -> None:
+    def __init__(self, stream: ClientStream | DirectStream) -> None:
         self._stream = stream
 
     def send(self, forward_id: int, batch: bytes, trace: str = "") -> bool:
@@ -393,7 +390,7 @@ class ForwardLink:
 class AckStream:
     """The client side of the stream in which a member sends its acknowledgements."""
 
-    def __init__(self, stream: ClientStream, node_id: str) -> None:
+    def __init__(self, stream: ClientStream | DirectStream, node_id: str) -> None:
         self._stream = stream
         self._node_id = node_id
 
@@ -414,6 +411,12 @@ class AckStream:
 
     def close(self) -> None:
         self._stream.close()
+
+
+def take_reply(on_reply: OnReply, body: bytes) -> None:
+    """Pass on a message of the stream `Forward`."""
+    reply = node.ForwardReply.FromString(body)
+    on_reply(reply.id, reply.payload if reply.ok else None, None if reply.ok else from_failure(reply.failure))
 
 
 def _decode(kind: type[M], body: bytes) -> M:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import queue
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple, NoReturn, Protocol, TypeVar
 
 import attrs
@@ -110,10 +110,10 @@ class NodePorts:
         warnings(node_id, texts, failed): Replaces that member's warnings.
     """
 
-    forwarded: Callable[[ForwardSession, int, bytes, Reply, str], object] = lambda _, forward_id, batch, reply, trace: reply(
+    forwarded: Callable[[Hashable, int, bytes, Reply, str], object] = lambda _, forward_id, batch, reply, trace: reply(
         forward_id, None, NotLeader()
     )
-    session_closed: Callable[[ForwardSession], object] = lambda session: None
+    session_closed: Callable[[Hashable], object] = lambda session: None
     acks: Callable[[str, dict[str, int], bool, int, list[HandlerTrouble] | None], object] = lambda *acks: None
     follow: Callable[[str, dict[str, int]], FollowSource] = refuse
     read_from: Callable[[bool, str], LightFuture] = lambda lease, channel: refused(NotLeader())
@@ -124,6 +124,21 @@ class NodePorts:
     keep_positions: Callable[[str, dict[str, int]], bool] = lambda node_id, cursors: False
     positions: Callable[[str, bool], StoredPosition] = lambda node_id, ends: StoredPosition({}, known=False)
     warnings: Callable[[str, Sequence[str], bool], object] = lambda node_id, texts, failed: None
+
+
+def encode_reply(forward_id: int, payload: bytes | None, error: Exception | None) -> bytes:
+    """Encode a message of the stream `Forward`."""
+    if error is None:
+        return node.ForwardReply(id=forward_id, ok=True, payload=payload or b"").SerializeToString()
+    return node.ForwardReply(id=forward_id, failure=to_failure(error)).SerializeToString()
+
+
+def take_acks(ports: NodePorts, batch: node.AckBatch) -> None:
+    """Pass on a message of the stream `Acks`. Raises InvalidRequest."""
+    troubles = None
+    if batch.HasField("handler"):
+        troubles = [HandlerTrouble(t.topic, t.errors, t.error[:100], t.stuck) for t in batch.handler.troubles[:MOST_TROUBLES]]
+    ports.acks(check_id(batch.node_id), {ack.topic: ack.seq for ack in batch.acks}, batch.announce, batch.reads, troubles)
 
 
 class ForwardSession:
@@ -143,11 +158,7 @@ class ForwardSession:
 
     def reply(self, forward_id: int, payload: bytes | None, error: Exception | None) -> None:
         """Queue a reply. Never blocks. After the end of the session, the reply is lost."""
-        if error is None:
-            message = node.ForwardReply(id=forward_id, ok=True, payload=payload or b"")
-        else:
-            message = node.ForwardReply(id=forward_id, failure=to_failure(error))
-        answer = message.SerializeToString()
+        answer = encode_reply(forward_id, payload, error)
         if not self._ended and self._unsent.take(len(answer)):
             self.answers.put(answer)
         elif not self._ended:
@@ -299,14 +310,7 @@ class _Node:
             for body in requests:
                 batch = decode(node.AckBatch, body)
                 self._check_caller(call, batch.node_id)
-                troubles = [HandlerTrouble(t.topic, t.errors, t.error[:100], t.stuck) for t in batch.handler.troubles[:MOST_TROUBLES]]
-                self._ports.acks(
-                    check_id(batch.node_id),
-                    {ack.topic: ack.seq for ack in batch.acks},
-                    batch.announce,
-                    batch.reads,
-                    troubles if batch.HasField("handler") else None,
-                )
+                take_acks(self._ports, batch)
         return node.AcksDone().SerializeToString()
 
     def follow(self, body: bytes, call: Call) -> Iterator[bytes]:

@@ -16,7 +16,7 @@ from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture, WhenDone
 
 FAILURES: Final = 2  # in a row, since the first one may only mean that the leader has just ended
-_EFFECT: Final = "so publishes, maps, locks and jobs fail there; check the firewall, the leader's grpc_addr and the certificates"
+_EFFECT: Final = "so reads, locks and jobs fail there, and publishes may; check the firewall, the leader's grpc_addr and the certificates"
 
 
 class LeaderProbe:

@@ -16,17 +16,19 @@ from coterie.actors.delivery.positions import KeptPositions, RemotePositions
 from coterie.actors.disk.data_dir import POSITIONS_FILE
 from coterie.actors.errors import CoterieError, InvalidRequest, NotLeader
 from coterie.actors.handler import StateFile
-from coterie.actors.management.client import AckStream, NodeClient
+from coterie.actors.management.client import AckStream, ForwardLink, NodeClient
+from coterie.actors.management.direct import DirectClient, DirectService
 from coterie.actors.management.messages import StateReach, WholeState
 from coterie.actors.management.node_api import NodePorts, State, StoredPosition
 from coterie.actors.management.service import refused, then
 from coterie.actors.management.subscriptions import ReplicationPorts, Subscription, Tail
 from coterie.actors.node.replication import PeerLinks, Replication
 from coterie.actors.node.warnings import MemberWarnings
+from coterie.actors.quorum.topology import META_RAFT
 from coterie.actors.raft.log import RaftLog
 from coterie.actors.raft.messages import MakeDurable, TakeSnapshot
 from coterie.actors.replication.following import FollowStream
-from coterie.actors.replication.messages import AcksArrived, ForwardedBatch, HandlerTrouble, SessionClosed, Topology
+from coterie.actors.replication.messages import AcksArrived, AcksWanted, ForwardedBatch, HandlerTrouble, SessionClosed, Topology
 from coterie.actors.runtime import LightFuture
 from coterie.actors.state.messages import RenewLease
 from coterie.proto.command import STATE_TOPIC
@@ -34,6 +36,7 @@ from coterie.proto.command_state import decode_block
 from coterie.proto.errors import WireError
 from coterie.proto.raft_codec import encode_configuration
 from coterie.transport.logs import Log
+from coterie.transport.tls import Tls
 
 SHARE_PAUSE: Final = 0.5  # seconds between two reports of the subscribers' positions
 SHARE_TIMEOUT: Final = 2.0  # seconds for sending one position
@@ -52,16 +55,21 @@ class Peers:
         topology: The latest topology.
         replication: None until publishing has started. Until then, other nodes get NotLeader.
         warnings: The warnings of other members.
+        direct: Serves the direct streams of other voters.
     """
 
-    def __init__(self, node_id: str, client: NodeClient, directory: Path | None) -> None:
+    def __init__(self, node_id: str, client: NodeClient, directory: Path | None, tls: Tls | None = None) -> None:
         self.topology = Topology()
         self.replication: Replication | None = None
         self.warnings = MemberWarnings()
         self._node_id, self._client, self._directory = node_id, client, directory
+        self.direct = DirectService(node_id, NodePorts(self._forwarded, self._session_closed, self._acks_arrived))
+        self._direct_client = DirectClient(node_id, tls, self._direct_refused)
+        self._only_grpc = ("", 0)  # the leader and term in which a direct stream has failed
         self._kept = KeptPositions(directory / POSITIONS_FILE if directory is not None else None)
         self._lock = threading.Lock()
         self._acks: tuple[str, AckStream] | None = None  # (leader id, the stream to this leader)
+        self._asks_for_acks = False  # whether that leader says when somebody waits, as it does on a direct stream
         self._closed = False
         self._shared_at = 0.0  # when this node last sent the subscribers' positions to the other nodes
 
@@ -69,8 +77,10 @@ class Peers:
 
     def links(self) -> PeerLinks:
         return PeerLinks(
-            leader=_LeaderLink(self),
+            leader=self,
             send_acks=self._send_acks,
+            asks_for_acks=lambda: self._asks_for_acks,
+            want_acks=self.direct.want_acks,
             follow=self._open_stream,
             read_index=self._read_index,
             renew=self._renew,
@@ -90,6 +100,26 @@ class Peers:
             return opener(self._client, address)
         except CoterieError:
             return None
+
+    def _direct_address(self, leader_id: str) -> str:
+        """Return the Raft address for direct streams to a leader, or "" to use gRPC.
+
+        Only voters use them, since other members need no access to the Raft port.
+        """
+        topology = self.topology
+        voters = {voter.id: voter.meta or {} for voter in topology.voters}
+        if self._closed or self._node_id not in voters or leader_id in topology.older or leader_id not in topology.grpc_addr:
+            return ""
+        return voters.get(leader_id, {}).get(META_RAFT, "") if (leader_id, topology.term) != self._only_grpc else ""
+
+    def _direct_refused(self, leader_id: str) -> None:
+        self._only_grpc = leader_id, self.topology.term
+
+    def open(self, leader_id: str, on_reply: Callable[..., Any], on_closed: Callable[[Exception | None], Any]) -> ForwardLink | None:
+        """Open a session for forwarded publishes. See `LeaderLink`."""
+        if address := self._direct_address(leader_id):
+            return self._direct_client.open_link(address, leader_id, on_reply, on_closed)
+        return self.connect(leader_id, lambda client, address: client.open_link(address, on_reply, on_closed))
 
     def _open_stream(
         self,
@@ -123,17 +153,27 @@ class Peers:
 
         A new stream must begin with an announcement, because the leader forgets the old stream's acknowledgements.
         """
-        if self._acks is not None and self._acks[0] == leader_id:
+        direct = self._direct_address(leader_id) if announce else ""
+        if self._acks is not None and self._acks[0] == leader_id and (self._asks_for_acks or not direct):
             return self._acks[1]
         if self._acks is not None:
             self._acks[1].close()
             self._acks = None
         if self._closed or not announce:
             return None
-        stream = self.connect(leader_id, lambda client, address: client.open_acks(address, lambda error: self._acks_ended(leader_id)))
+        self._asks_for_acks, ended = bool(direct), lambda error: self._acks_ended(leader_id)
+        stream = (
+            self._direct_client.open_acks(direct, leader_id, self._acks_wanted, ended)
+            if direct
+            else self.connect(leader_id, lambda client, address: client.open_acks(address, ended))
+        )
         if stream is not None:
             self._acks = (leader_id, stream)
         return stream
+
+    def _acks_wanted(self) -> None:
+        if self.replication is not None:
+            self.replication.delivery.send(AcksWanted())
 
     def _acks_ended(self, leader_id: str) -> None:
         with self._lock:
@@ -175,6 +215,7 @@ class Peers:
             if self._acks is not None:
                 self._acks[1].close()
                 self._acks = None
+        self._direct_client.close()
 
     # -- from other nodes to this one -----------------------------------------------------------------------------------------
 
@@ -270,16 +311,6 @@ class Peers:
         else:
             replication.subscriptions.ack(node_id, topic, seq)
             self._share_subscribers(replication, SHARE_PAUSE)
-
-
-class _LeaderLink:
-    """Implements `LeaderLink` with streams of the management client."""
-
-    def __init__(self, peers: Peers) -> None:
-        self._peers = peers
-
-    def open(self, leader_id: str, on_reply: Callable[..., Any], on_closed: Callable[[Exception | None], Any]) -> Any:
-        return self._peers.connect(leader_id, lambda client, address: client.open_link(address, on_reply, on_closed))
 
 
 class StateFetch:

@@ -32,7 +32,7 @@ from coterie.actors.handler import AwaitCommands, CommandSupport, SetHandler
 from coterie.actors.maintenance.backup_header import BackupPositions
 from coterie.actors.management.subscriptions import Subscriptions
 from coterie.actors.messages import DeadLetters, Publish, Read, RegisterHandler, Requeue
-from coterie.actors.raft.messages import EntriesApplied, Propose, ReadIndex
+from coterie.actors.raft.messages import AnnounceCommit, EntriesApplied, Propose, ReadIndex
 from coterie.actors.replication.administration import Report
 from coterie.actors.replication.applier import Collaborators
 from coterie.actors.replication.following import FollowHub, OpenStream, StreamFollower
@@ -98,6 +98,8 @@ class PeerLinks:
     Attributes:
         leader: Forwards publishes to a leader.
         send_acks: Sends acknowledgements to a leader.
+        asks_for_acks: Returns whether that leader sends `AcksWanted`.
+        want_acks: Sends `AcksWanted` to the members that rely on it.
         follow: Receives committed records from a leader. None: this node is always in the quorum.
         read_index(leader, lease, timeout, channel): Asks a leader which commands of a channel a read must see. See `delivery.reads.There`.
         renew(leader, processes, timeout): Renews the leases of this node's processes at a leader. See `state.processes`.
@@ -107,6 +109,8 @@ class PeerLinks:
 
     leader: LeaderLink
     send_acks: SendAcks
+    asks_for_acks: Callable[[], bool] = lambda: False
+    want_acks: Callable[[], object] = lambda: None
     follow: OpenStream | None = None
     read_index: Callable[[str, bool, float, str], LightFuture] = lambda leader, lease, timeout, channel: LightFuture()
     renew: Callable[[str, tuple[str, ...], float], LightFuture] = lambda leader, processes, timeout: LightFuture()
@@ -178,7 +182,7 @@ class Replication:
         """
         return self._machine.applied
 
-    def start(self, raft: Ref[Propose | EntriesApplied | ReadIndex]) -> Ref[PublisherMessage]:
+    def start(self, raft: Ref[Propose | AnnounceCommit | EntriesApplied | ReadIndex]) -> Ref[PublisherMessage]:
         """Start the actors. Returns the publisher's reference."""
         try:
             self._start_actors(raft)
@@ -186,7 +190,7 @@ class Replication:
             self._started.set()
         return self.publisher
 
-    def _start_actors(self, raft: Ref[Propose | EntriesApplied | ReadIndex]) -> None:
+    def _start_actors(self, raft: Ref[Propose | AnnounceCommit | EntriesApplied | ReadIndex]) -> None:
         common: dict[str, Any] = {"metrics": self._metrics, "on_crash": self._on_crash}
         node, buffer, state, links = self._node, self._buffer, self._state, self._links
         delivery, retention = self._settings.delivery, self._settings.retention
@@ -211,6 +215,7 @@ class Replication:
             self.writer,
             self.subscribers.acks_arrived,
             links.send_acks,
+            links.asks_for_acks,
             self._emit,
             self._publish,
             delivery,
@@ -228,7 +233,7 @@ class Replication:
         self.publisher = Publisher.start(
             node,
             self._machine,
-            Collaborators(raft, self.writer, self.delivery, channels, self.subscribers, links.leader, skip_command),
+            Collaborators(raft, self.writer, self.delivery, channels, self.subscribers, links.leader, skip_command, links.want_acks),
             StateTransfer(node, buffer, self.writer, delivery.directory, self._lacks_room),
             Report(self._machine, buffer, retention, self.delivery),
             known={topic: stored.next_seq for topic, stored in state.topics.items() if stored.next_seq},

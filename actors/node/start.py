@@ -218,7 +218,7 @@ class Components:
         self.client = NodeClient(pool, config.node_id)
         self.interop = Interop.plugged_in(self)
         self._closing.append(self.interop.close)
-        self.peers = Peers(config.node_id, self.client, self.data_path)
+        self.peers = Peers(config.node_id, self.client, self.data_path, self.tls)
         self._closing.append(self.peers.close)
         self._stream_limits = StreamLimits(per_host=None if self.tls is not None and self.tls.mutual else CLIENT_STREAMS // 2)
         service = ClusterService(
@@ -294,6 +294,7 @@ class Components:
             tls=self.tls,
             observe=lambda view, events: self._supervisor.send(RaftChanged(view, events)),
             on_stored=self.metrics.fsync_seconds.observe if self.stores else None,
+            on_stream=self.peers.direct.accept,
             room=self.reserve.look,
             foreign_snapshots=self.interop.snapshots(),
             on_crash=self.on_crash,

@@ -25,6 +25,7 @@ from coterie.actors.raft.core import RaftCore
 from coterie.actors.raft.links import Links
 from coterie.actors.raft.log import RaftLog
 from coterie.actors.raft.messages import (
+    AnnounceCommit,
     Appended,
     Bootstrap,
     ChangeQuorum,
@@ -64,7 +65,7 @@ from coterie.proto.raft_messages import FULL, Configuration, Header, LogEntry, R
 from coterie.transport.addresses import advertised
 from coterie.transport.errors import AddressError, BindError, DialError
 from coterie.transport.raft_client import identify
-from coterie.transport.raft_server import RaftServer, ReplyHandle, reply_all
+from coterie.transport.raft_server import AcceptStream, RaftServer, ReplyHandle, reply_all
 from coterie.transport.tls import Tls
 
 UPKEEP_PAUSE: Final = 0.01  # the longest time, in seconds, for which waiting callers can delay the upkeep
@@ -100,6 +101,7 @@ class RaftActor(Actor[_Message]):
         on_stored: Called after each transaction of the log with its duration in seconds. Must not block.
         snapshots: The directory for incoming snapshots. None: the system's directory for temporary files.
         foreign_snapshots: Creates the object that handles the snapshots of Go leaders. Takes the arguments of `ForeignSnapshots`.
+        on_stream: Serves direct streams at the Raft port, see `RaftServer`.
         room: Returns the free space on this node's disks, like `Reserve.look`.
     """
 
@@ -121,12 +123,13 @@ class RaftActor(Actor[_Message]):
         on_crash: Callable[[Crash], None] | None = None,
         snapshots: Path | None = None,
         foreign_snapshots: Callable[..., ForeignSnapshots] = ForeignSnapshots,
+        on_stream: AcceptStream | None = None,
         room: Callable[[], tuple[int, int]] = lambda: (0, 1 << 60),
         seed: int | None = None,
     ) -> None:
         super().__init__(node_id, on_crash)
         self.started = LightFuture()
-        self._tls = tls
+        self._tls, self._on_stream = tls, on_stream
         self._id, self._bind, self._raft_log, self._settings = node_id, bind, log, settings
         self._applied, self._bootstrap, self._observe = applied, bootstrap, observe
         self._on_stored = on_stored
@@ -166,6 +169,7 @@ class RaftActor(Actor[_Message]):
                 name=self.node,
                 tls=self._tls,
                 on_snapshot_data=self._snapshots.data,
+                on_stream=self._on_stream,
             )
         except (BindError, AddressError) as error:
             raise BindFailed(str(error)) from error
@@ -248,6 +252,8 @@ class RaftActor(Actor[_Message]):
             return self._request(message)
         if type(message) is EntriesApplied:
             return self.core.applied_to(message.index)
+        if type(message) is AnnounceCommit:
+            return self.core.announce_commit()
         if type(message) is ReadIndex:
             return self._read_index(message)
         if type(message) is GetRaftView:

@@ -57,6 +57,10 @@ class EntriesApplied:
     index: int
 
 
+class AnnounceCommit:
+    """Tells a leader to send its commit index now: a caller waits for followers."""
+
+
 @attrs.define(eq=False)
 class Appended:
     """Tells the publisher that these proposals are on the leader's own disk.
@@ -467,6 +471,7 @@ RaftMessage = (
     | LinkMessage
     | PeerRequest
     | EntriesApplied
+    | AnnounceCommit
     | ReadIndex
     | GetRaftView
     | GetRaftReport

@@ -15,13 +15,23 @@ from coterie.actors.buffer.messages import Changes, MakeSafe, NewBatch, Restore,
 from coterie.actors.buffer.snapshot_check import Content
 from coterie.actors.errors import NotLeader
 from coterie.actors.raft.messages import (
+    AnnounceCommit,
     EntriesApplied,
     Propose,
 )
 from coterie.actors.replication import spans
 from coterie.actors.replication.entries import EntryReader
 from coterie.actors.replication.forwarding import LeaderLink
-from coterie.actors.replication.messages import CommandsUpTo, GetDeliveryView, NewBatches, Restored, StreamedBatches, TopicsMoved, Topology
+from coterie.actors.replication.messages import (
+    AcksWanted,
+    CommandsUpTo,
+    GetDeliveryView,
+    NewBatches,
+    Restored,
+    StreamedBatches,
+    TopicsMoved,
+    Topology,
+)
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.replication.state_machine import StateMachine
 from coterie.actors.replication.subscriber import Subscribers
@@ -43,13 +53,14 @@ MOST_UNSTORED_BATCHES: Final = 8192  # small batches cost several times their by
 class Collaborators(NamedTuple):
     """The actors that a publisher works with, and its connections to remote leaders."""
 
-    raft: Ref[Propose | EntriesApplied]
+    raft: Ref[Propose | AnnounceCommit | EntriesApplied]
     writer: Ref[Changes | MakeSafe | Restore | RestoreRoster]
-    delivery: Ref[NewBatches | Restored | Topology | GetDeliveryView]
+    delivery: Ref[NewBatches | Restored | Topology | GetDeliveryView | AcksWanted]
     commands: Mapping[str, Ref[NewBatches | Restored | Topology]]  # by the topic of their commands
     subscribers: Subscribers
     leaders: LeaderLink
     skip: Callable[[int, float], bytes] | None = None  # `state.commands.skip_command`
+    want_acks: Callable[[], object] = lambda: None  # sends `AcksWanted` to other members
 
 
 class AppliedEntries:

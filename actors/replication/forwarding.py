@@ -131,6 +131,7 @@ class Forwarding:
         self._linked_to = ""
         self._leader_id = ""
         self.older: frozenset[str] = frozenset()  # see `Topology`; a leader among them can't name the others
+        self.outdated = False  # whether to replace the connection once it is idle, since a voter gets a faster one
         self.drained_by: float | None = None  # the end of the wait for a former leader's answers; until then, this node proposes nothing
         self._heard = 0.0  # when the leader last answered, or when a batch was sent while no other was unanswered
         self._open_after = 0.0
@@ -152,6 +153,8 @@ class Forwarding:
 
     def forward(self, now: float) -> None:
         """Send the waiting publishes to the leader, within the limits."""
+        if self.outdated and self._link is not None and not self._sent:
+            self.drained_by = now
         self._finish_drain(now)
         if not self._queue.active or not self._connected(now):
             return
@@ -292,7 +295,7 @@ class Forwarding:
             return False
         if self._link is None and now >= self._open_after:
             self.link_id = link_id = self.link_id + 1
-            self._linked_to = self._leader_id
+            self._linked_to, self.outdated = self._leader_id, False
             self._link = self._leaders.open(
                 self._leader_id,
                 lambda forward_id, payload, error: self._tell(ForwardReply(link_id, forward_id, payload, error)),

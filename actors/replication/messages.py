@@ -68,6 +68,13 @@ class AcksArrived:
         self.node_id, self.acks, self.announce, self.reads, self.troubles = node_id, acks, announce, reads, troubles
 
 
+PROMPT_ACKS: Final = 0.5  # seconds for which an `AcksWanted` lasts
+
+
+class AcksWanted:
+    """From the leader to a member's delivery: a publish waits for acknowledgements."""
+
+
 class PeerAcks:
     """From a subscriber to the publisher: what has changed for its member.
 

@@ -24,7 +24,7 @@ from coterie.actors.replication.publish_queue import Chunk, Limits, PublishQueue
 from coterie.actors.replication.spans import EntrySpans
 from coterie.actors.runtime import Ref
 from coterie.actors.tracing import TRACING
-from coterie.proto.command import STATE_TOPIC
+from coterie.proto.command import CHANNELS, STATE_TOPIC
 from coterie.proto.record_batch import BULK, MAX_RECORDS, Batch, encode_batch, encode_entry
 
 FORWARD_PATIENCE: Final = 30.0  # extra seconds for the commit of a forwarded batch, since its follower watches the callers' deadlines
@@ -56,6 +56,11 @@ class Proposal:
     def all_chunks(self) -> list[Chunk]:
         return [chunk for chunks in self.chunks for chunk in chunks]
 
+    @property
+    def awaited_on_followers(self) -> bool:
+        """Whether a caller gets its answer only when a follower has applied the entry."""
+        return any(chunk.acks == "all" or (chunk.ticket is not None and chunk.topic in CHANNELS) for chunk in self.all_chunks())
+
 
 class Proposer:
     """Proposes the publishes in `queue` while this node leads.
@@ -84,7 +89,7 @@ class Proposer:
         self._term = 0  # the term in which `proposals` were proposed
         self._skipped_in = 0  # the last term in which this node has begun with a `SkipTo`
 
-    def propose(self, term: int, idle: bool) -> None:
+    def propose(self, term: int, idle: bool) -> bool:
         """Pack the waiting publishes into entries.
 
         Only `Limits.entries` entries wait for their commit at a time. Later publishes join the next entry, so entries grow with the load,
@@ -92,14 +97,17 @@ class Proposer:
 
         Args:
             idle: Whether the publisher's inbox is empty.
+
+        Returns:
+            Whether publishes wait because their windows are full.
         """
         if self.proposals and self._term != term:
-            return
+            return False
         self._term = term
         while self._queue.active and len(self.proposals) < self._limits.entries and not self._gathers_state():
             proposal = self._packed()
             if not proposal.batches:
-                return
+                return True
             self.proposals[proposal] = None
             if not all(batch.plain for batch in proposal.batches):
                 proposal.log_time = self._formats.log_time(proposal.began, term)
@@ -118,6 +126,7 @@ class Proposer:
                 self._raft.run(entry, may_block=False)
             else:
                 self._raft.send(entry)
+        return False
 
     def _gathers_state(self) -> bool:
         """Return whether only a few state commands wait, behind uncommitted ones.

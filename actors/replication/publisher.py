@@ -18,6 +18,7 @@ from coterie.actors.buffer.snapshots import Installed, StateTransfer
 from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, NoQuorum, NotLeader, Overloaded
 from coterie.actors.messages import DeleteTopics, Publish, PublishMany, SetRetention
 from coterie.actors.raft.messages import (
+    AnnounceCommit,
     Appended,
     Committed,
     InstallRoster,
@@ -38,6 +39,8 @@ from coterie.actors.replication.entries import EntryReader
 from coterie.actors.replication.formats import Formats
 from coterie.actors.replication.forwarding import Forwarding, Reception
 from coterie.actors.replication.messages import (
+    PROMPT_ACKS,
+    AcksWanted,
     CommandsUpTo,
     ForwardedBatch,
     ForwardReply,
@@ -118,7 +121,7 @@ class Publisher(Actor[PublisherMessage]):
     ) -> None:
         super().__init__(node, on_crash)
         self._machine, self._limits = machine, limits or Limits()
-        self._subscribers = neighbours.subscribers
+        self._neighbours, self._subscribers = neighbours, neighbours.subscribers
         self._metrics = metrics or ReplicationMetrics()
         self._topology = Topology()
 
@@ -132,6 +135,7 @@ class Publisher(Actor[PublisherMessage]):
         self._forwarding = Forwarding(node, self._queue, self._limits, neighbours.leaders, self.ref.run, self._all_acks)
         self._reception = Reception(self._queue)
         self._reports = AckReports(self._window.acked)
+        self._want_acks_at = 0.0  # when to repeat `AcksWanted`, if publishes still wait
 
         # From the log to delivery and the buffer.
         self._reader = EntryReader(self._statistics.count, self.log)
@@ -225,13 +229,16 @@ class Publisher(Actor[PublisherMessage]):
     def flush(self) -> None:
         """Propose or forward the queued publishes, then pass on committed records."""
         self._queue.end_burst()
+        window_full = False
         if self._queue.active:
             # A former leader may still refuse records. Wait for their outcome, so that later records do not overtake them.
             if not self._topology.leads:
                 if not self._proposer.proposals:
                     self._forwarding.forward(time.monotonic())
             elif self._forwarding.drained_by is None:
-                self._proposer.propose(self._topology.term, not self.actor_inbox.qsize())  # type: ignore[attr-defined]
+                window_full = self._proposer.propose(self._topology.term, not self.actor_inbox.qsize())  # type: ignore[attr-defined]
+        if self._topology.leads and (window_full or self._all_acks.records or self._reports.count):
+            self._want_acks(time.monotonic())
         if self._all_acks.records and not self._topology.leads:
             self._all_acks.ask(self._forwarding.ask, time.monotonic())
         if self._applier.applied.entries and (self.in_own_thread or not self._applier.applied.answered):
@@ -262,6 +269,8 @@ class Publisher(Actor[PublisherMessage]):
                 applied.answered |= context.batches[-1].topic != STATE_TOPIC  # its callers wait until it is passed on
                 placed = machine.apply(entry.index, entry.term, context.batches, None, context.log_time)
                 self._proposer.ended(context)
+                if context.awaited_on_followers:
+                    self._neighbours.raft.send(AnnounceCommit())
                 for batch, chunks, (first_seq, duplicates) in zip(context.batches, context.chunks, placed, strict=True):
                     place = Place(batch.topic, entry.index, first_seq, len(batch.records), duplicates)
                     answer_batch(chunks, place, self._all_acks.hold)
@@ -290,6 +299,13 @@ class Publisher(Actor[PublisherMessage]):
                 )
 
     # -- acknowledgements -----------------------------------------------------------------------------------------------------
+
+    def _want_acks(self, now: float) -> None:
+        """Let all members acknowledge at once for a while. Otherwise they rarely do."""
+        if now >= self._want_acks_at:
+            self._want_acks_at = now + PROMPT_ACKS / 2
+            self._neighbours.delivery.send(AcksWanted())
+            self._neighbours.want_acks()
 
     def _acknowledged(self, message: PeerAcks) -> None:
         """Process a member's acknowledgements.
@@ -327,6 +343,7 @@ class Publisher(Actor[PublisherMessage]):
             self._formats.new_leadership()
         self._formats.set_topology(topology)
         self._forwarding.older = topology.older
+        self._forwarding.outdated |= topology.in_quorum != before.in_quorum
         self._subscribers.set_topology(topology)
         self._window.keep(self._subscribers.refs)
         self._window.set_silent(topology.silent)
@@ -349,8 +366,12 @@ class Publisher(Actor[PublisherMessage]):
 
     def _forwarded(self, message: ForwardedBatch) -> None:
         """Process a follower's batch, or its question about acknowledgements."""
-        receive = self._reports.asked if is_question(message.data) else self._reception.receive
-        receive(message, None if self._topology.leads else self._not_leader(), time.monotonic())
+        refusal = None if self._topology.leads else self._not_leader()
+        if is_question(message.data):
+            self._neighbours.raft.send(AnnounceCommit())
+            self._reports.asked(message, refusal, time.monotonic())
+        else:
+            self._reception.receive(message, refusal, time.monotonic())
 
     def _session_closed(self, message: SessionClosed) -> None:
         self._reception.closed(message.session)

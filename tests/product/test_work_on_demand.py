@@ -1,0 +1,40 @@
+"""Members acknowledge at once when a publish waits, over whichever stream reaches the leader."""
+
+from __future__ import annotations
+
+import pytest
+
+from coterie.actors.delivery import ack_sender
+from coterie.actors.errors import Indeterminate
+from coterie.actors.management.client import NodeClient
+from coterie.actors.management.direct import DirectService
+from coterie.proto.errors import WireError
+from coterie.testing import LocalCluster
+
+WAIT = 60.0
+
+
+def publish_to_all(cluster, node, number):
+    """Publish until all handlers have the record. The id makes that safe across an election."""
+    for _ in range(5):
+        try:
+            return node.publish("orders", b"%d" % number, acks="all", message_id=f"m{number}", timeout=WAIT).seq
+        except Indeterminate:
+            cluster.wait_healthy()
+    raise AssertionError("the leader keeps changing")
+
+
+@pytest.mark.parametrize("direct", [True, False], ids=["direct streams", "the Raft port refuses them"])
+def test_a_publish_of_any_node_waits_only_for_the_handlers(monkeypatch, direct):
+    def refuse(*_):
+        raise WireError("an earlier version")
+
+    links, open_link = [], NodeClient.open_link
+    monkeypatch.setattr(NodeClient, "open_link", lambda *arguments: links.append(arguments) or open_link(*arguments))
+    monkeypatch.setattr(ack_sender, "ACK_PAUSE", 3600.0)
+    if not direct:
+        monkeypatch.setattr(DirectService, "accept", refuse)
+    with LocalCluster(3, isolation="thread") as cluster:
+        assert [publish_to_all(cluster, node, number) for number, node in enumerate(cluster.nodes.values())] == [1, 2, 3]
+        assert cluster.delivered("orders") == {name: [b"0", b"1", b"2"] for name in cluster.nodes}
+        assert direct or links
