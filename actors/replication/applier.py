@@ -69,15 +69,13 @@ class AppliedEntries:
     Attributes:
         index: The last of them.
         entries, size: Their number, and their size in bytes.
-        answered: Whether callers got answers.
         spans: The apply spans of traced entries, by index.
     """
 
-    __slots__ = ("answered", "entries", "index", "size", "spans")
+    __slots__ = ("entries", "index", "size", "spans")
 
     def __init__(self) -> None:
         self.index = self.entries = self.size = 0
-        self.answered = False
         self.spans: dict[int, Span] = {}
 
     def add(self, entry: LogEntry) -> None:

@@ -61,7 +61,6 @@ from coterie.actors.replication.publish_run import PublishRun, RunReply
 from coterie.actors.replication.state_machine import StateMachine
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture
 from coterie.actors.tracing import TRACING
-from coterie.proto.command import STATE_TOPIC
 from coterie.proto.forwarding import is_question
 
 TICK: Final = 0.05  # seconds between two checks of deadlines, metrics and everything else that no caller waits for
@@ -241,13 +240,11 @@ class Publisher(Actor[PublisherMessage]):
             self._want_acks(time.monotonic())
         if self._all_acks.records and not self._topology.leads:
             self._all_acks.ask(self._forwarding.ask, time.monotonic())
-        if self._applier.applied.entries and (self.in_own_thread or not self._applier.applied.answered):
+        if self._applier.applied.entries:
             self._pass_on()
         if self._tick_at is None and self._needs_tick():
             self._tick_at = time.monotonic() + TICK
-        # If this thread has just answered callers, leave the rest to the actor's own thread.
-        # Otherwise the callers would wait for the interpreter lock.
-        self.wake_at(0.0 if self._applier.applied.entries else self._tick_at)
+        self.wake_at(self._tick_at)
 
     # -- from Raft to the caller ----------------------------------------------------------------------------------------------
 
@@ -266,7 +263,6 @@ class Publisher(Actor[PublisherMessage]):
             if entry.extensions is not None and TRACING.on and (span := spans.apply(self.node, entry)) is not None:
                 applied.spans[entry.index] = span
             if own:  # the batches need no decoding
-                applied.answered |= context.batches[-1].topic != STATE_TOPIC  # its callers wait until it is passed on
                 placed = machine.apply(entry.index, entry.term, context.batches, None, context.log_time)
                 self._proposer.ended(context)
                 if context.awaited_on_followers:
