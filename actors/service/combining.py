@@ -7,10 +7,11 @@ This uses no lock, so a signal handler may enqueue too. A race only costs an add
 from __future__ import annotations
 
 import contextlib
+import time
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Any, cast
+from typing import Any, Final, cast
 
 import pykka
 
@@ -19,6 +20,8 @@ from coterie.actors.runtime import LightFuture, forks
 from coterie.actors.service.outbox import LINGER, Outcome
 from coterie.actors.state.commands import Command, encode
 from coterie.actors.state.messages import MAX_BATCH, MAX_BATCH_BYTES, outcomes_of, request_encoded
+
+GATHER: Final = 0.001  # seconds between the answer to several threads and the next request
 
 
 class Combiner:
@@ -87,4 +90,16 @@ class Combiner:
     def _answered(self, replies: list[LightFuture], answer: LightFuture) -> None:
         for reply, outcome in zip(replies, outcomes_of(answer, len(replies)), strict=True):
             reply.set(outcome)
+        if len(replies) > 1 and answer.error is None:
+            with contextlib.suppress(RuntimeError):  # the system refused to create a thread
+                forks.own_thread("coterie/enqueue", self._send_soon).start()
+                return
+        self._send_waiting()
+
+    def _send_soon(self) -> None:
+        """Let the threads that have just got their answers join the next request.
+
+        Otherwise threads that enqueue in a loop would form two groups, which take turns.
+        """
+        time.sleep(GATHER)
         self._send_waiting()
