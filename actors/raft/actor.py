@@ -352,7 +352,7 @@ class RaftActor(Actor[_Message]):
             self.wake_at(self.core.deadline())  # its upkeep waits for the leader's next request, or for the next election
         elif urgent:
             # The next entries tell the followers what is committed. If no entries follow, a heartbeat does so after a pause.
-            self.wake_at(now + self._settings.commit_pause if self.core.serving else self._upkeep_at)
+            self.wake_at(now + self.core.commit_pause if self.core.serving else self._upkeep_at)
 
     def _work_all(self) -> bool:
         """Process each `Ready`. Returns whether a caller may be waiting for the outcome."""

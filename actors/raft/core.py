@@ -57,6 +57,8 @@ UNSUPPORTED_VERSION: Final = "operation not supported with current protocol vers
 
 _new_entry = tuple.__new__
 
+STREAM_PAUSES: Final = 3  # proposals that follow a commit within this many `Settings.commit_pause`s count as a stream
+
 
 class RaftCore(Node):
     """One Raft server.
@@ -237,6 +239,9 @@ class RaftCore(Node):
         first = self.log.last_index + 1
         if not commands:
             return first
+        # In a stream of proposals, the next one will carry the commit index, even if it takes a little longer.
+        longer = STREAM_PAUSES * self.settings.commit_pause
+        self.commit_pause = longer if now < self.committed_at + longer else self.settings.commit_pause
         indexes = range(first, first + len(commands))
         fields = zip(indexes, repeat(self.term), repeat(COMMAND), commands, extensions, repeat(appended_at))
         self.log.append([_new_entry(LogEntry, values) for values in fields])

@@ -265,7 +265,7 @@ def _heartbeat_at(node: Node, progress: Progress) -> float:
         return progress.last_sent + node.settings.heartbeat_interval
     if progress.inflight:
         return progress.last_sent + node.settings.commit_timeout
-    return node.committed_at + node.settings.commit_pause
+    return node.committed_at + node.commit_pause
 
 
 def _lacks_commit(node: Node, progress: Progress) -> bool:

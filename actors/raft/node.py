@@ -233,6 +233,7 @@ class Node:
         self.hard_state_changed = False
         self.commit = 0
         self.committed_at = now  # when `commit` last advanced
+        self.commit_pause = settings.commit_pause  # longer during a stream of proposals
         self.storing: deque[Storing] = deque()
         # Start and end of the latest period in which the caller waited for its disk and read no messages.
         self.standstill = (float("-inf"), float("-inf"))
