@@ -20,8 +20,9 @@ from tools import generate_api, generate_cli_reference, generate_configuration, 
 ROOT = Path(__file__).parents[2]
 PAGES = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md"))]
 FOLDERS = ("actors", "benchmarks", "coterie", "deploy", "docs", "examples", "proto", "tests", "tools", "transport")
-# These look like paths of the repository, but nodes and commands create them. Three are names of threads.
+# These look like paths of the repository, but nodes and commands create them. Four are names of threads.
 ELSEWHERE = {
+    "coterie/enqueue",
     "coterie/log",
     "coterie/trace",
     "coterie/unstarted",
