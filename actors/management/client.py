@@ -7,6 +7,7 @@ An acknowledgement that cannot be sent is dropped, since every later acknowledge
 from __future__ import annotations
 
 import json
+from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -43,6 +44,7 @@ _MANAGEMENT: Final = "/cluster.v1.Management/"
 _REPLICATION: Final = "/cluster.v1.Replication/"
 _CLIENT: Final = "/coterie.v1.Client/"
 _NODE: Final = "/coterie.v1.Node/"
+MAX_REFUSED: Final = 1024  # batches of a session that never reached the leader; for earlier ones, the outcome counts as unknown
 
 M = TypeVar("M", bound=Message)
 OnReply = Callable[[int, bytes | None, Exception | None], None]
@@ -294,12 +296,19 @@ class NodeClient:
     def open_link(self, address: str, on_reply: OnReply, on_closed: OnClosed) -> ForwardLink:
         """Open a session for forwarded publishes.
 
-        If the session ends before a batch has its reply, the batch may or may not have been published.
+        If the session ends before a batch has its reply, the batch may or may not have been published. But if the session never
+        reached the leader, each batch gets the reply NotLeader.
 
         Args:
             on_reply: Called once for each batch, with (forward_id, payload, error).
         """
-        return ForwardLink(self._open(address, "Forward", partial(take_reply, on_reply), on_closed))
+        sent: deque[int] = deque(maxlen=MAX_REFUSED)
+
+        def refuse() -> None:
+            while sent:
+                on_reply(sent.popleft(), None, NotLeader())
+
+        return ForwardLink(self._open(address, "Forward", partial(take_reply, on_reply), on_closed, on_unsent=refuse), sent.append)
 
     def open_acks(self, address: str, on_closed: OnClosed) -> AckStream:
         """Open a stream for this node's acknowledgements to the leader."""
@@ -359,11 +368,19 @@ class NodeClient:
         return self._open(address, "State", on_message, on_closed, node.StateRequest(node_id=self._node_id, at_least=at_least))
 
     def _open(
-        self, address: str, method: str, on_message: Callable[[bytes], None], on_closed: OnClosed, request: Message | None = None
+        self,
+        address: str,
+        method: str,
+        on_message: Callable[[bytes], None],
+        on_closed: OnClosed,
+        request: Message | None = None,
+        on_unsent: Callable[[], object] = lambda: None,
     ) -> ClientStream:
         first = None if request is None else request.SerializeToString()
 
         def closed(answer: CallResult) -> None:
+            if not answer.sent:
+                on_unsent()
             on_closed(from_answer(answer, address, repeatable=True))
 
         stream = self._pool.stream(address, _NODE + method, on_message, closed, first, self._metadata)
@@ -373,13 +390,18 @@ class NodeClient:
 
 
 class ForwardLink:
-    """The client side of a session in which a follower forwards publishes."""
+    """The client side of a session in which a follower forwards publishes.
 
-    def __init__(self, stream: ClientStream | DirectStream) -> None:
-        self._stream = stream
+    Args:
+        on_send: Called with the id of each batch, before it is sent.
+    """
+
+    def __init__(self, stream: ClientStream | DirectStream, on_send: Callable[[int], object] = lambda forward_id: None) -> None:
+        self._stream, self._on_send = stream, on_send
 
     def send(self, forward_id: int, batch: bytes, trace: str = "") -> bool:
         """Send a batch. Never blocks. Returns False if the session has ended."""
+        self._on_send(forward_id)
         return self._stream.send(node.ForwardRequest(id=forward_id, batch=batch, trace=trace).SerializeToString())
 
     def close(self) -> None:

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import queue
+
 import pytest
 
 from coterie.actors.delivery import ack_sender
-from coterie.actors.errors import Indeterminate
+from coterie.actors.errors import Indeterminate, NotLeader, Unreachable
 from coterie.actors.management.client import NodeClient
 from coterie.actors.management.direct import DirectService
 from coterie.proto.errors import WireError
 from coterie.testing import LocalCluster
+from coterie.transport.grpc_client import ChannelPool
+from tests.ports import free_address
 
 WAIT = 60.0
 
@@ -38,3 +42,15 @@ def test_a_publish_of_any_node_waits_only_for_the_handlers(monkeypatch, direct):
         assert [publish_to_all(cluster, node, number) for number, node in enumerate(cluster.nodes.values())] == [1, 2, 3]
         assert cluster.delivered("orders") == {name: [b"0", b"1", b"2"] for name in cluster.nodes}
         assert direct or links
+
+
+def test_batches_for_a_leader_that_grpc_never_reached_may_be_sent_again():
+    pool, seen = ChannelPool(), queue.SimpleQueue()
+    try:
+        link = NodeClient(pool).open_link(free_address(), lambda *reply: seen.put(reply), seen.put)
+        if link.send(7, b"batch"):  # False: the session has ended already
+            number, payload, error = seen.get(timeout=WAIT)
+            assert (number, payload, type(error)) == (7, None, NotLeader)
+            assert isinstance(seen.get(timeout=WAIT), Unreachable)
+    finally:
+        pool.close()
