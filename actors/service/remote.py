@@ -12,8 +12,9 @@ import random
 import re
 import socket
 import time
-from functools import partial
-from typing import Any, Final
+from collections.abc import Callable
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any, Final
 
 import attrs
 import pykka
@@ -35,8 +36,12 @@ from coterie.actors.state.messages import StateCommand, request
 from coterie.actors.state.ownership import CLIENT_MARK, client_node
 from coterie.transport.addresses import Address
 
+if TYPE_CHECKING:
+    from coterie.transport.tls import Tls
+
 TICK: Final = HEARTBEAT / 4  # seconds between checks of a node that is in doubt
-PAUSE: Final = 0.25  # mean seconds between two searches for a node
+PAUSE: Final = 0.25  # mean seconds between two searches for a node, at first
+LONGEST_PAUSE: Final = 2.0
 RELEASE_TIMEOUT: Final = 3.0  # seconds to give up this client's items; otherwise they end with their leases
 NAME: Final = "client"  # in the names of threads and loggers, unless the configuration has a `node_id`
 
@@ -50,9 +55,11 @@ class RemoteNode(SharedNode):
         super().__init__(config, forked, may_start=False, inherited=inherited)
         self.process += CLIENT_MARK + re.sub(r"[^\w.-]", "", socket.gethostname(), flags=re.ASCII)[:64]
         self.handlers.moves = self._watches.moves = True
-        self._dialler = Dialler(
-            config.hosts, self.process, partial(open_client_tls, config), partial(client_token, config), self._respond, self._closed
-        )
+        open_tls: Callable[[], Tls | None] = partial(open_client_tls, config)  # reads certificate files again for each search
+        if config.tls_from_secret:
+            open_tls = cache(open_tls)  # it renews itself
+        self._dialler = Dialler(config.hosts, self.process, open_tls, partial(client_token, config), self._respond, self._closed)
+        self._alone_since = time.monotonic()  # when the search for a node began
         self._found: Found | None = None  # the latest node, also after its connection has ended
         self._history = "", ""  # the two parts of `ClientWelcome.history`
         self._better: Address | None = None  # a node that has welcomed this client while its own was of no use
@@ -90,12 +97,14 @@ class RemoteNode(SharedNode):
             except (Unreachable, NoQuorum):
                 if time.monotonic() + PAUSE >= until or self.actor_stopped.happened:
                     raise
-            time.sleep(PAUSE)
+            time.sleep(max(0.0, min(search_pause(time.monotonic() - self._alone_since), until - time.monotonic())))
 
     def _connect_later(self) -> None:
         now = time.monotonic()
         at_once = self._failure is None and now > self._connected_at + HEARTBEAT
-        self._connect_at = now if at_once else now + PAUSE * (0.5 + random.random())
+        if self._failure is None:
+            self._alone_since = now
+        self._connect_at = now if at_once else now + search_pause(now - self._alone_since)
 
     def _connect_directly(self) -> None:
         """A client has only one connection."""
@@ -234,6 +243,14 @@ class RemoteRef(SharedRef):
             self.release()
             return super().stop(timeout=timeout)
         return run_in_thread(f"{self.node}/stop", self.stop)
+
+
+def search_pause(alone: float) -> float:
+    """Return the seconds until the next search, after `alone` seconds without a node.
+
+    The pause grows, or the handshakes of many clients would keep an overloaded node overloaded.
+    """
+    return min(max(PAUSE, alone / 10), LONGEST_PAUSE) * (0.5 + random.random())
 
 
 def _check_handler(handler: RegisterHandler) -> None:
