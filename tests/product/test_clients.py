@@ -30,7 +30,8 @@ NEVER = 600  # a time to live that no test outlasts
 
 @pytest.fixture(scope="module")
 def nodes():
-    with LocalCluster(3, client_addr="127.0.0.1:0", secret=SECRET) as cluster:
+    calm = {"heartbeat_timeout": 10, "election_timeout": 10, "lease_timeout": 10}  # an election makes publishes indeterminate
+    with LocalCluster(3, client_addr="127.0.0.1:0", secret=SECRET, **calm) as cluster:
         yield cluster
 
 
@@ -214,6 +215,37 @@ def test_a_client_leaves_a_silent_node_and_its_view_shows_its_age(nodes, roaming
     roaming.allow("n2")
     eventually(lambda: flags.view.get("a") == 1, within=WAIT)
     assert roaming.uses("n2")
+
+
+def test_a_client_leaves_a_node_that_cannot_serve_it(nodes, roaming, monkeypatch):
+    roaming.client.start()
+    roaming.allow("n2")
+    monkeypatch.setattr(nodes["n1"].ref.actor._components, "can_store", lambda: False)
+    eventually(lambda: roaming.uses("n2"), within=WAIT)
+
+
+@pytest.mark.parametrize(("cluster_id", "expected"), [("", [1, 2]), ("other", [1, 1, 2])])
+def test_a_function_begins_again_only_in_another_cluster(nodes, roaming, monkeypatch, cluster_id, expected):
+    """A node that has just joined doesn't know the id of its cluster yet."""
+    topic, seen, welcome, ids = f"history.{cluster_id}", [], client_port.ClientWelcome, {"n1": "first", "n2": cluster_id}
+
+    def with_id(*fields):
+        made = welcome(*fields)
+        made.history = f"{ids[made.node]}/0/0"
+        return made
+
+    monkeypatch.setattr(client_port, "ClientWelcome", with_id)
+
+    @roaming.client.on(topic, each="process")
+    def collect(number: int):
+        seen.append(number)
+
+    roaming.client.publish(topic, 1)
+    eventually(lambda: seen)
+    roaming.move("n2")
+    roaming.client.publish(topic, 2)
+    eventually(lambda: seen[-1] == 2)
+    assert seen == expected
 
 
 SCRIPT = """
