@@ -32,6 +32,7 @@ ELSEWHERE = {
     "node.json",
     "members.json",
     "peers.json",
+    "ports.json",
     "quorum.json",
     "damaged.json",
 }
