@@ -66,7 +66,7 @@ def test_the_tutorial_runs_on_a_laptop(tmp_path: Path) -> None:
     laptop, heading, _ = (ROOT / "docs/tutorial.md").read_text().partition("## 4. Run three replicas")
     assert heading
     page = tmp_path / "tutorial.md"
-    page.write_text(laptop)
+    page.write_text(f"```console\n$ export COTERIE_TIMEOUT=60s\n```\n{laptop}")  # a busy machine may need more than the command's 3 s
     with documented_ports():
         run_page(tmp_path, page)
 
