@@ -127,8 +127,9 @@ def test_a_changed_secret_file_rotates_three_nodes_under_writes(tmp_path: Path) 
         stack.callback(writer.join)
         stack.callback(done.set)
         for secret, accepted, refused in ((BOTH, NEW, ""), (NEW, NEW, OLD)):
-            for node, file in zip(nodes, files, strict=True):
-                file.write_text(secret + "\n")
+            for node, changed in zip(nodes, (files[:1], files[1:], ()), strict=True):  # first one node, then the others
+                for file in changed:
+                    file.write_text(secret + "\n")
                 addresses = node.ref.addresses()
                 eventually(lambda a=addresses, yes=accepted, no=refused: not refusals(a, yes) and len(refusals(a, no)) == 2)
                 goal = len(acknowledged) + 6  # two writes through each node, while the nodes differ
