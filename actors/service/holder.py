@@ -66,9 +66,13 @@ class HolderLease:
         self.until = sent + ttl * (1 - MARGIN)
         self.wake_at = self.until - ttl * ASK_BEFORE
 
-    def fresh(self, now: float) -> bool:
-        """Return whether the lease lasts long enough to begin to work."""
-        return now < self.until - self._ttl * ASK_BEFORE
+    def fresh(self, now: float, moves: bool = False) -> bool:
+        """Return whether the lease lasts long enough to begin to work.
+
+        Args:
+            moves: The holder is a client, whose node may fail at once.
+        """
+        return now < self.until - self._ttl * (CLIENTS_ASK_BEFORE if moves else ASK_BEFORE)
 
     def extend(self, until: float) -> None:
         """Use the deadline of another item, which this one is known to outlast."""
@@ -155,7 +159,7 @@ class Holder:
     def hold(self, item: Item, token: int, starting: Callable[[bool], object]) -> None:
         """Process a grant. See `Item.starting`."""
         item.token, item.starting, self._items[item] = token, starting, None
-        if item.lease.fresh(self._ports.now()):
+        if item.lease.fresh(self._ports.now(), is_client(item.owned.process)):
             self._start(item, True)
             self._plan(item)
         else:
@@ -233,7 +237,7 @@ class Holder:
         elif not item.lease.answered(left, now) and item.starting is None:
             self.lose(item, "the node has no contact with the leader")
         else:
-            if item.lease.fresh(now):
+            if item.lease.fresh(now, is_client(item.owned.process)):
                 self._start(item, True)
             elif item.starting is not None:  # the node renews the lease at once
                 item.lease.wake_at = min(item.lease.wake_at, now + START_PAUSE)

@@ -7,10 +7,12 @@ import pytest
 from coterie.actors.errors import Indeterminate, NoQuorum
 from coterie.actors.replication.messages import Topology
 from coterie.actors.replication.sessions import StateSessions
+from coterie.actors.runtime import LightFuture
+from coterie.actors.service.holder import Holder, HolderPorts, Item
 from coterie.actors.state import watches
 from coterie.actors.state.commands import Acquire, PutKey, encode
 from coterie.actors.state.messages import ClientsHeard, RenewLease, StateRead, WatchMap, request
-from coterie.actors.state.ownership import client_node
+from coterie.actors.state.ownership import Owned, client_node
 from coterie.proto.command import encode_command
 from coterie.proto.packing import pack
 from tests.unit.replicas import Driven, Receiver
@@ -33,6 +35,17 @@ def test_a_node_renews_only_while_it_hears_the_client_and_never_releases():
     node.run(60)
     assert [processes for _, processes in node.renewals] == [(CLIENT,), (CLIENT,)]
     assert (list(node.state.locks), node.proposed) == (["l"], [])
+
+
+def test_a_client_begins_to_work_only_with_enough_of_its_lease_for_a_move():
+    now, began, question = [0.0], [], LightFuture()
+    holder = Holder(HolderPorts(lambda: now[0], lambda _: question, lambda future, then: future.on_done(lambda: then(future))))
+    item = Item(Owned("lock", "l", CLIENT, 1), 10.0, lambda: now[0])
+    now[0] = 5.0  # the request has waited for a node
+    holder.hold(item, 1, began.append)
+    assert not began
+    question.set(pack(9.0))
+    assert began == [True] and item.lease.until - holder.wake_at > 5
 
 
 def test_a_node_that_was_paused_renews_for_nobody():
