@@ -21,6 +21,9 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 
+from coterie.actors.process.codec import encode
+from coterie.actors.process.messages import ClientHello
+from coterie.actors.process.remote_connection import PROTOCOL
 from coterie.proto.gossip_codec import encode_packet
 from coterie.proto.gossip_messages import PushPull
 from coterie.proto.gossip_stream import encode_stream
@@ -54,30 +57,36 @@ def grpc_call(stream: int, path: bytes = b"/cluster.v1.Management/GetStatus", mo
 GRPC_HELLO = PREFACE + frame(4, 0, 0, b"")
 GRPC_QUESTION = b"\x00" + struct.pack(">I", 0)
 
+CLIENT_HELLO = encode([0, 1, ClientHello(PROTOCOL, "0", "1-a@stranger")])
+
 # A complete request; the beginning of a slow client's request; and the beginning of a request that announces 100 MB.
 WHOLE: dict[str, bytes] = {
     "raft": encode_request(PreVoteRequest(STRANGER, 0, 0, 0)),
     "gossip": encode_stream(PushPull(False, ())),
     "http": b"GET /status HTTP/1.1\r\nHost: x\r\n\r\n",
     "grpc": b"",
+    "client": struct.pack(">I", len(CLIENT_HELLO)) + CLIENT_HELLO,
 }
 HEADS: dict[str, bytes] = {
     "raft": WHOLE["raft"][:20],
     "gossip": WHOLE["gossip"][:5],
     "http": b"POST /appsync HTTP/1.1\r\nHost: x\r\nX: ",
     "grpc": GRPC_HELLO[:18],
+    "client": WHOLE["client"][:6],
 }
 SLOW_BODIES: dict[str, bytes] = {
     "raft": encode_request(AppendRequest(STRANGER, 1, 0, 0, 0, (LogEntry(1, 1, COMMAND, b"x" * 100_000),)))[:200],
     "gossip": b"\x06\x83\xa5Nodes\x00\xacUserStateLen\xce\x00\x10\x00\x00\xa4Join\xc2",
     "http": b"POST /appsync HTTP/1.1\r\nHost: x\r\nContent-Length: 100000\r\n\r\n{",
     "grpc": GRPC_HELLO + grpc_call(1) + frame(0, 0, 1, b"\x00" + struct.pack(">I", 1 << 20)),
+    "client": struct.pack(">I", 4000) + CLIENT_HELLO,
 }
 HUGE_BODIES: dict[str, bytes] = {
     "raft": b"\x00\x81\xa7Entries\x91\x81\xa4Data\xc6" + struct.pack(">I", ANNOUNCED),
     "gossip": b"\x08\x81\xaaUserMsgLen\xce" + struct.pack(">I", ANNOUNCED),
     "http": b"POST /appsync HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n" + b"%x\r\n" % ANNOUNCED,
     "grpc": GRPC_HELLO + grpc_call(1) + frame(0, 0, 1, b"\x00" + struct.pack(">I", ANNOUNCED)),
+    "client": struct.pack(">I", ANNOUNCED),
 }
 
 
@@ -102,6 +111,8 @@ def header_lines(port: str) -> tuple[bytes, Callable[[int], bytes]]:
         return GRPC_HELLO + grpc_call(1, last=False), lambda n: frame(
             9, 0, 1, b"".join(field(b"x-%d-%d" % (n, i), b"y" * 60) for i in range(50))
         )
+    if port == "client":  # a map that continues in frame after frame
+        return b"\0\0\0\5\xdf\x7f\xff\xff\xff", lambda n: b"".join(b"\0\0\0\x0c\xa9K%08d\xa1y" % (n * 50 + i) for i in range(50))
     if port == "raft":
         return b"\x00\xdf\x7f\xff\xff\xff", lambda n: b"".join(b"\xa9K%08d\xa1y" % (n * 50 + i) for i in range(50))
     return b"\x06\xdf\x7f\xff\xff\xff", lambda n: b"".join(b"\xa9K%08d\xa1y" % (n * 50 + i) for i in range(50))
@@ -228,7 +239,7 @@ class Attack(threading.Thread):
                 self.keep_up(sockets, say, 4096)
                 for sock in sockets:
                     with contextlib.suppress(OSError):
-                        self.did["questions"] += self.port in ("raft", "http") and sock.send(WHOLE[self.port]) > 0
+                        self.did["questions"] += self.port in ("raft", "http", "client") and sock.send(WHOLE[self.port]) > 0
 
     def huge_bodies(self) -> None:
         with self.connect() as sock:

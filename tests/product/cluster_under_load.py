@@ -26,7 +26,7 @@ from tests.waiting import eventually
 Attacks = list[tuple[str, str, int]]  # (kind, port, how many)
 
 TOPIC = "attacked"
-PORTS = ("raft", "gossip", "http", "grpc")
+PORTS = ("raft", "gossip", "http", "grpc", "client")
 MAX_GROWTH = 320 << 20  # bytes by which the leader's memory may grow
 DEADLINE = 30.0
 
@@ -175,7 +175,9 @@ def attackers(ports: dict[str, tuple[str, int]], attacks: Attacks, within: float
 @contextlib.contextmanager
 def cluster_under_load(directory: Path, in_flight: int = 64, pause: float = 0.002, **config: Any) -> Iterator[ClusterUnderLoad]:
     # Twice the default timeouts, so that a slow machine does not look like a successful attack.
-    with process_cluster(directory, heartbeat_timeout=2.0, election_timeout=2.0, lease_timeout=1.0, **config) as nodes:
+    with process_cluster(
+        directory, heartbeat_timeout=2.0, election_timeout=2.0, lease_timeout=1.0, client_addr="127.0.0.1:0", **config
+    ) as nodes:
         cluster = ClusterUnderLoad(nodes, in_flight, pause)
         yield cluster
         cluster.end()

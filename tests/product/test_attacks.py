@@ -13,11 +13,13 @@ from pathlib import Path
 import grpc
 import pytest
 
+from coterie import Cluster
 from coterie.proto.forwarding import encode_forward
 from coterie.proto.generated.node_pb2 import ForwardRequest
 from coterie.proto.gossip_codec import encode_packet
 from coterie.proto.gossip_messages import ALIVE, NodeState, PushPull
 from tests.holds import LISTS, array, in_append, lists_in_lists
+from tests.product.attacks import WHOLE
 from tests.product.cluster_under_load import PORTS, Attacks, ClusterUnderLoad, cluster_under_load
 from tests.waiting import eventually
 from tests.wire.go_gossip import compressed_stream, encode_compressed
@@ -26,7 +28,7 @@ pytestmark = pytest.mark.alone
 
 Ports = dict[str, tuple[str, int]]
 
-IDLE = 1250  # on each of four ports
+IDLE = 1000  # on each of five ports
 
 ALL_AT_ONCE: Attacks = [
     *(("idle", port, IDLE) for port in PORTS),
@@ -51,6 +53,18 @@ def by_stream(port: str, data: bytes) -> Callable[[Ports], None]:
         with contextlib.suppress(ConnectionError), socket.create_connection(ports[port], timeout=30) as sock:
             sock.sendall(data)
             sock.shutdown(socket.SHUT_WR)
+            while sock.recv(1 << 16):
+                pass
+
+    return attack
+
+
+def by_client(frame: bytes) -> Callable[[Ports], None]:
+    def attack(ports: Ports) -> None:
+        with contextlib.suppress(ConnectionError), socket.create_connection(ports["client"], timeout=30) as sock:
+            sock.sendall(WHOLE["client"])
+            assert b"ClientWelcome" in sock.recv(1 << 16)
+            sock.sendall(len(frame).to_bytes(4) + frame)
             while sock.recv(1 << 16):
                 pass
 
@@ -86,6 +100,7 @@ def single_inputs() -> dict[str, Callable[[Ports], None]]:
             ForwardRequest(id=1, batch=encode_forward(b"\x93\xa1t\x01" + lists_in_lists(130), False, 1, 1.0)).SerializeToString(),
         ),
         "lists in a Raft request": by_stream("raft", in_append(b"Entries", b"\x91" + array(50 << 20, b"\xc0"))),
+        "lists in the request of a client": by_client(b"\x93\x00\x02" + array(30 << 20, b"\x90")),
         "many members in a gossip stream": by_stream("gossip", compressed_stream(strangers)),
         "gossip packets that expand": by_datagrams(encode_compressed(encode_packet([encode_packet([b"\x02\x80"] * 255)] * 80)), 50),
     }
@@ -106,7 +121,7 @@ def test_the_leader_survives_5000_hostile_clients_and_keeps_half_of_its_write_ra
     with cluster_under_load(tmp_path) as cluster:
         measurement = cluster.measure_attack(ALL_AT_ONCE, 5.0, lambda: honest_clients_connect(cluster))
         print(f"\n{measurement}")
-        assert sum(did.get("connections", 0) for name, did in measurement.did.items() if name.startswith("idle")) >= 4 * IDLE
+        assert sum(did.get("connections", 0) for name, did in measurement.did.items() if name.startswith("idle")) >= len(PORTS) * IDLE
 
 
 @pytest.mark.long
@@ -126,6 +141,9 @@ def honest_clients_connect(cluster: ClusterUnderLoad) -> None:
     cluster.cluster.wait_all_alive(30)
     eventually(lambda: delivered(cluster) > 0, "it catches up", within=30)
     eventually(lambda: answers_http(cluster), "HTTP answers a new client", within=30)
+    host, port = cluster.ports["client"]
+    with Cluster(hosts=f"{host}:{port - 4}", request_timeout=30) as client:
+        assert client.status().leader_id == cluster.leader.name
 
 
 def delivered(cluster: ClusterUnderLoad) -> int:
