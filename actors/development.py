@@ -1,4 +1,4 @@
-"""What a node with `Config.development` does differently from others.
+"""The special behaviour of a node with `Config.development`.
 
 It keeps its free ports, stays out of version control, outlives the reloads of a server, and says where its status page is.
 """

@@ -15,7 +15,7 @@ def exact_text(data: bytes) -> str:
     """Decode UTF-8, UTF-16 or UTF-32, with or without a byte order mark.
 
     Raises:
-        ValueError: The text has another encoding. Those can't be told apart, and a guess could change the user's data.
+        ValueError: The text has another encoding. Guessing which one could change the user's data.
     """
     try:
         return data.decode(json.detect_encoding(data)).lstrip("\ufeff").removesuffix("\x1a")
