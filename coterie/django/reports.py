@@ -1,4 +1,4 @@
-"""The data that the cluster stores for a task of `django.tasks`, besides a `TaskRecord`.
+"""The stored details of a task of `django.tasks`, beyond its `TaskRecord`.
 
 Django's results have the arguments and all attempts, but a record keeps neither. So each attempt writes a `Report`: as its result, or as
 its notes if it fails. An attempt whose process dies writes none, and `report_of` infers it from the record.
