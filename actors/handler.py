@@ -12,6 +12,7 @@ import inspect
 import struct
 import tempfile
 import time
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain
@@ -715,6 +716,11 @@ class StateFile(Iterable[bytes]):
         self._file: IO[bytes] = create(dir=directory)
         self._path = self._file.name if named else None  # to delete
         self.blocks = self.size = 0
+        self._close_if_dropped()
+
+    def _close_if_dropped(self) -> None:
+        """Close the file even if its receiver stops before it arrives."""
+        weakref.finalize(self, _close_quietly, self._file).atexit = False
 
     def append(self, block: bytes) -> None:
         self._file.write(self._LENGTH.pack(len(block)) + block)
@@ -747,4 +753,10 @@ class StateFile(Iterable[bytes]):
         file._file = Path(path).open("rb")  # noqa: SIM115 - `close` closes it
         Path(path).unlink()
         file._path, file.blocks, file.size = None, blocks, size
+        file._close_if_dropped()
         return file
+
+
+def _close_quietly(file: IO[bytes]) -> None:
+    with contextlib.suppress(OSError):  # nobody needs the bytes that a full disk refuses
+        file.close()

@@ -22,6 +22,7 @@ from coterie.actors.handler import (
     HandleWrite,
     ObjectHandler,
     Record,
+    StateFile,
 )
 from coterie.actors.runtime import Ref
 
@@ -253,3 +254,11 @@ def test_coroutine_method_of_a_plain_object_is_refused() -> None:
 
     with pytest.raises(InvalidRequest, match="handle_write"):
         ObjectHandler.start(Service())
+
+
+def test_a_snapshot_whose_receiver_has_stopped_closes_its_file(tmp_path):
+    file = StateFile(tmp_path)
+    file.append(b"block")
+    descriptor = file._file
+    del file
+    assert descriptor.closed
