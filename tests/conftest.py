@@ -24,7 +24,7 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # no deadline for single examples: a busy machine may pause
-hypothesis.settings.register_profile("coterie", deadline=None, max_examples=share(100))
+hypothesis.settings.register_profile("coterie", deadline=None, derandomize=True, max_examples=share(100))
 hypothesis.settings.load_profile("coterie")
 
 

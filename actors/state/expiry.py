@@ -48,6 +48,8 @@ class Elapsed:
             return
         marks = self.marks
         now = (marks[-1][1] if marks else 0) + elapsed
+        if now >= 1 << 63:  # no snapshot could hold it, and no leader sends that
+            return
         marks.append((revision, now))
         if len(marks) > MAX_MARKS:  # old keys need less precision
             del marks[min(range(1, MAX_MARKS), key=lambda at: (marks[at + 1][1] - marks[at - 1][1]) / (now - marks[at][1]))]

@@ -6,7 +6,7 @@ from itertools import pairwise
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from coterie.actors.errors import InvalidRequest
@@ -218,6 +218,7 @@ def test_invalid_data_is_refused(state: Numbered, data: bytes) -> None:
         max_size=20,
     )
 )
+@example([("begin_term", [0, 0, 1 << 63]), ("begin_term", [0, 1, 1 << 63])])
 def test_no_data_stops_a_node(log: list[tuple[str, list[Any]]]) -> None:
     state = Numbered()
     for index, (op, values) in enumerate(log, 1):
