@@ -49,3 +49,7 @@ def _source(condition: Callable[[], object]) -> str:
     with contextlib.suppress(OSError, TypeError):
         return inspect.getsource(condition).strip()
     return repr(condition)
+
+
+# Settings for a test that relies on its leader. With the defaults, a pause of half a second on a busy machine causes an election.
+PATIENT = dict.fromkeys(("lease_timeout", "heartbeat_timeout", "election_timeout"), "4s")

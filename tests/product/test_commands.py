@@ -10,6 +10,7 @@ from pykka import ActorDeadError
 
 from coterie import Applied, Apply, Config, CoterieError, HandlerActor, HandlerFailed, InvalidRequest, SessionExpired, Status
 from coterie.testing import FREE_PORT, LocalCluster, LocalNode
+from tests.waiting import PATIENT
 
 
 class Ledger(HandlerActor):
@@ -39,7 +40,7 @@ def ledger_of(node) -> list[tuple[int, str, bytes]]:
 
 @pytest.fixture(scope="module")
 def cluster():
-    with LocalCluster(handler=Ledger) as running:
+    with LocalCluster(handler=Ledger, **PATIENT) as running:
         yield running
 
 

@@ -21,7 +21,7 @@ from coterie.actors.state.commands import BreakLock
 from coterie.actors.state.messages import ProcessEnded, ProcessStarted, StateRead, WatchMap, WatchOwned, request
 from coterie.locks import Lock, Locks
 from coterie.testing import FREE_PORT, LocalCluster
-from tests.waiting import eventually
+from tests.waiting import PATIENT, eventually
 
 pytestmark = pytest.mark.usefixtures("forked_nodes")
 
@@ -31,7 +31,7 @@ LONG = 60.0  # seconds; a lease that never ends during a test
 
 @pytest.fixture(scope="module")
 def three() -> Iterator[LocalCluster]:
-    with LocalCluster() as cluster:
+    with LocalCluster(**PATIENT) as cluster:
         yield cluster
 
 

@@ -24,7 +24,7 @@ from coterie.actors.runtime import LightFuture
 from coterie.actors.state.messages import MapChanges, StateRead, WatchMap
 from coterie.maps import Deleted, Expired, Map, Maps, Put, Snapshot, Watch
 from coterie.testing import FREE_PORT, LocalCluster, in_memory
-from tests.waiting import eventually
+from tests.waiting import PATIENT, eventually
 
 HERE: dict[str, Any] = {"bootstrap": True, "raft_addr": FREE_PORT, "mem_bind": FREE_PORT, "mgmt_addr": FREE_PORT}
 
@@ -37,7 +37,7 @@ class Flag:
 
 @pytest.fixture(scope="module")
 def three() -> Iterator[LocalCluster]:
-    with LocalCluster() as cluster:
+    with LocalCluster(**PATIENT) as cluster:
         yield cluster
 
 

@@ -18,7 +18,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from coterie import Cluster, Config, HandlerActor, Overloaded, PayloadTooLarge
 from tests.metrics_contract import CONTRACT, OURS, PROCESS, RARE, Shape, declared, shapes
 from tests.product.commands import clusterctl
-from tests.waiting import eventually
+from tests.waiting import PATIENT, eventually
 
 WAIT = 30.0
 EVERYTHING: dict[str, Shape] = {**CONTRACT, **OURS, **PROCESS}
@@ -60,7 +60,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Node]]:
     def node(name: str, **more: Any) -> Cluster:
         addresses = dict.fromkeys(("raft_addr", "mem_bind", "mgmt_addr"), "127.0.0.1:0")
         return stack.enter_context(
-            Cluster(Config(node_id=name, data_dir=directory / name, isolation="thread", app_handlers=Sink, **addresses, **more))
+            Cluster(Config(node_id=name, data_dir=directory / name, isolation="thread", app_handlers=Sink, **addresses, **PATIENT, **more))
         )
 
     with contextlib.ExitStack() as stack:

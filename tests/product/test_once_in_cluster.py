@@ -14,14 +14,14 @@ from coterie.actors.state.commands import BreakLock, Taken, decode_result
 from coterie.actors.state.messages import request
 from coterie.actors.state.positions import move_request
 from coterie.testing import FREE_PORT, LocalCluster
-from tests.waiting import eventually
+from tests.waiting import PATIENT, eventually
 
 PORTS = dict.fromkeys(("raft_addr", "mem_bind", "mgmt_addr"), FREE_PORT)
 
 
 @pytest.fixture(scope="module")
 def cluster():
-    with LocalCluster(repl_retry=0.02, repl_attempts=3) as cluster:
+    with LocalCluster(repl_retry=0.02, repl_attempts=3, **PATIENT) as cluster:
         yield cluster
 
 

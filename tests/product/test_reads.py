@@ -18,6 +18,7 @@ from coterie import HandlerActor, InvalidRequest, Read
 from coterie.testing import LocalCluster
 from tests.http import fetch
 from tests.product.nodes import ProcessCluster
+from tests.waiting import PATIENT
 
 CONSISTENT = ("linearizable", "lease")
 
@@ -39,7 +40,7 @@ class Register(HandlerActor):
 
 @pytest.fixture(scope="module")
 def cluster():
-    with LocalCluster(handler=Register) as running:
+    with LocalCluster(handler=Register, **PATIENT) as running:
         yield running
 
 

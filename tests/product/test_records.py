@@ -11,11 +11,12 @@ import pytest
 
 from coterie.testing import LocalCluster
 from tests.product.commands import CLUSTERCTL, Program, clusterctl
+from tests.waiting import PATIENT
 
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    with LocalCluster() as cluster:
+    with LocalCluster(**PATIENT) as cluster:
         cluster.publish("orders.created", b"1")
         cluster.publish("orders.created", b"\xff\x1b[31m", headers={"source": "shop"})
         cluster.publish("orders.shipped", '{"order": "€"}'.encode())

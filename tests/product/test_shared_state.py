@@ -25,6 +25,7 @@ from coterie.actors.state.messages import StateRead, request
 from coterie.proto.command import STATE_TOPIC
 from coterie.proto.raft_messages import VOTER, Configuration, Server
 from coterie.testing import FREE_PORT, LocalCluster, LocalNode
+from tests.waiting import PATIENT
 
 
 def apply(node: Any, command: Command, **more: Any) -> Result:
@@ -48,7 +49,7 @@ def numbers(node: Any, **more: Any) -> dict[str, bytes]:
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    with LocalCluster() as running:
+    with LocalCluster(**PATIENT) as running:
         yield running
 
 

@@ -35,12 +35,11 @@ from coterie.transport.http_server import HttpServer
 from coterie.transport.tokens import TokenFile, line_of
 from tests.browser import CHROMIUM, Browser
 from tests.product.management_world import STATUS, FakeCluster
-from tests.waiting import eventually
+from tests.waiting import PATIENT, eventually
 
 STATES = ("healthy", "degraded", "no-quorum")
 SIZES = {"desktop": (1200, 900, 1.5), "phone": (390, 844, 2)}
 TOKEN = "the-token-of-the-operator"
-PATIENT = dict.fromkeys(("lease_timeout", "heartbeat_timeout", "election_timeout"), "4s")  # no elections, even on a busy machine
 
 
 def get(port: int, path: str, token: str = "") -> tuple[int, dict[str, str], bytes]:

@@ -19,9 +19,8 @@ from coterie.actors.state.messages import request, request_encoded
 from coterie.actors.state.task_commands import MAX_STEP, Enqueue
 from coterie.cli import commands
 from coterie.testing import LocalCluster
-from tests.waiting import eventually
+from tests.waiting import PATIENT, eventually
 
-PATIENT = dict.fromkeys(("lease_timeout", "heartbeat_timeout", "election_timeout"), "4s")
 HOSTILE = "[red]a\x1b[2J\nb"
 
 

@@ -26,7 +26,7 @@ from coterie import (
     current_run,
 )
 from coterie.testing import FREE_PORT, LocalCluster, run_delayed_tasks, wait_for_tasks
-from tests.waiting import eventually
+from tests.waiting import PATIENT, eventually
 
 PORTS = dict.fromkeys(("raft_addr", "mem_bind", "mgmt_addr"), FREE_PORT)
 
@@ -38,7 +38,7 @@ class Order:
 
 @pytest.fixture(scope="module")
 def cluster():
-    with LocalCluster() as cluster:
+    with LocalCluster(**PATIENT) as cluster:
         yield cluster
 
 

@@ -24,7 +24,7 @@ from coterie.actors.service.client import ask_node
 from coterie.testing import LocalCluster, in_memory
 from tests.ports import free_address
 from tests.product.nodes import node_of, pause_process
-from tests.waiting import eventually
+from tests.waiting import PATIENT, eventually
 
 pytestmark = pytest.mark.usefixtures("forked_nodes")
 
@@ -54,7 +54,7 @@ def settings(request: pytest.FixtureRequest, tmp_path: Path) -> dict[str, Any]:
 
 @pytest.fixture(scope="module")
 def nodes() -> Iterator[LocalCluster]:
-    with LocalCluster(repl_retry=0.05, repl_attempts=2) as cluster:
+    with LocalCluster(repl_retry=0.05, repl_attempts=2, **PATIENT) as cluster:
         yield cluster
 
 
