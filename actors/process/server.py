@@ -67,7 +67,7 @@ from coterie.actors.process.messages import (
     Welcome,
 )
 from coterie.actors.process.settings import start_problem
-from coterie.actors.process.telemetry import Losses, forward_spans
+from coterie.actors.process.telemetry import LogForwarder, Losses, forward_spans
 from coterie.actors.replication.publish_run import PublishRun
 from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, gather, run_in_thread
 from coterie.actors.runtime.actor import StopEvent
@@ -632,6 +632,9 @@ class ServiceServer(Actor[ServiceServerMessage]):
         self._informed = next(iter(processes), None)
         if processes and self._linger is not None:
             logging.getLogger("coterie").setLevel(min(hello.log_level for hello in processes.values()))
+        for handler in logging.getLogger().handlers:
+            if isinstance(handler, LogForwarder):
+                handler.flush()  # otherwise, the records of the start would wait for the next record
 
     # -- the handlers ---------------------------------------------------------------------------------------------------------
 

@@ -96,6 +96,7 @@ class LogForwarder(logging.Handler):
         `forward` returns False while no process can take them.
         """
         self._forward = forward
+        self.flush()
 
     def emit(self, record: logging.LogRecord) -> None:
         fields = {name: value for name, value in vars(record).items() if isinstance(value, _SIMPLE)}
@@ -109,8 +110,16 @@ class LogForwarder(logging.Handler):
         if self._forward is None:
             self._otherwise.emit(record)
             return
-        while self._waiting and self._forward(self._waiting[0][0]):
-            self._quota.release(self._waiting.popleft()[2])
+        self.flush()
+
+    def flush(self) -> None:
+        """Forward the waiting records, if a process can take them now."""
+        self.acquire()
+        try:
+            while self._forward is not None and self._waiting and self._forward(self._waiting[0][0]):
+                self._quota.release(self._waiting.popleft()[2])
+        finally:
+            self.release()
 
     def close(self) -> None:
         while self._waiting:
