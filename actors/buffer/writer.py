@@ -241,6 +241,8 @@ class BufferWriter(Actor[BufferWriterMessage]):
         """Return whether a few records have just arrived, and may wait for more."""
         if self._gaps >= MOST_GAPS or len(self._batches) <= self._arrived or self._deleted or self._rules is not None or self._streams():
             return False
+        if self._results:  # the log doesn't have them, so a crash loses them
+            return False
         return sum(batch.count for batch in self._batches) <= TRICKLE and sum(len(batch.data) for batch in self._batches) <= TRICKLE << 10
 
     def on_stop(self) -> None:

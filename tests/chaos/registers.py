@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from coterie import Apply, Read, RevisionConflict
+from coterie import AlreadyApplied, Apply, Read, RevisionConflict
 from tests.chaos.clients import TIMEOUT, Client
 from tests.histories.checker import check
 from tests.histories.history import READ, History, load
@@ -100,13 +100,22 @@ class RegisterClient(Client):
             return self.ask(Apply(action, data, timeout=TIMEOUT))
         first = True
         while True:
-            outcome, result = self.ask(Apply(action, data, self.session, self.commands + 1, TIMEOUT))
+            outcome, result = self.attempt(lambda: self._try(Apply(action, data, self.session, self.commands + 1, TIMEOUT)))
+            if isinstance(result, AlreadyApplied):  # the result was lost in a crash, so the checker must find one that fits
+                self.commands += 1
+                return "unknown", result
             if outcome == "no" and first:
                 return outcome, result  # the command's number was not used
             if outcome == "ok" or self.stopping.wait(0.05):
                 self.commands += 1
                 return outcome if outcome == "ok" else "unknown", result
             first = False
+
+    def _try(self, command: Apply) -> Any:
+        try:
+            return self.cluster.ask(command)
+        except AlreadyApplied as error:
+            return error
 
 
 class MapClient(Client):
