@@ -19,6 +19,8 @@ import pytest
 
 from coterie import Cluster, InvalidRequest, JobStatus, Run, RunLost
 from coterie.actors.service import job_runner as jobs_module
+from coterie.actors.state.job_commands import ChangeJob
+from coterie.actors.state.messages import request
 from coterie.testing import LocalCluster, in_memory
 from tests.waiting import eventually
 
@@ -100,13 +102,15 @@ def test_a_planned_stop_gives_the_run_to_another_process() -> None:
     runs: list[tuple[Run, str]] = []
     with LocalCluster(nodes=3) as cluster:
 
-        @cluster.job(every="1s", grace="100ms")
+        @cluster.job(every="1000h", grace="100ms")  # a next run could begin during a handover, ahead of the repeat
         def report(run: Run) -> None:
             runs.append((run, threading.current_thread().name.split("/")[0]))
             (run.stopping if run.attempt < 4 else threading.Event()).wait(30)
             if run.attempt < 4:
                 raise ConnectionError("closed")  # an application that stops closes its connections
 
+        eventually(lambda: (job := job_of(cluster["n1"], "report")) and job.processes == 3)
+        cluster["n1"].ref.ask(request(ChangeJob("report", "run", int(time.time() * 1000))))
         for attempt in (1, 2, 3):  # a planned stop doesn't use up the repeat
             run, node = eventually(lambda attempt=attempt: len(runs) == attempt and runs[-1])  # type: ignore[misc]
             assert (run.id, run.attempt) == (runs[0][0].id, attempt)
