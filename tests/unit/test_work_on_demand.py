@@ -10,7 +10,7 @@ import pytest
 from coterie.actors.buffer import writer
 from coterie.actors.buffer.contract import StoredBatch
 from coterie.actors.buffer.memory_buffer import MemoryBuffer
-from coterie.actors.buffer.messages import Changes
+from coterie.actors.buffer.messages import Changes, CommandsDone
 from coterie.actors.delivery import ack_sender
 from coterie.actors.delivery.ack_sender import ACK_PAUSE, SHORT_PAUSE, AckSender
 from coterie.actors.messages import Publish, PublishMany
@@ -54,21 +54,23 @@ def test_a_full_window_asks_for_acknowledgements(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("records", "gaps", "streams", "expected"),
-    [(1, 0, False, 1), (1, 3, False, 4), (1, 50, False, 11), (30, 50, False, 3), (1, 50, True, 2)],
-    ids=["one record", "a trickle that ends", "a long trickle", "many records", "a reader waits"],
+    ("records", "gaps", "hurry", "expected"),
+    [(1, 0, "", 1), (1, 3, "", 4), (1, 50, "", 11), (30, 50, "", 3), (1, 50, "reader", 2), (1, 50, "result", 2)],
+    ids=["one record", "a trickle that ends", "a long trickle", "many records", "a reader waits", "a command has a result"],
 )
-def test_the_buffer_collects_a_trickle_within_limits(monkeypatch, records, gaps, streams, expected):
+def test_the_buffer_collects_a_trickle_within_limits(monkeypatch, records, gaps, hurry, expected):
     stored, buffer, numbers = queue.SimpleQueue(), MemoryBuffer(), iter(range(gaps + 1))
 
     def arrive(_=None):
         if (number := next(numbers, None)) is not None:
+            if hurry == "result" and number == 1:
+                ref.send(CommandsDone("commands", 2, None, {1: b"result"}, False))
             ref.send(
                 Changes([StoredBatch("t", 1 + number * records, records, number + 1, encode_batch("t", 0, [b"x"] * records).data)], [])
             )
 
     monkeypatch.setattr(writer, "time", SimpleNamespace(monotonic=writer.time.monotonic, sleep=arrive))  # one batch in each gap
-    ref = writer.BufferWriter.start("n1", buffer, buffer.load(), {}, stored.put, streams=lambda: streams)
+    ref = writer.BufferWriter.start("n1", buffer, buffer.load(), {}, stored.put, streams=lambda: hurry == "reader")
     try:
         arrive()
         assert stored.get(timeout=30).batches == expected
