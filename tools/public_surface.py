@@ -36,6 +36,7 @@ LIST = ROOT / "tests" / "public_surface.txt"
 ELSEWHERE = """
     coterie.actors.config.Config coterie.actors.handler.HandlerActor coterie.actors.handler.Record coterie.actors.runtime.Actor
     coterie.aio.AsyncCluster coterie.cluster.Cluster coterie.cli.app coterie.cli.commands coterie.cli.main
+    coterie.django.cluster coterie.django.TaskBackend coterie.django.management.commands.coterie_worker.Command
     coterie.cli.tables.show coterie.cli.tables.status_view coterie.pytest_plugin.coterie_cluster coterie.pytest_plugin.coterie_clusters
     coterie.logs coterie.logs.configure coterie.logs.JsonFormatter coterie.logs.TextFormatter coterie.logs.BackgroundHandler coterie.logs.QuietLibraries
 """
