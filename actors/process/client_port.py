@@ -58,7 +58,7 @@ from coterie.transport.errors import AddressError, BindError, TlsError
 from coterie.transport.limits import Complaints
 from coterie.transport.listener import Listener, bind_socket
 from coterie.transport.quota import Quota
-from coterie.transport.stream import hang_up, tune
+from coterie.transport.stream import begins, hang_up, tune
 from coterie.transport.tls_stream import TlsSession, accept_tls
 from coterie.transport.tokens import Role, TokenFile
 
@@ -240,6 +240,9 @@ class ClientPort(Actor[ClientPortMessage]):
         tls = self._components.tls
         try:
             tune(slot.sock)
+            if tls is None and not begins(slot.sock, SILENCE):  # the actor starts two threads for each, so real clients would queue up
+                self._close(slot)
+                return
             session = accept_tls(slot.sock, tls) if tls is not None else None
         except TlsError as error:
             self._handshakes.spend(host_of(slot.peer), time.thread_time())  # this thread has done nothing else
@@ -252,6 +255,9 @@ class ClientPort(Actor[ClientPortMessage]):
 
     def _refuse(self, slot: _Slot, reason: str, detail: object) -> None:
         self._complain(reason, slot.peer, detail)
+        self._close(slot)
+
+    def _close(self, slot: _Slot) -> None:
         self._limit.remove(slot)
         self._new.remove(slot)
         slot.sock.close()

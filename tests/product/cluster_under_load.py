@@ -81,14 +81,12 @@ class ClusterUnderLoad:
 
     def measure_attack(self, attacks: Attacks, seconds: float, meanwhile: Any = None, within: float = 60) -> Measurement:
         (before, idle), memory = self.rate(min(seconds, 5.0)), resident_bytes(self.leader)
-        with attackers(self.ports, attacks, within) as did:
-            sampler = MemorySampler(self.leader)
+        with attackers(self.ports, attacks, within) as did, contextlib.closing(MemorySampler(self.leader)) as sampler:
             during, busy = self.rate(seconds)
             if meanwhile is not None:
                 meanwhile()
-            grown = sampler.end() - memory
         after, _ = self.rate(min(seconds, 5.0))
-        measurement = Measurement(before, during, after, (idle, busy), grown, did)
+        measurement = Measurement(before, during, after, (idle, busy), sampler.most - memory, did)
         self.check(measurement)
         return measurement
 
@@ -143,10 +141,10 @@ class MemorySampler(threading.Thread):
         while not self.over.wait(0.1):
             self.most = max(self.most, resident_bytes(self.node))
 
-    def end(self) -> int:
+    def close(self) -> None:
         self.over.set()
         self.join()
-        return max(self.most, resident_bytes(self.node))
+        self.most = max(self.most, resident_bytes(self.node))
 
 
 @contextlib.contextmanager

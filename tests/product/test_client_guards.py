@@ -6,6 +6,7 @@ import contextlib
 import queue
 import socket
 import struct
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -393,3 +394,14 @@ def test_a_client_that_does_not_read_is_disconnected(port: Port, monkeypatch) ->
 def test_a_client_searches_quickly_during_a_failover_and_seldom_during_an_outage() -> None:
     assert max(search_pause(2.5) for _ in range(100)) <= 0.375
     assert all(1 <= search_pause(3600) <= 3 for _ in range(100))
+
+
+def test_connections_that_send_nothing_get_no_reader_and_no_writer():
+    """Starting those threads for a flood of connections would make real clients time out."""
+    with LocalCluster(1, client_addr="127.0.0.1:0") as cluster, contextlib.ExitStack() as stack:
+        address, before = parse_address(cluster["n1"].ref.addresses()["client"]), set(threading.enumerate())
+        for _ in range(20):
+            stack.enter_context(dial(address, WAIT))
+        with Cluster(hosts=f"127.0.0.1:{address.port - 4}", request_timeout=WAIT):
+            writers = [thread.name for thread in set(threading.enumerate()) - before if thread.name.startswith("n1/client-")]
+            assert [name for name in writers if name.endswith("-writer")] == ["n1/client-1-writer"]
