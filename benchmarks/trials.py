@@ -16,7 +16,7 @@ class System(NamedTuple):
 
     Attributes:
         command: The module and its options.
-        seconds: Time limit at scale 1.
+        seconds: Time limit at scale 1. A small scale keeps three minutes, because nodes start no faster there.
         long: Run it only by name, or with --long.
     """
 
@@ -61,7 +61,7 @@ def run(system: System, scale: float) -> dict[str, Any]:
     """Run a system. Returns its figures, {"skipped": reason} or {"error": output}."""
     command = [sys.executable, "-m", *system.command, "--scale", str(scale)]
     try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=max(60.0, system.seconds * scale), check=False)
+        done = subprocess.run(command, capture_output=True, text=True, timeout=max(180.0, system.seconds * scale), check=False)
     except subprocess.TimeoutExpired as error:
         said = error.stderr.decode(errors="replace") if isinstance(error.stderr, bytes) else (error.stderr or "")
         return {"error": f"not done after {error.timeout:g} s\n{said}".strip()}

@@ -19,7 +19,7 @@ from benchmarks.summary import summarize
 ROOT = Path(__file__).parents[2]
 
 
-def benchmark(*arguments: str, timeout: float = 90) -> subprocess.CompletedProcess[str]:
+def benchmark(*arguments: str, timeout: float = 200) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, "-m", *arguments], cwd=ROOT, capture_output=True, text=True, timeout=timeout, check=False)
 
 
