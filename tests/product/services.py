@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -195,6 +196,11 @@ def kill_node(directory: Path) -> int:
     node = running_node(directory)
     os.kill(node, signal.SIGKILL)
     return node
+
+
+def delete_in_one_step(directory: Path | str) -> None:
+    """Delete the directory of a running node. `rmtree` alone fails if the node creates a file meanwhile."""
+    shutil.rmtree(Path(directory).rename(f"{directory}.deleted"), ignore_errors=True)
 
 
 def handled(directory: Path) -> list[list[str]]:

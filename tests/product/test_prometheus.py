@@ -47,7 +47,7 @@ from tests.product.prometheus import (
     metrics_in,
     scaled_rules,
 )
-from tests.product.services import ALONE, kill_node
+from tests.product.services import ALONE, delete_in_one_step, kill_node
 from tests.waiting import eventually
 
 REASON = missing_requirement()
@@ -440,7 +440,7 @@ def test_alert_for_a_killed_node(watched: Watched) -> Iterator[None]:
 
 @fires("service", "CoterieDataLost")
 def test_alert_for_a_deleted_data_directory(watched: Watched) -> Iterator[None]:
-    shutil.rmtree(watched.settings["data_dir"])
+    delete_in_one_step(watched.settings["data_dir"])
     yield
 
 

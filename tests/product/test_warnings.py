@@ -22,7 +22,7 @@ from coterie.cli.tables import topics_view
 from coterie.testing import LocalCluster
 from tests.http import fetch
 from tests.product.nodes import node_of
-from tests.product.services import ALONE, Service, kill_node, running_node
+from tests.product.services import ALONE, Service, delete_in_one_step, kill_node, running_node
 from tests.waiting import eventually
 
 
@@ -83,7 +83,7 @@ def replace_with_copy(directory: Path) -> None:
 
 
 @pytest.mark.usefixtures("forked_nodes")
-@pytest.mark.parametrize("lose", [shutil.rmtree, replace_with_copy, lambda directory: shutil.rmtree(directory / "buffer")])
+@pytest.mark.parametrize("lose", [delete_in_one_step, replace_with_copy, lambda directory: delete_in_one_step(directory / "buffer")])
 def test_a_node_that_lost_its_files_refuses_writes_and_does_not_begin_again_empty(
     directory: Path, lose: Callable[[Path], object], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -116,7 +116,7 @@ def test_the_leader_says_why_a_member_has_failed(tmp_path: Path, victim: str) ->
     with LocalCluster(3, directory=tmp_path) as cluster:
         lost = cluster.leader if victim == "leader" else cluster.followers[0]
         others = [node for node in cluster.nodes.values() if node is not lost]
-        shutil.rmtree(lost.config.data_dir)
+        delete_in_one_step(lost.config.data_dir)
         for node in others:
             (text,) = eventually(lambda node=node: warned(node, f"{lost.name} reports: this node has failed"))
             assert "was deleted or moved" in text
