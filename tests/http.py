@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import urllib.error
 import urllib.request
+from http.client import HTTPException
 
 
 def fetch(url: str, body: bytes | None = None, timeout: float = 10.0, headers: dict[str, str] | None = None) -> tuple[int, str]:
@@ -14,3 +15,5 @@ def fetch(url: str, body: bytes | None = None, timeout: float = 10.0, headers: d
     except urllib.error.HTTPError as refusal:
         with refusal:
             return refusal.code, refusal.read().decode()
+    except HTTPException as error:
+        raise ConnectionError(f"the answer of {url} was cut off: {error!r}") from error

@@ -10,6 +10,7 @@ import socket
 import sys
 import time
 import urllib.request
+from http.client import HTTPException
 from pathlib import Path
 
 import pytest
@@ -129,7 +130,7 @@ def test_a_reload_keeps_the_node_and_the_end_of_the_server_ends_it(project, name
     def visit():
         try:
             return json.load(DIRECT.open(f"http://127.0.0.1:{port}/", timeout=60))
-        except OSError:
+        except (OSError, HTTPException):  # a reload may cut an answer off
             return ["", 0]
 
     def reloaded():
