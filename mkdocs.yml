@@ -77,6 +77,7 @@ nav:
       - Discovery: discovery.md
       - TLS and gossip keys: tls.md
       - Status page: status-page.md
+      - Operating tasks: operating-tasks.md
       - Management: management.md
       - Operations: operations.md
       - Monitoring: monitoring.md
