@@ -103,6 +103,12 @@ class Config:
             only while more than half of the remaining voters answer. 0: never.
         leave_on_stop: Remove the node from the quorum and from gossip when it stops gracefully. Leave this off if you will start the node
             again.
+        queues: The queues whose tasks this process runs, separated by commas. Empty: all. It can enqueue any task. This setting and the
+            next four belong to one process. If you don't set them, their `COTERIE_*` variables do, even without `from_env`.
+        task_threads: Number of threads that this process shares among the plain task functions without a `concurrency`.
+        processes: Number of child processes that this process keeps for tasks with `process=True`, if it runs any.
+        max_tasks: Number of attempts and runs after which a child process is replaced. 0: no limit.
+        max_memory: Bytes of resident memory above which a child process is replaced, after its current task. 0: no limit.
         tls_enable: Use TLS for the management API, between nodes, and for Raft. Gossip uses `gossip_key` instead.
         tls_ca: PEM file with the certificate authorities. If set, every connection needs a certificate issued by one of them (mutual TLS).
         tls_cert: PEM file with the node's certificate and its chain. The node reloads it when it changes.
@@ -205,6 +211,16 @@ class Config:
     min_voters: int = attrs.field(default=MIN_VOTERS, validator=fields.integer(1, 99), converter=fields.to_integer)
     remove_dead_after: float = attrs.field(default=0.0, converter=fields.duration)
     leave_on_stop: bool = attrs.field(default=False, validator=fields.flag, converter=fields.to_flag)
+
+    queues: str = attrs.field(default=fields.from_variable("queues"), validator=fields.queue_list, converter=fields.to_csv)
+    task_threads: int = attrs.field(
+        default=fields.from_variable("task_threads"), validator=fields.integer(1, 10_000), converter=fields.to_integer
+    )
+    processes: int = attrs.field(default=fields.from_variable("processes"), validator=fields.integer(1, 1000), converter=fields.to_integer)
+    max_tasks: int = attrs.field(
+        default=fields.from_variable("max_tasks"), validator=fields.integer(0, 1 << 50), converter=fields.to_integer
+    )
+    max_memory: int = attrs.field(default=fields.from_variable("max_memory"), validator=fields.size(0, 1 << 50), converter=fields.to_size)
 
     tls_enable: bool = attrs.field(default=False, validator=fields.flag, converter=fields.to_flag)
     tls_ca: str = attrs.field(default="", validator=fields.text(4096), converter=fields.path)
@@ -318,7 +334,8 @@ class Config:
 
         Such a setting overrides what `hosts` and `secret` imply.
         """
-        return name in self.explicit or (name != "worker" and getattr(self, name) != getattr(attrs.fields(Config), name).default)
+        from_variable = name == "worker" or name in fields.WORKER_DEFAULTS
+        return name in self.explicit or (not from_variable and getattr(self, name) != getattr(attrs.fields(Config), name).default)
 
     @property
     def is_client(self) -> bool:

@@ -92,6 +92,18 @@ def worker_by_default() -> bool:
     return works
 
 
+WORKER_DEFAULTS: Final = {"queues": "", "task_threads": 8, "processes": 2, "max_tasks": 0, "max_memory": 0}
+
+
+def from_variable(name: str) -> Any:
+    """Return the default of a worker's setting: its variable, if that is set."""
+
+    def default() -> Any:
+        return trimmed(os.environ.get(f"COTERIE_{name.upper()}", "")) or WORKER_DEFAULTS[name]
+
+    return attrs.Factory(default)
+
+
 def to_integer(value: int | float | str) -> int:
     return if_valid(arguments.whole, value)  # type: ignore[no-any-return]
 
@@ -242,6 +254,14 @@ def seed_list(value: object) -> None:
         host, port = parse_address(part)
         if not host or not port:
             raise ValueError(f"{part!r} is not the gossip address of another node, host:port")
+
+
+@_validator
+def queue_list(value: object) -> None:
+    if not _parts(value, "default,ocr") and value:
+        raise ValueError("names no queue; leave it empty to run all queues")
+    if _CONTROL_CHARACTER.search(str(value)):
+        raise ValueError("must have no control characters")
 
 
 @_validator

@@ -48,6 +48,11 @@ class ConfigKeywords(TypedDict, total=False):
     min_voters: object
     remove_dead_after: object
     leave_on_stop: object
+    queues: object
+    task_threads: object
+    processes: object
+    max_tasks: object
+    max_memory: object
     tls_enable: object
     tls_ca: object
     tls_cert: object

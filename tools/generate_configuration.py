@@ -10,6 +10,7 @@ from typing import Any
 import attrs
 
 from coterie.actors.config import SETTINGS, Config
+from coterie.actors.config_fields import WORKER_DEFAULTS
 from coterie.cli import commands
 from coterie.cli.run import flag_of
 
@@ -134,6 +135,7 @@ SECTIONS = {
     "node_id": "Addresses",
     "discovery_kind": "Discovery",
     "data_dir": "State and quorum",
+    "queues": "Workers",
     "tls_enable": "Security",
     "app_handlers": "Publishing and handlers",
     "retain_records": "Storage and limits",
@@ -166,6 +168,8 @@ def default_of(field: attrs.Attribute[Any]) -> str:
         return "none"
     if field.name == "worker":  # its default depends on the environment
         return "on"
+    if field.name in WORKER_DEFAULTS:
+        return f"`{WORKER_DEFAULTS[field.name]}`".replace("``", "empty")
     if isinstance(field.default, bool):
         return "on" if field.default else "off"
     if field.converter is not None and isinstance(field.default, float):

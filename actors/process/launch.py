@@ -23,6 +23,7 @@ from typing import IO, Any, Final
 import attrs
 
 from coterie.actors.config import SETTINGS, Config
+from coterie.actors.config_fields import WORKER_DEFAULTS
 from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.disk.presence import RunningFile, describe_exit
 from coterie.actors.errors import ConfigError, StorageError, Unreachable
@@ -37,8 +38,11 @@ OUTPUT: Final = "node.log"  # the output of the node's process, once it has star
 # Settings that concern only the service's process, not the node.
 LOCAL: Final = frozenset(
     {"app_handlers", "on_leader_change", "on_election_start", "on_election_end", "isolation", "switch_interval", "worker", "token_file"}
+    | WORKER_DEFAULTS.keys()
 )
 _DEFAULTS: Final = {field.name: field.default for field in attrs.fields(Config)}  # other values are explicit anyway
+# `ps e` would show the secret. The others would be read again, even where a keyword or a flag has replaced an invalid one.
+_WITHHELD: Final = frozenset(f"COTERIE_{name.upper()}" for name in ("secret", *WORKER_DEFAULTS))
 _PATHS: Final = ("data_dir", "repl_buffer_dir", "file_path", "tls_ca", "tls_cert", "tls_key", "auth_file", "secret_file", "token_file")
 
 # `ps` shows this code, so the node's name comes first. `main` answers on standard output.
@@ -146,7 +150,7 @@ def _start(config: Config, lock: int) -> None:
                 stderr=output,
                 start_new_session=True,  # Ctrl+C in a terminal must not end the node before the service
                 pass_fds=(lock, writing),
-                env={name: value for name, value in os.environ.items() if name != "COTERIE_SECRET"},  # `ps e` would show it
+                env={name: value for name, value in os.environ.items() if name not in _WITHHELD},
             )
         except OSError as problem:
             os.close(reading)

@@ -29,6 +29,7 @@ from coterie.actors.runtime.databases import close_old_async_connections
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service import reminders
 from coterie.actors.service.signatures import is_redefinition
+from coterie.actors.service.worker_settings import WorkerSettings
 from coterie.transport.logs import Log
 
 if TYPE_CHECKING:
@@ -160,6 +161,7 @@ class Functions:
     Attributes:
         registering: The registrations that the node has not answered yet. If `add_topic` doesn't wait for them, the next publish must.
         works: `Config.worker`. If not, the functions are only known, so that tasks can be enqueued.
+        settings: The queues and limits of this process.
         forked: The jobs and tasks were started in the parent process, but not in this one.
     """
 
@@ -172,6 +174,7 @@ class Functions:
         self.jobs: dict[str, Any] = {}
         self.tasks: dict[str, Task[..., Any, Any]] = {}
         self.works = True
+        self.settings = WorkerSettings()
         self._insists = False  # see `insist_on_work`
         self._task_runner: Any = None
         self._node = ""
@@ -310,7 +313,7 @@ class Functions:
         self._given = list(given) if isinstance(given, (list, tuple)) else [] if given is None else [given]
         if self._insists:  # so that the node follows the settings of this process
             config = attrs.evolve(config, worker=True)
-        self.works = config.worker
+        self.works, self.settings = config.worker, WorkerSettings.of(config)
         self._configured = self._on_each_host() if self.works else []
         for function in self.topics.values() if self.works else ():
             function.prepare()

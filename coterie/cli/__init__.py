@@ -60,19 +60,24 @@ def run_command(log_level: str, log_format: str, **settings: Any) -> None:
     run_node({name: value for name, value in settings.items() if value is not None}, log_level, log_format, variables())
 
 
-@command("worker", "app:cluster", "shop.tasks:cluster --log-format json")
+@command("worker", "app:cluster", "shop.tasks:cluster --log-format json", "shop:cluster --queue ocr --processes 4 --max-memory 1GB")
 @click.argument("application", metavar="MODULE:NAME")
+@click.option("--queue", "queues", multiple=True, metavar="NAME", help="Run only the tasks of this queue. May be repeated. Default: all.")
+@click.option("--task-threads", metavar="N", show_default="8", help="Threads that task functions without a concurrency share.")
+@click.option("--processes", metavar="N", show_default="2", help="Child processes for tasks with process=True.")
+@click.option("--max-tasks", metavar="N", help="Replace a child process after this many tasks. Default: never.")
+@click.option("--max-memory", metavar="SIZE", help="Replace a child process that uses more after a task, for example 1GB. Default: never.")
 @LOG
-def worker_command(application: str, log_level: str, log_format: str) -> None:
+def worker_command(application: str, log_level: str, log_format: str, **settings: Any) -> None:
     """Run the tasks, jobs and topic functions of an application.
 
     NAME is a Cluster or an AsyncCluster in MODULE, which is imported from the current directory.
-    The process works even with worker=False or COTERIE_WORKER=false.
+    The process works even with worker=False or COTERIE_WORKER=false. The flags override the application's settings and their variables.
     After SIGTERM or SIGINT, running functions have their grace period. A second signal ends the process immediately.
     """
     from coterie.cli.worker import run_worker
 
-    run_worker(application, log_level, log_format)
+    run_worker(application, log_level, log_format, settings)
 
 
 def variables() -> set[str]:

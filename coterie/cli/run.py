@@ -34,6 +34,7 @@ from opentelemetry.sdk.trace.export import BatchSpanProcessor, SimpleSpanProcess
 from coterie import __version__
 from coterie.actors import environment
 from coterie.actors.config import Config
+from coterie.actors.config_fields import WORKER_DEFAULTS
 from coterie.actors.disk.node_id import with_node_id
 from coterie.actors.errors import ConfigError, CoterieError
 from coterie.actors.messages import NO_LEADER, ElectionEnd, ElectionStart, Event, GetFailure, LeaderChanged, MemberEvent, Subscribe
@@ -87,6 +88,9 @@ def flag_of(field: str) -> str:
     return "--" + FLAGS.get(field, field).replace("_", "-")
 
 
+_OF_THE_SERVICE: Final = frozenset(map(environment.variable, ("worker", *WORKER_DEFAULTS)))  # it may run beside the node
+
+
 def ignored_variables(environ: Mapping[str, str], known: Collection[str]) -> list[str]:
     """Return warnings about variables that look like settings, but are none.
 
@@ -97,7 +101,7 @@ def ignored_variables(environ: Mapping[str, str], known: Collection[str]) -> lis
     """
     warnings = []
     for name in sorted(name for name in environ if name.startswith("COTERIE_") and name not in known):
-        if environment.is_service_link(name, environ[name]) or name == "COTERIE_WORKER":  # the service beside the node reads that one
+        if environment.is_service_link(name, environ[name]) or name in _OF_THE_SERVICE:
             continue
         field = name.removeprefix("COTERIE_").lower()
         of_field = f"COTERIE_{FLAGS.get(field, field).upper()}"

@@ -13,15 +13,17 @@ import signal
 import sys
 import threading
 import traceback
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
 import pykka
 
+from coterie.actors import environment
 from coterie.actors.errors import ConfigError, CoterieError, InvalidRequest, describe
 from coterie.actors.messages import GetFailure
 from coterie.actors.runtime import Ref, run_in_thread
+from coterie.actors.service import worker_settings
 from coterie.actors.service.futures import resolved
 from coterie.aio import AsyncCluster
 from coterie.cli.output import FAILED, REFUSED, CommandError
@@ -33,14 +35,31 @@ from coterie.transport import logs
 LOG: Final = logs.Log("coterie.worker")
 
 
-def run_worker(target: str, log_level: str, log_format: str) -> None:
+def run_worker(target: str, log_level: str, log_format: str, flags: Mapping[str, Any] | None = None) -> None:
     """Run the cluster object `target` until a signal arrives. Raises CommandError."""
+    apply_flags(flags or {})
     handler = configure(log_level, log_format, sys.stderr)  # before the import, so that the application can replace it
     try:
         work_until_stopped(_load(target), target)
     finally:
         logs.backlog.drain(FLUSH_TIMEOUT)
         handler.close()
+
+
+def apply_flags(flags: Mapping[str, Any]) -> None:
+    """Let flags override the worker settings. Raises CommandError.
+
+    Args:
+        flags: {field of `Config`: value, or None if the flag is absent}.
+    """
+    if any(not queue.strip() for queue in flags.get("queues") or ()):  # as in --queue "$UNSET"
+        raise CommandError("--queue is empty; give the name of a queue, or remove the flag to run all queues")
+    try:
+        worker_settings.override(flags)
+    except ConfigError as error:
+        name = "queue" if error.field == "queues" else error.field.replace("_", "-")
+        source = f"--{name}" if flags.get(error.field) else environment.variable(error.field.removeprefix("COTERIE_").lower())
+        raise CommandError(f"{source} {error.value!r}: {error.remedy}") from None
 
 
 def work_until_stopped(cluster: Cluster | AsyncCluster, target: str) -> None:
