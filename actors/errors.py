@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any, Final
 
@@ -181,6 +182,20 @@ class TaskTimeout(CoterieError, TimeoutError):
 
 class UnknownTask(CoterieError, LookupError):
     """The cluster has no task with this id, or no longer keeps its result."""
+
+
+class BatchFailed(CoterieError):
+    """Not all tasks of a batch were stored. Its `__cause__` is the first error.
+
+    Attributes:
+        stored: The ids of the tasks that are on a quorum's disks, in the order of their calls.
+        uncertain: The ids of those that may or may not be. Enqueue them again only with the same id.
+        not_stored: The ids of the others.
+    """
+
+    def __init__(self, text: str, stored: Sequence[str] = (), uncertain: Sequence[str] = (), not_stored: Sequence[str] = ()) -> None:
+        super().__init__(text)
+        self.stored, self.uncertain, self.not_stored = list(stored), list(uncertain), list(not_stored)
 
 
 class RejectRecord(CoterieError):

@@ -35,7 +35,7 @@ _NAMES = {
     "coterie.actors.errors": (
         "AccessDenied AlreadyApplied AlreadyMember BindFailed ConfigError CoterieError DeadlineExceeded DiskFull HandlerFailed Indeterminate "
         "InvalidRequest LockLost LockTimeout NoQuorum NotDelivered NotLeader Overloaded PayloadTooLarge RejectRecord RevisionConflict RunLost "
-        "Retry TaskCancelled TaskFailed TaskTimeout UnknownTask "
+        "BatchFailed Retry TaskCancelled TaskFailed TaskTimeout UnknownTask "
         "SessionExpired StorageError UndecodablePayload UnknownMember Unreachable VersionMismatch"
     ),
     "coterie.actors.event_bus": "EventStream",

@@ -2,6 +2,7 @@ from coterie.actors.config import Config as Config
 from coterie.actors.errors import AccessDenied as AccessDenied
 from coterie.actors.errors import AlreadyApplied as AlreadyApplied
 from coterie.actors.errors import AlreadyMember as AlreadyMember
+from coterie.actors.errors import BatchFailed as BatchFailed
 from coterie.actors.errors import BindFailed as BindFailed
 from coterie.actors.errors import ConfigError as ConfigError
 from coterie.actors.errors import CoterieError as CoterieError

@@ -36,6 +36,7 @@ from coterie.actors.environment import DEVELOPMENT_ID
 from coterie.actors.errors import CoterieError
 from coterie.actors.handler import HandlerActor, ObjectHandler
 from coterie.actors.messages import Applied, Published, PublishedMany
+from coterie.actors.service import deferred
 from coterie.actors.service.functions import Decorators, Functions
 from coterie.actors.service.topics import TopicFunction
 from coterie.actors.state.commands import Counted, decode_result
@@ -437,6 +438,7 @@ def run_delayed_tasks(cluster: Cluster | AsyncCluster | LocalCluster) -> int:
 def wait_for_tasks(cluster: Cluster | AsyncCluster | LocalCluster, timeout: float = TIMEOUT, delayed: bool = False) -> None:
     """Wait until no task waits or runs.
 
+    It first sends the tasks that a batch or a transaction of this process holds back.
     It blocks, so a coroutine must call it with `asyncio.to_thread`.
 
     Args:
@@ -446,6 +448,7 @@ def wait_for_tasks(cluster: Cluster | AsyncCluster | LocalCluster, timeout: floa
         TimeoutError: Tasks still wait or run after `timeout` seconds.
     """
     until, states = time.monotonic() + timeout, ("waiting", "running", "delayed")[: 2 + delayed]
+    deferred.send_all()
     while True:
         counts = msgpack.unpackb(cluster._task_node().ask(StateRead("task_counts", msgpack.packb(()))))
         left = [f"{count} {state} of {name!r}" for name, each in counts.items() for state, count in each.items() if state in states]

@@ -34,6 +34,7 @@ from coterie.transport.logs import Log
 
 if TYPE_CHECKING:
     from coterie.actors.service.coroutines import CoroutineRunner
+    from coterie.actors.service.deferred import Batch
     from coterie.actors.service.keeper import Locks
     from coterie.actors.service.task import Task, TaskDecorator
     from coterie.actors.service.task_results import TaskResult
@@ -584,6 +585,7 @@ class Decorators:
         keep: str | float | timedelta = ...,
         grace: str | float | timedelta = ...,
         ttl: str | float | timedelta = ...,
+        on_commit: bool | None = ...,
     ) -> TaskDecorator: ...
 
     def task(
@@ -600,6 +602,7 @@ class Decorators:
         keep: str | float | timedelta = "1h",
         grace: str | float | timedelta = 10.0,
         ttl: str | float | timedelta = 10.0,
+        on_commit: bool | None = None,
     ) -> Any:
         """Let a function run in the background, once, somewhere in the cluster.
 
@@ -624,6 +627,7 @@ class Decorators:
             keep: How long the result stays, and with it the protection of the task's `id`.
             grace: Time for an attempt to finish when its process stops gracefully.
             ttl: Time after which another process gets a task if its host has died or is cut off.
+            on_commit: Whether `enqueue` inside a transaction of Django waits for the commit. None: as the project's settings say.
         """
         with IMPORTING:
             from coterie.actors.service.task import Task, options_of
@@ -634,13 +638,31 @@ class Decorators:
             names = sys._getframe(depth).f_locals  # annotations may use a class that is defined beside the function
             function = function.defined if isinstance(function, Task) else function
             options = options_of(name or getattr(function, "__name__", type(function).__name__), **given, keep=keep, grace=grace, ttl=ttl)
-            task = Task[..., Any, Any](function, options, self._task_node, names)
+            task = Task[..., Any, Any](function, options, self._task_node, names, on_commit)
             self._functions.add_task(task)
             return task
 
         if isinstance(function, str):
             raise TypeError(f"use @cluster.task(name={function!r})")
         return register if function is None else register(function, 2)
+
+    def batch(self) -> Batch:
+        """Send all tasks that a block enqueues together, at its end.
+
+        ```python
+        with cluster.batch():  # `async with` in a coroutine
+            tasks = [resize.enqueue(number) for number in numbers]
+        ```
+
+        `enqueue` checks its call and returns at once. When the block ends, all tasks are on a quorum's disks. If it raises, none is sent.
+        Asking for the result or status of a task inside the block sends that task at once. An inner block joins the outer one.
+
+        Raises:
+            BatchFailed: At the end of the block, if not all tasks were stored. It says which are.
+        """
+        with IMPORTING:
+            from coterie.actors.service.deferred import Batch
+        return Batch()
 
     def task_result(self, id: str) -> TaskResult[Any]:  # noqa: A002 - as in `Task.using`
         """Return the task with this id, to wait for its result or to cancel it.

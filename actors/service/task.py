@@ -15,12 +15,13 @@ from uuid import UUID
 
 from opentelemetry.trace import SpanKind
 
-from coterie.actors.errors import InvalidRequest, Overloaded
+from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime import clock
 from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.durations import seconds
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.combining import Combiner
+from coterie.actors.service.deferred import Deferred, defer, refusal
 from coterie.actors.service.holder import Flag, Item
 from coterie.actors.service.run import CURRENT, Run
 from coterie.actors.service.signatures import body_runs, name_of, signature_of
@@ -73,11 +74,20 @@ class Task(Generic[P, R, T]):
         defined: The application's function.
     """
 
-    def __init__(self, function: Callable[P, R], options: TaskOptions, node: Callable[[], Any], names: Mapping[str, Any]) -> None:
+    def __init__(
+        self,
+        function: Callable[P, R],
+        options: TaskOptions,
+        node: Callable[[], Any],
+        names: Mapping[str, Any],
+        on_commit: bool | None = None,
+    ) -> None:
         signature_of(function)
+        if on_commit is not None and not isinstance(on_commit, bool):
+            raise InvalidRequest(f"task {options.name!r}: on_commit={on_commit!r:.80}: give True, False or None")
         functools.update_wrapper(self, function, updated=())
         self.defined, self.function, self.options, self.name = function, body_runs(function), options, options.name
-        self._node = node
+        self._node, self._on_commit = node, on_commit
         self.codec = functools.cache(lambda: TaskCodec(options.name, function, names))  # annotations may name classes that follow
         self._id, self._key = "", ""
         self._delay, self._run_after = 0.0, 0.0
@@ -139,13 +149,15 @@ class Task(Generic[P, R, T]):
     def enqueue(self, *args: P.args, **kwargs: P.kwargs) -> TaskResult[T]:
         """Let the cluster run the function. Returns when a quorum has the task on disk.
 
+        Inside `cluster.batch()`, or with `on_commit` inside a transaction, it checks the call and returns at once.
+
         Raises:
             TypeError, InvalidRequest, PayloadTooLarge: The arguments don't fit the function, or a limit.
             NoQuorum, Overloaded, DiskFull: The task was not enqueued.
             Indeterminate: The task may or may not run. With `using(id=…)`, you can safely enqueue it again.
         """
         with self._command(args, kwargs) as command, explain_old_node(self._node):
-            return self._enqueued(command, self._combiner.apply(command))
+            return self._deferred(command) or self._enqueued(command, self._combiner.apply(command))
 
     async def aenqueue(self, *args: P.args, **kwargs: P.kwargs) -> TaskResult[T]:
         """Let the cluster run the function, from asyncio. See `enqueue`."""
@@ -154,18 +166,29 @@ class Task(Generic[P, R, T]):
                 from coterie.actors.service.batching import Batcher
             self._batcher.append(Batcher(self._node))
         with self._command(args, kwargs) as command, explain_old_node(self._node):
-            return self._enqueued(command, await self._batcher[0].apply(command, None))
+            return self._deferred(command) or self._enqueued(command, await self._batcher[0].apply(command, None))
 
     def get_result(self, id: str) -> TaskResult[T]:  # noqa: A002
         """Return an earlier task of this function. Like `Cluster.task_result`, but typed."""
-        return TaskResult(id, self._node, lambda name, data: self.codec().decode_result(data))
+        return TaskResult(id, self._node, self._decode)
+
+    def _decode(self, name: str, data: bytes) -> Any:
+        return self.codec().decode_result(data)
+
+    def _deferred(self, command: Enqueue) -> TaskResult[T] | None:
+        """Leave the task to the caller's batch or transaction, if there is one."""
+        task = defer(lambda: Deferred(command, self._node, self._stamped, bool(self._id)), self._on_commit)
+        return None if task is None else TaskResult(task, self._node, self._decode)
+
+    def _stamped(self, command: Enqueue) -> Enqueue:
+        """Return the command with the times for sending it now."""
+        now = int(time.time() * 1000)
+        return command._replace(time=now, due=max(now + math.ceil(self._delay * 1000), math.ceil(self._run_after * 1000)))
 
     @contextlib.contextmanager
     def _command(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Iterator[Enqueue]:
         """Create the command, and trace the block that sends it."""
-        now = int(time.time() * 1000)
-        due = max(now + math.ceil(self._delay * 1000), math.ceil(self._run_after * 1000))
-        command = Enqueue(self._id or random_id(), self.name, self.codec().encode(args, kwargs), self._key, due, now)
+        command = self._stamped(Enqueue(self._id or random_id(), self.name, self.codec().encode(args, kwargs), self._key))
         if not TRACING.refresh():
             yield command
             return
@@ -174,13 +197,8 @@ class Task(Generic[P, R, T]):
             yield command._replace(trace=to_text(context)) if context.is_valid else command
 
     def _enqueued(self, command: Enqueue, outcome: bytes | BaseException) -> TaskResult[T]:
-        if isinstance(outcome, BaseException):
-            raise outcome
-        result = commands.decode_result(outcome)
-        if isinstance(result, commands.Refused):
-            raise Overloaded(f"task {self.name!r} was not enqueued: {result.text}", reason="tasks_full")
-        if isinstance(result, commands.Taken):
-            raise InvalidRequest(f"task {self.name!r}: id={command.id!r} belongs to a task of {result.node!r}; use another id")
+        if (error := refusal(self.name, command.id, outcome)) is not None:
+            raise error
         return self.get_result(command.id)
 
 

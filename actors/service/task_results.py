@@ -9,19 +9,29 @@ from collections.abc import Callable, Iterator
 from datetime import timedelta
 from typing import Any, Final, Generic, TypeVar
 
+import pykka
+
 from coterie.actors.errors import (
+    Indeterminate,
     InvalidRequest,
     NoQuorum,
+    NotLeader,
+    Overloaded,
+    StorageError,
     TaskCancelled,
     TaskFailed,
     TaskTimeout,
     UndecodablePayload,
     UnknownTask,
+    Unreachable,
     VersionMismatch,
+    describe,
 )
 from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.durations import seconds
 from coterie.actors.runtime.imports import IMPORTING
+from coterie.actors.service import deferred
+from coterie.actors.service.deferred import Deferred
 from coterie.actors.state.commands import Counted, check, decode_result
 from coterie.actors.state.messages import AppliedBatch, StateCommand, StateRead, request
 from coterie.actors.state.task_commands import ENDED, ChangeTasks, Enqueue, TaskRecord, TaskState, decode_task
@@ -31,6 +41,13 @@ R = TypeVar("R", covariant=True)
 
 LONGEST_WAIT: Final = 5.0  # seconds that the node holds one request for a result
 LEADER_PATIENCE: Final = 2.0  # seconds that a read may take, even if the caller waits for less
+PAUSE: Final = 0.1  # seconds before a read that has failed is repeated
+# The errors of a read while nodes start, stop, hang or elect a leader.
+_PASSING: Final = (NoQuorum, NotLeader, Indeterminate, Overloaded, Unreachable, StorageError, pykka.ActorDeadError)
+
+
+class _Unanswered(TaskTimeout, NoQuorum):
+    """The time for a result has passed while the cluster did not answer."""
 
 
 @contextlib.contextmanager
@@ -41,9 +58,7 @@ def explain_old_node(node: Callable[[], Any]) -> Iterator[None]:
     except (VersionMismatch, InvalidRequest) as error:
         if isinstance(error, InvalidRequest) and "no such query" not in str(error):
             raise
-        raise InvalidRequest(
-            f"the node of this host runs a version of coterie without tasks ({node().node}); nothing was changed: upgrade all nodes first"
-        ) from None
+        raise deferred.old_node(node) from None
 
 
 async def ask_async(node: Any, message: Any) -> Any:
@@ -59,14 +74,17 @@ class TaskResult(Generic[R]):
     """A task in the cluster. `enqueue` and `cluster.task_result(id)` return one.
 
     Each method asks the cluster. Those that begin with `a` are the same for asyncio.
+    If a batch or a transaction still holds the task back, each method sends it first.
 
     Attributes:
         id: The id of the task.
     """
 
-    def __init__(self, task_id: str, node: Callable[[], Any], decode: Callable[[str, bytes], R]) -> None:
-        self.id: str = plain(task_id)
-        check(Enqueue(self.id, "task", b""))
+    def __init__(self, task: str | Deferred, node: Callable[[], Any], decode: Callable[[str, bytes], R]) -> None:
+        self._deferred = task if isinstance(task, Deferred) else None
+        self.id: str = task.id if isinstance(task, Deferred) else plain(task)
+        if self._deferred is None:
+            check(Enqueue(self.id, "task", b""))
         self._node, self._decode = node, decode
 
     def __repr__(self) -> str:
@@ -80,29 +98,31 @@ class TaskResult(Generic[R]):
 
         Raises:
             TaskFailed: The task has failed for good. `TaskCancelled` is a subclass.
-            TaskTimeout: The task has not ended in time. It continues.
+            TaskTimeout: The task has not ended in time. It continues. If the cluster did not answer at the end, this is a `NoQuorum` too.
             UnknownTask: The cluster has no such task, or no longer keeps its result.
         """
         until = _deadline(timeout)
+        self._send()
         while True:
             try:
                 task = self._found(self._ask(self._wait(until)))
-            except NoQuorum:  # an election, or a restart of the node
-                if time.monotonic() >= until:
-                    raise
+            except _PASSING as error:
+                time.sleep(self._pause_after(error, until))
             else:
                 if task.state in ENDED or time.monotonic() >= until:
                     return self._value(task)
 
     async def aresult(self, timeout: str | float | timedelta | None = None) -> R:
         """Wait until the task has ended, and return its result. See `result`."""
+        import asyncio  # the caller has imported it
+
         until = _deadline(timeout)
+        await self._asend()
         while True:
             try:
                 task = self._found(await self._aask(self._wait(until)))
-            except NoQuorum:
-                if time.monotonic() >= until:
-                    raise
+            except _PASSING as error:
+                await asyncio.sleep(self._pause_after(error, until))
             else:
                 if task.state in ENDED or time.monotonic() >= until:
                     return self._value(task)
@@ -115,10 +135,12 @@ class TaskResult(Generic[R]):
         return self._record().state
 
     def _record(self) -> TaskRecord:
+        self._send()
         return self._found(self._ask(StateRead("task", pack((self.id,)))))
 
     async def astatus(self) -> TaskState:
         """Return the state of the task. See `status`."""
+        await self._asend()
         return self._found(await self._aask(StateRead("task", pack((self.id,))))).state
 
     def cancel(self) -> bool:
@@ -126,11 +148,29 @@ class TaskResult(Generic[R]):
 
         A running function is asked to stop: `run.stopping` is set, and a coroutine is cancelled. It is not retried.
         """
+        self._send(to_cancel=True)
         return _counted(self._ask(self._cancellation()))
 
     async def acancel(self) -> bool:
         """Cancel the task. See `cancel`."""
+        await self._asend(to_cancel=True)
         return _counted(await self._aask(self._cancellation()))
+
+    def _send(self, to_cancel: bool = False) -> None:
+        if (task := self._deferred or deferred.find(self.id)) is not None:
+            deferred.run(task.sending(to_cancel))
+
+    async def _asend(self, to_cancel: bool = False) -> None:
+        if (task := self._deferred or deferred.find(self.id)) is not None:
+            await deferred.arun(task.sending(to_cancel))
+
+    def _pause_after(self, error: Exception, until: float) -> float:
+        """Return the seconds before the next read, or raise if there is none."""
+        if isinstance(error, pykka.ActorDeadError) and not self._node().is_alive():  # this process has stopped its cluster object
+            raise error
+        if (left := until - time.monotonic()) <= 0:
+            raise _Unanswered(f"the state of task {self.id!r} is unknown: {describe(error)}; wait longer") from error
+        return min(left, PAUSE)
 
     def _ask(self, message: StateCommand | StateRead) -> Any:
         with explain_old_node(self._node):
