@@ -7,11 +7,11 @@ ROUNDS ?= 100
 # The files that have tests with the marker `alone`, so that their run need not import all others.
 ALONE = $(sort $(shell grep -rl --include='test_*.py' 'mark\.alone' tests))
 # The slow tests that CI runs: upgrades, faults on real processes, and Go peers.
-FAULTS := tests/chaos/test_rounds.py tests/chaos/test_upgrade.py
+FAULTS := tests/chaos/test_rounds.py tests/chaos/test_upgrade.py tests/chaos/test_upgrade_tasks.py
 INTEGRATION := tests/interop $(FAULTS)
 
 .DEFAULT_GOAL := help
-.PHONY: help install test lint types contracts bytecode checks alone parallel unit peers integration long sim chaos chaos-tasks chaos-replicas chaos-clients stress failover calm endurance bench demo wheel package docs reference screenshots proto clean
+.PHONY: help install test lint types contracts bytecode checks alone parallel unit peers integration long sim chaos chaos-tasks chaos-replicas chaos-clients chaos-deploys stress failover calm endurance bench demo wheel package docs reference screenshots proto clean
 
 help:
 	@echo "make test       linter, type checker, import contracts and tests (creates the environment first)"
@@ -24,6 +24,7 @@ help:
 	@echo "make chaos-tasks  20,000 tasks while workers, nodes and hosts are killed and paused"
 	@echo "make chaos-replicas  identical replicas found one cluster, and are all replaced under load (needs root)"
 	@echo "make chaos-clients  five clients work while their nodes are killed, paused and cut off (needs root)"
+	@echo "make chaos-deploys  a Django project goes through ten rolling deploys, and no task fails"
 	@echo "make failover   time without writes after a leader fails, beside hashicorp/raft"
 	@echo "make calm       ten minutes of full load without an election"
 	@echo "make endurance  half an hour of light load without growing memory, files or threads"
@@ -101,6 +102,9 @@ chaos-clients: install
 
 chaos-replicas: install
 	$(BIN)/python -m tests.chaos.replicas
+
+chaos-deploys: install
+	$(BIN)/python -m tests.chaos.deploys
 
 failover: install
 	$(BIN)/python -m tests.chaos.failover

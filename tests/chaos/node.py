@@ -9,6 +9,7 @@ import time
 from pathlib import Path
 from typing import Any
 
+import coterie
 from coterie import Cluster, Status
 from tests.chaos import registers
 from tests.chaos.clients import Client, Flood, History, Publisher, Retrier, left_open
@@ -135,6 +136,11 @@ class ChaosWorker(Worker):
 
     def serve(self) -> None:
         super().serve()
+        if coterie.__version__ in ("0.1.0", "0.2.0"):  # in these, a `put` that returns during `stop` doesn't wait for the view
+            for client in self.clients:
+                if isinstance(client, MapClient):
+                    client.stopping.set()
+                    client.join(60)
         if self.service is not None:
             self.service.stop()
 

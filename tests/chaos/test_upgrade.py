@@ -25,6 +25,7 @@ from tests.waiting import eventually
 
 FIRST = "45ca5a3"  # the earliest version that works with the current one. Its node runs in a thread
 RELEASED = "b4580e9"  # version 0.1.0, the first with maps, locks and jobs
+WITH_TASKS = "3150772"  # version 0.2.0, the first with tasks
 MISSED = 200  # entries; many more than the log keeps
 
 
@@ -52,12 +53,14 @@ def earlier(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return checkout(FIRST, tmp_path_factory.mktemp("earlier"))
 
 
-@pytest.fixture(scope="module")
-def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return a checkout of 0.1.0 with the current clients."""
-    root = checkout(RELEASED, tmp_path_factory.mktemp("released"))
+def with_current_clients(root: Path) -> Path:
     shutil.copytree(Path(__file__).parent, root / "tests" / "chaos", dirs_exist_ok=True, ignore=shutil.ignore_patterns("__pycache__"))
     return root
+
+
+@pytest.fixture(scope="module")
+def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return with_current_clients(checkout(RELEASED, tmp_path_factory.mktemp("released")))
 
 
 def runs_from(host: Host, source: Path) -> bool:
