@@ -29,7 +29,7 @@ from coterie.actors.runtime.databases import close_old_async_connections
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service import reminders
 from coterie.actors.service.signatures import is_redefinition
-from coterie.actors.service.worker_settings import WorkerSettings
+from coterie.actors.service.worker_settings import DEFAULT_QUEUE, WorkerSettings
 from coterie.transport.logs import Log
 
 if TYPE_CHECKING:
@@ -284,10 +284,16 @@ class Functions:
         if self._ref is not None:
             task.codec()
         self.tasks[task.name] = task
+        if not self.settings.serves(task.options.queue):
+            return
         if self._task_runner is not None:
             self._task_runner.tell(task)
         elif self._ref is not None and not self.forked and self.works:
             self._run_tasks()
+
+    def served_tasks(self) -> list[Task[..., Any, Any]]:
+        """Return the tasks of the queues that this process runs."""
+        return [task for task in self.tasks.values() if self.settings.serves(task.options.queue)]
 
     def copy(self, other: Functions) -> None:
         """Register the functions of another cluster object too."""
@@ -318,7 +324,7 @@ class Functions:
         self._configured = self._on_each_host() if self.works else []
         for function in self.topics.values() if self.works else ():
             function.prepare()
-        for task in self.tasks.values() if self.works else ():
+        for task in self.served_tasks() if self.works else ():
             task.codec()
         if not self._configured:
             return config
@@ -366,14 +372,14 @@ class Functions:
     def _run_jobs_and_tasks(self) -> None:
         if self.jobs and self.works:
             self._run_jobs()
-        if self.tasks and self.works:
+        if self.served_tasks() and self.works:
             self._run_tasks()
 
     def _run_tasks(self) -> None:
         with IMPORTING:
             from coterie.actors.service.task_runner import TaskRunner
 
-        self._task_runner = TaskRunner.start(self._node, self._ref, self.loop, list(self.tasks.values()))
+        self._task_runner = TaskRunner.start(self._node, self._ref, self.loop, self.served_tasks())
         _leave_at_exit()
 
     def _run_jobs(self) -> None:
@@ -577,6 +583,8 @@ class Decorators:
         /,
         *,
         name: str | None = ...,
+        queue: str = ...,
+        process: bool = ...,
         retries: int = ...,
         backoff: str | float | timedelta = ...,
         concurrency: int = ...,
@@ -594,6 +602,8 @@ class Decorators:
         /,
         *,
         name: str | None = None,
+        queue: str = DEFAULT_QUEUE,
+        process: bool = False,
         retries: int = 3,
         backoff: str | float | timedelta = 1.0,
         concurrency: int = 4,
@@ -619,6 +629,8 @@ class Decorators:
 
         Args:
             name: The name of the task in the cluster. By default, the name of the function.
+            queue: Only processes that serve this queue run the task. See `Config.queues`.
+            process: Whether the function runs in a child process, which `timeout` and `cancel(force=True)` can end.
             retries: How often a task runs again after its function has raised, its process has died, or its `timeout` has passed.
             backoff: The longest pause before the first retry. It doubles with each retry, up to ten minutes.
             concurrency: How many of these tasks run at a time in each process.
@@ -633,6 +645,7 @@ class Decorators:
             from coterie.actors.service.task import Task, options_of
 
         given = {"retries": retries, "backoff": backoff, "concurrency": concurrency, "limit": limit, "timeout": timeout}
+        given |= {"queue": queue, "process": process}
 
         def register(function: Any, depth: int = 1) -> Any:
             names = sys._getframe(depth).f_locals  # annotations may use a class that is defined beside the function

@@ -17,7 +17,7 @@ from opentelemetry.trace import SpanKind
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime import clock
-from coterie.actors.runtime.arguments import plain
+from coterie.actors.runtime.arguments import plain, switch
 from coterie.actors.runtime.durations import seconds
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.combining import Combiner
@@ -28,6 +28,7 @@ from coterie.actors.service.signatures import body_runs, name_of, signature_of
 from coterie.actors.service.task_codec import TaskCodec
 from coterie.actors.service.task_results import TaskResult, explain_old_node
 from coterie.actors.service.task_runs import TaskOptions
+from coterie.actors.service.worker_settings import queue_name
 from coterie.actors.state import commands
 from coterie.actors.state.messages import random_id
 from coterie.actors.state.ownership import Owned
@@ -49,6 +50,8 @@ def options_of(name: Any, **given: Any) -> TaskOptions:
         try:
             if value is None and option in ("limit", "timeout"):
                 values[option] = 0
+            elif option in ("queue", "process"):
+                values[option] = queue_name(value) if option == "queue" else switch(value)
             elif least is None:
                 values[option] = seconds(value)
                 if option == "timeout" and not values[option]:

@@ -41,6 +41,8 @@ class TaskOptions(NamedTuple):
     keep: float = 3600.0
     grace: float = 10.0
     ttl: float = 10.0
+    queue: str = "default"
+    process: bool = False
 
 
 class Ending(NamedTuple):
@@ -186,7 +188,7 @@ class TaskRuns:
             self._wake(registration.retry_at)
             return
         registration.sending = True
-        name, _, limit, retries, _, timeout, keep, _, ttl = options
+        name, _, limit, retries, _, timeout, keep, _, ttl, *_ = options
         command = Work(name, self._node, self._process, slots, ttl, timeout, limit, retries, int(keep * 1000), self._milliseconds())
         item = Item(Owned("worker", name, self._process), ttl, self._now)
         self._work.add(command, partial(self._registered, registration, options, slots, item))

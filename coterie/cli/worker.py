@@ -129,8 +129,15 @@ async def _work_async(cluster: AsyncCluster, target: str, over: threading.Event)
 def _work(cluster: Cluster | AsyncCluster, target: str, over: threading.Event) -> None:
     """Wait until `over` is set. Raises CommandError if there is nothing to wait for."""
     functions, manager, ref = cluster._functions, ServiceManager(), cluster.ref
-    kinds = {"tasks": functions.tasks, "jobs": functions.jobs, "topic functions": functions.topics}
-    if not any(kinds.values()) and not cluster._node_config().app_handlers:
+    queues = sorted({task.options.queue for task in functions.tasks.values()})
+    for unknown in sorted(functions.settings.queues - {*queues, worker_settings.DEFAULT_QUEUE}):
+        problem = f"{target} has no task with the queue {unknown!r}; its queues: {', '.join(queues) or 'none'}"
+        if queues and not functions.served_tasks():
+            raise CommandError(problem)
+        LOG.warning("%s", problem)
+    tasks = [task.name for task in functions.served_tasks()]
+    kinds = {"tasks": tasks, "jobs": list(functions.jobs), "topic functions": list(functions.topics)}
+    if not functions.tasks and not any(kinds.values()) and not cluster._node_config().app_handlers:
         raise CommandError(f"{target} has no tasks, jobs or topic functions; let its module import the modules that define them")
     known = "; ".join(f"{kind}: {', '.join(names)}" for kind, names in kinds.items() if names) or "handlers"
     LOG.info("worker %d is running (%s); SIGTERM or Ctrl+C stops it", os.getpid(), known)
