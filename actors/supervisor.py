@@ -86,6 +86,7 @@ from coterie.actors.raft.messages import GetRaftReport, GetRaftView, PeerSeen, R
 from coterie.actors.raft.ready import ElectionStarted
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref, presence, run_in_thread
 from coterie.actors.state.messages import (
+    NewTaskBatch,
     ProcessEnded,
     ProcessStarted,
     StateBatch,
@@ -657,7 +658,7 @@ _INTERNAL: Final[dict[type, Callable[[Supervisor, Any], Any]]] = {
 # Each function resolves the reply itself, immediately or later.
 _REQUESTS: Final[dict[type, Callable[[Supervisor, Any, LightFuture], object]]] = {
     Apply: _ask(lambda components: components.commands),
-    **dict.fromkeys((StateCommand, StateBatch, TaskBatch, StateRead), _ask(lambda components: components.replication.state)),
+    **dict.fromkeys((StateCommand, StateBatch, TaskBatch, NewTaskBatch, StateRead), _ask(lambda components: components.replication.state)),
     **dict.fromkeys((WatchMap, WatchOwned, StopWatch, ProcessStarted, ProcessEnded), _ask(lambda components: components.replication.state)),
     Publish: _ask(lambda components: components.publisher),
     PublishMany: _ask(lambda components: components.publisher),

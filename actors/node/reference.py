@@ -20,7 +20,7 @@ from coterie.actors.replication.publisher import PublisherMessage
 from coterie.actors.runtime import LightFuture, Ref, forks
 from coterie.actors.runtime.durations import LONGEST
 from coterie.actors.state.actor import StateMessage
-from coterie.actors.state.messages import StateBatch, StateCommand, StateRead, TaskBatch
+from coterie.actors.state.messages import NewTaskBatch, StateBatch, StateCommand, StateRead, TaskBatch
 from coterie.actors.tracing import TRACING, Traced, TracedPublisher, ask_traced, tell_traced
 
 if TYPE_CHECKING:
@@ -110,7 +110,7 @@ class ClusterRef(Ref[SupervisorMessage]):
             actor = self.commands
         elif kind is Read and message.consistency is not None:
             actor = self.reads
-        elif kind is StateCommand or kind is StateBatch or kind is TaskBatch or kind is StateRead:
+        elif kind is StateCommand or kind is StateBatch or kind is TaskBatch or kind is StateRead or kind is NewTaskBatch:
             actor = self.state
         return actor if actor is not None and not actor.actor_stopped.happened else None
 

@@ -25,7 +25,7 @@ from coterie.actors.process.telemetry import Losses
 from coterie.actors.replication.publish_run import PublishRun
 from coterie.actors.runtime import LightFuture
 from coterie.actors.state import commands
-from coterie.actors.state.messages import MAX_BATCH, StateBatch, StateCommand, StateRead, TaskBatch, WatchMap, WatchOwned
+from coterie.actors.state.messages import MAX_BATCH, NewTaskBatch, StateBatch, StateCommand, StateRead, TaskBatch, WatchMap, WatchOwned
 from coterie.actors.state.ownership import client_node
 from coterie.actors.state.proposals import MAX_REQUEST
 from coterie.actors.tracing import Traced
@@ -43,7 +43,7 @@ MAX_REASONS: Final = 64  # of lost publishes, from all clients; each is a label 
 MAX_QUERY: Final = 1 << 18  # bytes
 MAX_TEXT: Final = 1 << 16  # characters of a name or a pattern in an internal message
 
-_COMMANDS: Final = (StateCommand, StateBatch, TaskBatch)
+_COMMANDS: Final = (StateCommand, StateBatch, TaskBatch, NewTaskBatch)
 _FOR_PORT: Final = frozenset({ClientHello, Attach, OfferHandler, OpenWatch, CloseWatch, Losses, StartTracing})
 _FREQUENT: Final = frozenset({messages.Publish, messages.PublishMany, messages.Apply, messages.Write, messages.Read, StateRead, *_COMMANDS})
 # {request: the lowest role that may send it}
@@ -62,6 +62,7 @@ _OPS: Final = frozenset(
     {
         *("put", "delete", "acquire", "release", "break_lock", "move_positions", "end_process"),
         *("register_job", "unregister_job", "claim", "finish", "change_job", "enqueue", "work", "end_attempt", "change_tasks"),
+        "note_attempt",
     }
 )
 

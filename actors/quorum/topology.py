@@ -15,7 +15,7 @@ from coterie.actors.membership.messages import Member, MembershipView
 from coterie.actors.messages import RosterMember
 from coterie.actors.raft.messages import RaftView, ServerView
 from coterie.actors.replication.messages import Topology
-from coterie.proto.record_batch import FORMAT
+from coterie.proto.record_batch import FORMAT, POLICIES
 from coterie.transport.addresses import Address, NodeAddress, host_of, parse_address
 from coterie.transport.errors import AddressError
 
@@ -88,6 +88,7 @@ def topology(
         silent=raft.silent,
         foreign=frozenset(name for name, meta in live.items() if is_foreign(meta)),
         older=frozenset(name for name, meta in live.items() if META_GRPC in meta and META_READS not in meta),
+        behind=frozenset(m.id for m in membership.members if (m.id in live or m.id in servers) and m.id != me and _is_behind(m.meta)),
         voters=tuple(_voter(server, membership) for server in raft.servers if server.suffrage == "voter"),
         makes={m.id: META_GRPC in m.meta for m in membership.members if m.state != "left" and (META_GRPC in m.meta or is_foreign(m.meta))},
         servers=frozenset(servers),
@@ -126,6 +127,10 @@ def live_member(membership: MembershipView, member_id: str) -> Member | None:
 def is_foreign(meta: Mapping[str, str]) -> bool:
     """Return whether a member with this metadata runs go-cluster."""
     return META_MGMT in meta and META_GRPC not in meta
+
+
+def _is_behind(meta: Mapping[str, str]) -> bool:
+    return META_GRPC in meta and meta.get(META_READS, "1") in map(str, range(POLICIES))
 
 
 def _voter(server: ServerView, membership: MembershipView) -> RosterMember:

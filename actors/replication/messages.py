@@ -270,6 +270,7 @@ class Topology:
         in_quorum: This node is in the Raft configuration, so it gets entries through Raft and not over a stream.
         foreign: Live members that run go-cluster.
         older: Live members that run version 0.1.0 or earlier, according to gossip.
+        behind: Live members, and servers of the quorum, that run version 0.2.0 or earlier, according to gossip.
         voters: The rows of the quorum's servers in the roster. If gossip does not know a server, its `meta` is None and its `addr` is the
             Raft address.
         makes: For each member in gossip that has not left: True if it runs coterie, False if it runs go-cluster.
@@ -286,6 +287,7 @@ class Topology:
     silent: frozenset[str] = frozenset()  # peers that do not answer this leader's Raft requests. Raft notices that long before gossip
     foreign: frozenset[str] = frozenset()
     older: frozenset[str] = frozenset()
+    behind: frozenset[str] = frozenset()
     voters: tuple[RosterMember, ...] = ()
     makes: dict[str, bool] = attrs.field(factory=dict)
     servers: frozenset[str] = frozenset()

@@ -30,7 +30,13 @@ MAX_BACKOFF: Final = 600.0  # seconds
 
 
 class TaskOptions(NamedTuple):
-    """The arguments of `Cluster.task`. Durations are seconds. 0 means no limit."""
+    """The arguments of `Cluster.task`. Durations are seconds. 0 means no limit.
+
+    Attributes:
+        process: The function runs in a child process.
+        shared: It is a plain function without its own `concurrency`, so it shares `task_threads` with the others.
+        function, hooks: See `Work`.
+    """
 
     name: str
     concurrency: int = 4
@@ -43,6 +49,9 @@ class TaskOptions(NamedTuple):
     ttl: float = 10.0
     queue: str = "default"
     process: bool = False
+    shared: bool = False
+    function: str = ""
+    hooks: tuple[str, ...] = ()
 
 
 class Ending(NamedTuple):
@@ -52,6 +61,7 @@ class Ending(NamedTuple):
     data: bytes = b""
     error: str = ""
     after: float | None = None
+    cause: str = ""
 
 
 STOPPED: Final = Ending("stopped")
@@ -315,7 +325,7 @@ class TaskRuns:
             longest = min(attempt.options.backoff * 2 ** min(attempt.task.failures, 32), max(MAX_BACKOFF, attempt.options.backoff))
             after = longest * (1 + self._ports.random()) / 2  # so that tasks that failed together don't return together
         send = self._send_end_later if later else self._send_end
-        send(EndAttempt(attempt.task.id, attempt.token, *ending[:3], now + int((after or 0) * 1000), now))
+        send(EndAttempt(attempt.task.id, attempt.token, *ending[:3], now + int((after or 0) * 1000), now, ending.cause))
 
     def _send_end(self, command: EndAttempt) -> None:
         self._ends.add(command, partial(self._reported, command))

@@ -1,6 +1,6 @@
 """The commands of the shared state, their results, and the encoding of both.
 
-    data   = [1, field…]      msgpack; 1 is the version of the format; `op` names the command
+    data   = [1, field…]      msgpack; 1 is the version of the format, or 2 if the command `needs_upgrade`; `op` names it
     result = [kind, field…]
 
 A later version may append fields that don't change what a command does. Earlier versions ignore them.
@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import math
 import types
+from collections.abc import Sequence
 from typing import Annotated, Any, Final, Literal, NamedTuple, get_origin, get_type_hints
 
 import msgpack
@@ -20,12 +21,30 @@ import msgspec
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime.durations import LONGEST
 from coterie.actors.state.job_commands import CHANGES, JOB_OPS, JobCommand
-from coterie.actors.state.task_commands import ACTIONS, ENDINGS, MAX_ARGUMENTS, TASK_OPS, TaskCommand
+from coterie.actors.state.task_commands import (
+    ACTIONS,
+    CAUSES,
+    ENDINGS,
+    EVENTS,
+    FIELDS_IN_5,
+    HOOK_PREFIX,
+    MAX_ARGUMENTS,
+    MAX_HEADER_BYTES,
+    MAX_HEADERS,
+    MAX_HOOKS,
+    MAX_PRIORITY,
+    MAX_SHORT,
+    TASK_OPS,
+    NoteAttempt,
+    TaskCommand,
+    needs_upgrade,
+)
 from coterie.proto.command import ORIGIN_BYTES, UnknownCommand, encode_command
 from coterie.proto.packing import pack
 from coterie.proto.record_batch import MAX_NAME
 
 FORMAT: Final = 1
+UPGRADED: Final = 2  # the version of a command that format 5 of the log can't express
 
 # These limits are part of the protocol, since nodes with other limits would give other results.
 MAX_KEY: Final = 1024  # bytes of a key in UTF-8
@@ -336,6 +355,7 @@ OPS: Final[dict[str, type[Any]]] = {
     **JOB_OPS,
 }
 _NAMES: Final = {kind: op for op, kind in OPS.items()}
+_APPENDED: Final = {kind: tuple(kind._field_defaults[name] for name in kind._fields[first:]) for kind, first in FIELDS_IN_5.items()}
 ACQUIRING: Final = frozenset({"acquire", "register_job", "claim", "work"})  # a node that can't apply the log refuses these
 GROWING: Final = ACQUIRING | {"put", "enqueue"}  # all other commands free or maintain, and get into the log despite full queues and disks
 WINDOWED: Final = frozenset({"put", "delete", "enqueue"})  # these stay in order, and wait if many are under way
@@ -404,10 +424,15 @@ class Registered(_Result, frozen=True, tag=6):
     others: dict[str, str]
 
 
-class Counted(_Result, frozen=True, tag=7):
-    """The command has changed `count` tasks or queues."""
+class Counted(_Result, frozen=True, tag=7, omit_defaults=True):
+    """The command has changed `count` tasks or queues.
+
+    Attributes:
+        began: It has cancelled one task by its id, of which an earlier attempt may have begun.
+    """
 
     count: int
+    began: bool = False
 
 
 Result = Counted | Done | Conflict | Refused | Granted | Queued | Taken | Registered
@@ -422,13 +447,21 @@ def encode(command: Command) -> tuple[str, bytes]:
     """
     check(command)
     try:
-        return _NAMES[type(command)], pack((FORMAT, *command))
+        if type(command) is PutKey:
+            return "put", pack((FORMAT, *command))
+        values, first = (*command,), FIELDS_IN_5.get(type(command))
+        if first is not None and values[first:] == _APPENDED[type(command)]:
+            return _NAMES[type(command)], pack((FORMAT, *values[:first]))
+        return _NAMES[type(command)], pack((UPGRADED if needs_upgrade(command) else FORMAT, *values))
     except OverflowError:
-        raise InvalidRequest(f"{command!r:.200}: a number has more than 64 bits") from None
+        raise InvalidRequest(f"{_NAMES[type(command)]}: a number has more than 64 bits") from None
 
 
-def decode(op: str, data: bytes) -> Command:
+def decode(op: str, data: bytes, upgraded: bool = True) -> Command:
     """Decode a command.
+
+    Args:
+        upgraded: False before `UpgradeTasks`. The fields of format 6 are then ignored, as on nodes that don't know them.
 
     Raises:
         InvalidRequest: The command is not valid.
@@ -441,11 +474,14 @@ def decode(op: str, data: bytes) -> Command:
         raise UnknownCommand(f"shared state: command {op!r}; this version does not know it")
     try:
         version, *values = msgpack.unpackb(data)
-        if version != FORMAT:
-            if isinstance(version, int) and version > FORMAT:
-                raise UnknownCommand(f"shared state: format {version} of {op!r}; this version knows {FORMAT}")
+        newest = UPGRADED if op in TASK_OPS else FORMAT
+        if version not in (FORMAT, newest):
+            if isinstance(version, int) and version > newest:
+                raise UnknownCommand(f"shared state: format {version} of {op!r}; this version knows {newest}")
             raise ValueError(f"it has the format {version!r:.40}")
-        command: Command = of_row(kind, values)
+        if not upgraded and (version == UPGRADED or kind is NoteAttempt):
+            raise ValueError("it needs format 6 of the log, which has not begun")
+        command: Command = of_row(kind, values if upgraded else values[: FIELDS_IN_5.get(kind)])
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise InvalidRequest(f"{op}: the data is not a command: {error}") from None
     check(command)
@@ -482,11 +518,17 @@ def _accepted(hint: Any) -> Any:
         return int | float
     if hint == float | None:
         return int | float | None
+    if hint == dict[str, str] | None:
+        return dict | None
+    if get_origin(hint) is Sequence:
+        return list | tuple
     return hint if isinstance(hint, types.UnionType) else get_origin(hint) or hint
 
 
-_CHOICES: Final = {"outcome": OUTCOMES, "ending": ENDINGS, "action": ACTIONS, "change": CHANGES}
+_CHOICES: Final = {"outcome": OUTCOMES, "ending": ENDINGS, "action": ACTIONS, "change": CHANGES, "cause": CAUSES, "event": EVENTS}
 _CONTENT: Final = frozenset({"leases", "keys", "positions", "arguments", "data", "order_key", *_CHOICES})
+_SHORT: Final = frozenset({"label", "queue", "function", "pool"})
+_APPENDED_CONTENT: Final = _SHORT | {"headers", "priority", "hooks", "overdue"}
 _FIELDS: Final = {
     kind: tuple((name, _accepted(hint), _BYTES.get(name)) for name, hint in get_type_hints(kind).items()) for kind in OPS.values()
 }
@@ -498,7 +540,8 @@ def check(command: Command) -> None:
         return
     for (name, accepted, most), value in zip(_FIELDS[type(command)], command, strict=True):
         if not isinstance(value, accepted):
-            raise InvalidRequest(f"{name}={value!r:.80} has the type {type(value).__name__}; use {getattr(accepted, '__name__', accepted)}")
+            shown = name if name in ("arguments", "data", "headers", "value") else f"{name}={value!r:.80}"  # these are users' data
+            raise InvalidRequest(f"{shown} has the type {type(value).__name__}; use {getattr(accepted, '__name__', accepted)}")
         if most is not None:
             assert isinstance(value, str)
             size = len(value) if value.isascii() else len(utf8(name, value))
@@ -514,6 +557,8 @@ def check(command: Command) -> None:
                 raise InvalidRequest(f"ttl must be more than 0 seconds and at most 30 years, got {value}")
         elif name in _CONTENT:
             _check_content(name, value)
+        elif value and name in _APPENDED_CONTENT:
+            _check_appended(name, value)
 
 
 def _check_content(name: str, value: Any) -> None:
@@ -529,6 +574,36 @@ def _check_content(name: str, value: Any) -> None:
         raise InvalidRequest(f"a task takes up to {MAX_ARGUMENTS} bytes of arguments or result, got {len(value)}")
     if name == "order_key" and len(utf8("key", value)) > MAX_KEY:
         raise InvalidRequest(f"key must have up to {MAX_KEY} bytes in UTF-8, got {len(value.encode())}")
+
+
+def _check_appended(name: str, value: Any) -> None:
+    if name in _SHORT and len(utf8(name, value).decode()) > MAX_SHORT:
+        raise InvalidRequest(f"{name} must have up to {MAX_SHORT} characters, got {len(value)}")
+    if name == "priority" and abs(value) > MAX_PRIORITY:
+        raise InvalidRequest(f"priority must be from {-MAX_PRIORITY} to {MAX_PRIORITY}, got {value}")
+    if name == "headers":
+        _check_headers(value)
+    if name == "hooks":
+        named = all(isinstance(each, str) and each.startswith(HOOK_PREFIX) and len(utf8(name, each)) <= MAX_NAME for each in value)
+        if not named or len(value) > MAX_HOOKS:
+            raise InvalidRequest(f"hooks must be up to {MAX_HOOKS} names of up to {MAX_NAME} bytes, each after {HOOK_PREFIX!r}")
+    if name == "overdue" and not all(isinstance(each, list | tuple) and [*map(type, each)] == [str, int] for each in value):
+        raise InvalidRequest(f"overdue must be [[id, since], …], got {value!r:.80}")
+
+
+def _check_headers(headers: dict[Any, Any]) -> None:
+    if len(headers) > MAX_HEADERS:
+        raise InvalidRequest(f"a task takes up to {MAX_HEADERS} headers, got {len(headers)}; pass other data as arguments")
+    size = 0
+    for name, value in headers.items():
+        if not (isinstance(name, str) and name and isinstance(value, str)):
+            raise InvalidRequest(f"the header {name!r:.80} has a value of type {type(value).__name__}; names and values must be strings")
+        try:
+            size += len(name.encode()) + len(value.encode())
+        except UnicodeEncodeError:
+            raise InvalidRequest(f"the header {name!r:.80} is not valid Unicode; remove the lone surrogates") from None
+    if size > MAX_HEADER_BYTES:
+        raise InvalidRequest(f"a task takes up to {MAX_HEADER_BYTES} bytes of headers, got {size}; pass large data as arguments")
 
 
 def _is_usual(put: PutKey) -> bool:

@@ -25,7 +25,9 @@ if TYPE_CHECKING:
 
 MAX_BATCH: Final = 128  # commands in a `StateBatch`; the cluster remembers this many of one session
 MAX_BATCH_BYTES: Final = 1 << 18  # a batch ends with the command that exceeds this
-_TASK_OPS: Final = frozenset({"enqueue", "work", "end_attempt", "advance_tasks", "change_tasks"})  # without importing msgspec
+_TASK_OPS: Final = frozenset(
+    {"enqueue", "work", "end_attempt", "advance_tasks", "change_tasks", "note_attempt"}
+)  # without importing msgspec
 
 
 @attrs.define(slots=True)
@@ -61,6 +63,11 @@ class TaskBatch(StateBatch):
 
     A node of version 0.1.0 doesn't know this class, and raises VersionMismatch. It would propose a `StateCommand` that it can't apply.
     """
+
+
+@attrs.define(slots=True)
+class NewTaskBatch(TaskBatch):
+    """A `TaskBatch` with a command that needs format 6. Version 0.2.0 doesn't know it."""
 
 
 @attrs.define(eq=False)
@@ -99,11 +106,17 @@ def request(command: Command, timeout: float | None = None) -> StateCommand:
     return request_encoded([encode(command)], timeout)
 
 
+def is_upgraded(data: bytes) -> bool:
+    """Return whether an encoded command has the version `commands.UPGRADED`."""
+    return data[1:2] == b"\x02" if data[:1] != b"\xdc" else data[3:4] == b"\x02"  # an array of 16 values has a longer head
+
+
 def request_encoded(commands: Sequence[tuple[str, bytes]], timeout: float | None) -> StateCommand:
     """Like `request`, for up to `MAX_BATCH` results of `commands.encode`."""
     session = random_id(8)
     if commands[0][0] in _TASK_OPS or commands[0][0] == "change_job":
-        return TaskBatch("batch", pack(commands), session=session, number=1, timeout=timeout)
+        kind = NewTaskBatch if any(is_upgraded(data) for _, data in commands) else TaskBatch
+        return kind("batch", pack(commands), session=session, number=1, timeout=timeout)
     if len(commands) == 1:
         return StateCommand(*commands[0], session=session, number=1, timeout=timeout)
     return StateBatch("batch", pack(commands), session=session, number=1, timeout=timeout)
@@ -235,11 +248,13 @@ class TaskChanges:
         tasks: The msgpack of the `TaskRecord` of each task that it has got or should stop, if that still runs there.
         lost: ("task", id) and ("worker", name) of the attempts and registrations that it has lost.
         snapshot: `tasks` has all that run in the process, or a part of them if they are large.
+        upgraded: Format 6 has begun.
     """
 
     tasks: bytes
     lost: tuple[tuple[str, str], ...] = ()
     snapshot: bool = False
+    upgraded: bool = False
 
 
 # -- messages of the node ---------------------------------------------------------------------------------------------------------

@@ -23,7 +23,7 @@ from coterie.actors.replication.sessions import Result, Sessions, StateSessions
 from coterie.actors.runtime import LightFuture
 from coterie.actors.state import job_reports, queries, task_reports
 from coterie.actors.state.clients import Clients
-from coterie.actors.state.commands import ACQUIRING, Command, encode
+from coterie.actors.state.commands import ACQUIRING, Command, decode, encode
 from coterie.actors.state.job_commands import JOB_OPS
 from coterie.actors.state.leading import DELAY, Leading
 from coterie.actors.state.locks import LockGranted
@@ -41,6 +41,7 @@ from coterie.actors.state.messages import (
     StopWatch,
     WatchMap,
     WatchOwned,
+    is_upgraded,
 )
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.processes import Processes
@@ -48,7 +49,8 @@ from coterie.actors.state.progress import CommandProgress
 from coterie.actors.state.proposals import Request, StateProposals, outcome_again, outcome_of
 from coterie.actors.state.reads import StateReads, WaitingRead
 from coterie.actors.state.state import SharedState
-from coterie.actors.state.task_commands import TASK_OPS
+from coterie.actors.state.task_commands import LEAVING, TASK_OPS, Work
+from coterie.actors.state.task_format import TaskFormat
 from coterie.actors.state.task_node import TaskNode
 from coterie.actors.state.watches import StateWatches
 from coterie.proto.command import UnknownCommand, decode_command
@@ -87,6 +89,7 @@ class Replica:
         self._leading = Leading(self.state, ports, self._propose)
         self._watches = StateWatches(node, self.state, ports, self.progress)
         self._tasks = TaskNode(node, self.state, ports, self._propose)
+        self._format = TaskFormat(node, self.state, ports, self._propose, self._admit)
         self._bulk_reads: deque[tuple[StateRead, LightFuture]] = deque()  # the first one is being answered
 
     # -- messages ---------------------------------------------------------------------------------------------------------------
@@ -114,6 +117,7 @@ class Replica:
             self._has_leader = bool(message.leader_id)
             self._reads.set_topology(message)
             self._leading.set_topology(message)
+            self._format.set_topology(message)
             self._processes.set_leader(message.leader_id)
             self._clients.set_leader(message.leader_id)
             self._watches.set_live(self._has_leader)
@@ -147,7 +151,7 @@ class Replica:
 
     @property
     def wake_at(self) -> float:
-        parts = self._proposals, self._reads, self._processes, self._clients, self._leading, self._watches, self._tasks
+        parts = self._proposals, self._reads, self._processes, self._clients, self._leading, self._watches, self._tasks, self._format
         return min([part.wake_at for part in parts])
 
     def wake(self) -> None:
@@ -157,6 +161,8 @@ class Replica:
         self._reads.expire(now)
         if now >= self._leading.wake_at:
             self._leading.check(now)
+        if now >= self._format.wake_at:
+            self._format.check(now)
         if now >= self._tasks.wake_at:
             self._tasks.check(now)
         if now >= self._processes.wake_at:
@@ -168,6 +174,7 @@ class Replica:
         self._proposals.fail_all(Indeterminate("the node stopped before the outcome was known"))
         self._reads.fail_all(NoQuorum("the node is stopping; nothing was read"))
         self._tasks.stop()
+        self._format.stop()
         for _, reply in tuple(self._bulk_reads):
             reply.fail(NoQuorum("the node is stopping; nothing was read"))
         self._bulk_reads.clear()
@@ -176,13 +183,23 @@ class Replica:
 
     def _command(self, message: StateCommand, reply: LightFuture) -> None:
         request = Request(message, reply)
+        if not self.state.tasks.upgraded and self.progress.error is None and not request.ops.isdisjoint(TASK_OPS):
+            needs = any(op in TASK_OPS and is_upgraded(data) for op, data in request.commands)
+            if self._format.hold(message, reply, needs, check_timeout(message.timeout, self._timeout)):
+                return
+        self._admit(message, reply, request)
+
+    def _admit(self, message: StateCommand, reply: LightFuture, request: Request | None = None) -> None:
+        request = request or Request(message, reply)
+        request.newer = not self.state.tasks.used and not request.ops.isdisjoint(NEWER_OPS)
+        request.newer |= not self.state.maps.has_positions and "move_positions" in request.ops
+        if request.ops == {"work"} and all(_leaves(data) for _, data in request.commands):
+            request.ops = {"leave"}  # it acquires nothing, so full disks and queues must not refuse it
         if not message.again:  # otherwise an error would wrongly say that nothing was changed
             if self.progress.error is not None:
                 raise HandlerFailed(f"{message.op}: the change was not applied, because {self.progress.error}")
             if not request.ops.isdisjoint(ACQUIRING):
                 self._check_able_to_own()
-        request.newer = not self.state.tasks.used and not request.ops.isdisjoint(NEWER_OPS)
-        request.newer |= not self.state.maps.has_positions and "move_positions" in request.ops
         self._proposals.add(request, message)
 
     def _check_able_to_own(self) -> None:
@@ -200,7 +217,7 @@ class Replica:
         """Propose a command of the node itself."""
         reply = LightFuture()
         try:
-            self._command(StateCommand(*encode(command), session=session, number=1 if session else None, timeout=PROPOSAL_TIMEOUT), reply)
+            self._admit(StateCommand(*encode(command), session=session, number=1 if session else None, timeout=PROPOSAL_TIMEOUT), reply)
         except CoterieError as error:
             reply.fail(error)
         return reply
@@ -220,6 +237,7 @@ class Replica:
         now = self._ports.now()
         self.progress.advance(index, now)
         self._leading.applied(state.changes, now)
+        self._format.applied()
         if state.tasks.used:
             self._tasks.applied(state.changes, now)
         self._watches.take(state.changes)
@@ -269,13 +287,14 @@ class Replica:
 
     def restore(self, index: int, state: SharedState, sessions: Sessions) -> None:
         """Continue with a snapshot as of the command `index`."""
-        self.state = self._processes.state = self._clients.state = state
+        self.state = self._processes.state = self._clients.state = self._format.state = state
         self.sessions, self.progress.error = sessions, None
         self.progress.advance(index, self._ports.now())
         self._processes.wake_at = -math.inf
         self._leading.restored(state)
         self._watches.restored(state)
         self._tasks.restored(state)
+        self._format.applied()
         self._proposals.restored()
 
     def fail(self, why: str) -> None:
@@ -329,6 +348,15 @@ class Replica:
         answer.pass_to(self._bulk_reads.popleft()[1])
         if self._bulk_reads:
             self._begin_bulk_read()
+
+
+def _leaves(data: bytes) -> bool:
+    """Return whether a `Work` is that of a process that stops."""
+    try:
+        command = decode("work", data)
+    except (InvalidRequest, UnknownCommand):
+        return False
+    return isinstance(command, Work) and command.slots == LEAVING
 
 
 def _finished(answer: bytes | Callable[[], bytes]) -> bytes:

@@ -50,7 +50,7 @@ from coterie.actors.state.jobs import JobChanged, JobRecord, JobTable
 from coterie.actors.state.locks import LockGranted, LockRequest, LockTable
 from coterie.actors.state.maps import KeyChanged, MapTable, StoredValue, sorted_keys
 from coterie.actors.state.ownership import Lost, Owned, Ownership
-from coterie.actors.state.task_commands import AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, Work
+from coterie.actors.state.task_commands import AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, NoteAttempt, UpgradeTasks, Work
 from coterie.actors.state.tasks import TaskAssigned, TaskEnded, TaskTable
 from coterie.proto.command import UnknownCommand
 
@@ -102,6 +102,8 @@ class SharedState:
             Enqueue: self.tasks.enqueue,
             Work: self.tasks.work,
             EndAttempt: self.tasks.end_attempt,
+            UpgradeTasks: self.tasks.upgrade,
+            NoteAttempt: self.tasks.note_attempt,
             AdvanceTasks: self.tasks.advance,
             ChangeTasks: self.tasks.change,
         }
@@ -112,7 +114,7 @@ class SharedState:
         Raises UnknownCommand if this node must be upgraded.
         """
         try:
-            command = decode(op, data)
+            command = decode(op, data, self.tasks.upgraded)
         except InvalidRequest as error:
             result: Result = Refused(str(error))
         else:
@@ -271,7 +273,7 @@ class SharedState:
             self.locks.load(name, [of_row(LockRequest, values) for values in requests])
         elif kind in ("job", "controlled_job"):
             self.jobs.load(JobRecord.load(row))
-        elif kind in ("task_order", "task_queue", "tasks"):
+        elif kind in ("task_order", "task_format", "task_queue", "tasks"):
             self.tasks.load(kind, row)
         else:
             raise UnknownCommand(f"shared state: the snapshot contains {kind!r} in a format that this version does not know")

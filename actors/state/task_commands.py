@@ -1,10 +1,12 @@
 """The commands of tasks, and the record of a task. `commands` encodes them.
 
-They belong to format 5 of the log. Times are milliseconds since the epoch, on the clock of the sender.
+Times are milliseconds since the epoch, on the clock of the sender. The commands belong to format 5 of the log. Format 6 appends the
+fields after `time` or `trace`, which have no effect before `UpgradeTasks`. `needs_upgrade` says which of them must not be ignored.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
@@ -12,16 +14,26 @@ import msgspec
 # These limits are part of the protocol, since nodes with other limits would give other results.
 MAX_ARGUMENTS: Final = 1 << 20  # bytes of a task's arguments, and of its result
 TASK_OVERHEAD: Final = 400  # bytes that each task counts besides its id, key, arguments and result
+HEADER_OVERHEAD: Final = 150  # bytes that each header counts besides its name and value
 MAX_OPEN_BYTES: Final = 320 << 20  # of all tasks that wait or run
-MAX_ENDED_BYTES: Final = 64 << 20  # of all results and failed tasks
+MAX_ENDED_BYTES: Final = 64 << 20  # of all results, and again of all failed tasks. Format 5 has this once for both
+MAX_HEADERS: Final = 32  # of one task
+MAX_HEADER_BYTES: Final = 16 << 10  # of their names and values together
+MAX_PRIORITY: Final = 100  # and the lowest is its negative
+MAX_HOOKS: Final = 16  # of one name
+MAX_SHORT: Final = 255  # characters of a label, of the name of a queue or a function, and of the text of a progress
 MAX_QUEUES: Final = 1000  # names of tasks
 MAX_STEP: Final = 2000  # tasks that one `AdvanceTasks` or `ChangeTasks` changes
 LEAVING: Final = -1  # the slots of a process that stops gracefully
+HOOK_PREFIX: Final = "coterie.on_task_failed:"  # of the name of a task that calls a hook; see `Work.hooks`
+THREADS, CHILDREN = "threads", "children"  # the pools of a process; see `Work.pool`
 
 TaskState = Literal["delayed", "waiting", "running", "succeeded", "failed", "cancelled"]
 ENDED: Final = frozenset({"succeeded", "failed", "cancelled"})
 ENDINGS: Final = ("succeeded", "raised", "rejected", "postponed", "stopped", "hung")  # see `EndAttempt`
 ACTIONS: Final = ("cancel", "retry", "delete", "hasten", "pause", "resume")  # see `ChangeTasks`
+CAUSES: Final = ("", "unstarted", "expired", "undecodable", "cut_off", "frozen", "abandoned")  # see `EndAttempt`
+EVENTS: Final = ("begun", "overdue", "progress")  # see `NoteAttempt`
 
 
 class Enqueue(NamedTuple):
@@ -34,6 +46,12 @@ class Enqueue(NamedTuple):
         order_key: Tasks with the same key run one at a time. "": none.
         due: When it may start. Up to `time`: at once.
         trace: The trace context of the caller, or "".
+        label: What operators see beside the name, such as the function of a task of Django. Format 5 drops it.
+        headers: Format 5 drops those that `is_optional`, and can't express the others.
+        priority: A higher one starts first.
+        expires: If it has not started by then, it ends as cancelled. 0: never.
+        timeout: Seconds for one attempt. 0: those of the worker.
+        queue: The queue of the function, as the caller knows it. "": the default. Each worker decides itself which names it runs.
     """
 
     id: str
@@ -43,18 +61,32 @@ class Enqueue(NamedTuple):
     due: int = 0
     time: int = 0
     trace: str = ""
+    label: str = ""
+    headers: dict[str, str] | None = None
+    priority: int = 0
+    expires: int = 0
+    timeout: float = 0.0
+    queue: str = ""
 
 
 class Work(NamedTuple):
     """Register a process for the tasks of a name, or change its registration.
 
-    Returns Granted. `limit`, `retries` and `keep` of the latest registration apply in the whole cluster.
+    Returns Granted. `limit`, `retries` and `keep` of the newest living worker apply in the whole cluster.
 
     Attributes:
         slots: How many of these tasks it runs at a time, or `LEAVING`.
         timeout: Seconds for one attempt. 0: no limit.
         limit: How many of these tasks run at a time in the cluster. 0: no limit.
         keep: Milliseconds for which results stay.
+        function: The module and qualified name of the function. Not empty: the process knows format 6, and so `NoteAttempt`.
+        queue: The queue of the function. "": the default.
+        pool: The names of one pool share `pool_slots` in this process, besides their own `slots`. "": none.
+        pool_slots: The latest registration for a pool sets them.
+        hooks: Names that begin with `HOOK_PREFIX`. When a task fails for good, the state enqueues one task for each of them,
+            whose arguments are the msgpack of the failed `TaskRecord`.
+        overdue: (id, since) of the ended attempts whose threads still run in this process. `slots` excludes them.
+        ahead: How many tasks the process takes beyond its slots. See `Assignment.reserved`.
     """
 
     task: str
@@ -67,6 +99,13 @@ class Work(NamedTuple):
     retries: int = 3
     keep: int = 3_600_000
     time: int = 0
+    function: str = ""
+    queue: str = ""
+    pool: str = ""
+    pool_slots: int = 0
+    hooks: Sequence[str] = ()
+    overdue: Sequence[tuple[str, int]] = ()
+    ahead: int = 0
 
 
 class EndAttempt(NamedTuple):
@@ -83,6 +122,13 @@ class EndAttempt(NamedTuple):
             stopped: The task runs again at once. The attempt doesn't count.
             hung: Like `raised`, from the node of a process that has not ended the attempt in time. The process must register again.
         data: With the other endings, notes that the task keeps as its `result`, for later attempts. Empty: earlier notes stay.
+        cause: Refines the ending. One of these, or "":
+            unstarted: With `stopped`: the function was not called.
+            expired: The same, because `expires` has passed on the process's clock. The leader's clock decides.
+            undecodable: With `postponed`: the function was not called, because this process can't decode the task. Another one may.
+            cut_off: With `stopped`: the process stops, and the function has outlasted its grace period.
+            frozen: With `hung`: the process had begun the attempt, and doesn't answer. The task stays with it.
+            abandoned: With `hung`: the process has been frozen for too long.
     """
 
     id: str
@@ -92,6 +138,32 @@ class EndAttempt(NamedTuple):
     error: str = ""
     due: int = 0
     time: int = 0
+    cause: str = ""
+
+
+class NoteAttempt(NamedTuple):
+    """Record a fact about an attempt that goes on. It belongs to format 6.
+
+    Returns Done, with revision 0 if the attempt with this token has ended.
+
+    Attributes:
+        event: One of these:
+            begun: The process has called the function, or calls it when it has the answer. So its death is one during the attempt.
+            overdue: The function is past its timeout. The attempt ends when it returns.
+            progress: The function has reported `done`, `total` and `text`. This implies `begun`.
+    """
+
+    id: str
+    token: int
+    event: str
+    time: int = 0
+    done: float = 0
+    total: float | None = None
+    text: str = ""
+
+
+class UpgradeTasks(NamedTuple):
+    """Apply the rules of format 6 from here on. From the leader; see `task_format`."""
 
 
 class AdvanceTasks(NamedTuple):
@@ -114,26 +186,64 @@ class ChangeTasks(NamedTuple):
             pause, resume: Stop and continue to start the tasks of a name.
         task_id: One task. "": all tasks of `name`.
         name: "": all names.
+        force: With `cancel` of one running task: kill its child process after the grace period.
     """
 
     action: str
     task_id: str = ""
     name: str = ""
     time: int = 0
+    force: bool = False
 
 
-TaskCommand = Enqueue | Work | EndAttempt | AdvanceTasks | ChangeTasks
+TaskCommand = Enqueue | Work | EndAttempt | NoteAttempt | UpgradeTasks | AdvanceTasks | ChangeTasks
 TASK_OPS: Final[dict[str, type[Any]]] = {
     "enqueue": Enqueue,
     "work": Work,
     "end_attempt": EndAttempt,
     "advance_tasks": AdvanceTasks,
     "change_tasks": ChangeTasks,
+    "note_attempt": NoteAttempt,
+    "upgrade_tasks": UpgradeTasks,
 }
+FIELDS_IN_5: Final[dict[type[Any], int]] = {Enqueue: 7, Work: 10, EndAttempt: 7, ChangeTasks: 4}
 
 
-class Assignment(msgspec.Struct, array_like=True, gc=False, frozen=True):
-    """The process that runs a task. `cancelled`: its function should stop."""
+def is_optional(header: str) -> bool:
+    """Return whether a header only serves tracing, so that a task is right without it."""
+    return header in ("baggage", "traceparent", "tracestate") or header.startswith("sentry-")
+
+
+def needs_upgrade(command: object) -> bool:
+    """Return whether a command would have a wrong effect by the rules of format 5."""
+    if isinstance(command, Enqueue):
+        essential = command.headers and not all(map(is_optional, command.headers))
+        return bool(command.priority or command.expires or command.timeout or command.queue or essential)
+    if isinstance(command, Work):
+        return command.task.startswith(HOOK_PREFIX)
+    return isinstance(command, NoteAttempt) or (isinstance(command, ChangeTasks) and command.force)
+
+
+class Progress(NamedTuple):
+    """What a task has last reported about its work. `total` is None if it is unknown."""
+
+    done: int | float
+    total: int | float | None = None
+    text: str = ""
+
+
+class Assignment(msgspec.Struct, array_like=True, gc=False, frozen=True, omit_defaults=True):
+    """The process that runs a task.
+
+    Attributes:
+        cancelled: Its function should stop. `forced`: its child process should be killed.
+        confirm: The process must record the start in the log before it calls the function.
+        begun: The function is known to have been called. See `NoteAttempt`.
+        crowded: The process has ended with other work under way, so this task may be innocent.
+        overdue: When the attempt was found to be past its timeout, or 0. `frozen`: its process doesn't answer.
+        alone: Milliseconds for which the process gets no other task. They end at `alone_until`, which is 0 until the leader has set it.
+        reserved: The process has no free slot yet. It hands the task back unless one becomes free at once.
+    """
 
     node: str
     process: str
@@ -142,6 +252,15 @@ class Assignment(msgspec.Struct, array_like=True, gc=False, frozen=True):
     timeout: float
     started: int
     cancelled: bool = False
+    forced: bool = False
+    confirm: bool = False
+    begun: bool = False
+    crowded: bool = False
+    overdue: int = 0
+    frozen: bool = False
+    alone: int = 0
+    alone_until: int = 0
+    reserved: bool = False
 
 
 # Snapshots contain the fields in this order. Half a million of these must fit into memory, and load within seconds.
@@ -151,11 +270,18 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False, omit_defaults=True, 
     Attributes:
         order: Unique. Rises with the moment at which the task became due, or ended. Records compare by it.
         turn: Its position among the tasks of its key. 0 until it is first due.
-        attempt: How often it was given to a process.
+        attempt: How often it was given to a process. Format 6 doesn't count if the process has said that it did not call the function.
         failures: How many attempts count against its retries.
         forgiven: Whether it has had its one attempt that ended with the lease of a silent host, and did not count.
         result: What its function has returned. Until then, the notes of a failed attempt. See `EndAttempt`.
-        error: Why the last attempt failed.
+        error: Why the last attempt failed, or why the task was cancelled.
+        label, headers, priority, expires, timeout, queue: See `Enqueue`.
+        progress: That of the latest attempt.
+        deaths: How often in a row its process has ended during its attempt. Above 0, the task is a suspect.
+        stops: How often a graceful stop has cut it off.
+        pause: The milliseconds of its delay, until the leader has checked `due` against its own clock. Otherwise 0.
+        declined: How often in a row a process has handed it back as undecodable. `decliners` are those processes.
+        awaits: The token of an attempt whose process may be frozen. The delay ends when that process answers.
     """
 
     order: int
@@ -175,11 +301,27 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False, omit_defaults=True, 
     ended: int = 0
     result: bytes = b""
     error: str = ""
+    label: str = ""
+    headers: dict[str, str] | None = None
+    priority: int = 0
+    expires: int = 0
+    timeout: float = 0.0
+    queue: str = ""
+    progress: Progress | None = None
+    deaths: int = 0
+    stops: int = 0
+    pause: int = 0
+    declined: int = 0
+    decliners: tuple[str, ...] = ()
+    awaits: int = 0
 
     @property
     def size(self) -> int:
         """The bytes that count against the limits."""
-        return TASK_OVERHEAD + len(self.id) + len(self.key) + len(self.arguments) + len(self.trace) + len(self.result) + len(self.error)
+        size = TASK_OVERHEAD + len(self.id) + len(self.key) + len(self.arguments) + len(self.trace) + len(self.result) + len(self.error)
+        if self.headers:
+            size += sum(HEADER_OVERHEAD + len(name) + len(value) for name, value in self.headers.items())
+        return size
 
 
 decode_task: Final = msgspec.msgpack.Decoder(TaskRecord | None).decode

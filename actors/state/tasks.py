@@ -37,8 +37,11 @@ from coterie.actors.state.task_commands import (
     ChangeTasks,
     EndAttempt,
     Enqueue,
+    NoteAttempt,
+    Progress,
     TaskRecord,
     TaskState,
+    UpgradeTasks,
     Work,
     decode_tasks,
 )
@@ -132,13 +135,14 @@ class TaskTable:
         self.queues: dict[str, TaskQueue] = {}
         self.running: dict[str, TaskRecord] = {}
         self.open_bytes = self.ended_bytes = self._order = 0
+        self.upgraded = self.wanted = False
         self.stirred: dict[str, TaskQueue] = {}
         self._delayed: list[tuple[int, TaskRecord]] = []  # a heap by due time; it may also have outdated records
         self._lines: dict[str, list[str] | deque[str]] = {}  # {key: the ids of its due tasks}; only the first may run
 
     @property
     def used(self) -> bool:
-        return bool(self.queues)
+        return self.upgraded or bool(self.queues)
 
     def _next_order(self) -> int:
         self._order += 1
@@ -252,11 +256,12 @@ class TaskTable:
     # -- starting ---------------------------------------------------------------------------------------------------------------
 
     def enqueue(self, command: Enqueue, index: int) -> Result:
-        task_id, name, arguments, key, due, time, trace = command
+        task_id, name, arguments, key, due, time, trace = command[:7]
         before = self.records.get(task_id)
         if before is not None and before.state != "cancelled":
             return NOTHING if before.name == name else Taken(before.name)
         task = TaskRecord(0, task_id, sys.intern(name), arguments, "delayed", time, due if due > time else time, key, trace=trace)
+        task.label, task.headers, task.priority, task.expires, task.timeout, task.queue = command[7:]
         if self.open_bytes + task.size > MAX_OPEN_BYTES:
             count = sum(queue.counts["delayed"] + queue.counts["waiting"] for queue in self.queues.values())
             return Refused(
@@ -272,7 +277,7 @@ class TaskTable:
         return Done(index)
 
     def work(self, command: Work, index: int) -> Result:
-        name, node, process, slots, ttl, timeout, limit, retries, keep, _ = command
+        name, node, process, slots, ttl, timeout, limit, retries, keep = command[:9]
         if isinstance(queue := self._queue(name), Refused):
             return queue
         self.dismiss(name, node, process)
@@ -282,6 +287,18 @@ class TaskTable:
         self._ownership.add(node, Owned("worker", name, process), ttl, index)
         self.stirred[name] = queue
         return Granted(index)
+
+    def upgrade(self, command: UpgradeTasks, index: int) -> Result:
+        self.upgraded = True
+        return Done(index)
+
+    def note_attempt(self, command: NoteAttempt, index: int) -> Result:
+        task = self.running.get(command.id)
+        if task is None or task.run is None or task.run.token != command.token:
+            return NOTHING
+        if command.event == "progress":
+            self.records[task.id] = self.running[task.id] = replace(task, progress=Progress(*command[4:]))
+        return Done(index)
 
     def dismiss(self, name: str, node: str, process: str) -> bool:
         """Remove the registration of a process. Its running tasks stay."""
@@ -308,7 +325,7 @@ class TaskTable:
     # -- ending -----------------------------------------------------------------------------------------------------------------
 
     def end_attempt(self, command: EndAttempt, index: int) -> Result:
-        task_id, token, ending, data, error, due, time = command
+        task_id, token, ending, data, error, due, time, _ = command
         task = self.running.get(task_id)
         if task is None or task.run is None or task.run.token != token:
             return NOTHING
@@ -390,7 +407,7 @@ class TaskTable:
         return min([*times, delayed.due if delayed is not None else math.inf])
 
     def advance(self, command: AdvanceTasks, index: int) -> Result:
-        left = MAX_STEP
+        left, self.wanted = MAX_STEP, True
         while left and (task := self._next_delayed()) is not None and task.due <= command.time:
             self._become_due(task)
             left -= 1
@@ -403,7 +420,7 @@ class TaskTable:
     # -- operators --------------------------------------------------------------------------------------------------------------
 
     def change(self, command: ChangeTasks, index: int) -> Result:
-        action, task_id, name, time = command
+        action, task_id, name, time, _ = command
         queues = [queue for queue in self.queues.values() if name in ("", queue.name)]
         if action in ("pause", "resume"):
             for queue in queues:
@@ -450,12 +467,15 @@ class TaskTable:
             ("task_queue", each.name, each.limit, each.retries, each.keep, each.paused, list(each.workers.values()), dict(each.totals))
             for each in self.queues.values()
         ]
+        queues[:0] = [("task_format", 6)] if self.upgraded else []  # type: ignore[list-item]
         return _rows([("task_order", self._order), *queues] if queues else [], list(self.records.values()))
 
     def load(self, kind: str, row: list[Any]) -> None:
         """Add a row of a snapshot. Call `loaded` after the last one."""
         if kind == "task_order":
             self._order = row[0]
+        elif kind == "task_format":
+            self.upgraded = True
         elif kind == "task_queue":
             name, limit, retries, keep, paused, workers, totals, *_ = row
             queue = self.queues[name] = TaskQueue(name, limit, retries, keep, paused, totals=Counter(totals))

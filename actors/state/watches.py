@@ -256,7 +256,7 @@ class TaskWatch(WatchQueue):
                 size += task.size
         self._rest = bool(self._ids)
         lost = tuple((each.owned.kind, each.owned.name) for each in changes if isinstance(each, Lost))
-        return TaskChanges(msgspec.msgpack.encode(sorted(tasks)), lost, self._doubtful)
+        return TaskChanges(msgspec.msgpack.encode(sorted(tasks)), lost, self._doubtful, state.tasks.upgraded)
 
 
 def _subject(change: Change) -> Subject:

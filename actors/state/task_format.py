@@ -1,0 +1,139 @@
+"""Begins format 6 of the log, and keeps back the commands that need it.
+
+Nodes of version 0.2.0 apply the commands for tasks by the rules of format 5, and all nodes must agree. So the new rules begin at one
+command, `UpgradeTasks`, which the leader proposes when tasks are in use and no member runs an earlier version.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import Final, NamedTuple
+
+import attrs
+
+from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, NoQuorum
+from coterie.actors.replication.messages import Topology
+from coterie.actors.runtime import LightFuture
+from coterie.actors.state.messages import StateCommand
+from coterie.actors.state.ports import Ports
+from coterie.actors.state.processes import Propose
+from coterie.actors.state.state import SharedState
+from coterie.actors.state.task_commands import AdvanceTasks, UpgradeTasks
+
+PAUSE: Final = 0.5  # seconds between two attempts to begin the format
+PATIENCE: Final = 2.0  # seconds for which the first commands of a cluster wait for the format, although they don't need it
+NEW_OPTIONS: Final = "queues, priorities, expiry, headers, progress, hooks, forced cancels and timeouts for one call"
+
+
+class _Held(NamedTuple):
+    message: StateCommand
+    reply: LightFuture
+    needs: bool
+    deadline: float
+    until: float
+
+
+class TaskFormat:
+    """Call `applied` after commands, and `check` at `wake_at`.
+
+    Args:
+        admit: Proposes a request that has waited here. Raises CoterieError.
+    """
+
+    def __init__(
+        self, node: str, state: SharedState, ports: Ports, propose: Propose, admit: Callable[[StateCommand, LightFuture], None]
+    ) -> None:
+        self._node, self.state, self._ports, self._propose, self._admit = node, state, ports, propose, admit
+        self._topology = Topology()
+        self._held: list[_Held] = []
+        self._ask_at = self._upgrade_at = -math.inf
+        self.wake_at = math.inf
+
+    def set_topology(self, topology: Topology) -> None:
+        self._topology = topology
+        self.applied()
+
+    def applied(self) -> None:
+        if self._held or self._may_upgrade:
+            self.wake_at = -math.inf
+
+    @property
+    def _unknown(self) -> frozenset[str]:
+        """The servers that may run an earlier version, which gossip can't tell."""
+        topology = self._topology
+        unknown = topology.servers - topology.makes.keys() - {self._node}
+        # Without any task so far, this is no rolling upgrade of tasks, and a server that is down must not delay the first one.
+        return unknown if self.state.tasks.used else unknown - topology.silent
+
+    @property
+    def _may_upgrade(self) -> bool:
+        tasks, topology = self.state.tasks, self._topology
+        return topology.leads and not tasks.upgraded and (tasks.used or tasks.wanted) and not (topology.behind or self._unknown)
+
+    def hold(self, message: StateCommand, reply: LightFuture, needs: bool, timeout: float) -> bool:
+        """Keep a request for tasks back until the format has begun, if that is right.
+
+        Args:
+            needs: Whether format 5 can't express the request.
+
+        Returns:
+            False if the caller must propose it now.
+        """
+        if not needs and (self.state.tasks.used or self._topology.behind or message.again):
+            return False
+        now = self._ports.now()
+        self._held.append(_Held(message, reply, needs, now + timeout, now + (timeout if needs else min(PATIENCE, timeout / 2))))
+        self.wake_at = -math.inf
+        return True
+
+    def check(self, now: float) -> None:
+        self.wake_at = math.inf
+        held, self._held = self._held, []
+        for each in held:
+            self._decide(each, now)
+        if self._held:
+            if now >= self._ask_at:  # the command has no effect, but shows the leader that tasks are wanted
+                self._ask_at = now + PAUSE
+                self._ports.when_done(self._propose(AdvanceTasks(0), None), partial(self._asked, tuple(self._held)))
+            self.wake_at = min(self._ask_at, *(each.until for each in self._held))
+        if self._may_upgrade:
+            if now >= self._upgrade_at:
+                self._upgrade_at = now + PAUSE
+                self._propose(UpgradeTasks(), None)
+            self.wake_at = min(self.wake_at, self._upgrade_at)
+
+    def _decide(self, held: _Held, now: float) -> None:
+        behind = self._topology.behind
+        if now >= held.deadline:
+            names = ", ".join(sorted(self._unknown))
+            why = f"the version of {names} is unknown; start that node, or remove it from the quorum" if names else "no leader answered"
+            self._fail(held, NoQuorum(f"nothing was changed within the deadline: {why}", reason="no_leader"))
+        elif self.state.tasks.upgraded or (not held.needs and (behind or now >= held.until)):
+            try:
+                self._admit(attrs.evolve(held.message, timeout=held.deadline - now), held.reply)
+            except CoterieError as error:
+                held.reply.fail(error)
+        elif behind:
+            text = f"some nodes run a version of coterie without {NEW_OPTIONS} ({', '.join(sorted(behind))})"
+            self._fail(held, InvalidRequest(f"{text}; nothing was changed: upgrade all nodes first"))
+        else:
+            self._held.append(held)
+
+    def _asked(self, held: tuple[_Held, ...], answer: LightFuture) -> None:
+        if isinstance(answer.error, InvalidRequest):  # the leader knows a member without tasks
+            for each in held:
+                if each in self._held:
+                    self._held.remove(each)
+                    self._fail(each, answer.error)
+
+    def _fail(self, held: _Held, error: CoterieError) -> None:
+        if held.message.again:
+            error = Indeterminate("the node restarted before it answered: the change may or may not take effect")
+        held.reply.fail(error)
+
+    def stop(self) -> None:
+        held, self._held = self._held, []
+        for each in held:
+            self._fail(each, NoQuorum("the node is stopping; nothing was changed", reason="stopping"))
