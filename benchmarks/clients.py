@@ -70,7 +70,8 @@ class IdleClient:
         self.sock = context.wrap_socket(socket.create_connection(("127.0.0.1", port), common.TIMEOUT), server_hostname="localhost")
         self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.buffer, self.changes, self.beat_at = b"", 0, time.monotonic() + random.random()
-        self.send([ASK, 1, ClientHello(PROTOCOL, __version__, f"{number}-idle@benchmark")])
+        self.name = f"{number}-idle@benchmark"
+        self.send([ASK, 1, ClientHello(PROTOCOL, __version__, self.name)])
         self.receive()
         self.send([ASK, 0, Attach()])
 
@@ -109,7 +110,8 @@ def run_clients() -> None:
                 continue
             if input() == "views":
                 for client in clients:
-                    client.send([ASK, 2, OpenWatch(1, WatchMap("flags", None, sliced=True))])
+                    for number, name in enumerate(("flags", ""), 1):  # the second one tells the age of all its views
+                        client.send([ASK, 1 + number, OpenWatch(number, WatchMap(name, None, sliced=True, group=client.name))])
             print(sum(client.changes > 0 for client in clients))
         now = time.monotonic()
         for client in clients:

@@ -1,7 +1,7 @@
 """Maps: settings, flags and other small state that all nodes share.
 
 `get`, `put` and `delete` ask the cluster. `view` and `watch` read this process's copy.
-An actor keeps the copy up to date with one stream of changes from the node.
+One actor keeps all copies up to date, each with one stream of changes from the node.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ import msgpack
 
 from coterie.actors.errors import InvalidRequest, RevisionConflict, UndecodablePayload
 from coterie.actors.messages import to_seconds
-from coterie.actors.runtime import LightFuture, Ref
+from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.arguments import if_valid, plain, whole
 from coterie.actors.runtime.durations import Duration, seconds
 from coterie.actors.runtime.forks import ProcessLock, reset_after_fork
 from coterie.actors.service.batching import Batcher
 from coterie.actors.service.futures import AsyncStream, resolved
-from coterie.actors.service.map_copy import PATIENCE, Load, MapCopy, Reach, undecodable
+from coterie.actors.service.map_copy import PATIENCE, Load, MapCopies, MapCopy, undecodable
 from coterie.actors.service.payloads import decoder, encoder
 from coterie.actors.service.views import Change, Deleted, Entry, Expired, Put, Snapshot, Values, View, Watch
 from coterie.actors.state import commands
@@ -42,13 +42,13 @@ def _revision_of(given: Any) -> int | None:
 class _Requests(Generic[T]):
     """The base class of `Map` and `AsyncMap`: messages, answers, and the copy."""
 
-    def __init__(self, node: Callable[[], Any], name: str, kind: Any, same: dict[Any, Any]) -> None:
+    def __init__(self, node: Callable[[], Any], name: str, kind: Any, same: dict[Any, Any], copies: Callable[[], MapCopies]) -> None:
         commands.check(commands.Delete(name, "key"))
         self.name = plain(name)
-        self._node, self._kind, self._same = node, kind, same
+        self._node, self._kind, self._same, self._copies = node, kind, same, copies
         self._encode, self._decode = encoder(kind), decoder(kind)
         self._view: View[T] = View(self._load)
-        self._copy: Ref[Any] | None = None
+        self._copy: MapCopy | None = None
         self._starting = ProcessLock()
         _maps.add(self)
 
@@ -106,15 +106,12 @@ class _Requests(Generic[T]):
 
     # -- the copy -------------------------------------------------------------------------------------------------------------
 
-    def _copied(self) -> Ref[Any]:
-        """Return the actor that keeps the copy.
-
-        Starts the actor on first use, and again after a fork or a restart of the cluster.
-        """
+    def _copied(self) -> MapCopy:
+        """Return the copy. A fork or a restart of the cluster needs a new one."""
         with self._starting():
             copy = self._copy
             if copy is None or copy.started_before_fork or not copy.is_alive():
-                copy = self._copy = MapCopy.start(self._node(), self.name, self._decode, self._view)
+                copy = self._copy = MapCopy(self._copies(), self.name, self._decode, self._view)
         return copy
 
     def _load(self) -> None:
@@ -123,16 +120,11 @@ class _Requests(Generic[T]):
     def _behind(self, revision: int, timeout: Duration | None) -> list[LightFuture]:
         """Return futures that resolve when this process's views have reached a revision."""
         return [
-            copy.ask(Reach(revision, time.monotonic() + (to_seconds(timeout) or PATIENCE)), block=False)
+            copy.reach(revision, time.monotonic() + (to_seconds(timeout) or PATIENCE))
             for each in tuple(self._same.values())
             # Also wait for a view that is still loading, because its snapshot may be older than the change.
-            if (copy := each._copy) is not None and each._view._revision < revision and not copy.started_before_fork and copy.is_alive()
+            if (copy := each._copy) is not None and each._view._revision < revision and not copy.started_before_fork
         ]
-
-    def _close(self) -> None:
-        copy, self._copy = self._copy, None
-        if copy is not None and not copy.started_before_fork:
-            copy.stop()
 
 
 class Map(_Requests[T]):
@@ -295,18 +287,31 @@ class Maps(Generic[M]):
     def __init__(self, node: Callable[[], Any], made: Callable[..., M]) -> None:
         self._node, self._made = node, made
         self._by_name: dict[str, dict[Any, M]] = {}
+        self._actor: MapCopies | None = None
+        self._starting = ProcessLock()
 
     def get(self, name: str, kind: Any) -> M:
         same = self._by_name.setdefault(name, {})
         if kind not in same:
-            same.setdefault(kind, self._made(self._node, name, kind, same))
+            same.setdefault(kind, self._made(self._node, name, kind, same, self._copies))
         return same[kind]
+
+    def _copies(self) -> MapCopies:
+        """Return the actor that keeps the copies, which the first use starts."""
+        with self._starting():
+            actor = self._actor
+            if actor is not None and not actor.ref.started_before_fork:
+                if actor.ref.is_alive():
+                    return actor
+                actor.ended.get()  # or it would empty a view that the next actor has loaded
+            started: MapCopies = MapCopies.start(self._node()).actor
+            self._actor = started
+            return started
 
     def close(self) -> None:
         """Stop the copies, and end all watches."""
-        for same in tuple(self._by_name.values()):
-            for each in tuple(same.values()):
-                each._close()
+        if (actor := self._actor) is not None and not actor.ref.started_before_fork:
+            actor.ref.stop()
 
 
 _maps: Final[weakref.WeakSet[_Requests[Any]]] = weakref.WeakSet()

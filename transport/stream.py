@@ -66,16 +66,6 @@ def hang_up(sock: socket.socket) -> None:
         sock.shutdown(socket.SHUT_RDWR)
 
 
-def begins(sock: socket.socket, timeout: float) -> bool:
-    """Wait for the first byte, and leave it unread.
-
-    Returns False if the connection ends or stays silent.
-    """
-    readable = select.poll()
-    readable.register(sock, select.POLLIN)
-    return bool(readable.poll(timeout * 1000) and sock.recv(1, socket.MSG_PEEK))
-
-
 def dial(address: Address, timeout: float, dialling: Callable[[socket.socket], None] = lambda sock: None) -> socket.socket:
     """Return a connected TCP socket in blocking mode. Raises DialError.
 

@@ -25,6 +25,13 @@ RECORD_BYTES: Final = 16 << 10
 _FIRST: Final = (20, 21, 22)  # valid types of the first TLS record: change cipher, alert, handshake
 
 
+def has_first_record(data: bytes) -> bool:
+    """Return whether a handshake can begin with these bytes, or fail at once."""
+    if data[0] != 0x16:  # the type of a handshake record; `accept_tls` explains any other
+        return True
+    return len(data) >= 5 and len(data) >= 5 + min(int.from_bytes(data[3:5]), 1 << 14)
+
+
 def accept_tls(sock: socket.socket, tls: Tls, timeout: float = HANDSHAKE_TIMEOUT) -> TlsSession:
     """Do the TLS handshake as a server.
 

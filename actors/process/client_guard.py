@@ -37,7 +37,8 @@ from coterie.transport.tokens import Role, TokenFile
 
 MAX_OPEN: Final = 65_536  # unanswered requests of one client, besides publishes, which the publisher limits
 MAX_OPEN_CONTROL: Final = 4096  # the same for requests that wait in the inbox of the supervisor or of the port
-MAX_WATCHES: Final = 4096
+MAX_WATCHES: Final = 4096  # of maps
+MAX_OWN_WATCHES: Final = 1024  # of locks, jobs, tasks and the age of views, which the library opens for itself
 MAX_HANDLERS: Final = 4096
 MAX_REASONS: Final = 64  # of lost publishes, from all clients; each is a label of a metric
 MAX_QUERY: Final = 1 << 18  # bytes
@@ -45,7 +46,10 @@ MAX_TEXT: Final = 1 << 16  # characters of a name or a pattern in an internal me
 
 _COMMANDS: Final = (StateCommand, StateBatch, TaskBatch, NewTaskBatch)
 _FOR_PORT: Final = frozenset({ClientHello, Attach, OfferHandler, OpenWatch, CloseWatch, Losses, StartTracing})
-_FREQUENT: Final = frozenset({messages.Publish, messages.PublishMany, messages.Apply, messages.Write, messages.Read, StateRead, *_COMMANDS})
+_FREQUENT: Final = frozenset(
+    {messages.Publish, messages.PublishMany, messages.Apply, messages.Write, messages.Read, StateRead, *_COMMANDS}
+    | {OpenWatch, CloseWatch}  # a client that moves opens all its watches at once
+)
 # {request: the lowest role that may send it}
 ROLES: Final[dict[type, Role]] = {
     **dict.fromkeys((messages.Status, messages.GetFailure, messages.GetAddresses, messages.Read, StateRead), Role.READ),
@@ -101,7 +105,7 @@ _FIELDS: Final[dict[type, dict[str, Callable[[Any], bool]]]] = {
     StateRead: {"op": _text, "data": lambda data: data.__class__ is bytes and len(data) <= MAX_QUERY},
     OpenWatch: {"number": _number, "request": _one_of(WatchMap, WatchOwned)},
     CloseWatch: {"number": _number},
-    WatchMap: {"map": _text, "sliced": _flag, "after": _optional(_number)},
+    WatchMap: {"map": _text, "sliced": _flag, "after": _optional(_number), "group": _text},
     WatchOwned: {"process": _text, "kind": lambda kind: kind in ("", "lock", "job", "task")},
     OfferHandler: {"number": _number, "handler": _one_of(messages.RegisterHandler), "support": _optional(_one_of(CommandSupport))},
     messages.RegisterHandler: {"name": _optional(_text), "topics": _optional(_text), "seen": _optional(_counts), "since": _optional(_time)},
@@ -158,6 +162,7 @@ class Guard:
         self.role, self._token, self._process, self._greeted = Role.PROBE, "", "", False
         self._open, self._control = Quota(MAX_OPEN, 0), Quota(MAX_OPEN_CONTROL, 0)
         self._watches: set[int] = set()
+        self._own_watches: set[int] = set()
         self._handlers: set[str] = set()
 
     @property
@@ -226,11 +231,15 @@ class Guard:
             except WireError as error:
                 raise InvalidRequest(f"the data of the query is not valid: {error}") from None
         elif kind is OpenWatch:
-            if request.number in self._watches:
+            if request.number in self._watches or request.number in self._own_watches:
                 raise InvalidRequest(f"this client has a watch with the number {request.number} already")
-            _add(self._watches, request.number, MAX_WATCHES, "views and watches")
+            if request.request.__class__ is WatchMap and request.request.map:
+                _add(self._watches, request.number, MAX_WATCHES, "views and watches")
+            else:
+                _add(self._own_watches, request.number, MAX_OWN_WATCHES, "watches of locks, jobs and tasks")
         elif kind is CloseWatch:
             self._watches.discard(request.number)
+            self._own_watches.discard(request.number)
         elif kind is OfferHandler and request.support is None:
             self._handlers.discard(request.handler.name)
         elif kind is OfferHandler:

@@ -15,7 +15,7 @@ import msgpack
 
 from coterie.actors.errors import CoterieError, StorageError, describe
 from coterie.actors.process import codec
-from coterie.actors.process.connection import MAX_ITEM, Connection, Unanswered, is_item_of_client
+from coterie.actors.process.connection import HEAD, MAX_ITEM, Connection, Unanswered, is_item_of_client
 from coterie.actors.process.remote_connection import MAX_CLIENT_FRAME, READ_BYTES, SILENCE, RemoteConnection
 from coterie.actors.runtime import LightFuture, clock
 from coterie.actors.tracing import from_text
@@ -186,6 +186,19 @@ class ClientConnection(RemoteConnection):
             if clock.now() > until:
                 raise ValueError(f"no memory for a frame of {length} bytes, because the large frames of other clients are {self._room}")
             time.sleep(ROOM_PAUSE)
+
+
+def has_first_frame(data: bytes) -> bool:
+    """Return whether a connection's first frame is complete.
+
+    Raises ValueError if it can't be a `ClientHello`.
+    """
+    if len(data) < HEAD.size:
+        return False
+    (length,) = HEAD.unpack_from(data)
+    if not 0 < length <= MAX_HELLO:
+        raise ValueError(f"the first frame has {length} bytes, and a hello has 1 to {MAX_HELLO}")
+    return bool(len(data) >= HEAD.size + length)
 
 
 def _read_within(stream: IO[bytes], length: int) -> bytes:

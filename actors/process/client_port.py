@@ -30,7 +30,7 @@ from coterie.actors.messages import Event, Subscribe
 from coterie.actors.node.reference import ClusterRef
 from coterie.actors.node.start import Components
 from coterie.actors.process.client_guard import CLASSES, Guard, checked_answer
-from coterie.actors.process.client_input import ClientConnection, Decoder
+from coterie.actors.process.client_input import ClientConnection, Decoder, has_first_frame
 from coterie.actors.process.connection import Connection, Unanswered, encode_tell
 from coterie.actors.process.messages import (
     Attach,
@@ -57,13 +57,15 @@ from coterie.transport.connection_limit import ConnectionLimit, allowed_connecti
 from coterie.transport.errors import AddressError, BindError, TlsError
 from coterie.transport.limits import Complaints
 from coterie.transport.listener import Listener, bind_socket
+from coterie.transport.lobby import Lobby
 from coterie.transport.quota import Quota
-from coterie.transport.stream import begins, hang_up, tune
-from coterie.transport.tls_stream import TlsSession, accept_tls
+from coterie.transport.stream import hang_up, tune
+from coterie.transport.tls_stream import TlsSession, accept_tls, has_first_record
 from coterie.transport.tokens import Role, TokenFile
 
 MAX_CLIENTS: Final = 4096  # connections; each has two threads
 MAX_NEW: Final = 512  # of them, those that the node has not welcomed yet
+MAX_SILENT: Final = 1024  # further connections, which have no thread because their first message is not complete
 NEW_GRACE: Final = 0.5  # seconds before a newer one can evict such a connection; all clients of a dead node come at once
 TICK: Final = HEARTBEAT / 2  # seconds between checks of the quorum and of the clients
 QUORUM_PATIENCE: Final = 2.0  # seconds without a confirmed read after which the clients should look for another node
@@ -204,7 +206,9 @@ class ClientPort(Actor[ClientPortMessage]):
 
     def on_start(self) -> None:
         self._components.events.ask(Subscribe(self.ref, MAX_EVENTS))
-        self._listener = Listener(self._sock, self._accept, f"{self.node}/clients-accept", self._complain)
+        complete = has_first_frame if self._components.tls is None else has_first_record
+        self._lobby = Lobby(f"{self.node}/clients-lobby", allowed_connections(MAX_SILENT), SILENCE, complete, self._accept, self._complain)
+        self._listener = Listener(self._sock, self._lobby.add, f"{self.node}/clients-accept", self._complain)
         self.flush()
 
     def on_restart(self) -> None:
@@ -212,6 +216,7 @@ class ClientPort(Actor[ClientPortMessage]):
 
     def on_stop(self) -> None:
         self._listener.close()
+        self._lobby.close()
         for client in self._clients:
             client.connection.close()
             self._end_handlers(client)
@@ -231,6 +236,9 @@ class ClientPort(Actor[ClientPortMessage]):
         if not self._limit.add(slot)[0]:
             self._refuse(slot, "too many connections", f"the limit is {self._limit.most}; add nodes, or raise the limit on open files")
             return
+        if self._components.tls is None:
+            self._shake_hands(slot)
+            return
         try:
             run_in_thread(f"{self.node}/client-handshake", partial(self._shake_hands, slot))
         except RuntimeError as error:  # the system refused to create a thread
@@ -240,9 +248,6 @@ class ClientPort(Actor[ClientPortMessage]):
         tls = self._components.tls
         try:
             tune(slot.sock)
-            if tls is None and not begins(slot.sock, SILENCE):  # the actor starts two threads for each, so real clients would queue up
-                self._close(slot)
-                return
             session = accept_tls(slot.sock, tls) if tls is not None else None
         except TlsError as error:
             self._handshakes.spend(host_of(slot.peer), time.thread_time())  # this thread has done nothing else

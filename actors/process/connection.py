@@ -191,9 +191,9 @@ class Connection:
             self.unsent += len(data) + MESSAGE_BYTES
         return True
 
-    def tell(self, message: Any) -> None:
-        """Send a message without an answer."""
-        self._send(encode_tell(message))
+    def tell(self, message: Any, at_once: bool = False) -> None:
+        """Send a message without an answer. See `ask` for `at_once`."""
+        self._send(encode_tell(message), at_once)
 
     def wait_closed(self, timeout: float | None = None) -> None:
         """Wait until the other side has ended the connection."""

@@ -189,6 +189,9 @@ class _Watcher:
         self._connection.ask(CallWatch(self._number, message), answer, at_once=True)
         return answer
 
+    def tell(self, message: Any) -> None:
+        self._connection.tell(CallWatch(self._number, message), at_once=True)
+
     def is_alive(self) -> bool:
         return not self._connection.closed
 

@@ -1,20 +1,24 @@
-"""The actor that keeps this process's copy of a map up to date."""
+"""This process's copies of maps, and the one actor that keeps them up to date.
+
+An idle copy costs no thread and no message. The node tells the age of all copies in one `MapsConfirmed`.
+"""
 
 from __future__ import annotations
 
 import math
+import secrets
 import time
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import attrs
 import msgpack
 import pykka
 
-from coterie.actors.errors import CoterieError, DeadlineExceeded, UndecodablePayload
+from coterie.actors.errors import CoterieError, DeadlineExceeded, InvalidRequest, UndecodablePayload
 from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, clock
 from coterie.actors.service.views import Change, Deleted, Expired, Follow, Put, Snapshot, Values, View, Watch
-from coterie.actors.state.messages import MapChanges, StateRead, WatchMap
+from coterie.actors.state.messages import MapChanges, MapsConfirmed, StateRead, StopWatch, WatchMap
 from coterie.actors.state.ownership import MARGIN
 from coterie.proto.packing import pack
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
@@ -37,52 +41,146 @@ class Reach:
     until: float
 
 
-@attrs.frozen(eq=False)
-class _Received:
+class _Request(NamedTuple):
+    copy: MapCopy
+    message: Load | Reach | Follow
+
+
+class _Received(NamedTuple):
     stream: _Stream
-    changes: MapChanges
+    message: MapChanges | MapsConfirmed | CoterieError  # an error: the node has refused the stream
     time: float
 
 
 class _Stream:
-    """Passes changes from the node to the copy, until `end` is called."""
+    """Passes the messages of one watch from the node to the actor, until it has ended.
 
-    def __init__(self, copy: Ref[_Received]) -> None:
-        self._copy, self._ended = copy, False
+    Attributes:
+        answered_at: Not after the node got the last answer, or opened the stream.
+    """
 
-    def ask(self, message: MapChanges, block: bool = False) -> LightFuture:
+    def __init__(self, actor: Ref[_Received], receive: Callable[[Any], object]) -> None:
+        self._actor, self.receive = actor, receive
+        self.ended, self.answered_at = False, clock.now()
+
+    def ask(self, message: MapChanges | MapsConfirmed, block: bool = False) -> LightFuture:
         answer = LightFuture()
         self.ask_for(message, answer)
         return answer
 
-    def ask_for(self, message: MapChanges, reply: LightFuture) -> None:
-        if self._ended:  # so that the node stops sending
-            reply.fail(pykka.ActorDeadError(f"{self._copy} has opened another stream"))
+    def ask_for(self, message: MapChanges | MapsConfirmed | CoterieError, reply: LightFuture) -> None:
+        if self.ended:  # so that the node stops sending
+            reply.fail(pykka.ActorDeadError(f"{self._actor} has ended this stream"))
         else:
-            self._copy.ask_for(_Received(self, message, clock.now()), reply)
+            self._actor.ask_for(_Received(self, message, clock.now()), reply)
+
+    def tell(self, message: MapsConfirmed) -> None:
+        self.ask_for(message, LightFuture())
+
+    def refused(self, error: CoterieError) -> None:
+        self.ask_for(error, LightFuture())
 
     def is_alive(self) -> bool:
-        return not self._ended and self._copy.is_alive()
+        return not self.ended and self._actor.is_alive()
 
-    def end(self) -> None:
-        self._ended = True
-
-
-MapCopyMessage = Load | Reach | Follow | _Received
+    def local_time(self, confirmed: float) -> float:
+        """Convert a time that the node has given relative to the last answer."""
+        return self.answered_at + confirmed - abs(confirmed) * MARGIN  # the clock of a client's node may have another speed
 
 
-class MapCopy(Actor[MapCopyMessage]):
+class MapCopies(Actor[_Request | _Received]):
+    """Runs all `MapCopy` objects of one cluster object.
+
+    Attributes:
+        ended: Resolved when the actor has stopped, and no view has its old content.
+        timed: The copies that wait for a time.
+    """
+
+    concern = "maps"
+
+    def __init__(self, node: Any) -> None:
+        super().__init__()
+        self.node_ref, self.ended = node, LightFuture()
+        self.timed: set[MapCopy] = set()
+        self._group = secrets.token_hex(8)
+        self._copies: dict[MapCopy, None] = {}
+        self._ages: _Stream | None = None
+
+    def on_restart(self) -> None:
+        for copy in self._copies:
+            copy.catch_up()
+
+    def on_stop(self) -> None:
+        try:
+            for copy in self._copies:
+                copy.stop()
+            self.close(self._ages)
+        finally:
+            self.ended.set()
+
+    def on_receive(self, message: _Request | _Received) -> Any:
+        if isinstance(message, _Request):
+            self._copies[message.copy] = None
+            return message.copy.answer(message.message, self.reply_to or LightFuture())
+        stream, content = message.stream, message.message
+        if not stream.ended:
+            stream.receive(content)
+            if not isinstance(content, MapsConfirmed) or content.asks:
+                stream.answered_at = message.time
+        return None
+
+    def flush(self) -> None:
+        self.timed = {copy for copy in self.timed if copy.wake_at < math.inf}
+        self.wake_at(min((copy.wake_at for copy in self.timed), default=None))
+
+    def on_wake(self, now: float) -> None:
+        for copy in tuple(self.timed):
+            copy.wake(now)
+
+    def open(self, name: str, receive: Callable[[Any], object]) -> _Stream:
+        """Watch a map. `receive` gets the node's messages, or the error of a refusal."""
+        stream = _Stream(self.ref, receive)
+        opened = self.node_ref.ask(WatchMap(name, stream, sliced=True, group=self._group), block=False)
+        opened.on_done(lambda: None if opened.error is None else stream.refused(opened.error))
+        return stream
+
+    def close(self, stream: _Stream | None) -> None:
+        if stream is not None:
+            stream.ended = True
+            self.node_ref.ask(StopWatch(stream), block=False)
+
+    def watch_ages(self) -> None:
+        """Ask for `MapsConfirmed`, which the node has shown that it knows."""
+        self._ages = self._ages or self.open("", self._confirmed)
+
+    def _confirmed(self, message: MapChanges | MapsConfirmed | CoterieError) -> None:
+        assert self._ages is not None
+        if isinstance(message, MapsConfirmed):
+            when, behind = self._ages.local_time(message.confirmed), set(message.behind)
+            for copy in self._copies:
+                if copy.current and copy.name not in behind:
+                    copy.confirm(message.revision, when)
+        elif not isinstance(message, MapChanges) or message.snapshot:  # refused, or the node is now an older one
+            self.close(self._ages)
+            self._ages = None
+
+
+class MapCopy:
     """Keeps a `View` up to date, and passes the changes to watches.
+
+    Any thread may call `ask`, `reach`, `is_alive` and `started_before_fork`. The rest runs in the actor.
 
     A node that has just started may not have all changes yet, so its copy could be older than ours.
     We therefore trust a stream only after a linearizable read.
+
+    Attributes:
+        current: The copy has taken all that its present node has sent, so that node's `MapsConfirmed` holds for it.
     """
 
-    concern = "map"
-
-    def __init__(self, node: Any, name: str, decode: Callable[[bytes], Any], view: View[Any]) -> None:
-        super().__init__()
-        self._node, self._name, self._decode, self._view = node, name, decode, view
+    def __init__(self, actor: MapCopies, name: str, decode: Callable[[bytes], Any], view: View[Any]) -> None:
+        self._actor, self.name, self._decode, self._view = actor, name, decode, view
+        self.current = False
+        self._active = False  # whether it has a stream, or tries to get one
         self._stream: _Stream | None = None
         self._retry_at = math.inf  # when to open a stream again
         self._confirmed = False  # whether the node had caught up when it opened the stream
@@ -92,91 +190,125 @@ class MapCopy(Actor[MapCopyMessage]):
         self._reaching: list[tuple[Reach, LightFuture]] = []
         self._repeats = Repeats(FAILURES_EVERY)
         self._parts: dict[str, Any] = {}  # the values of a snapshot that is arriving
-        self._answered_at = 0.0  # not after the node got the last answer, or opened the stream
 
-    def on_start(self) -> None:
-        self._catch_up()
+    # -- in any thread --------------------------------------------------------------------------------------------------------
 
-    def on_restart(self) -> None:
-        self._catch_up()
+    @property
+    def started_before_fork(self) -> bool:
+        return self._actor.ref.started_before_fork
 
-    def on_stop(self) -> None:
-        self._end_stream()
-        self._view._forget()
-        for watch in self._watches:
-            watch.close()
-        for answer in (*self._loading, *(answer for _, answer in self._reaching)):
-            answer.fail(CoterieError(f"map {self._name!r}: the cluster was stopped"))
+    def is_alive(self) -> bool:
+        return self._actor.ref.is_alive()
 
-    def _catch_up(self) -> None:
-        """Wait until the node has all acknowledged changes, then open a stream."""
-        self._end_stream()
-        caught_up = self._node.ask(StateRead("get", pack((self._name, "")), FIRST_PATIENCE), block=False)
-        self.when_done(caught_up, self._open)
+    def ask(self, message: Load | Reach | Follow, block: bool = True) -> Any:
+        if block and self._actor.in_own_thread:  # it would wait for itself
+            raise InvalidRequest(f"map {self.name!r}: its view can't load while a value of another map is decoded; read the view earlier")
+        return self._actor.ref.ask(_Request(self, message), block=block)
 
-    def _end_stream(self) -> None:
-        if self._stream is not None:
-            self._stream.end()
-        self._stream = None
+    def reach(self, revision: int, until: float) -> LightFuture:
+        """Return a future that is resolved when the view shows nothing older."""
+        answer, asked = LightFuture(), self.ask(Reach(revision, until), block=False)
+        # An actor that is stopping takes no messages, but its views still have their content.
+        asked.on_done(lambda: (self._actor.ended if isinstance(asked.error, pykka.ActorDeadError) else asked).pass_to(answer))
+        return answer
 
-    def _open(self, caught_up: LightFuture) -> None:
-        if isinstance(caught_up.error, pykka.ActorDeadError) and not self._node.is_alive():  # the cluster was stopped
-            self.ref.stop(block=False)
-            return
-        self._confirmed = caught_up.error is None
-        if self._confirmed or not self._view._loaded:
-            self._stream, self._answered_at = _Stream(self.ref), clock.now()
-            self.when_done(self._node.ask(WatchMap(self._name, self._stream, sliced=True), block=False), self._opened)
-        else:
-            self._retry_at = time.monotonic() + RETRY_PAUSE
+    # -- requests and time ----------------------------------------------------------------------------------------------------
 
-    def _opened(self, opened: LightFuture) -> None:
-        if opened.error is not None:
-            for answer in self._loading:
-                answer.fail(opened.error)
-            self._loading, self._retry_at = [], time.monotonic() + RETRY_PAUSE
-
-    def on_receive(self, message: MapCopyMessage) -> Any:
-        if isinstance(message, _Received):
-            if message.stream is self._stream:
-                self._receive(message.changes)
-                self._answered_at = message.time
-            return None
+    def answer(self, message: Load | Reach | Follow, reply: LightFuture) -> Any:
+        if isinstance(message, Reach):
+            if message.revision <= self._view._revision or not self._active:  # a later load begins with a linearizable read
+                return None
+            self._reaching.append((message, reply))
+            self._actor.timed.add(self)
+            return LATER
+        if not self._active:
+            self.catch_up()
         if isinstance(message, Follow):
             self._follow(message.watch)
-            return None
-        assert self.reply_to is not None
-        if isinstance(message, Load):
-            if self._view._loaded:
-                return None
-            self._loading.append(self.reply_to)
-        elif message.revision <= self._view._revision:
-            return None
-        else:
-            self._reaching.append((message, self.reply_to))
-        return LATER
+        elif not self._view._loaded:
+            self._loading.append(reply)
+            return LATER
+        return None
 
-    def flush(self) -> None:
-        when = min([self._retry_at, *(reach.until for reach, _ in self._reaching)])
-        self.wake_at(when if when < math.inf else None)
+    @property
+    def wake_at(self) -> float:
+        return min([self._retry_at, *(reach.until for reach, _ in self._reaching)])
 
-    def on_wake(self, now: float) -> None:
+    def wake(self, now: float) -> None:
         if self._retry_at <= now:
             self._retry_at = math.inf
-            self._catch_up()
+            self.catch_up()
         for reach, answer in self._reaching:
             if reach.until <= now:
                 answer.fail(
                     DeadlineExceeded(
-                        f"map {self._name!r}: the change is stored, but the view of this process does not have it yet; read it with `get`"
+                        f"map {self.name!r}: the change is stored, but the view of this process does not have it yet; read it with `get`"
                     )
                 )
         self._reaching = [each for each in self._reaching if each[0].until > now]
 
+    def stop(self) -> None:
+        self._end_stream()
+        self._view._forget()
+        for watch in self._watches:
+            watch.close()
+        self._give_up(CoterieError(f"map {self.name!r}: the cluster was stopped"))
+
+    def _give_up(self, error: BaseException) -> None:
+        """Answer all requests to a copy that has no content."""
+        for answer in self._loading:
+            answer.fail(error)
+        self._answer([answer for _, answer in self._reaching])
+        self._active, self._loading, self._reaching, self._watches = False, [], [], []
+
+    # -- the stream -----------------------------------------------------------------------------------------------------------
+
+    def catch_up(self) -> None:
+        """Wait until the node has all acknowledged changes, then open a stream."""
+        self._end_stream()
+        self._active = True
+        caught_up = self._actor.node_ref.ask(StateRead("get", pack((self.name, "")), FIRST_PATIENCE), block=False)
+        self._actor.when_done(caught_up, self._open)
+
+    def _end_stream(self) -> None:
+        self._actor.close(self._stream)
+        self._stream, self.current = None, False
+
+    def _retry(self) -> None:
+        self._end_stream()
+        self._retry_at = time.monotonic() + RETRY_PAUSE
+        self._actor.timed.add(self)
+
+    def _open(self, caught_up: LightFuture) -> None:
+        if isinstance(caught_up.error, pykka.ActorDeadError) and not self._actor.node_ref.is_alive():  # the cluster was stopped
+            self._actor.ref.stop(block=False)
+            return
+        self._confirmed = caught_up.error is None
+        if self._confirmed or not self._view._loaded:
+            self._end_stream()
+            self._stream = self._actor.open(self.name, self._receive)
+        else:
+            self._retry()
+
+    def _refused(self, error: BaseException) -> None:
+        if self._view._loaded:
+            self._retry()
+            return
+        self._end_stream()
+        for watch in self._watches:
+            if isinstance(error, pykka.ActorDeadError):
+                watch.close()
+            else:
+                watch._refuse(error)
+        self._give_up(error)
+
     # -- changes --------------------------------------------------------------------------------------------------------------
 
-    def _receive(self, message: MapChanges) -> None:
-        view = self._view
+    def _receive(self, message: MapChanges | CoterieError) -> None:
+        view, self.current = self._view, False
+        if not isinstance(message, MapChanges):
+            self._refused(message)
+            return
         if message.rows:
             self._receive_part(message)
             return
@@ -185,11 +317,10 @@ class MapCopy(Actor[MapCopyMessage]):
             view._live, view._confirmed_at = False, min(view._confirmed_at, clock.now())
         if message.snapshot:
             if message.revision < view._revision and not self._confirmed:
-                self._catch_up()  # the node has restarted, and lacks the latest changes
+                self.catch_up()  # the node has restarted, and lacks the latest changes
                 return
             if message.revision == 0 and not (self._confirmed or view._loaded) and time.monotonic() < self._patient_until:
-                self._end_stream()  # the node is new, and may have no data yet
-                self._retry_at = time.monotonic() + RETRY_PAUSE
+                self._retry()  # the node is new, and may have no data yet
                 return
         if message.snapshot:
             self._confirmed = False
@@ -206,6 +337,14 @@ class MapCopy(Actor[MapCopyMessage]):
         reached = [answer for reach, answer in self._reaching if reach.revision <= view._revision]
         self._reaching = [each for each in self._reaching if each[0].revision > view._revision]
         self._answer(reached)
+        self.current = message.grouped
+        if message.grouped:
+            self._actor.watch_ages()
+
+    def confirm(self, revision: int, when: float) -> None:
+        """Note that the map has not changed up to this revision and time."""
+        view = self._view
+        view._revision, view._confirmed_at = max(view._revision, revision), max(view._confirmed_at, when)
 
     def _receive_part(self, message: MapChanges) -> None:
         if message.part == 1:
@@ -225,10 +364,9 @@ class MapCopy(Actor[MapCopyMessage]):
 
     def _note_age(self, message: MapChanges) -> None:
         view = self._view
-        if message.confirmed is not None:
-            confirmed = message.confirmed - abs(message.confirmed) * MARGIN  # the clock of a client's node may have another speed
+        if message.confirmed is not None and self._stream is not None:
             # A restarted node may know nothing, but the copy is no older than before.
-            view._confirmed_at = max(min(view._confirmed_at, clock.now()), self._answered_at + confirmed)
+            view._confirmed_at = max(min(view._confirmed_at, clock.now()), self._stream.local_time(message.confirmed))
         elif message.live:  # a node of version 0.1.0 says only that it follows a leader
             view._confirmed_at = math.inf
         view._live = message.live
@@ -245,9 +383,9 @@ class MapCopy(Actor[MapCopyMessage]):
         try:
             return self._decode(data or b"")
         except UndecodablePayload as error:
-            unfitting = undecodable(self._name, key, error)
+            unfitting = undecodable(self.name, key, error)
             if (held := self._repeats.held_back(key)) is not None:
-                self.log.warning("%s%s", unfitting, not_logged(held))
+                self._actor.log.warning("%s%s", unfitting, not_logged(held))
             return unfitting
 
     def _snapshot(self) -> Snapshot[Any]:

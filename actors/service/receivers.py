@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 import attrs
 
-from coterie.actors.errors import HandlerFailed, InvalidRequest
+from coterie.actors.errors import HandlerFailed, InvalidRequest, Overloaded
 from coterie.actors.handler import BeginRecords, Deliver, Delivered, ObjectHandler, RestoreCommands, StateFile, complete
 from coterie.actors.messages import RegisterHandler
 from coterie.actors.process.connection import Connection
@@ -27,7 +27,7 @@ from coterie.actors.process.messages import (
     OpenWatch,
 )
 from coterie.actors.runtime import LATER, LightFuture, Ref
-from coterie.actors.state.messages import MapChanges, StopWatch, WatchMap, WatchOwned
+from coterie.actors.state.messages import MapChanges, MapsConfirmed, StopWatch, WatchMap, WatchOwned
 from coterie.transport.logs import Log
 
 LOG: Final = Log("coterie.cluster")
@@ -240,6 +240,8 @@ class Watches:
         self._connection = connection
         self._watches: dict[int, WatchMap | WatchOwned] = {}  # by the number that the node uses
         self._revisions: dict[int, int] = {}  # {number: the revision that the receiver of a map has reached}
+        self._numbers: dict[int, list[int]] = {}  # by the id of the receiver
+        self._heard: set[int] = set()  # the watches of maps for which the current node has sent changes
         self._holders: list[Ref[Any]] = []
         self.moves = False  # see `Handlers`
         self._last = 0
@@ -250,14 +252,18 @@ class Watches:
         if not isinstance(message, StopWatch):
             self._last += 1
             self._watches[self._last] = message
+            self._numbers.setdefault(id(message.ref), []).append(self._last)
             if isinstance(message, WatchOwned):
+                for ended in [ref for ref in self._holders if not ref.is_alive()]:
+                    self.update(StopWatch(ended))
                 self._holders = [*(ref for ref in self._holders if ref.is_alive()), message.ref]
             if connection is not None:
                 self._open(connection, self._last)
             return True
-        for number in [number for number, watch in self._watches.items() if watch.ref is message.ref]:
+        for number in self._numbers.pop(id(message.ref), ()):
             del self._watches[number]
             self._revisions.pop(number, None)
+            self._heard.discard(number)
             if connection is not None:
                 connection.ask(CloseWatch(number), LightFuture())
         return True
@@ -265,14 +271,18 @@ class Watches:
     def open_all(self, connection: Connection) -> None:
         """Open all watches on a new node."""
         for number in tuple(self._watches):
-            self._open(connection, number)
+            if number in self._watches:
+                self._open(connection, number)
 
     def _open(self, connection: Connection, number: int) -> None:
-        if (watch := self._watches.get(number)) is None:  # its actor has just stopped
+        watch, opened = self._watches[number], LightFuture()
+        if not watch.ref.is_alive():
+            self.update(StopWatch(watch.ref))
             return
-        if isinstance(watch, WatchMap) and self.moves:
-            watch = attrs.evolve(watch, after=self._revisions.get(number))
-        connection.ask(OpenWatch(number, attrs.evolve(watch, ref=None)), LightFuture())
+        if isinstance(watch, WatchMap):
+            opened.on_done(lambda: isinstance(opened.error, Overloaded) and watch.ref.refused(opened.error))
+        resumes = {"after": self._revisions.get(number)} if isinstance(watch, WatchMap) and self.moves else {}
+        connection.ask(OpenWatch(number, attrs.evolve(watch, ref=None, **resumes)), opened)  # type: ignore[arg-type]
 
     def forget_revisions(self) -> None:
         """Let the next node send whole maps."""
@@ -284,6 +294,7 @@ class Watches:
 
     def mark_stale(self) -> None:
         """Tell the copies of maps that their node has ended."""
+        self._heard = set()
         for watch in self._watches.values():
             if isinstance(watch, WatchMap):
                 watch.ref.ask(MapChanges(watch.map, (), 0, live=False), block=False)
@@ -296,11 +307,21 @@ class Watches:
         watch = self._watches.get(message.number)
         if watch is None:
             return None  # `CloseWatch` is on its way
-        if not watch.ref.is_alive():
-            self._watches.pop(message.number, None)
-            self._revisions.pop(message.number, None)
-        elif self.moves and isinstance(changes := message.message, MapChanges) and not changes.rows:
+        changes = message.message
+        if self.moves and isinstance(changes, MapsConfirmed) and isinstance(watch, WatchMap):
+            self._advance(watch.group, changes)
+        elif self.moves and isinstance(changes, MapChanges) and not changes.rows:
             self._revisions[message.number] = changes.revision
+            self._heard.add(message.number)
             reply.on_done(lambda: reply.error is None or self._revisions.pop(message.number, None))
-        watch.ref.ask_for(message.message, reply)
+        watch.ref.ask_for(changes, reply)
         return LATER
+
+    def _advance(self, group: str, confirmed: MapsConfirmed) -> None:
+        """Note the revision of idle maps, so that the next node can continue from it."""
+        behind, revisions = set(confirmed.behind), self._revisions
+        for number in tuple(self._heard):
+            if revisions.get(number, confirmed.revision) < confirmed.revision:
+                watch = self._watches.get(number)
+                if isinstance(watch, WatchMap) and watch.group == group and watch.map not in behind:
+                    revisions[number] = confirmed.revision

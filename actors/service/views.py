@@ -13,7 +13,7 @@ import attrs
 
 from coterie.actors.errors import UndecodablePayload
 from coterie.actors.messages import to_seconds
-from coterie.actors.runtime import Ref, clock, forks
+from coterie.actors.runtime import clock, forks
 from coterie.actors.runtime.durations import Duration
 
 T = TypeVar("T")
@@ -231,12 +231,13 @@ class Watch(Iterator[Change[T]], Generic[T]):
     The iterator ends when it is closed or the cluster stops. Close it at the end, or use `with`.
     """
 
-    def __init__(self, copy: Ref[Any]) -> None:
+    def __init__(self, copy: Any) -> None:
         self._copy = copy
         self._changed = threading.Condition()
         self._waiting: deque[tuple[Change[T], int]] = deque()  # with the bytes of their values
         self._size = 0
         self._behind = self._closed = False
+        self._error: BaseException | None = None
         self._wake: Callable[[], object] = lambda: None
         self._follow()
 
@@ -268,6 +269,9 @@ class Watch(Iterator[Change[T]], Generic[T]):
         """Return the next change.
 
         Returns None if no change arrives within `timeout` seconds, or if the watch is closed and has no changes left.
+
+        Raises:
+            Overloaded: This client has too many views and watches.
         """
         if self._copy.started_before_fork:
             raise RuntimeError("this watch belongs to the parent process; open another one after the fork")
@@ -276,6 +280,8 @@ class Watch(Iterator[Change[T]], Generic[T]):
                 self._behind = False
                 self._follow()
             self._changed.wait_for(lambda: self._waiting or self._closed, to_seconds(timeout))
+            if not self._waiting and self._error is not None:
+                raise self._error.with_traceback(None)
             if not self._waiting:
                 return None
             change, size = self._waiting.popleft()
@@ -296,6 +302,11 @@ class Watch(Iterator[Change[T]], Generic[T]):
             self._changed.notify()
         self._wake()
         return True
+
+    def _refuse(self, error: BaseException) -> None:
+        """End the watch with an error for its reader."""
+        self._error = error
+        self.close()
 
     def close(self) -> None:
         """End the watch, and any loop over it."""

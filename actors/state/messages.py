@@ -156,12 +156,15 @@ class WatchMap:
         sliced: The receiver accepts a snapshot in parts, and messages that only lower the age of its copy.
         after: The receiver has the map as of this revision, from another node. If this node remembers the later changes, the first message
             has only these.
+        group: A random name that the watches of one receiver share. Such a watch gets no message only to lower its age.
+            The watch of the map "" gets `MapsConfirmed` for the whole group instead. Nodes before 0.3.0 ignore this field.
     """
 
     map: str
     ref: Any
     sliced: bool = False
     after: int | None = None
+    group: str = ""
 
 
 @attrs.define(eq=False)
@@ -203,6 +206,7 @@ class MapChanges:
             Relative times hold even if a message is delayed. May be negative. None from a node of version 0.1.0.
         part, rows: The number of a part of a large snapshot, from 1 on, and the msgpack of its changes.
             The message with `snapshot` follows. It has the number of the last part, and the changes to apply to the parts.
+        grouped: The node knows `WatchMap.group`, so the age of an idle copy comes with `MapsConfirmed`.
     """
 
     map: str
@@ -213,6 +217,23 @@ class MapChanges:
     confirmed: float | None = None
     part: int = 0
     rows: bytes = b""
+    grouped: bool = False
+
+
+@attrs.define(eq=False)
+class MapsConfirmed:
+    """The earlier messages have brought the maps of a group up to date.
+
+    Attributes:
+        revision, confirmed: As in `MapChanges`. `confirmed` counts from the answer to the latest message with `asks`.
+        behind: The maps for which this does not hold, because changes still wait for them.
+        asks: The node waits for the answer to this message.
+    """
+
+    revision: int
+    confirmed: float
+    behind: tuple[str, ...] = ()
+    asks: bool = False
 
 
 @attrs.define(eq=False)

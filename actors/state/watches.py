@@ -1,6 +1,7 @@
 """Sends the changes of the shared state to the processes that watch it.
 
 A receiver gets its next message when it has answered the last one. Another thread builds the snapshot of a large map, once for all.
+Idle maps get no messages: one `GroupWatch` tells a process the age of all its copies.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from coterie.actors.state.commands import RETRY
 from coterie.actors.state.jobs import JobChanged
 from coterie.actors.state.locks import LockGranted
 from coterie.actors.state.maps import KeyChanged, StoredValue, sorted_keys
-from coterie.actors.state.messages import KeyRow, MapChanges, OwnedChanges, TaskChanges, WatchMap, WatchOwned
+from coterie.actors.state.messages import KeyRow, MapChanges, MapsConfirmed, OwnedChanges, TaskChanges, WatchMap, WatchOwned
 from coterie.actors.state.ownership import Lost, Owned, is_client, node_of
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.progress import CommandProgress
@@ -35,6 +36,8 @@ PART_KEYS: Final = 2000  # in one message of a snapshot
 PART_BYTES: Final = 1 << 20
 IMAGE_TIME: Final = 5.0  # seconds after its last use for which a snapshot stays for further watchers
 AGE_STEP: Final = 0.25  # seconds by which a copy must have become younger for a message without changes
+ANSWER_EVERY: Final = 1.75  # seconds between the answers of a group; its ages count from the last one, and lose a margin for clock drift
+SWEEP_EVERY: Final = 1.0  # least seconds between two searches for receivers that have ended
 REPLAY_CHECK: Final = 0.1  # seconds between checks whether the node has finished replaying
 
 Subject = tuple[str, ...]
@@ -143,14 +146,15 @@ class WatchQueue(abc.ABC):
         return waiting
 
     @abc.abstractmethod
-    def message(self, watches: StateWatches) -> MapChanges | OwnedChanges | TaskChanges | None:
+    def message(self, watches: StateWatches) -> MapChanges | MapsConfirmed | OwnedChanges | TaskChanges | None:
         """Return the next message, or None if there is nothing to send now."""
 
 
 class MapWatch(WatchQueue):
     def __init__(self, request: WatchMap, now: float) -> None:
         super().__init__(request.ref, now)
-        self._map, self._sliced, self.subjects = request.map, request.sliced, (("map", request.map),)
+        self.map, self._sliced, self.subjects = request.map, request.sliced, (("map", request.map),)
+        self.group = request.group
         self._live, self._confirmed_at = True, -math.inf  # as last sent
         # While a snapshot is under way: its image, the parts sent, and the changes and the revision that complete it.
         self._image: _Image | None = None
@@ -166,17 +170,17 @@ class MapWatch(WatchQueue):
         state, confirmed_at = watches.state, watches.confirmed_at
         if self._image is not None:
             return self._of_image(self._image, watches)
-        whole, younger = self._whole, self._sliced and confirmed_at > self._confirmed_at + AGE_STEP
+        whole, younger = self._whole, self._sliced and not self.group and confirmed_at > self._confirmed_at + AGE_STEP
         if not (whole or self._waiting or younger or watches.live != self._live):
             return None
         rows, self._confirmed_at, self._revision = tuple(map(_row, self._taken())), confirmed_at, state.revision
         if not whole:
             return self._changes(rows, watches)
-        entries = state.maps.get(self._map, {})
+        entries = state.maps.get(self.map, {})
         if len(entries) <= PART_KEYS and sum(len(entry.value) for entry in entries.values()) <= PART_BYTES:
-            rows = tuple((key, entry.value, entry.revision, False) for key, entry in state.items(self._map))
+            rows = tuple((key, entry.value, entry.revision, False) for key, entry in state.items(self.map))
             return self._changes(rows, watches, snapshot=True)
-        self._image, self._parts = watches.image(self._map, exact=not self._sliced), 0
+        self._image, self._parts = watches.image(self.map, exact=not self._sliced), 0
         self._later = tuple(self._image.later)
         return self._of_image(self._image, watches)
 
@@ -186,14 +190,20 @@ class MapWatch(WatchQueue):
         parts = image.parts.get()
         if self._sliced and self._parts < len(parts):
             self._parts += 1
-            return MapChanges(self._map, (), 0, part=self._parts, rows=parts[self._parts - 1][1])
+            return MapChanges(self.map, (), 0, part=self._parts, rows=parts[self._parts - 1][1])
         self._image = None
         rows = self._later if self._sliced else tuple(row for some, _ in parts for row in some)
         return self._changes(rows, watches, snapshot=True, part=self._parts)
 
     def _changes(self, rows: tuple[KeyRow, ...], watches: StateWatches, snapshot: bool = False, part: int = 0) -> MapChanges:
         self._live = watches.live
-        return MapChanges(self._map, rows, self._revision, snapshot, watches.live, self._confirmed_at - self.answered_at, part)
+        confirmed = self._confirmed_at - self.answered_at
+        return MapChanges(self.map, rows, self._revision, snapshot, watches.live, confirmed, part, grouped=bool(self.group))
+
+    @property
+    def behind(self) -> bool:
+        """Whether the receiver has not been sent all changes yet."""
+        return self._whole or bool(self._waiting) or self.building
 
     @property
     def building(self) -> bool:
@@ -202,6 +212,28 @@ class MapWatch(WatchQueue):
     def failed(self) -> None:
         self._image = None
         super().failed()
+
+
+class GroupWatch(WatchQueue):
+    """Tells a receiver how current its copies are.
+
+    It relies on the order of messages: the receiver handles those of its maps first, if they were sent first.
+    """
+
+    subjects = ()
+
+    def __init__(self, request: WatchMap, now: float) -> None:
+        super().__init__(request.ref, now)
+        self._group, self._confirmed_at = request.group, -math.inf  # as last sent
+
+    def message(self, watches: StateWatches) -> MapsConfirmed | None:
+        confirmed_at, first = watches.confirmed_at, self._whole
+        if not (first or confirmed_at > self._confirmed_at + AGE_STEP):
+            return None
+        # After a new connection, the receiver counts from an answer that may be long ago. So the next message follows at once.
+        self._whole, self._confirmed_at = False, -math.inf if first else confirmed_at
+        confirmed = confirmed_at - self.answered_at
+        return MapsConfirmed(watches.state.revision, confirmed, watches.behind.get(self._group, ()), first or confirmed > ANSWER_EVERY)
 
 
 class OwnedWatch(WatchQueue):
@@ -278,24 +310,36 @@ class StateWatches:
     Attributes:
         live: Whether this node follows a leader.
         confirmed_at: See `CommandProgress`.
+        behind: {group: its maps for which changes wait}, while `flush` serves the groups.
         wake_at: When to call `flush`, if nothing happens before.
     """
 
     def __init__(self, node: str, state: SharedState, ports: Ports, progress: CommandProgress) -> None:
         self._node, self.state, self._ports, self._progress = node, state, ports, progress
         self._all: dict[WatchQueue, None] = {}
-        self._by_subject: dict[Subject, list[WatchQueue]] = {}
+        self._by_subject: dict[Subject, dict[WatchQueue, None]] = {}
+        self._by_ref: dict[int, list[WatchQueue]] = {}  # by the id of the receiver
+        self._aging: dict[WatchQueue, None] = {}  # that get a message after each confirmation
+        self._busy: dict[WatchQueue, None] = {}
+        self._maps = 0  # how many watch a map
+        self._swept_at = -math.inf
+        self._sweep_due = False  # whether receivers may have ended
+        self.behind: dict[str, tuple[str, ...]] = {}
         self._due: dict[WatchQueue, None] = {}  # that may have something to send
         self._images: dict[str, _Image] = {}
         self._job_rows: dict[str, bytes] = {}
         self._skipped = 0
         self._history: _History | None = None  # only a node with a port for clients needs it
         self.live, self.confirmed_at = False, -math.inf
-        self.of_maps = False  # whether any map is watched
         self.wake_at = math.inf
 
     def __bool__(self) -> bool:
         return bool(self._all)
+
+    @property
+    def of_maps(self) -> bool:
+        """Whether any map is watched."""
+        return self._maps > 0
 
     def remember_changes(self) -> None:
         """Keep the latest changes from now on. See `WatchMap.after`."""
@@ -304,25 +348,44 @@ class StateWatches:
     def open(self, request: WatchMap | WatchOwned) -> None:
         now = self._ports.now()
         watch: WatchQueue
-        if isinstance(request, WatchMap):
+        if isinstance(request, WatchMap) and request.group and not request.map:
+            watch = GroupWatch(request, now)
+        elif isinstance(request, WatchMap):
             watch, history = MapWatch(request, now), self._history
             if history is not None and request.after is not None and history.since <= request.after <= self.state.revision:
                 watch.resume(history.after(request.map, request.after))
         else:
             watch = (TaskWatch if request.kind == "task" else OwnedWatch)(request, self._node, now)
-        self._keep([*(other for other in self._all if other.ref.is_alive()), watch])
-        self._due[watch] = None
+        self._all[watch] = self._due[watch] = None
+        self._by_ref.setdefault(id(watch.ref), []).append(watch)
+        for subject in watch.subjects:
+            self._by_subject.setdefault(subject, {})[watch] = None
+        if isinstance(watch, GroupWatch) or (isinstance(watch, MapWatch) and not watch.group):
+            self._aging[watch] = None
+        self._maps += isinstance(watch, MapWatch)
+        self._sweep_due = True
 
     def close(self, ref: Any) -> None:
-        self._keep(watch for watch in self._all if watch.ref is not ref)
+        for watch in tuple(self._by_ref.get(id(ref), ())):
+            self._remove(watch)
 
-    def _keep(self, watches: Iterable[WatchQueue]) -> None:
-        self._all, self._by_subject = dict.fromkeys(watches), {}
-        for watch in self._all:
-            for subject in watch.subjects:
-                self._by_subject.setdefault(subject, []).append(watch)
-        self._due = {watch: None for watch in self._due if watch in self._all}
-        self.of_maps = any(isinstance(watch, MapWatch) for watch in self._all)
+    def _remove(self, watch: WatchQueue) -> None:
+        for watches in (self._all, self._due, self._aging, self._busy):
+            watches.pop(watch, None)
+        self._by_ref[id(watch.ref)].remove(watch)
+        if not self._by_ref[id(watch.ref)]:
+            del self._by_ref[id(watch.ref)]
+        for subject in watch.subjects:
+            del self._by_subject[subject][watch]
+            if not self._by_subject[subject]:
+                del self._by_subject[subject]
+        self._maps -= isinstance(watch, MapWatch)
+
+    def _sweep(self, now: float) -> None:
+        """Remove the watches whose receivers have ended."""
+        self._sweep_due, self._swept_at = False, now
+        for watch in [watch for watch in self._all if not watch.ref.is_alive()]:
+            self._remove(watch)
 
     def set_live(self, live: bool) -> None:
         if live != self.live:
@@ -393,37 +456,62 @@ class StateWatches:
         self.wake_at = math.inf
         if self.confirmed_at != self._progress.confirmed_at:
             self.confirmed_at = self._progress.confirmed_at
-            self._due.update(self._all)
+            self._due.update(self._aging)
+        if self._sweep_due and now >= self._swept_at + SWEEP_EVERY:
+            self._sweep(now)
         if self._due and self._progress.replaying(now):
             self.wake_at = now + REPLAY_CHECK
         elif self._due and not may_send:
             self.wake_at = now
         elif self._due:
             due, self._due = self._due, {}
-            for watch in due:
-                self._serve(watch, now)
+            self._serve_all(due, now)
+        if self._sweep_due:
+            self.wake_at = min(self.wake_at, self._swept_at + SWEEP_EVERY)
         if self._images:
             self._images = {name: image for name, image in self._images.items() if now < image.used_at + IMAGE_TIME}
             self.wake_at = min([self.wake_at, *(image.used_at + IMAGE_TIME for image in self._images.values())])
+
+    def _serve_all(self, due: Iterable[WatchQueue], now: float) -> None:
+        """Send the changes, and then tell the groups which maps still lack some."""
+        groups = []
+        for watch in due:
+            if isinstance(watch, GroupWatch):
+                groups.append(watch)
+            else:
+                self._serve(watch, now)
+        if not groups:
+            return
+        behind: dict[str, list[str]] = {}
+        for watch in (*self._due, *self._busy):  # any other watch has nothing to send
+            if isinstance(watch, MapWatch) and watch.group and watch.behind:
+                behind.setdefault(watch.group, []).append(watch.map)
+        self.behind = {group: tuple(maps) for group, maps in behind.items()}
+        for watch in groups:
+            self._serve(watch, now)
 
     def _serve(self, watch: WatchQueue, now: float) -> None:
         if watch.busy:
             return
         if now < watch.retry_at:
             self._due[watch], self.wake_at = None, min(self.wake_at, watch.retry_at)
-        elif (message := watch.message(self)) is not None:
-            watch.busy = True
+        elif isinstance(message := watch.message(self), MapsConfirmed) and not message.asks:
+            watch.ref.tell(message)
+        elif message is not None:
+            watch.busy, self._busy[watch] = True, None
             self._ports.when_done(watch.ref.ask(message, block=False), partial(self._served, watch))
         elif watch.building:
             self._due[watch] = None
 
     def _served(self, watch: WatchQueue, sent: LightFuture) -> None:
         watch.busy, watch.answered_at = False, self._ports.now()
+        self._busy.pop(watch, None)
         if watch not in self._all:
             return
         self._due[watch] = None
         if isinstance(sent.error, pykka.ActorDeadError):
-            self._keep(other for other in self._all if other is not watch)
+            self._remove(watch)
+            self._sweep_due = True  # the idle watches of the same process get no message that could fail
         elif sent.error is not None:
             self._ports.log.warning("the receiver of a watch failed, and gets everything again: %s", describe(sent.error))
             watch.retry_at = watch.answered_at + RETRY

@@ -396,12 +396,33 @@ def test_a_client_searches_quickly_during_a_failover_and_seldom_during_an_outage
     assert all(1 <= search_pause(3600) <= 3 for _ in range(100))
 
 
-def test_connections_that_send_nothing_get_no_reader_and_no_writer():
-    """Starting those threads for a flood of connections would make real clients time out."""
+@pytest.mark.parametrize("sent", [b"", b"\x00", b"\x00\x00\x00\x09abc"], ids=["nothing", "a byte", "half a frame"])
+def test_connections_without_a_whole_frame_get_no_thread(sent: bytes, monkeypatch) -> None:
+    """Starting threads for a flood of connections would make real clients time out."""
+    monkeypatch.setattr(client_port, "MAX_SILENT", 10)
+    monkeypatch.setattr(client_port, "SILENCE", 10 * WAIT)
     with LocalCluster(1, client_addr="127.0.0.1:0") as cluster, contextlib.ExitStack() as stack:
         address, before = parse_address(cluster["n1"].ref.addresses()["client"]), set(threading.enumerate())
-        for _ in range(20):
-            stack.enter_context(dial(address, WAIT))
-        with Cluster(hosts=f"127.0.0.1:{address.port - 4}", request_timeout=WAIT):
-            writers = [thread.name for thread in set(threading.enumerate()) - before if thread.name.startswith("n1/client-")]
-            assert [name for name in writers if name.endswith("-writer")] == ["n1/client-1-writer"]
+        oldest = stack.enter_context(socket.create_connection(address, WAIT))
+        oldest.sendall(sent)
+        for _ in range(30):
+            stack.enter_context(dial(address, WAIT)).sendall(sent)
+        with Cluster(hosts=f"127.0.0.1:{address.port - 4}", request_timeout=WAIT) as client:
+            assert client.publish("through", b"").seq == 1
+            threads = [thread.name for thread in set(threading.enumerate()) - before if thread.name.startswith("n1/client-")]
+            assert sorted(threads) == ["n1/client-1", "n1/client-1-writer"]
+        with contextlib.suppress(ConnectionResetError):
+            assert oldest.recv(1) == b"", "the oldest one was evicted"
+
+
+def test_a_hello_that_arrives_in_pieces_is_welcomed(monkeypatch) -> None:
+    monkeypatch.setattr(client_port, "SILENCE", 10 * WAIT)
+    hello = encode([0, 1, own.ClientHello(PROTOCOL, "0", NAME)])
+    with LocalCluster(1, client_addr="127.0.0.1:0") as cluster:
+        address = parse_address(cluster["n1"].ref.addresses()["client"])
+        with socket.create_connection(address, WAIT) as slow, socket.create_connection(address, WAIT) as empty:
+            slow.sendall(struct.pack(">I", len(hello)) + hello[:5])
+            empty.sendall(bytes(4))
+            eventually(lambda: any(name.endswith("clients: garbage") for name in cluster["n1"].status(local=True).dropped))
+            slow.sendall(hello[5:])
+            assert b"ClientWelcome" in slow.recv(4096)

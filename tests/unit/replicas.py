@@ -32,6 +32,9 @@ class Receiver:
         self.seen.append(message)
         return resolved()
 
+    def tell(self, message):
+        self.seen.append(message)
+
     def is_alive(self):
         return True
 

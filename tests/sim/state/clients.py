@@ -35,6 +35,9 @@ class _Receiver:
         self._client.socket.post(partial(self._receive, message, reply))
         return reply
 
+    def tell(self, message: Any) -> None:
+        self.ask(message)
+
     def _receive(self, message: Any, reply: LightFuture) -> None:
         if not self.is_alive():
             reply.fail(pykka.ActorDeadError("the client has left"))

@@ -18,11 +18,11 @@ from coterie.actors.service import job_runner
 from coterie.actors.service.holder import HolderPorts, Item
 from coterie.actors.service.job import Job
 from coterie.actors.service.lock_requests import LockItem, LockRequests
-from coterie.actors.service.map_copy import MapCopy
+from coterie.actors.service.map_copy import Load, MapCopies, MapCopy
 from coterie.actors.service.task_runs import TaskOptions
 from coterie.actors.service.views import View
 from coterie.actors.state.commands import Command
-from coterie.actors.state.messages import MapChanges, ProcessEnded, ProcessStarted, StateCommand, WatchMap, WatchOwned, request
+from coterie.actors.state.messages import MapChanges, ProcessEnded, ProcessStarted, StateCommand, StopWatch, WatchMap, WatchOwned, request
 from coterie.actors.state.ownership import node_of
 from tests.sim.state.machine import Mailbox, Simulated, Thread
 from tests.sim.state.node import TIMEOUT, NodeRun, StateNode
@@ -53,6 +53,9 @@ class _Receiver:
                 process.epochs[message] = self._run.epoch
         process.socket.post(partial(self._ref.ask_for, message, reply))
         return reply
+
+    def tell(self, message: Any) -> None:
+        self.ask(message)
 
     def is_alive(self) -> bool:
         return self._process.alive
@@ -90,7 +93,11 @@ class _Runner(Simulated, job_runner.JobRunner):
         process.work(run._item, lambda reply: self._holder.confirm(run._item, reply), partial(self._ended, run, None), self.ref.thread)
 
 
-class _Copy(Simulated, MapCopy):
+class _Copies(Simulated, MapCopies):
+    """The real actor of the copies."""
+
+
+class _Copy(MapCopy):
     """The real copy of a map. It notes from which cluster its content is."""
 
     epoch = -1
@@ -98,7 +105,7 @@ class _Copy(Simulated, MapCopy):
 
     def _replace(self, snapshot: MapChanges) -> None:
         super()._replace(snapshot)
-        if (epoch := self._node.epochs.pop(snapshot)) != self.epoch:
+        if (epoch := self._actor.node_ref.epochs.pop(snapshot)) != self.epoch:
             self.epoch, self.shown = epoch, 0
 
 
@@ -170,6 +177,9 @@ class Process:
 
     def ask(self, message: Any, block: bool = False) -> LightFuture:
         answer = LightFuture()
+        if isinstance(message, StopWatch):  # the node ends the stream when its next message fails
+            answer.set(True)
+            return answer
         if isinstance(message, WatchMap | WatchOwned):
             self._watches.append(message)
             if self._run is not None:
@@ -250,8 +260,10 @@ class Process:
         self.threads.append(Mailbox(self, actor, check).thread)
 
     def open_view(self) -> None:
-        self.copy = _Copy(self, MAP, bytes, View(lambda: None))
-        self._start(self.copy, partial(self.world.truth.check_view, self))
+        copies = _Copies(self)
+        self.copy = _Copy(copies, MAP, bytes, View(lambda: None))
+        self._start(copies, partial(self.world.truth.check_view, self))
+        self.copy.ask(Load(), block=False)
 
     def run_job(self, schedule: str, ttl: float) -> None:
         self.runner = _Runner(self.node.id, self, None, [Job(print, "job", schedule, UTC, True, 1.0, ttl, False, print)])
