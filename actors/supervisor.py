@@ -109,7 +109,7 @@ INTERPRETER_LOG_PAUSE: Final = 60.0  # seconds between two warnings that threads
 SEVERAL_NODES: Final = (
     "each node on a machine needs its own raft_addr, mem_bind and mgmt_addr; gRPC takes the port after mgmt_addr, unless you set grpc_addr"
 )
-FATAL: Final = ("raft", "publisher", "delivery", "commands", "buffer", "membership")
+FATAL: Final = ("raft", "publisher", "delivery", "commands", "state", "buffer", "membership")
 
 _MEMBER_EVENTS: Final = {"join": MemberJoin, "update": MemberJoin, "leave": MemberLeave, "failed": MemberFailed}
 
@@ -340,7 +340,8 @@ class Supervisor(Actor[SupervisorMessage]):
         return Condition("running", self._disks.lacks_room)
 
     def _waits_for(self) -> str:
-        return self._quorum.waits_for() or self._observed.raft.waits_for or self._catch_up.reason()
+        founding = self._notes.get("founding") if self.config.hosts else ""
+        return founding or self._observed.raft.waits_for or self._catch_up.reason() or self._quorum.waits_for()
 
     # -- inbox ----------------------------------------------------------------------------------------------------------------
 
@@ -517,7 +518,7 @@ class Supervisor(Actor[SupervisorMessage]):
         self._metrics.topology_changed(now)
         observed.topology = now
         self._catch_up.topology_changed()
-        self._update_health()
+        self._update_health()  # before the health checks learn of a leader
         if now != before:
             components.set_topology(now)
             if (now.leader_id, now.grpc_addr.get(now.leader_id)) != (before.leader_id, before.grpc_addr.get(before.leader_id)):
@@ -530,6 +531,7 @@ class Supervisor(Actor[SupervisorMessage]):
         self._emit(*events)
         if self._fatal is None:
             self._quorum.views_changed(time.monotonic())
+        self._update_health()
         self._update_meta(now.leads)
         if now != before:
             if not events and leader_addr != before.mgmt_addr.get(now.leader_id, ""):

@@ -23,7 +23,8 @@ from coterie.actors.membership.messages import Member, MembershipView
 from coterie.actors.messages import ClusterStatus
 from coterie.actors.quorum.founding import FirstNode, Founding
 from coterie.actors.quorum.identities import Identities, QuorumFile, cluster_ids, formed_alone, may_follow, strangers, two_clusters
-from coterie.actors.quorum.replicas import Newcomer, ReplicaFounding
+from coterie.actors.quorum.readiness import Newcomer
+from coterie.actors.quorum.replicas import ReplicaFounding
 from coterie.actors.quorum.topology import (
     LIVE,
     META_CLUSTER,
@@ -40,8 +41,9 @@ from coterie.actors.quorum.topology import (
     Observed,
     leader_by_gossip,
 )
+from coterie.actors.raft.changes import may_promote
 from coterie.actors.raft.configurations import PARKED
-from coterie.actors.raft.log import FORCED_TERMS
+from coterie.actors.raft.log import FORCED_TERMS, quorum
 from coterie.actors.raft.messages import (
     Bootstrap,
     ChangeQuorum,
@@ -54,7 +56,7 @@ from coterie.actors.raft.messages import (
 )
 from coterie.actors.runtime import LightFuture, Ref, WhenDone
 
-SMALL_LAG: Final = 64  # entries that a learner may lack and still count as caught up
+SMALL_LAG: Final = 64  # entries that a server may always lack and still count as caught up
 STEADY: Final = 2.0  # seconds for which a learner must have kept up
 ANSWERS: Final = 1.0  # a server counts as answering if its last answer is less than this many seconds old
 RETRY: Final = (1.0, 60.0)  # seconds before a refused change is tried again: the first pause, and the longest one
@@ -88,11 +90,14 @@ class QuorumPolicy:
 
     1. Move: a server answers at an address that differs from the configured one. With `hosts`, if servers have swapped their
        addresses, one of them is parked first.
-    2. Promote (`auto_join`): a learner becomes a voter when it has kept up for `STEADY` seconds. The number of live voters stays odd and
+    2. Remove (`remove_dead_after`): neither Raft nor gossip has heard from a server for this long. Fewer than `min_voters` may remain if
+       a learner is ready to take its place. Removals come first, because a promotion beside a dead voter raises the majority.
+    3. Promote (`auto_join`): a learner becomes a voter when it has kept up for `STEADY` seconds. The number of live voters stays odd and
        within `max_voters`, because four voters, for example, tolerate only as many failures as three.
-    3. Remove (`remove_dead_after`): neither Raft nor gossip has heard from a server for this long. Promotions come first, so a spare
-       learner replaces the server before it is removed.
     4. Add (`auto_join`): a member that asks for a place becomes a learner. If an operator has removed the member, it must restart first.
+
+    After each change, the voters that were healthy before it are still a quorum. So the cluster survives if a new voter dies at once. The
+    only exception is the second voter of a cluster, which no cluster could get otherwise.
 
     Call `begin` when this node becomes the leader. All periods start at this time.
 
@@ -109,6 +114,8 @@ class QuorumPolicy:
     def begin(self) -> None:
         self._steady: dict[str, float] = {}  # {learner: when it caught up}
         self._absent: dict[str, float] = {}  # {server: when gossip lost it}
+        self._current: set[str] = set()  # the servers that answer and keep up
+        self._last_index: float = math.inf  # the end of the log at the previous check
         self._refused: dict[QuorumStep, tuple[float, float]] = {}  # {refused change: (time of the next attempt, pause before it)}
         self.conflicts: dict[str, str] = {}
 
@@ -144,14 +151,11 @@ class QuorumPolicy:
     def _update_periods(self, raft: RaftView, known: Mapping[str, Member], now: float) -> None:
         absent = [server.id for server in raft.servers if server.id not in known or known[server.id].state not in LIVE]
         self._absent = {server: self._absent.get(server, now) for server in absent}
-        steady = [
-            server.id
-            for server in raft.servers
-            if server.suffrage == "learner"
-            and _answers(server)
-            and server.match_index
-            and raft.last_index - server.match_index <= SMALL_LAG
-        ]
+        # Under load, many entries are always on their way. A server that has all those of the previous check keeps up too.
+        needed = max(1, min(raft.last_index - SMALL_LAG, self._last_index))
+        self._last_index = raft.last_index
+        self._current = {server.id for server in raft.servers if _answers(server) and (server.match_index or 0) >= needed}
+        steady = [server.id for server in raft.servers if server.suffrage == "learner" and server.id in self._current]
         self._steady = {server: self._steady.get(server, now) for server in steady}
         self._removed = {server: token for server, token in self._removed.items() if server in known and _token(known[server]) == token}
 
@@ -160,9 +164,15 @@ class QuorumPolicy:
     ) -> Iterator[QuorumStep]:
         dead = [server for server in raft.servers if self._is_dead(server, now)]
         yield from self._moves(raft, addresses)
-        if self._config.auto_join:
-            yield from self._promotions(raft, known, dead, now)
-        yield from self._removals(raft, dead)
+        voters = {server.id for server in raft.servers if server.suffrage == "voter"}
+        healthy = (voters & self._current) - raft.silent - raft.doubtful | {self._me}
+        living = len(voters - {server.id for server in dead})
+        ready = self._ready(raft, known, now) if self._config.auto_join else []
+        openings = max(0, wanted_voters(living + len(ready), self._config.max_voters) - living)
+        yield from self._removals(dead, len(voters), len(healthy), openings)
+        if openings and may_promote(len(healthy), len(voters)):
+            for server in ready:
+                yield QuorumStep("promote", server, "", f"{living} voters are alive, and it has caught up")
         for name, address in joining.items():
             if name not in self.conflicts:
                 yield QuorumStep("learn", name, address, "it asks for a place in the quorum")
@@ -189,21 +199,17 @@ class QuorumPolicy:
             return False
         return server.id in self._absent and now - self._absent[server.id] >= limit
 
-    def _promotions(self, raft: RaftView, known: Mapping[str, Member], dead: list[ServerView], now: float) -> Iterator[QuorumStep]:
-        ready = [server for server, since in self._steady.items() if now - since >= STEADY and server in known and _token(known[server])]
-        living = sum(server.suffrage == "voter" for server in raft.servers if server not in dead)
-        if living < wanted_voters(living + len(ready), self._config.max_voters):
-            for server in sorted(ready, key=lambda server: (self._steady[server], server)):
-                yield QuorumStep("promote", server, "", f"{living} voters are alive, and it has caught up")
+    def _ready(self, raft: RaftView, known: Mapping[str, Member], now: float) -> list[str]:
+        """Return the learners that may become voters, the steadiest first."""
+        steady = sorted((since, server) for server, since in self._steady.items() if now - since >= STEADY and server not in raft.silent)
+        return [server for _, server in steady if server in known and _token(known[server])]
 
-    def _removals(self, raft: RaftView, dead: list[ServerView]) -> Iterator[QuorumStep]:
-        voters = [server for server in raft.servers if server.suffrage == "voter"]
-        answering = sum(server.id == self._me or _answers(server) for server in voters)
-        left = len(voters) - 1
+    def _removals(self, dead: list[ServerView], voters: int, healthy: int, openings: int) -> Iterator[QuorumStep]:
+        """Yield the removals of dead servers. `openings` learners will be promoted next."""
         for server in dead:
             # A node that has replaced the server on its machine can join only after the removal.
-            enough = left >= self._config.min_voters or server.id in self.conflicts.values()
-            if server.suffrage != "voter" or (enough and answering > left // 2):
+            enough = voters - 1 + openings >= self._config.min_voters or server.id in self.conflicts.values()
+            if server.suffrage != "voter" or (enough and healthy >= quorum(voters - 1)):
                 yield QuorumStep(
                     "leave", server.id, "", f"neither Raft nor gossip has heard from it for {self._config.remove_dead_after:g} s"
                 )
@@ -280,8 +286,8 @@ class QuorumManager:
         self._founding = self._choose_founding()
         self._group = ""  # the value of META_GROUP
         self._warn_at = math.inf  # when to log the note about the founding as a warning
-        is_new = config.hosts and config.auto_join and config.remove_dead_after and not self._file.now.cluster
-        self._newcomer = Newcomer(config.node_id, config.min_voters) if is_new else None
+        self._newcomer = self._new_newcomer(returns=bool(self._file.now.cluster))
+        self._was_learner = False
         self._token = secrets.token_hex(4) if config.auto_join else ""
         self._elsewhere: dict[str, str] = {}  # {server: Raft address}, as last sent to Raft
         self._strangers: dict[str, str] = {}
@@ -310,6 +316,10 @@ class QuorumManager:
             return FirstNode(config.node_id, self._components.addresses["raft"], stored.founder, stored.promises)
         return None
 
+    def _new_newcomer(self, returns: bool) -> Newcomer | None:
+        config = self._config
+        return Newcomer(config.node_id, config.min_voters, config.max_voters, returns) if config.hosts and config.auto_join else None
+
     def meta(self) -> dict[str, str]:
         """Return the metadata that gossip publishes about this node and its quorum."""
         meta = {META_DIRECTORY: self._directory, META_CLUSTER: self._cluster()}
@@ -326,9 +336,9 @@ class QuorumManager:
         return meta
 
     def waits_for(self) -> str:
-        """Return why a new replica is not ready, "" if it is. Any thread may call this."""
+        """Return why the quorum keeps this replica from being ready, or "". Any thread may call this."""
         newcomer = self._newcomer
-        return "" if newcomer is None else self._notes.get("founding") or newcomer.waits_for
+        return "" if newcomer is None else newcomer.waits_for
 
     def _cluster(self) -> str:
         raft = self._observed.raft
@@ -359,6 +369,10 @@ class QuorumManager:
         elif self._was_server and raft.configuration_is_news:
             self._removed = True
         self._was_server = is_server
+        is_learner = any(server.id == self._observed.me and server.suffrage == "learner" for server in raft.servers)
+        if is_learner and not self._was_learner and self._newcomer is None:  # it was removed while it was paused or cut off
+            self._newcomer = self._new_newcomer(returns=False)
+        self._was_learner = is_learner
         if raft.leader_id or not is_server:
             self._observed.removed = False
         self._schedule(now)
@@ -440,8 +454,8 @@ class QuorumManager:
     def _check(self, raft: RaftView, now: float) -> None:
         if self._founding is not None:
             self._form_cluster(self._founding, raft, now)
-        if self._newcomer is not None and raft.leader_id:
-            self._newcomer.update(raft.servers, self._observed.membership.members, now)
+        if self._newcomer is not None:
+            self._newcomer.update(raft, self._observed.membership.members, now)
             if not self._newcomer.waits_for:
                 self._newcomer = None
                 self._changed()

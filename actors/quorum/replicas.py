@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from coterie.actors.membership.messages import Member, MembershipView
@@ -28,11 +28,8 @@ from coterie.actors.quorum.topology import (
     SOME_CLUSTER,
     is_foreign,
 )
-from coterie.actors.raft.messages import ServerView
 
 SHOWN: Final = 3  # names in a note
-DETECTION: Final = 5.0  # seconds in which gossip suspects a voter that died before this node started
-REPLACE_PATIENCE: Final = 60.0  # seconds for which a new node waits for the removal of a dead voter
 START_OVER: Final = "stop all replicas and empty their data directories"
 
 
@@ -84,11 +81,11 @@ class ReplicaFounding:
                 f"if that cluster is lost for good, restore a backup, or {START_OVER}"
             )
         unsure = [name for name, member in group.items() if member.meta.get(META_CLUSTER) != NO_CLUSTER]
-        return f"{_some(unsure)} may have a cluster already" if unsure else ""
+        return f"{some(unsure)} may have a cluster already" if unsure else ""
 
     def _obstacle(self, group: Mapping[str, Member], now: float) -> str:
         if silent := [name for name, since in self._failed.items() if now - since < FORGET]:
-            return f"{_some(silent)} stopped answering, and counts for another {FORGET:g} s"
+            return f"{some(silent)} stopped answering, and counts for another {FORGET:g} s"
         owners = {self._address: self._me}
         for name, member in group.items():
             if META_GROUP not in member.meta or member.meta.get(META_EXPECT) != str(self.expect) or META_RAFT not in member.meta:
@@ -98,7 +95,7 @@ class ReplicaFounding:
         if len(group) + 1 < self.expect:
             found = len(group) + 1
             return (
-                f"{found} of {self.expect} replicas found so far ({_some([*group, self._me])}); "
+                f"{found} of {self.expect} replicas found so far ({some([*group, self._me])}); "
                 "start more, or set bootstrap_expect=1 for a cluster that survives no failure"
             )
         return ""
@@ -126,7 +123,7 @@ class ReplicaFounding:
 
     def _agree(self, group: Mapping[str, Member], digest: str) -> Decision:
         if differing := [name for name, member in group.items() if member.meta[META_GROUP] != digest]:
-            return self._decision(f"{_some(differing)} must find the same {len(group) + 1} replicas as this node", digest)
+            return self._decision(f"{some(differing)} must find the same {len(group) + 1} replicas as this node", digest)
         first = min([*group, self._me])
         if not self._founder and first == self._me:
             self._promise(f"{self._me}#{self._directory[:8]}.{self._promises + 1}")
@@ -136,7 +133,7 @@ class ReplicaFounding:
         if not self._proposes():
             return self._decision(f"{self._founder.rpartition('#')[0] or first} founds it", digest)
         if missing := self._without_promise(group):
-            return self._decision(f"{_some(missing)} must agree", digest)
+            return self._decision(f"{some(missing)} must agree", digest)
         voters = [(self._me, self._address), *((name, group[name].meta[META_RAFT]) for name in sorted(group)[: self.expect - 1])]
         return self._decision(digest=digest, servers=tuple(voters))
 
@@ -148,36 +145,6 @@ class ReplicaFounding:
 
     def _promise(self, founder: str) -> None:
         self._founder, self._promises = founder, self._promises + 1
-
-
-class Newcomer:
-    """Keeps a new replica from being ready while the quorum has not taken it in.
-
-    A platform replaces the next replica as soon as this one is ready. If a dead voter still counted then, the quorum could be lost for good.
-
-    Attributes:
-        waits_for: Why this node is not ready, "" from the moment at which it is.
-    """
-
-    def __init__(self, me: str, min_voters: int) -> None:
-        self._me, self._min_voters = me, min_voters
-        self._added: float | None = None
-        self.waits_for = "this node waits until the leader adds it to the quorum"
-
-    def update(self, servers: Collection[ServerView], members: Iterable[Member], now: float) -> None:
-        own = next((server for server in servers if server.id == self._me), None)
-        if not self.waits_for or own is None:
-            return
-        self._added = now if self._added is None else self._added
-        alive = {member.id for member in members if member.state == "alive"}
-        others = [server.id for server in servers if server.suffrage == "voter" and server is not own]
-        dead = [name for name in others if name not in alive]
-        if dead and len(others) >= self._min_voters and now - self._added < REPLACE_PATIENCE:
-            self.waits_for = f"this node waits until the leader has replaced the voter {_some(dead)}, which does not answer"
-        elif own.suffrage != "voter" and now - self._added < DETECTION:
-            self.waits_for = "this node has just joined, and checks whether it must replace a voter"
-        else:
-            self.waits_for = ""
 
 
 def _cluster_among(members: Iterable[Member]) -> str:
@@ -207,12 +174,12 @@ def _unanswered(membership: MembershipView, group: Mapping[str, Member]) -> str:
     ]
     if missing:
         return (
-            f"no replica answers at {_some(missing)}, where a cluster may exist; start it with the same secret, "
+            f"no replica answers at {some(missing)}, where a cluster may exist; start it with the same secret, "
             f"or take it out of hosts or DNS and wait {FORGET:g} s"
         )
     return "" if membership.settled else "DNS may still show more replicas"
 
 
-def _some(names: Iterable[str]) -> str:
+def some(names: Iterable[str]) -> str:
     ordered = sorted(names)
     return ", ".join(ordered[:SHOWN]) + (f" and {len(ordered) - SHOWN} more" if len(ordered) > SHOWN else "")

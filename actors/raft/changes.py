@@ -13,11 +13,12 @@ from coterie.actors.messages import TransferLeadership
 from coterie.actors.raft import refusals
 from coterie.actors.raft.configurations import PARKED, AddNonvoter, AddVoter, Change, RemoveServer
 from coterie.actors.raft.core import RaftCore
+from coterie.actors.raft.log import quorum
 from coterie.actors.raft.messages import ChangeQuorum
 from coterie.actors.raft.node import RaftRole
 from coterie.actors.raft.ready import TransferFailed
 from coterie.actors.runtime import LightFuture
-from coterie.proto.raft_messages import Configuration, Header, Server
+from coterie.proto.raft_messages import FULL, Configuration, Header, Server
 
 CAUGHT_UP: Final = 64  # a learner may vote when it lacks fewer than this many entries of the leader's log
 
@@ -33,7 +34,7 @@ class QuorumChange:
 
     - join: Ask the server at `address` for its id, add it as a learner, and make it a voter when it has caught up. A small cluster could
       stop if a new voter were dead or had an empty log. A server at a wrong address must never get a vote.
-    - learn, promote: The two halves of a join.
+    - learn, promote: The two halves of a join. `promote` also waits until the new voter is not needed for the quorum.
     - leave: Remove the server.
     - move: Change the address of a server, after the server at the new address has sent the same id. If the leader itself has moved, check
       instead that no server with its id answers at the old address.
@@ -115,6 +116,9 @@ class QuorumChange:
         if step is None:
             self._waits_for = "the learner to catch up"
             return None
+        if self.kind == "promote" and not _can_spare_new_voter(core, now):  # a voter may have failed while the learner caught up
+            self._waits_for = "the other voters to answer"
+            return None
         try:
             core.change(step, None, now)
         except refusals.NotLeading as refusal:
@@ -167,6 +171,20 @@ class QuorumChange:
 def _has_caught_up(core: RaftCore, server_id: str) -> bool:
     peer = core.followers.get(server_id)
     return peer is not None and peer.match > max(0, core.last_index - CAUGHT_UP) and not peer.in_doubt
+
+
+def may_promote(healthy: int, voters: int) -> bool:
+    """Return whether the `healthy` voters are a quorum after one more is added.
+
+    A single voter never is, and could never grow under that rule.
+    """
+    return voters == 1 or healthy >= quorum(voters + 1)
+
+
+def _can_spare_new_voter(core: RaftCore, now: float) -> bool:
+    unfit = core.silent(now) | {peer for peer, progress in core.followers.items() if progress.doubt or progress.room == FULL}
+    voters = core.configuration.voters()
+    return may_promote(sum(voter.id not in unfit for voter in voters), len(voters))
 
 
 class PendingChanges:

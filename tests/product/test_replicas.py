@@ -1,11 +1,14 @@
 """Identical replicas on one machine, which have only `hosts`, a secret and a directory."""
 
+import math
 import shutil
 from concurrent.futures import ThreadPoolExecutor
 
+import httpx
 import pytest
 
 from coterie import BindFailed, Cluster
+from coterie.actors.quorum import manager
 from coterie.transport.secret import new_secret
 from tests.ports import free_entry
 from tests.waiting import eventually
@@ -44,6 +47,9 @@ class Replicas:
 
     def waits(self, name, text):
         eventually(lambda: any(text in warning for warning in self.running[name].status(local=True).warnings), text, within=LONG)
+
+    def readiness(self, name):
+        return httpx.get(f"http://{self.running[name].ref.addresses()['http']}/readyz", trust_env=False, timeout=LONG)
 
     def place(self, name):
         return (self.directory / name / "address").read_text().strip()
@@ -90,6 +96,25 @@ def test_an_emptied_replica_replaces_its_former_self_at_the_same_address(replica
     assert replicas.ids()["b"] != before
     replicas.wait_one_quorum()
     assert replicas.running["b"].map("flags").get("sale", timeout=LONG) == 7
+
+
+@pytest.mark.long
+def test_a_replacement_is_not_ready_before_it_votes_even_after_a_restart(replicas, monkeypatch):
+    replicas.secret = ""  # for plain HTTP
+    replicas.start("a", "b", "c", remove_dead_after=1)
+    replicas.wait_one_quorum()
+    replicas.stop("b")
+    shutil.rmtree(replicas.directory / "b")
+    with monkeypatch.context() as slow:
+        slow.setattr(manager, "STEADY", math.inf)  # no learner keeps up for long enough
+        for _ in range(2):
+            replicas.start("b", remove_dead_after=1)
+            eventually(lambda: "keeps up with the leader and becomes a voter" in replicas.readiness("b").text, within=LONG)
+            assert replicas.readiness("b").status_code == 503
+            replicas.stop("b")
+    replicas.start("b", remove_dead_after=1)
+    eventually(lambda: replicas.readiness("b").status_code == 200, within=LONG)
+    assert replicas.servers("b")[replicas.ids()["b"]].suffrage == "voter"
 
 
 @pytest.mark.long

@@ -20,6 +20,7 @@ from coterie.actors.raft.ready import AppendToken, ReadConfirmed, Ready
 from coterie.actors.raft.settings import Settings
 from coterie.actors.replication.sessions import Row, Sessions, Verdict
 from tests.sim.founding_bugs import FOUNDING_BUGS
+from tests.sim.joining_bugs import JOINING_BUGS
 from tests.sim.reads import ReadRequest, ReadRequests
 from tests.sim.state.bugs import STATE_BUGS, Patch
 
@@ -393,6 +394,6 @@ BUGS: dict[str, Callable[[], Patch]] = {
 
 @contextmanager
 def planted(name: str) -> Iterator[None]:
-    target, attribute, replacement = (BUGS | STATE_BUGS | FOUNDING_BUGS)[name]()
+    target, attribute, replacement = (BUGS | STATE_BUGS | FOUNDING_BUGS | JOINING_BUGS)[name]()
     with mock.patch.object(target, attribute, replacement):
         yield

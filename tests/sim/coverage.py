@@ -174,12 +174,18 @@ FOUNDING: Final = {
         "waits for a lost founder",
     ),
 }
+JOINING: Final = {
+    "quorum": ("learners added", "learners promoted", "servers removed", "voters ready", "spares ready", "leaderships"),
+    "platform": ("replicas replaced", "clusters grown", "outages", "restarts", "newcomers lost", "newcomers throttled"),
+    "steps": tuple(f"faults when {step}" for step in ("started", "added", "alone with the healthy voters", "promoted")),
+}
 RARE: Final = {"publish": frozenset({"servers rolled back"}), "founding": frozenset({"waits for a lost founder"})}
 
 
 def groups(world: str) -> Iterator[tuple[str, tuple[str, ...]]]:
     """Return the features of a world by subject."""
-    yield from ({"state": STATE, "clients": MOVING, "founding": FOUNDING}.get(world) or {**COMMON, "clients": CLIENTS[world]}).items()
+    own = {"state": STATE, "clients": MOVING, "founding": FOUNDING, "joining": JOINING}
+    yield from (own.get(world) or {**COMMON, "clients": CLIENTS[world]}).items()
 
 
 def missing(world: str, seen: Mapping[str, int]) -> list[str]:

@@ -6,10 +6,9 @@ Correct code passes, and every planted bug breaks the promise that it should.
 import pytest
 
 from tests.campaigns import share_of
-from tests.sim.bugs import planted
+from tests.sim.finding import find
 from tests.sim.founding_bugs import BROKEN
 from tests.sim.founding_world import run
-from tests.sim.kernel import InvariantViolated
 
 # A seed that finds each bug. A change of the code may change what a seed does, and the test then searches for another.
 FOUND_BY = {
@@ -33,13 +32,4 @@ def test_identical_replicas_found_exactly_one_cluster():
 
 @pytest.mark.parametrize("bug", BROKEN, ids=lambda bug: bug.__name__)
 def test_the_simulator_finds_each_planted_bug(bug):
-    with planted(bug.__name__):
-        for seed in (FOUND_BY[bug.__name__], *range(SEEDS_FOR_A_BUG)):
-            try:
-                run(seed)
-            except InvariantViolated as problem:
-                if f": {BROKEN[bug]}:" in str(problem):
-                    break
-        else:
-            pytest.fail(f"{bug.__name__} broke no promise of the kind {BROKEN[bug]!r} in {SEEDS_FOR_A_BUG} seeds")
-    run(seed)  # the bug is the cause
+    run(find(bug.__name__, BROKEN[bug], run, (FOUND_BY[bug.__name__], *range(SEEDS_FOR_A_BUG))))  # the bug is the cause

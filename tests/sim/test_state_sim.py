@@ -6,8 +6,7 @@ Correct code passes, and every planted bug breaks the promise that it should.
 import pytest
 
 from tests.campaigns import share_of
-from tests.sim.bugs import planted
-from tests.sim.kernel import InvariantViolated
+from tests.sim.finding import find
 from tests.sim.state import clients
 from tests.sim.state.bugs import PROMISES, PROMISES_TO_CLIENTS
 from tests.sim.state.world import run
@@ -49,16 +48,7 @@ def test_the_shared_state_keeps_its_promises_under_faults(twenties):
 @pytest.mark.parametrize("bug", PROMISES | PROMISES_TO_CLIENTS, ids=lambda bug: bug.__name__)
 def test_the_simulator_finds_each_planted_bug(bug):
     play, promise = (run, PROMISES[bug]) if bug in PROMISES else (clients.run, PROMISES_TO_CLIENTS[bug])
-    with planted(bug.__name__):
-        for seed in (FOUND_BY[bug.__name__], *range(SEEDS_FOR_A_BUG)):
-            try:
-                play(seed)
-            except InvariantViolated as problem:
-                if f": {promise}:" in str(problem):
-                    break
-        else:
-            pytest.fail(f"{bug.__name__} broke no promise of the kind {promise!r} in {SEEDS_FOR_A_BUG} seeds")
-    play(seed)  # the bug is the cause
+    play(find(bug.__name__, promise, play, (FOUND_BY[bug.__name__], *range(SEEDS_FOR_A_BUG))))  # the bug is the cause
 
 
 def test_a_seed_always_gives_the_same_run():

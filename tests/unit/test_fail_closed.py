@@ -53,6 +53,22 @@ def wait_until_failed(node):
     return node.failure()
 
 
+@pytest.mark.parametrize("concern", ["raft", "publisher", "delivery", "commands", "state", "buffer"])
+def test_node_stops_voting_when_an_actor_that_cannot_resume_crashes(node, monkeypatch, concern):
+    assert node.ask(Publish("t", b"1")).seq == 1
+    actors = dict(actor_of(node)._components.actors())
+
+    def crash():
+        raise ZeroDivisionError("a bug")
+
+    monkeypatch.setattr(actor_of(actors[concern]), "flush", crash)
+    actors[concern].tell("a message that wakes the actor")
+    assert f"no longer serves requests: {concern}: " in str(wait_until_failed(node))
+    assert actors["raft"].actor_stopped.wait(WAIT)
+    with pytest.raises(StorageError, match=concern):
+        node.ask(Publish("t", b"2"))
+
+
 def test_failed_node_does_not_spin(monkeypatch):
     """The quorum timer stays due after a failure.
 

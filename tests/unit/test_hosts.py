@@ -15,7 +15,8 @@ from coterie.actors.membership.replica_seeds import FORGET, SETTLE, HostSeeds, R
 from coterie.actors.membership.seed_source import Found
 from coterie.actors.node import replica
 from coterie.actors.quorum.manager import QuorumPolicy
-from coterie.actors.quorum.replicas import DETECTION, REPLACE_PATIENCE, Newcomer, ReplicaFounding
+from coterie.actors.quorum.readiness import DETECTION, REPLACE_PATIENCE, Newcomer
+from coterie.actors.quorum.replicas import ReplicaFounding
 from coterie.actors.raft.messages import RaftView, ServerView
 from coterie.transport.errors import AddressError
 from coterie.transport.secret import new_secret
@@ -176,30 +177,55 @@ def servers(**suffrages):
 
 
 def alive(names):
-    return [Member(name, f"{name}:1", {}) for name in names]
+    return [Member(name, f"{name}:1", {"wants": "t"}) for name in names]
 
 
-def test_a_replacement_is_ready_only_when_the_dead_voter_is_removed():
-    new = Newcomer("d", 3)
-    for now, quorum, members in (
-        (0, [], "abcd"),
-        (1, servers(a="voter", b="voter", c="voter", d="learner"), "abcd"),  # gossip has not noticed yet
-        (20, servers(a="voter", b="voter", c="voter", d="learner"), "bcd"),
-        (21, servers(a="voter", b="voter", c="voter", d="voter"), "bcd"),
+def following(voters, learners="", **fields):
+    """Return the view of a server that has caught up."""
+    listed = servers(**dict.fromkeys(voters, "voter"), **dict.fromkeys(learners, "learner"))
+    return RaftView(leader_id="b", servers=tuple(listed), **{"last_index": 9, "commit_index": 9, "catch_up_to": 5, **fields})
+
+
+def test_a_replacement_is_ready_only_when_it_votes_in_place_of_the_dead_voter():
+    new = Newcomer("d", 3, 5)
+    for now, raft, members in (
+        (0, following(""), "abcd"),
+        (1, following("abc", "d"), "abcd"),  # gossip has not noticed yet
+        (20, following("abc", "d"), "bcd"),
+        (1000, following("abc", "d"), "bcd"),
+        (2000, following("abcd"), "bcd"),  # a leader of 0.2.0 promotes first
+        (3000, following("bc", "d"), "bcd"),
+        (4000, following("bcd", last_index=10), "bcd"),  # not committed
     ):
-        new.update(quorum, alive(members), now)
+        new.update(raft, alive(members), now)
         assert new.waits_for
-    new.update(servers(b="voter", c="voter", d="voter"), alive("bcd"), 22)
+    new.update(following("bcd", last_index=12, commit_index=10), alive("bcd"), 4001)
     assert not new.waits_for
 
 
-@pytest.mark.parametrize(("members", "seconds"), [("abcd", DETECTION), ("bcd", REPLACE_PATIENCE)])
-def test_a_spare_becomes_ready_and_stays_so(members, seconds):
-    new, quorum = Newcomer("d", 3), servers(a="voter", b="voter", c="voter", d="learner")
-    new.update(quorum, alive(members), 0)
-    new.update(quorum, alive(members), seconds)
-    new.update(quorum, alive("cd"), seconds + 1)
+@pytest.mark.parametrize(
+    ("voters", "members", "seconds"), [("abc", "abcd", DETECTION), ("b", "bd", DETECTION), ("abcef", "bcdef", REPLACE_PATIENCE)]
+)
+def test_a_spare_becomes_ready_and_stays_so(voters, members, seconds):
+    new, raft = Newcomer("d", 3, 5), following(voters, "d")
+    for now in (0, seconds - 0.1):
+        new.update(raft, alive(members), now)
+        assert new.waits_for
+    new.update(raft, alive(members), seconds)
+    new.update(raft, alive("cd"), seconds + 1)
     assert not new.waits_for
+
+
+@pytest.mark.parametrize(
+    ("raft", "ready"),
+    [(following("bcd"), True), (following("bc", "d"), False), (following("bcd", catch_up_to=50), False)],
+    ids=["voter", "learner", "voter in its old log"],
+)
+def test_a_replica_that_restarts_is_ready_if_it_votes(raft, ready):
+    back = Newcomer("d", 3, 5, returns=True)
+    for now in (0, 1000):
+        back.update(raft, alive("bd" if ready else "bcd"), now)
+    assert (not back.waits_for) is ready
 
 
 def test_the_leader_of_one_of_two_clusters_adds_nobody():

@@ -201,13 +201,32 @@ def test_new_leader_restarts_the_removal_timer() -> None:
     assert kinds(simulation.run(10)) == [("leave", "n5")]
 
 
-def test_learner_replaces_a_dead_voter_before_its_removal() -> None:
+def test_dead_voter_is_removed_before_a_learner_takes_its_place() -> None:
     simulation = Simulation(rules(auto_join=True, remove_dead_after=60, max_voters=3), 3)
     simulation.member("n4")
     assert kinds(simulation.run(20)) == [("learn", "n4")]
     simulation.raft_heard["n2"] = simulation.now
     simulation.gossip("n2", "failed")
-    assert kinds(simulation.run(120)) == [("promote", "n4"), ("leave", "n2")]
+    assert kinds(simulation.run(120)) == [("leave", "n2"), ("promote", "n4")]
+
+
+def test_dead_voter_stays_while_its_replacement_lags() -> None:
+    simulation = Simulation(rules(auto_join=True, remove_dead_after=10), 3)
+    simulation.raft_heard["n2"] = simulation.now
+    simulation.gossip("n2", "failed")
+    simulation.member("n4")
+    simulation.lag["n4"] = 500
+    assert kinds(simulation.run(120)) == [("learn", "n4")]
+
+
+def test_quorum_does_not_grow_while_a_voter_is_down() -> None:
+    simulation = Simulation(rules(auto_join=True), 3)
+    simulation.raft_heard["n2"] = simulation.now
+    simulation.member("n4")
+    simulation.member("n5")
+    assert kinds(simulation.run(120)) == [("learn", "n4"), ("learn", "n5")], "two healthy voters are no quorum of four"
+    del simulation.raft_heard["n2"]
+    assert kinds(simulation.run(5)) == [("promote", "n4"), ("promote", "n5")]
 
 
 def test_node_with_a_new_id_at_the_address_of_a_dead_voter_replaces_it() -> None:
@@ -317,10 +336,12 @@ def check(simulation: Simulation, step: QuorumStep, before: dict[str, str], stat
     if step.kind == "leave":
         assert step.id not in state["heard"], "gossip or Raft still hears it"
         if before[step.id] == "voter":
-            assert len(after) >= simulation.rules.min_voters
+            spares = [name for name in state["answering"] if before[name] == "learner" and not simulation.lag.get(name)]
+            assert len(after) + len(spares) * simulation.rules.auto_join >= simulation.rules.min_voters
             assert 2 * len([name for name in after if name in state["answering"]]) > len(after)
     if step.kind == "promote":
         assert step.id in state["answering"]
         assert not simulation.lag.get(step.id)
+        assert len(voters) == 1 or 2 * len(state["answering"].intersection(voters)) > len(after), "the new voter is needed"
         living = [name for name in after if name in state["heard"]]
         assert len(living) <= simulation.rules.max_voters or len(after) <= simulation.rules.max_voters
