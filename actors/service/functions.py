@@ -13,7 +13,7 @@ import inspect
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Coroutine, Iterable, Iterator
+from collections.abc import Callable, Coroutine, Iterable
 from datetime import timedelta, tzinfo
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, TypeVar, overload
@@ -25,17 +25,17 @@ from coterie.actors.config import Config
 from coterie.actors.errors import InvalidRequest, describe
 from coterie.actors.messages import Each, GetFailure, RegisterHandler, StartAt
 from coterie.actors.runtime import LightFuture, Ref, forks, gather, run_in_thread
-from coterie.actors.runtime.databases import close_old_async_connections
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service import reminders
+from coterie.actors.service.runners.loop import EventLoop
 from coterie.actors.service.signatures import is_redefinition
 from coterie.actors.service.worker_settings import DEFAULT_QUEUE, WorkerSettings
 from coterie.transport.logs import Log
 
 if TYPE_CHECKING:
-    from coterie.actors.service.coroutines import CoroutineRunner
     from coterie.actors.service.deferred import Batch
     from coterie.actors.service.keeper import Locks
+    from coterie.actors.service.runners.actor import RunnerMessage
     from coterie.actors.service.task import Task, TaskDecorator
     from coterie.actors.service.task_results import TaskResult
     from coterie.actors.service.topics import TopicFunction
@@ -48,56 +48,6 @@ TURN_PATIENCE: Final = 10.0  # the same with `each="cluster"`, where another pro
 P = ParamSpec("P")
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
-
-
-class EventLoop:
-    """Calls the application's functions, and runs `async` ones on an event loop."""
-
-    def __init__(self) -> None:
-        self._runner: CoroutineRunner | None = None
-        self._open = threading.Event()  # calls wait until it is set
-        self._open.set()
-
-    @contextlib.contextmanager
-    def paused(self) -> Iterator[None]:
-        """Let new calls wait until the end of the `with` block."""
-        self._open.clear()
-        try:
-            yield
-        finally:
-            self._open.set()
-
-    def use_running(self) -> None:
-        """Use the event loop of the caller from now on, if there is one."""
-        if "asyncio" in sys.modules:  # otherwise there is none
-            self._coroutines().use_running()
-
-    def call(self, function: Callable[..., Any], *args: Any, began: Callable[[Callable[[], object]], object] = lambda cancel: None) -> Any:
-        """Call a function in this thread, and return its result.
-
-        If the function returns an awaitable, wait until that has finished, even if it is cancelled.
-
-        Args:
-            began: Receives a function that cancels the awaitable. Any thread may call that function.
-        """
-        if not self._open.is_set():  # `wait` takes a lock, which a fork at that moment would leave locked in the child
-            self._open.wait()
-        result = function(*args)
-        if not inspect.isawaitable(result):
-            return result
-        close_old_async_connections()
-        try:
-            return self._coroutines().run(result, began)
-        finally:
-            close_old_async_connections()
-
-    def _coroutines(self) -> CoroutineRunner:
-        if self._runner is None:
-            with IMPORTING:
-                from coterie.actors.service.coroutines import CoroutineRunner
-
-                self._runner = self._runner or CoroutineRunner()
-        return self._runner
 
 
 _begun: Final[weakref.WeakSet[Functions]] = weakref.WeakSet()
@@ -145,7 +95,7 @@ def _leave() -> None:
     forks.notice()
     for functions in tuple(_begun):
         ref = functions._ref
-        if functions._runner is not None or functions._task_runner is not None or functions._turns:
+        if functions._runner is not None or functions._turns:
             functions.end()
         # The reference of a client. Other exit handlers may still use it, unless a late release could take their locks.
         if hasattr(ref, "release") and not ref.release():
@@ -177,10 +127,9 @@ class Functions:
         self.works = True
         self.settings = WorkerSettings()
         self._insists = False  # see `insist_on_work`
-        self._task_runner: Any = None
         self._node = ""
         self._ref: Any = None  # of the node, while it runs
-        self._runner: Any = None  # runs the jobs of this process
+        self._runner: Ref[RunnerMessage] | None = None  # runs the jobs and tasks of this process
         self._given: list[Any] = []  # the handlers in the application's configuration
         self._configured: list[TopicFunction] = []  # the node starts with them
         self._handlers: list[Any] = []  # actors of functions that were registered after the start
@@ -271,12 +220,10 @@ class Functions:
         forks.notice()
         _check_name(self.jobs.get(job.name), job)
         self.jobs[job.name] = job
-        if self._runner is not None:
-            self._runner.tell(job)
-        elif self._ref is None:
+        if self._ref is None:
             self._unstarted()
         elif not self.forked and self.works:
-            self._run_jobs()
+            self._run_jobs([job])
 
     def add_task(self, task: Task[..., Any, Any]) -> None:
         forks.notice()
@@ -284,12 +231,8 @@ class Functions:
         if self._ref is not None:
             task.codec()
         self.tasks[task.name] = task
-        if not self.settings.serves(task.options.queue):
-            return
-        if self._task_runner is not None:
-            self._task_runner.tell(task)
-        elif self._ref is not None and not self.forked and self.works:
-            self._run_tasks()
+        if self._ref is not None and not self.forked and self.works and self.settings.serves(task.options.queue):
+            self._run([task])
 
     def served_tasks(self) -> list[Task[..., Any, Any]]:
         """Return the tasks of the queues that this process runs."""
@@ -371,28 +314,28 @@ class Functions:
 
     def _run_jobs_and_tasks(self) -> None:
         if self.jobs and self.works:
-            self._run_jobs()
+            self._run_jobs(list(self.jobs.values()))
         if self.served_tasks() and self.works:
-            self._run_tasks()
+            self._run(self.served_tasks())
 
-    def _run_tasks(self) -> None:
-        with IMPORTING:
-            from coterie.actors.service.task_runner import TaskRunner
-
-        self._task_runner = TaskRunner.start(self._node, self._ref, self.loop, self.served_tasks())
-        _leave_at_exit()
-
-    def _run_jobs(self) -> None:
-        from coterie.actors.service.job_runner import JobRunner
-
+    def _run_jobs(self, jobs: list[Any]) -> None:
         others = [other for other in tuple(_begun) if other is not self and other._runner is not None and other._node == self._node]
-        if shared := sorted(self.jobs.keys() & {name for other in others for name in other.jobs}):
+        if shared := sorted({job.name for job in jobs} & {name for other in others for name in other.jobs}):
             LOG.warning(
                 "another cluster object of this process also runs the job %s, so either function may get a run; stop() the earlier object",
                 ", ".join(shared),
             )
-        self._runner = JobRunner.start(self._node, self._ref, self.loop, list(self.jobs.values()))
-        _leave_at_exit()
+        self._run(jobs)
+
+    def _run(self, functions: list[Any]) -> None:
+        """Give jobs or tasks to the runner, which starts with the first of them."""
+        with IMPORTING:
+            from coterie.actors.service.runners.actor import Add, RunnerActor
+
+            if self._runner is None:
+                self._runner = RunnerActor.start(self._node, self._ref, self.loop)
+                _leave_at_exit()
+        self._runner.tell(Add(functions))
 
     def forget(self) -> None:
         """Forget the actors of the parent process after a fork.
@@ -401,7 +344,7 @@ class Functions:
         """
         if isinstance(self._ref, Ref):  # only the reference of a shared node works in a child
             self._ref = None
-        self.forked, self._runner, self._task_runner = True, None, None
+        self.forked, self._runner = True, None
         self._handlers, self.registering, self._turns, self._locks = [], [], {}, None
 
     def end(self, gracefully: bool = True) -> None:
@@ -411,26 +354,20 @@ class Functions:
         """
         forks.notice()
         runner, ref, self._runner, self._ref = self._runner, self._ref, None, None
-        tasks, self._task_runner, finish_tasks = self._task_runner, None, None
-        if tasks is not None and gracefully:  # first, so that both grace periods run at the same time
-            from coterie.actors.service.task_runner import begin_to_leave
+        if not gracefully:
+            if runner is not None:
+                runner.stop()
+            return
+        with contextlib.ExitStack() as stack:
+            if runner is not None:
+                from coterie.actors.service.runners.actor import leaving
 
-            finish_tasks = begin_to_leave(tasks)
-        elif tasks is not None:
-            tasks.stop()
-        if runner is not None and gracefully:
-            from coterie.actors.service.job_runner import leave
+                stack.enter_context(leaving(runner))
+            if ref is not None:  # after the grace periods, since functions may wait for the handlers
+                from coterie.actors.handler import finish_records
 
-            leave(runner)
-        elif runner is not None:
-            runner.stop()
-        if finish_tasks is not None:
-            finish_tasks()
-        if gracefully and ref is not None:  # after the runs, which may wait for the handlers
-            from coterie.actors.handler import finish_records
-
-            finish_records((*ref.handlers(), *self._handlers), HANDLER_PATIENCE)
-            finish_records(tuple(self._turns.values()), TURN_PATIENCE - HANDLER_PATIENCE)
+                finish_records((*ref.handlers(), *self._handlers), HANDLER_PATIENCE)
+                finish_records(tuple(self._turns.values()), TURN_PATIENCE - HANDLER_PATIENCE)
 
     def stop_node(self) -> None:
         """Stop the node if it runs in a thread of this process.

@@ -148,6 +148,38 @@ class Item:
         return not self.lost.is_set() and self._now() < min(self.lease.until, self.limit)
 
 
+class LostFlag(Flag):
+    """`Item.lost` as the application sees it.
+
+    After a pause of the process, the application may look before the holder's thread has run. So past the lease, it asks like `check()`.
+
+    Args:
+        confirm: Waits for the holder, and returns whether this process still holds the item.
+
+    Attributes:
+        seen: Whether somebody has found it set.
+    """
+
+    def __init__(self, item: Item, confirm: Callable[[Item], bool]) -> None:  # the state is in the item's event
+        self._item, self._confirm, self.seen = item, confirm, False
+
+    def is_set(self) -> bool:
+        item = self._item
+        self.seen = self.seen or (not item.valid and (item.lost.is_set() or not self._confirm(item)))
+        return self.seen
+
+    def wait(self, timeout: float | None = None) -> bool:
+        if not self.is_set():
+            self._item.lost.wait(timeout)
+        return self.is_set()
+
+    def set(self) -> None:
+        self._item.lost.set()
+
+    def clear(self) -> None:
+        """Do nothing, because a lost item never returns."""
+
+
 class Holder:
     """The granted items of one process. Call `wake` at `wake_at`."""
 

@@ -3,13 +3,33 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+import numbers
+from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from datetime import datetime
-from typing import Final, cast
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Final
 
-from coterie.actors.errors import RunLost
-from coterie.actors.service.holder import Flag, Item
+from coterie.actors.errors import InvalidRequest, RunLost
+from coterie.actors.service.holder import Flag, Item, LostFlag
+from coterie.actors.state.task_commands import MAX_SHORT, Progress
+
+if TYPE_CHECKING:
+    from coterie.actors.service.runners.core import Call
+
+
+class _Stopping(Flag):
+    """A flag that remembers whether somebody has found it set."""
+
+    seen = False
+
+    def is_set(self) -> bool:
+        self.seen |= (found := super().is_set())
+        return found
+
+    def wait(self, timeout: float | None = None) -> bool:
+        self.seen |= (found := super().wait(timeout))
+        return found
 
 
 class Run:
@@ -28,12 +48,18 @@ class Run:
             An `async` function is then cancelled.
         stopping: True once the run should end soon: the run is lost or cancelled, or the process of a job is stopping.
             `run.stopping.wait(10)` sleeps until then, for at most ten seconds.
+        headers: The headers with which the task was enqueued. A job has none.
     """
 
     def __init__(self, name: str, due: datetime, attempt: int, token: int, item: Item, confirm: Callable[[Item], bool]) -> None:
         self.id, self.due, self.attempt, self.token = name, due, attempt, token
-        self.lost, self.stopping = cast(Flag, item.lost), Flag()
-        self._item, self._confirm = item, confirm
+        self._lost, self._stopping = LostFlag(item, confirm), _Stopping()
+        self.lost: Flag = self._lost
+        self.stopping: Flag = self._stopping
+        self.headers: Mapping[str, str] = MappingProxyType({})
+        self._item = item
+        self._call: Call | None = None  # None in a plain call of a task
+        self._on_progress: Callable[[Progress], object] = lambda progress: None
         self._cancelled = False
         self._cancel_function: Callable[[], object] | None = None  # of an `async` function
         self._notes = b""  # stored with the task if this attempt raises; the backend for Django keeps tracebacks there
@@ -46,9 +72,33 @@ class Run:
 
         Call this before each step that must not happen twice.
         """
-        if not self._item.valid and (self.lost or not self._confirm(self._item)):
+        if self._lost:
             why = self._item.why or "its lease has ended"
             raise RunLost(f"{self.id} is lost: {why}. Another process may repeat the run, so return from the function now")
+
+    def report(self, done: float = 0, total: float | None = None, text: str = "") -> None:
+        """Say how far this task is, for `TaskResult.progress` and the status page.
+
+        It returns at once, so a tight loop may call it. The cluster gets only the latest of frequent reports.
+        In a job, and in a plain call of a task, it has no effect.
+
+        Args:
+            done: How much of the work is done, in any unit.
+            total: How much there is in all. None: unknown.
+            text: What the task does now. The cluster keeps the first 255 characters.
+
+        Raises:
+            InvalidRequest: `done` or `total` is not a finite number of at least 0, or `text` is not a string.
+        """
+        if not isinstance(text, str):
+            raise InvalidRequest(f"report(text=…) got a {type(text).__name__}; give a string")
+        short = text[:MAX_SHORT].encode(errors="replace").decode()
+        self._on_progress(Progress(_amount("done", done), None if total is None else _amount("total", total), short))
+
+    @property
+    def _warned(self) -> bool:
+        """Whether the function has learnt that it should stop. See `Ending.warned`."""
+        return self._lost.seen or self._stopping.seen or (self._cancelled and self._cancel_function is not None)
 
     def _began_async(self, cancel: Callable[[], object]) -> None:
         self._cancel_function = cancel
@@ -61,6 +111,12 @@ class Run:
         if self._cancel_function is not None:
             with contextlib.suppress(RuntimeError):  # the application has closed its event loop
                 self._cancel_function()
+
+
+def _amount(name: str, value: object) -> float:
+    if isinstance(value, numbers.Real) and value < 2**53 and not value < 0:
+        return int(value) if isinstance(value, numbers.Integral) else float(value)
+    raise InvalidRequest(f"report({name}={value!r:.80}): give a finite number that is at least 0")
 
 
 CURRENT: Final[ContextVar[Run]] = ContextVar("coterie_run")

@@ -24,10 +24,10 @@ from coterie.actors.service.combining import Combiner
 from coterie.actors.service.deferred import Deferred, defer, refusal
 from coterie.actors.service.holder import Flag, Item
 from coterie.actors.service.run import CURRENT, Run
+from coterie.actors.service.runners.tasks import TaskOptions
 from coterie.actors.service.signatures import body_runs, name_of, signature_of
 from coterie.actors.service.task_codec import TaskCodec
 from coterie.actors.service.task_results import TaskResult, explain_old_node
-from coterie.actors.service.task_runs import TaskOptions
 from coterie.actors.service.worker_settings import queue_name
 from coterie.actors.state import commands
 from coterie.actors.state.messages import random_id

@@ -25,11 +25,11 @@ class TopicFunction:
     With `each="cluster"`, a `turns.TurnHandler` calls it instead.
 
     Args:
-        loop: Runs `async` functions. See `functions.EventLoop`.
+        loop: Runs `async` functions. See `runners.loop.EventLoop`.
         names: The local variables of the scope that defines the function. Its annotations may refer to them.
 
     Attributes:
-        began: See `functions.EventLoop.call`.
+        began: See `runners.loop.EventLoop.call`.
     """
 
     def __init__(

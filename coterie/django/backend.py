@@ -12,7 +12,7 @@ import time
 from collections.abc import Collection
 from datetime import UTC, datetime
 from importlib import import_module
-from typing import Any, Final, cast
+from typing import Any, Final
 
 import django
 from django.apps import apps
@@ -24,8 +24,8 @@ from msgspec.structs import replace
 from coterie.actors.errors import InvalidRequest, RejectRecord, Retry, UnknownTask
 from coterie.actors.runtime.forks import ProcessLock
 from coterie.actors.service.run import Run, current_run
+from coterie.actors.service.runners.tasks import TaskOptions
 from coterie.actors.service.task import Task, options_of
-from coterie.actors.service.task_runs import Attempt, TaskOptions
 from coterie.actors.state.task_commands import ENDED, TaskRecord, TaskState
 from coterie.django import reports
 from coterie.django.project import cluster, lower_keys
@@ -227,8 +227,9 @@ def _result(task: Any, call: dict[str, Any], record: TaskRecord, report: Report)
 def _run(call: bytes) -> bytes:
     """Run one attempt of a task of Django. Returns its report."""
     run, given = current_run(), json.loads(call)
-    attempt = cast(Attempt, run._item)
-    record, report = attempt.task, reports.report_of(attempt.task)
+    assert run._call is not None and run._call.task is not None and run._call.options is not None
+    record, options = run._call.task, run._call.options
+    report = reports.report_of(record)
     task = _task_to_run(given, run, record, report)
     sender = type(task.get_backend())
     result = _result(task, given, record, report)
@@ -248,7 +249,7 @@ def _run(call: bytes) -> bytes:
         if not isinstance(error, Retry):
             report.fail(error)
         run._notes = report.encode()
-        if not run.stopping and (returned or _is_last(error, record, attempt.options)):
+        if not run.stopping and (returned or _is_last(error, record, options)):
             finished("failed")  # here, so that Django logs the traceback
         if returned:  # the work is done, and a retry would repeat it
             raise RejectRecord(f"the result of {task.module_path} can't be stored: {error}") from error

@@ -43,9 +43,9 @@ class _ProjectFunctions(Functions):
         # A server may use the cluster while it loads the project. Unlike a command, it must bring its settings to the node.
         return attrs.evolve(idle, worker=config.worker) if surroundings.in_server() else idle
 
-    def _run_jobs(self) -> None:
+    def _run_jobs(self, jobs: list[Any]) -> None:
         if self.runs_jobs:
-            super()._run_jobs()
+            super()._run_jobs(jobs)
 
 
 class ProjectCluster(Cluster):

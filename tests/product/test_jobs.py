@@ -18,7 +18,8 @@ from typing import Any
 import pytest
 
 from coterie import Cluster, InvalidRequest, JobStatus, Run, RunLost
-from coterie.actors.service import job_runner as jobs_module
+from coterie.actors.service.runners import actor as runner_module
+from coterie.actors.service.runners import jobs as jobs_module
 from coterie.actors.state.job_commands import ChangeJob
 from coterie.actors.state.messages import request
 from coterie.testing import LocalCluster, in_memory
@@ -75,7 +76,7 @@ def test_a_run_that_would_overlap_is_skipped_and_recorded(cluster: Cluster) -> N
 
 def test_a_job_without_schedule_always_runs_in_one_process_and_restarts_after_a_pause(monkeypatch: pytest.MonkeyPatch) -> None:
     delays = itertools.cycle([0.0, 0.1, 0.2, 0.3])  # one process asks just after the run of the other one has ended
-    monkeypatch.setattr(jobs_module, "random", types.SimpleNamespace(random=lambda: next(delays)))
+    monkeypatch.setattr(runner_module, "random", types.SimpleNamespace(Random=lambda: types.SimpleNamespace(random=lambda: next(delays))))
     running, most, began = set[str](), 0, []
     with LocalCluster(nodes=2) as cluster:
 
@@ -159,7 +160,7 @@ def test_a_cluster_stops_although_the_event_loop_of_a_run_is_closed(cluster: Clu
 
 def test_a_job_continues_when_a_wrong_clock_is_set_back(monkeypatch: pytest.MonkeyPatch) -> None:
     ahead = 3600.0
-    monkeypatch.setattr(jobs_module, "time", types.SimpleNamespace(time=lambda: time.time() + ahead, monotonic=time.monotonic))
+    monkeypatch.setattr(runner_module, "time", types.SimpleNamespace(time=lambda: time.time() + ahead))
     monkeypatch.setattr(jobs_module, "CLOCK_CHECK", 0.1)
     with LocalCluster(nodes=1) as cluster:
         runs: list[Run] = []
@@ -250,7 +251,7 @@ def test_a_cluster_that_starts_again_after_a_failure_runs_its_jobs_once(cluster:
     cluster.start()
     before = len(runs)
     eventually(lambda: len(runs) > before)
-    assert [thread.name for thread in threading.enumerate()].count("n1/jobs") == 1
+    assert [thread.name for thread in threading.enumerate()].count("n1/runner") == 1
 
 
 POOL = """

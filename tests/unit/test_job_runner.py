@@ -16,9 +16,9 @@ import pytest
 from coterie.actors.errors import Indeterminate, NoQuorum
 from coterie.actors.replication.sessions import StateSessions
 from coterie.actors.runtime import LightFuture, clock, run_in_thread
-from coterie.actors.service import job_runner as jobs
-from coterie.actors.service.functions import EventLoop
-from coterie.actors.service.job_runner import JobRunner
+from coterie.actors.service.runners import jobs
+from coterie.actors.service.runners.actor import Add, HandOver, RunnerActor
+from coterie.actors.service.runners.loop import EventLoop
 from coterie.actors.state.commands import (
     Claim,
     Command,
@@ -98,13 +98,19 @@ def node() -> Iterator[Node]:
     node.stop()
 
 
+def run_jobs(node: Node, definitions: list[Job]) -> Any:
+    runner = RunnerActor.start("n1", node, EventLoop())
+    runner.tell(Add(definitions))
+    return runner
+
+
 @pytest.fixture
 def start(node: Node) -> Iterator[Callable[..., None]]:
     """Run a function as a job of this process."""
     runners = []
 
     def start(function: Any, every: str, ttl: float = 60.0) -> None:
-        runners.append(JobRunner.start("n1", node, EventLoop(), [Job.of(function, every, None, "UTC", "job", True, 0.1, ttl)]))
+        runners.append(run_jobs(node, [Job.of(function, every, None, "UTC", "job", True, 0.1, ttl)]))
 
     yield start
     for runner in runners:
@@ -116,7 +122,7 @@ class Clock:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self._ahead = 0.0
-        monkeypatch.setattr(jobs, "time", types.SimpleNamespace(time=self.time, monotonic=time.monotonic))
+        monkeypatch.setattr("coterie.actors.service.runners.actor.time", types.SimpleNamespace(time=self.time))
         monkeypatch.setattr(jobs, "CLOCK_CHECK", 0.05)
 
     def time(self) -> float:
@@ -225,10 +231,10 @@ def test_the_runner_is_idle_while_a_stopping_process_waits_for_a_run(node: Node)
         began.set()
         may_end.wait()
 
-    runner = JobRunner.start("n1", node, EventLoop(), [Job.of(work, "1s", None, "UTC", "job", True, 30.0, 60.0)])
+    runner = run_jobs(node, [Job.of(work, "1s", None, "UTC", "job", True, 30.0, 60.0)])
     used = time.pthread_getcpuclockid(runner.actor._thread.ident)
     assert began.wait(10)
-    leaving = run_in_thread("leave", lambda: jobs.leave(runner))
+    left = runner.ask(HandOver(), block=False)
     try:
         eventually(lambda: any(isinstance(command, UnregisterJob) for command in node.applied))
         before = time.clock_gettime(used)
@@ -236,7 +242,8 @@ def test_the_runner_is_idle_while_a_stopping_process_waits_for_a_run(node: Node)
         assert time.clock_gettime(used) - before < 0.05
     finally:
         may_end.set()
-        leaving.get(timeout=10)
+        left.get(timeout=10)
+        runner.stop()
 
 
 def test_each_run_has_the_grace_period_of_its_own_job(node: Node) -> None:
@@ -251,10 +258,10 @@ def test_each_run_has_the_grace_period_of_its_own_job(node: Node) -> None:
         may_end.wait()
 
     both = [Job.of(function, "1s", None, "UTC", None, True, grace, 600.0) for function, grace in ((stuck, 0.1), (patient, 600.0))]
-    runner = JobRunner.start("n1", node, EventLoop(), both)
+    runner = run_jobs(node, both)
     try:
         eventually(lambda: len(runs) == 2)
-        left = runner.ask(jobs._Leave(), block=False)
+        left = runner.ask(HandOver(), block=False)
         assert runs["stuck"].lost.wait(10) and not runs["patient"].lost
         may_end.set()
         left.get(timeout=20)
@@ -308,10 +315,10 @@ def test_a_run_without_repeat_begins_if_it_is_granted_while_its_process_stops(no
     """No other process may get this due time."""
     runs: list[Run] = []
     node.slow = {"claim"}
-    runner = JobRunner.start("n1", node, EventLoop(), [Job.of(runs.append, "1s", None, "UTC", "job", False, 60.0, 60.0)])
+    runner = run_jobs(node, [Job.of(runs.append, "1s", None, "UTC", "job", False, 60.0, 60.0)])
     try:
         ((claimed, granted),) = eventually(lambda: node.late["claim"])
-        left = runner.ask(jobs._Leave(), block=False)
+        left = runner.ask(HandOver(), block=False)
         claimed.set(granted)
         left.get(timeout=20)
     finally:

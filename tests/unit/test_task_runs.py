@@ -5,7 +5,8 @@ import msgspec
 
 from coterie.actors.runtime import LightFuture
 from coterie.actors.service.holder import HolderPorts
-from coterie.actors.service.task_runs import Ending, TaskOptions, TaskPorts, TaskRuns
+from coterie.actors.service.runners.core import Ending, Runner, RunnerPorts
+from coterie.actors.service.runners.tasks import TaskOptions, TaskRuns
 from coterie.actors.state.commands import Done, Granted, decode, encode_result
 from coterie.actors.state.messages import AppliedBatch, StateRead, TaskChanges
 from coterie.actors.state.task_commands import LEAVING, Assignment, EndAttempt, TaskRecord, Work
@@ -24,7 +25,8 @@ class Process:
         self.time, self.held, self.begun, self.ends, self._later = 100.0, 9.0, [], [], []
         self.slots, self.answers = [], 1
         holder = HolderPorts(lambda: self.time, self._ask, lambda future, then: future.on_done(lambda: self._later.append((then, future))))
-        self.runs = TaskRuns("n1", "p", holder, TaskPorts(lambda: self.time, lambda: 0.0, self.begun.append, Log("coterie.test")))
+        self.runner = Runner(holder, RunnerPorts(lambda: self.time, lambda: 0.0, self.begun.append))
+        self.runs = TaskRuns("n1", "p", self.runner, Log("coterie.test"))
         self.runs.add(TaskOptions("task", concurrency=1))
         self.run(0.0)
 
@@ -45,12 +47,12 @@ class Process:
 
     def run(self, seconds):
         self.time += seconds
-        self.runs.wake()
-        self.runs.flush()
+        self.runner.wake()
+        self.runner.flush()
         while self._later:
             then, future = self._later.pop(0)
             then(future)
-            self.runs.flush()
+            self.runner.flush()
 
     def assign(self, task_id, token, timeout=0.0):
         task = TaskRecord(token, task_id, "task", b"", "running", 0, 0, run=Assignment("n1", "p", token, 10.0, timeout, 0))
@@ -69,7 +71,7 @@ def test_a_task_is_sent_back_while_an_overdue_function_uses_its_slot():
     process.run(0.25)
     assert [each[:3] for each in process.ends[1:]] == [EndAttempt("next", 6, "stopped")[:3]]
 
-    process.runs.ended(process.begun[0], Ending("succeeded"))
+    process.runner.ended(process.begun[0], Ending("succeeded"))
     process.assign("next", 7)
     assert [each.task.id for each in process.begun] == ["slow", "next"]
 
@@ -77,7 +79,7 @@ def test_a_task_is_sent_back_while_an_overdue_function_uses_its_slot():
 def test_a_finished_attempt_does_not_run_again_when_a_restarted_node_replays_it():
     process = Process()
     process.assign("once", 5)
-    process.runs.ended(process.begun[0], Ending("succeeded"))
+    process.runner.ended(process.begun[0], Ending("succeeded"))
     process.run(0.0)
 
     process.held = None  # the node has lost its latest commands, and has no leader yet
@@ -94,10 +96,10 @@ def test_attempts_that_begin_together_share_a_report_but_a_slow_one_hardly_delay
     for token, task_id in enumerate(("a", "b", "slow"), 5):
         process.assign(task_id, token)
     for attempt in process.begun[:2]:
-        process.runs.ended(attempt, Ending("succeeded"))
+        process.runner.ended(attempt, Ending("succeeded"))
         process.run(0.0)
     assert process.ends == []
-    assert process.runs.wake_at <= process.time + 0.002
+    assert process.runner.wake_at <= process.time + 0.002
     process.run(0.002)
     assert [each.id for each in process.ends] == ["a", "b"]
 
@@ -106,7 +108,7 @@ def test_a_stopping_process_that_still_gets_tasks_withdraws_again():
     """A restore, or a command that arrives late, can bring its registration back."""
     process = Process()
     process.answers = 3
-    process.runs.leave(LightFuture())
+    process.runner.hand_over(LightFuture())
     process.run(0.0)
     process.assign("late", 5)
     assert process.slots == [1, LEAVING, LEAVING]

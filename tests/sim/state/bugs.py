@@ -11,11 +11,11 @@ from typing import Any
 from unittest import mock
 
 from coterie.actors.runtime import clock
-from coterie.actors.service import task_runs
 from coterie.actors.service.holder import HolderLease
 from coterie.actors.service.lock_requests import LockRequests
 from coterie.actors.service.map_copy import MapCopy
-from coterie.actors.service.task_runs import TaskRuns
+from coterie.actors.service.runners import tasks as task_runs
+from coterie.actors.service.runners.tasks import TaskRuns
 from coterie.actors.state.commands import NOTHING
 from coterie.actors.state.expiry import Elapsed
 from coterie.actors.state.leases import LeaderLeases, NodeLease
@@ -165,10 +165,9 @@ def overdue_function_frees_its_slot() -> Patch:
     """A process takes another task while the function of a lost attempt still runs."""
 
     def lost(self: TaskRuns, attempt: Any) -> None:
-        attempt.stop()
         self._working[attempt.options.name] -= attempt.working
 
-    return TaskRuns, "_lost", lost
+    return TaskRuns, "lost", lost
 
 
 def limit_counts_each_process() -> Patch:

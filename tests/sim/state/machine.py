@@ -16,7 +16,7 @@ from typing import Any
 from unittest import mock
 
 from coterie.actors.runtime import LATER, LightFuture, clock
-from coterie.actors.service import job_runner, map_copy
+from coterie.actors.service import map_copy
 from coterie.actors.state import messages, watches
 from tests.sim.clocks import Clock
 from tests.sim.kernel import Kernel
@@ -72,8 +72,7 @@ def simulated(kernel: Kernel, time: Time) -> Iterator[None]:
     """Let the real code use the time and the randomness of a run."""
     logger = logging.getLogger("coterie")
     replaced = [
-        *((module, "time", time) for module in (clock, job_runner, map_copy)),
-        (job_runner, "random", Random(kernel.seed)),
+        *((module, "time", time) for module in (clock, map_copy)),
         (messages, "_sessions", Random(kernel.seed)),
         (logger, "handlers", [_Errors(kernel)]),
         (logger, "propagate", False),

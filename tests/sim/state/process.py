@@ -14,19 +14,18 @@ import attrs
 
 from coterie.actors.errors import DeadlineExceeded, Indeterminate, NoQuorum
 from coterie.actors.runtime import LightFuture, clock
-from coterie.actors.service import job_runner
 from coterie.actors.service.holder import HolderPorts, Item
 from coterie.actors.service.job import Job
 from coterie.actors.service.lock_requests import LockItem, LockRequests
 from coterie.actors.service.map_copy import Load, MapCopies, MapCopy
-from coterie.actors.service.task_runs import TaskOptions
+from coterie.actors.service.runners.tasks import TaskOptions
 from coterie.actors.service.views import View
 from coterie.actors.state.commands import Command
 from coterie.actors.state.messages import MapChanges, ProcessEnded, ProcessStarted, StateCommand, StopWatch, WatchMap, WatchOwned, request
 from coterie.actors.state.ownership import node_of
 from tests.sim.state.machine import Mailbox, Simulated, Thread
 from tests.sim.state.node import TIMEOUT, NodeRun, StateNode
-from tests.sim.state.tasks import Worker
+from tests.sim.state.tasks import JobWorker, Worker
 
 MAP = "map"
 GRACE = 0.5  # seconds after its timeout at which a request to a hanging node fails
@@ -82,17 +81,6 @@ class _Keeper:
         return clock.for_timer(self.requests.wake_at)
 
 
-class _Runner(Simulated, job_runner.JobRunner):
-    """The real job runner, whose functions only take time."""
-
-    def _begin(self, run: job_runner.Run, held: bool) -> None:
-        if not held:
-            super()._begin(run, held)
-            return
-        process: Process = self.node_ref
-        process.work(run._item, lambda reply: self._holder.confirm(run._item, reply), partial(self._ended, run, None), self.ref.thread)
-
-
 class _Copies(Simulated, MapCopies):
     """The real actor of the copies."""
 
@@ -134,7 +122,7 @@ class Process:
         self.threads = [self.socket, self.keeper.thread]
         self.copy: _Copy | None = None
         self.epochs: dict[MapChanges, int] = {}  # of the snapshots on their way to `copy`
-        self.runner: _Runner | None = None
+        self.runner: JobWorker | None = None
         self.worker: Worker | None = None
         self.ask(WatchOwned(name, self.keeper, "lock"))
         node.processes.append(self)
@@ -266,8 +254,8 @@ class Process:
         self.copy.ask(Load(), block=False)
 
     def run_job(self, schedule: str, ttl: float) -> None:
-        self.runner = _Runner(self.node.id, self, None, [Job(print, "job", schedule, UTC, True, 1.0, ttl, False, print)])
-        self._start(self.runner, self.check)
+        self.runner = JobWorker(self, Job(print, "job", schedule, UTC, True, 1.0, ttl, False, print))
+        self.threads.append(self.runner.thread)
 
     def run_tasks(self, options: TaskOptions) -> None:
         self.worker = Worker(self, options)

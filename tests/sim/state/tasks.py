@@ -12,7 +12,10 @@ from typing import Any
 
 from coterie.actors.runtime import LightFuture, clock
 from coterie.actors.service.holder import HolderPorts
-from coterie.actors.service.task_runs import Attempt, Ending, TaskOptions, TaskPorts, TaskRuns
+from coterie.actors.service.job import Job
+from coterie.actors.service.runners.core import Ending, Execution, Runner, RunnerPorts
+from coterie.actors.service.runners.jobs import JobRuns
+from coterie.actors.service.runners.tasks import Attempt, TaskOptions, TaskRuns
 from coterie.actors.state.messages import WatchOwned
 from coterie.actors.state.state import Change, SharedState
 from coterie.actors.state.task_commands import ENDED, Enqueue, TaskRecord
@@ -23,44 +26,66 @@ NAME = "task"
 QUIET: Any = SimpleNamespace(warning=lambda *_: None, error=lambda *_: None)  # a timeout is logged as an error
 
 
-class Worker:
-    """Runs `TaskRuns`, as the real task runner does. Its functions only take time."""
+class _Running:
+    """Runs a `Runner` with the source `runs`, as the real actor does. Its functions only take time."""
 
-    def __init__(self, process: Any, options: TaskOptions) -> None:
-        self._process, self._kernel, self._checks = process, process.kernel, process.world.truth.tasks
-        self.options, self.leaving = options, False
+    runs: Any
+
+    def __init__(self, process: Any, kind: str) -> None:
+        self._process, self._kernel, self.leaving = process, process.kernel, False
         self.thread = Thread(process, self._wake, self._flush)
-        ports = TaskPorts(process.world.time.time, self._kernel.random.random, self._start, QUIET)
-        self.runs = TaskRuns(process.node.id, process.process, HolderPorts(clock.now, process.ask, self.thread.when_done), ports)
-        process.ask(WatchOwned(process.process, self, "task"))
-        self.thread.post(partial(self.runs.add, options))
+        ports = RunnerPorts(process.world.time.time, self._kernel.random.random, self._start)
+        self.runner = Runner(HolderPorts(clock.now, process.ask, self.thread.when_done), ports)
+        process.ask(WatchOwned(process.process, self, kind))
 
     def ask_for(self, message: Any, reply: LightFuture) -> None:
         self.thread.post(lambda: reply.set(self.runs.changed(message)))
 
     def leave(self) -> LightFuture:
         left, self.leaving = LightFuture(), True
-        self.thread.post(partial(self.runs.leave, left))
+        self.thread.post(partial(self.runner.hand_over, left))
         return left
 
     def _wake(self) -> None:
-        self.runs.wake()
+        self.runner.wake()
 
     def _flush(self) -> float | None:
-        self.runs.flush()
+        self.runner.flush()
         self._process.check()
-        return clock.for_timer(self.runs.wake_at)
+        return clock.for_timer(self.runner.wake_at)
+
+    def _start(self, execution: Any) -> None:
+        raise NotImplementedError
+
+
+class JobWorker(_Running):
+    def __init__(self, process: Any, job: Job) -> None:
+        super().__init__(process, "job")
+        self.runs = JobRuns(process.node.id, process.process, self.runner, QUIET)
+        self.thread.post(partial(self.runs.add, job))
+
+    def _start(self, run: Execution) -> None:
+        runner = self.runner
+        self._process.work(run, partial(runner.holder.confirm, run), partial(runner.ended, run, Ending("succeeded")), self.thread)
+
+
+class Worker(_Running):
+    def __init__(self, process: Any, options: TaskOptions) -> None:
+        super().__init__(process, "task")
+        self.options, self._checks = options, process.world.truth.tasks
+        self.runs = TaskRuns(process.node.id, process.process, self.runner, QUIET)
+        self.thread.post(partial(self.runs.add, options))
 
     def _start(self, attempt: Attempt) -> None:
         kernel, process = self._kernel, self._process
         seconds = kernel.between(0.3, 3.0) if kernel.chance(0.25) and not process.world.healing else kernel.between(0.0, 0.1)
-        process.work(attempt, partial(self.runs.holder.confirm, attempt), partial(self._end, attempt), self.thread, seconds)
+        process.work(attempt, partial(self.runner.holder.confirm, attempt), partial(self._end, attempt), self.thread, seconds)
         self._checks.began(process, attempt)
 
     def _end(self, attempt: Attempt) -> None:
         ending = self._kernel.random.choice(("raised", "raised", "postponed", "rejected")) if self._kernel.chance(0.25) else "succeeded"
         self._checks.returned.add((attempt.task.id, ending))
-        self.runs.ended(attempt, Ending(ending))
+        self.runner.ended(attempt, Ending(ending))
 
 
 class TaskChecks:

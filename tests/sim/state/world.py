@@ -12,7 +12,7 @@ from collections.abc import Callable
 import attrs
 
 from coterie.actors.raft.settings import Settings
-from coterie.actors.service.task_runs import TaskOptions
+from coterie.actors.service.runners.tasks import TaskOptions
 from coterie.actors.state.commands import Delete, PutKey
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.task_commands import ChangeTasks, Enqueue

@@ -1,4 +1,4 @@
-"""The attempts of tasks in one process. Pure code: `task_runner` runs it.
+"""The attempts of tasks in one process. Pure code: a source of `core.Runner`.
 
 The process registers its slots, and the shared state sends it a task for each free one. An attempt costs it one command, which reports
 the end and so frees the slot.
@@ -8,16 +8,15 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, cast
 
 import attrs
 
 from coterie.actors.errors import describe
-from coterie.actors.runtime import LightFuture
-from coterie.actors.service.holder import Flag, Holder, HolderLease, HolderPorts, Item
+from coterie.actors.service.holder import HolderLease, Item
 from coterie.actors.service.outbox import Outbox, Outcome
+from coterie.actors.service.runners.core import STOPPED, Call, Ending, Execution, Runner
 from coterie.actors.state.commands import Granted, decode_result
 from coterie.actors.state.messages import TaskChanges
 from coterie.actors.state.ownership import Owned, node_of
@@ -54,39 +53,20 @@ class TaskOptions(NamedTuple):
     hooks: tuple[str, ...] = ()
 
 
-class Ending(NamedTuple):
-    """How an attempt has ended, and the seconds until the next. See `EndAttempt`."""
-
-    ending: str
-    data: bytes = b""
-    error: str = ""
-    after: float | None = None
-    cause: str = ""
-
-
-STOPPED: Final = Ending("stopped")
-
-
-class Attempt(Item):
+class Attempt(Execution):
     """One attempt of a task in this process.
 
     Attributes:
-        stopping: Resolved when the function should end soon.
-        working: Whether the function has been called, and has not returned.
-        reported: Whether this process has decided how the attempt ended.
+        bounced: It had no free slot here, so its ending waits a moment.
     """
 
-    def __init__(self, task: TaskRecord, options: TaskOptions, now: Callable[[], float]) -> None:
-        assert task.run is not None
-        super().__init__(Owned("task", task.id, task.run.process), task.run.ttl, now, Flag())
-        self.task, self.options, self.token, self.timeout = task, options, task.run.token, task.run.timeout
-        self.stopping = LightFuture()
-        self.working = self.reported = False
-        self.grace_until = math.inf
-
-    def stop(self) -> None:
-        if not self.stopping.done:
-            self.stopping.set()
+    def __init__(self, source: TaskRuns, task: TaskRecord, options: TaskOptions) -> None:
+        run = task.run
+        assert run is not None
+        super().__init__(source, Owned("task", task.id, run.process), run.ttl, source.runner.now, options.grace, run.timeout)
+        self.task, self.options, self.token = task, options, run.token
+        self.call = Call("task", task.name, task.id, task.due, task.attempt, run.token, task, options)
+        self.bounced = False
 
 
 @attrs.define(eq=False)
@@ -108,50 +88,38 @@ class _Registration:
     stale: bool = False
 
 
-class TaskPorts(NamedTuple):
-    """The surroundings of `TaskRuns`, besides those of a holder.
-
-    Attributes:
-        wall: Returns the seconds since the epoch.
-        random: Returns a number from 0 to 1.
-        start: Calls the function of an attempt, in another thread. `TaskRuns.ended` must follow.
-    """
-
-    wall: Callable[[], float]
-    random: Callable[[], float]
-    start: Callable[[Attempt], object]
-    log: Log
-
-
 class TaskRuns:
-    """Call `flush` after each batch of calls, and `wake` at `wake_at`."""
+    """The source of attempts. See `core.Source`."""
 
-    def __init__(self, node: str, process: str, holder_ports: HolderPorts, ports: TaskPorts) -> None:
-        self._node, self._process, self._now, self._ports = node_of(process, node), process, holder_ports.now, ports
-        self.holder = Holder(holder_ports)
+    def __init__(self, node: str, process: str, runner: Runner, log: Log) -> None:
+        self._node, self._process, self._now = node_of(process, node), process, runner.now
+        self.runner, self.holder, self.log = runner, runner.holder, log
+        runner.sources.append(self)
         # A node that can't apply the log refuses `Work`, so the two kinds stay apart.
-        self._work, self._ends = Outbox(holder_ports), Outbox(holder_ports)
+        self._work, self._ends = Outbox(runner.holder_ports), Outbox(runner.holder_ports)
         self._registrations: dict[str, _Registration] = {}
         self._attempts: dict[tuple[str, int], Attempt] = {}  # by id and token, until the cluster knows their end
-        self._overdue: dict[Attempt, None] = {}  # whose function still runs, although the cluster has freed their slot
+        self._overdue: dict[Execution, None] = {}  # whose function still runs, although the cluster has freed their slot
         self._working = Counter[str]()  # the functions that run, by name
         self._newest = 0  # the highest token in the messages so far
         self._unsent: list[EndAttempt] = []  # to send again
-        self._young: set[Attempt] = set()  # that began together and still run; short ones can share a report
+        self._young: set[Execution] = set()  # that began together and still run; short ones can share a report
         self._young_until = -math.inf
-        self._left: LightFuture | None = None
         self._stirred = False  # whether a registration may have to change
         self._check_at = self._flush_at = math.inf
 
     @property
     def wake_at(self) -> float:
-        return min(self._check_at, self._flush_at, self.holder.wake_at)
+        return min(self._check_at, self._flush_at)
+
+    @property
+    def settled(self) -> bool:
+        return not (self._attempts or any(each.sending for each in self._registrations.values()))
 
     def _wake(self, when: float) -> None:
         self._check_at = min(self._check_at, when)
 
     def wake(self) -> None:
-        self.holder.wake()
         now = self._now()
         if now < self._check_at:
             return
@@ -161,11 +129,9 @@ class TaskRuns:
             self._send_end(command)
         for attempt in [each for each in self._attempts.values() if not each.reported]:
             if now >= attempt.limit:
-                self._give_up(attempt, Ending("raised", error=f"the attempt took longer than timeout={attempt.timeout:g} s"))
+                self.runner.give_up(attempt, attempt.timed_out)
             else:
                 self._wake(attempt.limit)
-        if self._left is not None:
-            self._end_grace(now)
 
     def flush(self) -> None:
         if self._stirred:
@@ -175,9 +141,9 @@ class TaskRuns:
         self._work.flush()  # first, so that no task goes to a slot that an overdue function still uses
         gathers = self._young and self._now() < self._young_until
         self._flush_at = self._young_until if gathers else self._ends.flush_when_idle()
-        left = self._left
-        if left is not None and not (left.done or self._attempts or any(each.sending for each in self._registrations.values())):
-            left.set(True)
+
+    def leave(self) -> None:
+        self._stirred = True
 
     # -- registrations ----------------------------------------------------------------------------------------------------------
 
@@ -189,8 +155,8 @@ class TaskRuns:
     def _register(self, registration: _Registration) -> None:
         """Send `Work`, unless the cluster knows the right number of slots."""
         options, now = registration.options, self._now()
-        overdue = sum(each.options.name == options.name for each in self._overdue)
-        slots = LEAVING if self._left is not None else max(0, options.concurrency - overdue)
+        overdue = sum(each.call.name == options.name for each in self._overdue)
+        slots = LEAVING if self.runner.leaving else max(0, options.concurrency - overdue)
         known = slots == registration.slots or (slots == LEAVING and registration.item is None)
         if registration.sending or (known and not registration.stale):
             return
@@ -199,7 +165,7 @@ class TaskRuns:
             return
         registration.sending = True
         name, _, limit, retries, _, timeout, keep, _, ttl, *_ = options
-        command = Work(name, self._node, self._process, slots, ttl, timeout, limit, retries, int(keep * 1000), self._milliseconds())
+        command = Work(name, self._node, self._process, slots, ttl, timeout, limit, retries, int(keep * 1000), self.runner.milliseconds())
         item = Item(Owned("worker", name, self._process), ttl, self._now)
         self._work.add(command, partial(self._registered, registration, options, slots, item))
 
@@ -208,10 +174,10 @@ class TaskRuns:
         registration.sending, self._stirred = False, True
         if not isinstance(result, Granted):
             registration.slots, registration.retry_at = None, self._now() + RETRY_PAUSE
-            if not registration.warned and self._left is None:
+            if not registration.warned and not self.runner.leaving:
                 registration.warned = True
                 reason = describe(result) if isinstance(result, BaseException) else getattr(result, "text", result)
-                self._ports.log.warning("this process can't run the task %r yet: %s; trying again", options.name, reason)
+                self.log.warning("this process can't run the task %r yet: %s; trying again", options.name, reason)
             return
         if registration.item is not None:
             self.holder.drop(registration.item)
@@ -255,12 +221,12 @@ class TaskRuns:
         """
         assert task.run is not None
         registration = self._registrations.get(task.name)
-        attempt = Attempt(task, registration.options if registration is not None else TaskOptions(task.name), self._now)
+        attempt = Attempt(self, task, registration.options if registration is not None else TaskOptions(task.name))
         self._attempts[task.id, attempt.token] = attempt
-        if registration is not None and self._left is not None:  # otherwise the task would come back for ever
+        if registration is not None and self.runner.leaving:  # otherwise the task would come back for ever
             registration.stale = self._stirred = True
-        if registration is None or task.run.cancelled or self._left is not None:
-            self._report(attempt, STOPPED)
+        if registration is None or task.run.cancelled or self.runner.leaving:
+            self.runner.finish(attempt, STOPPED)
             return
         # An attempt lasts at least as long as the registration that it followed. So it can begin without a question to the node.
         # With a timeout it must ask, because the node times it from that question.
@@ -270,61 +236,38 @@ class TaskRuns:
         if attempt.timeout:
             attempt.limit = self._now() + attempt.timeout
             self._wake(attempt.limit)
-        attempt.gone.on_done(partial(self._lost, attempt))
-        self.holder.hold(attempt, attempt.token, partial(self._begin, attempt))
+        self.runner.take(attempt)
 
-    def _begin(self, attempt: Attempt, held: bool) -> None:
-        if not (held and attempt.valid):
-            self._report(attempt, STOPPED)
-        elif self._working[attempt.options.name] >= attempt.options.concurrency:
+    def begin(self, execution: Execution) -> None:
+        attempt = cast(Attempt, execution)
+        if self._working[attempt.options.name] >= attempt.options.concurrency:
             # The cluster doesn't know yet that an overdue function uses this slot. Until it does, it would send the task back at once.
-            self._report(attempt, STOPPED, later=True)
-        else:
-            attempt.working = True
-            if (now := self._now()) >= self._young_until:
-                self._young, self._young_until = set(), now + GATHER
-            self._young.add(attempt)
-            self._working[attempt.options.name] += 1
-            self._ports.start(attempt)
-
-    def _lost(self, attempt: Attempt) -> None:
-        attempt.stop()
-        if attempt.working:
-            self._overdue[attempt], self._stirred = None, True
-
-    def _give_up(self, attempt: Attempt, ending: Ending) -> None:
-        """End an attempt whose function may still run."""
-        if not attempt.working:
-            ending = STOPPED
-        elif ending.error:
-            self._ports.log.error("the task %s (%s) failed: %s", attempt.task.name, attempt.task.id, ending.error)
-        attempt.starting = None
-        self.holder.lose(attempt, ending.error or "its process stops")
-        self._report(attempt, ending)
-
-    def ended(self, attempt: Attempt, ending: Ending) -> None:
-        """Process the end of a function."""
-        attempt.working = False
-        self._young.discard(attempt)
-        self._working[attempt.options.name] -= 1
-        if self._overdue.pop(attempt, False) is None:
-            self._stirred = True
-        if self._now() >= attempt.limit and ending.ending != "succeeded":
-            ending = Ending("raised", error=f"the attempt took longer than timeout={attempt.timeout:g} s")
-        elif attempt.stopping.done and ending.ending == "raised":  # it was asked to stop, so the error is not its fault
-            ending = STOPPED
-        self._report(attempt, ending)
-
-    def _report(self, attempt: Attempt, ending: Ending, later: bool = False) -> None:
-        if attempt.reported:
+            attempt.bounced = True
+            self.runner.finish(attempt, STOPPED)
             return
-        attempt.reported = True
-        self.holder.drop(attempt)
-        after, now = ending.after, self._milliseconds()
+        if (now := self._now()) >= self._young_until:
+            self._young, self._young_until = set(), now + GATHER
+        self._young.add(attempt)
+        self._working[attempt.options.name] += 1
+        self.runner.start(attempt)
+
+    def lost(self, execution: Execution) -> None:
+        if execution.working:
+            self._overdue[execution], self._stirred = None, True
+
+    def returned(self, execution: Execution) -> None:
+        self._young.discard(execution)
+        self._working[execution.call.name] -= 1
+        if self._overdue.pop(execution, False) is None:
+            self._stirred = True
+
+    def report(self, execution: Execution, ending: Ending) -> None:
+        attempt = cast(Attempt, execution)
+        after, now = ending.after, self.runner.milliseconds()
         if after is None and ending.ending in ("raised", "postponed"):
             longest = min(attempt.options.backoff * 2 ** min(attempt.task.failures, 32), max(MAX_BACKOFF, attempt.options.backoff))
-            after = longest * (1 + self._ports.random()) / 2  # so that tasks that failed together don't return together
-        send = self._send_end_later if later else self._send_end
+            after = longest * (1 + self.runner.ports.random()) / 2  # so that tasks that failed together don't return together
+        send = self._send_end_later if attempt.bounced else self._send_end
         send(EndAttempt(attempt.task.id, attempt.token, *ending[:3], now + int((after or 0) * 1000), now, ending.cause))
 
     def _send_end(self, command: EndAttempt) -> None:
@@ -339,34 +282,3 @@ class TaskRuns:
             del self._attempts[command.id, command.token]
         else:
             self._send_end_later(command)
-
-    def _milliseconds(self) -> int:
-        return int(self._ports.wall() * 1000)
-
-    # -- the end of the process -------------------------------------------------------------------------------------------------
-
-    def leave(self, reply: LightFuture) -> None:
-        """Stop taking tasks, and resolve `reply` when all attempts are reported."""
-        self._left, self._stirred, now = reply, True, self._now()
-        for attempt in self._attempts.values():
-            attempt.grace_until = now + attempt.options.grace
-        self._end_grace(now)
-
-    def _end_grace(self, now: float) -> None:
-        """Hand over all attempts together, when the last grace period is over.
-
-        A thread can't be ended, and would overlap with its repeat while this process waits.
-        """
-        unfinished = [each for each in self._attempts.values() if not each.reported]
-        latest = max((each.grace_until for each in unfinished if each.working), default=now)
-        if now < latest:
-            self._wake(latest)
-            return
-        for attempt in unfinished:
-            self._give_up(attempt, STOPPED)
-
-    def stop(self) -> None:
-        """Tell all functions that their attempts are lost."""
-        for attempt in tuple(self._attempts.values()):
-            attempt.starting = None
-            self.holder.lose(attempt, "the cluster was stopped")

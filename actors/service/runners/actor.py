@@ -1,0 +1,174 @@
+"""The actor that runs the jobs and tasks of this process."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import time
+from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+import pykka
+
+from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, clock
+from coterie.actors.service.holder import HolderPorts, Item
+from coterie.actors.service.job import Job
+from coterie.actors.service.runners.calls import Definition, Invocation
+from coterie.actors.service.runners.core import Ending, Execution, Runner, RunnerPorts
+from coterie.actors.service.runners.jobs import JobRuns
+from coterie.actors.service.runners.loop import EventLoop
+from coterie.actors.service.runners.places import OnEventLoop, OwnThreads, Place, ThreadPool
+from coterie.actors.service.runners.tasks import TaskRuns
+from coterie.actors.state.messages import OwnedChanges, TaskChanges, WatchOwned
+from coterie.transport.logs import Log
+
+LEAVE_TIMEOUT: Final = 3.0  # seconds to report the endings when the process stops, in addition to the grace periods
+
+
+class Add(NamedTuple):
+    """Run these jobs and tasks from now on. They replace those with the same names."""
+
+    definitions: Sequence[Definition]
+
+
+class Leave:
+    """The process is stopping. Returns True when no function is within its grace period."""
+
+
+class HandOver:
+    """The process is about to end. Returns True when the cluster knows all endings."""
+
+
+class _Ended(NamedTuple):
+    execution: Execution
+    ending: Ending
+
+
+class _Confirm(NamedTuple):
+    """Ask the node whether this process still has an execution. Returns a bool."""
+
+    item: Item
+
+
+RunnerMessage = Add | Leave | HandOver | TaskChanges | OwnedChanges | _Ended | _Confirm
+
+
+class RunnerActor(Actor[RunnerMessage]):
+    """Connects a `Runner` to the node, and to the places in which functions run.
+
+    Args:
+        ref: The reference of the node.
+    """
+
+    concern = "runner"
+
+    def __init__(self, node: str, ref: Any, loop: EventLoop) -> None:
+        super().__init__(node)
+        self._node_ref = ref
+        self._definitions: dict[tuple[str, str], Definition] = {}  # by kind and name
+        holder = HolderPorts(clock.now, partial(ref.ask, block=False), self.when_done)
+        self._runner = Runner(holder, RunnerPorts(time.time, random.Random().random, self._start))
+        self._jobs: JobRuns | None = None  # a source begins with its first function
+        self._tasks: TaskRuns | None = None
+        self._places: dict[str, Place] = {
+            "job": OwnThreads(f"{node}/job-", loop),
+            "task": ThreadPool(f"{node}/task", loop),
+            "async": OnEventLoop(f"{node}/async", loop),
+        }
+
+    @property
+    def longest_grace(self) -> float:
+        """The seconds that a stop may wait for functions. Any thread may read it."""
+        definitions = tuple(self._definitions.values())
+        return max((each.grace if isinstance(each, Job) else each.options.grace for each in definitions), default=0.0)
+
+    def on_restart(self) -> None:
+        """Continue with the same executions."""
+
+    def on_stop(self) -> None:
+        self._runner.stop()
+        for place in self._places.values():
+            place.close()
+
+    def on_receive(self, message: RunnerMessage) -> object:
+        if isinstance(message, _Ended):
+            self._runner.ended(*message)
+        elif isinstance(message, TaskChanges) and self._tasks is not None:
+            self._tasks.changed(message)
+        elif isinstance(message, OwnedChanges) and self._jobs is not None:  # a node of version 0.1.0 sends them for tasks too
+            self._jobs.changed(message)
+        elif isinstance(message, Add):
+            for definition in message.definitions:
+                self._add(definition)
+        elif isinstance(message, _Confirm):
+            self._runner.holder.confirm(message.item, self.reply_to or LightFuture())
+            return LATER
+        elif isinstance(message, Leave):
+            self._runner.leave()
+            self._runner.drained.pass_to(self.reply_to)
+            return LATER
+        elif isinstance(message, HandOver):
+            self._runner.hand_over(self.reply_to or LightFuture())
+            return LATER
+        return None
+
+    def on_wake(self, now: float) -> None:
+        self._runner.wake()
+
+    def flush(self) -> None:
+        self._runner.flush()
+        self.wake_at(clock.for_timer(self._runner.wake_at))
+
+    def _add(self, definition: Definition) -> None:
+        if isinstance(definition, Job):
+            self._jobs = self._jobs or JobRuns(*self._source("job"))
+            self._definitions["job", definition.name] = definition
+            self._jobs.add(definition)
+        else:
+            self._tasks = self._tasks or TaskRuns(*self._source("task"))
+            self._definitions["task", definition.name] = definition
+            self._tasks.add(definition.options)
+
+    def _source(self, kind: str) -> tuple[str, str, Runner, Log]:
+        """Watch the executions of a kind. Returns the arguments for their source."""
+        process = self._node_ref.process
+        self._node_ref.ask(WatchOwned(process, self.ref, kind), block=False)
+        return self.node, process, self._runner, Log(f"coterie.{self.node}.{kind}s", self.node, f"{kind}s")
+
+    def _start(self, execution: Execution) -> None:
+        call = execution.call
+        invocation = Invocation(self._definitions[call.kind, call.name], call, execution, self._confirm, execution.source.log)
+        execution.stopping.on_done(invocation.run.stopping.set)
+        execution.interrupted.on_done(invocation.run._cancel)
+        try:
+            self._place_of(invocation).start(execution, invocation, partial(self._ended, execution))
+        except Exception as error:  # noqa: BLE001 - for example, the system refused to create a thread
+            self._ended(execution, invocation.failed(error))
+
+    def _place_of(self, invocation: Invocation) -> Place:
+        return self._places["async" if invocation.is_async else invocation.call.kind]
+
+    # -- in the place of a function ---------------------------------------------------------------------------------------------
+
+    def _ended(self, execution: Execution, ending: Ending) -> None:
+        self.ref.send(_Ended(execution, ending))
+
+    def _confirm(self, item: Item) -> bool:
+        with contextlib.suppress(pykka.ActorDeadError):
+            return bool(self.ref.ask(_Confirm(item)))
+        return False
+
+
+@contextlib.contextmanager
+def leaving(runner: Ref[RunnerMessage]) -> Iterator[None]:
+    """Wait for the grace periods, run the block, hand over the rest, and stop the runner."""
+    actor = runner.actor
+    try:
+        with contextlib.suppress(pykka.Timeout, pykka.ActorDeadError):
+            runner.ask(Leave(), timeout=(actor.longest_grace if actor is not None else 0.0) + LEAVE_TIMEOUT)
+        yield
+    finally:
+        with contextlib.suppress(pykka.Timeout, pykka.ActorDeadError):  # without a quorum, the cluster repeats them after their `ttl`
+            runner.ask(HandOver(), timeout=LEAVE_TIMEOUT)
+        runner.stop(block=False)

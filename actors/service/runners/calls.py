@@ -1,0 +1,134 @@
+"""Calls the function of a job or a task, and turns whatever happens into an `Ending`.
+
+It needs no runner and no node, so a child process can use it too.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import contextvars
+import inspect
+from collections.abc import Callable
+from datetime import UTC, datetime
+from functools import partial
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+from coterie.actors.errors import CoterieError, RejectRecord, Retry, describe
+from coterie.actors.runtime.databases import FreshConnections, like_a_request
+from coterie.actors.runtime.durations import seconds
+from coterie.actors.service.holder import Item
+from coterie.actors.service.job import Job
+from coterie.actors.service.run import CURRENT, Run
+from coterie.actors.service.runners.core import Call, Ending
+from coterie.actors.service.runners.loop import EventLoop
+from coterie.actors.service.runners.scopes import scope
+from coterie.actors.state.commands import MAX_TEXT
+from coterie.transport.logs import Log
+
+if TYPE_CHECKING:
+    from coterie.actors.service.task import Task
+
+Definition: TypeAlias = "Job | Task[..., Any, Any]"
+
+
+class Invocation:
+    """One call of a function.
+
+    Args:
+        item: Its lease. In a child process, a stand-in whose `lost` the parent controls.
+        confirm: See `holder.LostFlag`.
+
+    Attributes:
+        run: What the function sees. `run.stopping.set()` asks it to end soon, and `run._cancel()` also cancels a coroutine.
+            `run._on_progress` receives what it reports.
+    """
+
+    def __init__(self, definition: Definition, call: Call, item: Item, confirm: Callable[[Item], bool], log: Log) -> None:
+        self.definition, self.call, self._log = definition, call, log
+        due = datetime.fromtimestamp(call.due // 1000, UTC).replace(microsecond=call.due % 1000 * 1000)
+        due = due.astimezone(definition.tz) if isinstance(definition, Job) else due
+        self.run = Run(call.id, due, call.attempt, call.token, item, confirm)
+        self.run._call = call
+        if call.task is not None and call.task.headers:
+            self.run.headers = MappingProxyType(call.task.headers)
+
+    @property
+    def is_async(self) -> bool:
+        return inspect.iscoroutinefunction(self.definition.defined)
+
+    def perform(self, loop: EventLoop) -> Ending:
+        """Call the function from this thread, and wait for its end. Never raises."""
+        return contextvars.Context().run(self._perform, loop)  # no call sees the variables of an earlier one
+
+    def _perform(self, loop: EventLoop) -> Ending:
+        run = self.run
+        CURRENT.set(run)
+        try:
+            loop.wait_until_open()
+            if self.is_async:
+                ending: Ending = loop.coroutines().run(self.perform_async(), run._began_async)
+                return ending
+            with FreshConnections(last=self.call.kind == "job", shared=True), scope(self.definition, self.call, run):
+                value = loop.resolve(self._bound()(), run._began_async)  # a plain wrapper may return a coroutine
+        except BaseException as error:  # noqa: BLE001 - this is application code
+            return self.failed(error)
+        return self._succeeded(value)
+
+    async def perform_async(self) -> Ending:
+        """Call an `async` function in this asyncio task, which has a context of its own."""
+        CURRENT.set(self.run)
+        try:
+            value = await like_a_request(self._await())
+        except BaseException as error:  # noqa: BLE001 - this is application code; a cancellation ends the task anyway
+            return self.failed(error)
+        return self._succeeded(value)
+
+    async def _await(self) -> Any:
+        with scope(self.definition, self.call, self.run):
+            return await self._bound()()
+
+    def _bound(self) -> Callable[[], Any]:
+        definition = self.definition
+        if isinstance(definition, Job):
+            return partial(definition.function, self.run) if definition.wants_run else definition.function
+        assert self.call.task is not None
+        args, kwargs = definition.codec().decode(self.call.task.arguments)
+        return partial(definition.function, *args, **kwargs)
+
+    def _succeeded(self, value: Any) -> Ending:
+        definition, warned = self.definition, self.run._warned
+        try:
+            return Ending("succeeded", b"" if isinstance(definition, Job) else definition.codec().encode_result(value), warned=warned)
+        except BaseException as error:  # noqa: BLE001 - the result's own methods run here; the work is done, so a retry would repeat it
+            text = _storable(str(error) if isinstance(error, CoterieError) else describe(error))
+            self._log.warning("%s has succeeded, but its result is not stored: %s", str(self.call), text)
+            return Ending("succeeded", error=text, warned=warned)
+
+    def failed(self, error: BaseException) -> Ending:
+        """Log an error of the call, and return its ending. Never raises."""
+        with contextlib.suppress(BaseException):  # the methods of the error are application code too
+            return self._failed(error)._replace(data=self.run._notes)
+        return Ending("raised", self.run._notes, f"{type(error).__name__}: (no text, because describing it raises an error)")
+
+    def _failed(self, error: BaseException) -> Ending:
+        call, text, expected = self.call, _storable(describe(error)), self.run.stopping.is_set()
+        if call.task is None or call.options is None:
+            if not expected:
+                self._log.error("%s failed: %s", call.id, text, exc_info=error)
+            return Ending("raised", error=text)
+        if isinstance(error, Retry):
+            try:
+                return Ending("postponed", error=text, after=None if error.after is None else seconds(error.after))
+            except ValueError as invalid:
+                text = _storable(f"Retry(after={error.after!r}): {invalid}")
+        if not expected:
+            last = isinstance(error, RejectRecord) or call.task.failures >= call.options.retries
+            then = "it is kept for `clusterctl tasks retry`" if last else "it will be retried"
+            log = self._log.error if last else self._log.warning
+            log("%s failed in attempt %d, and %s: %s", str(call), call.attempt, then, text, exc_info=error)
+        return Ending("rejected" if isinstance(error, RejectRecord) else "raised", error=text)
+
+
+def _storable(text: str) -> str:
+    return text[:MAX_TEXT].encode(errors="replace").decode()

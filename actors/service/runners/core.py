@@ -1,0 +1,299 @@
+"""The life of a job's run or a task's attempt in its process. Pure code: `actor` runs it.
+
+`Runner` takes a granted `Execution`, watches its lease, starts its function, and decides on exactly one `Ending`.
+A `Source` gets the executions of one kind from the cluster, and reports their endings with its own commands.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple, Protocol
+
+from coterie.actors.runtime import LightFuture
+from coterie.actors.service.holder import Flag, Holder, HolderPorts, Item
+from coterie.actors.state.ownership import Owned
+from coterie.transport.logs import Log
+
+if TYPE_CHECKING:
+    from coterie.actors.service.runners.tasks import TaskOptions
+    from coterie.actors.state.task_commands import TaskRecord
+
+
+class Call(NamedTuple):
+    """What to call, as plain data that can go to another process.
+
+    Attributes:
+        name: The name of the job or the task.
+        id: See `Run`, also for `attempt` and `token`.
+        due: Milliseconds since the epoch.
+        task: The record of a task, with its encoded arguments. None for a job, like `options`.
+    """
+
+    kind: Literal["job", "task"]
+    name: str
+    id: str
+    due: int
+    attempt: int
+    token: int
+    task: TaskRecord | None = None
+    options: TaskOptions | None = None
+
+    def __str__(self) -> str:
+        return self.id if self.task is None else f"the task {self.task.label or self.name} ({self.id})"
+
+
+class Ending(NamedTuple):
+    """How an execution has ended, as plain data. See `EndAttempt`.
+
+    Attributes:
+        after: Seconds until the next attempt. None: the task's back-off.
+        warned: The function has seen that it should stop, so its return doesn't prove that its work is done.
+    """
+
+    ending: str
+    data: bytes = b""
+    error: str = ""
+    after: float | None = None
+    cause: str = ""
+    warned: bool = False
+
+
+STOPPED: Final = Ending("stopped")
+
+
+class Execution(Item):
+    """One run of a job, or one attempt of a task, in this process.
+
+    Attributes:
+        call: Set by the source, once the cluster has granted the execution.
+        grace: Seconds that the function has when its process stops.
+        timeout: Seconds that the function may take. 0: no limit. The source sets `limit` from it, and gives up then.
+        stopping: Resolved when the function should end soon.
+        interrupted: Resolved when it should end now, so that a coroutine is cancelled. Implies `stopping`.
+        cut_off: Resolved when its grace period has ended before the function. Implies `interrupted`.
+        called: Whether the function has been called. `working`: and has not returned.
+        reported: Whether this process has decided how the execution ended.
+    """
+
+    call: Call
+
+    def __init__(self, source: Source, owned: Owned, ttl: float, now: Callable[[], float], grace: float, timeout: float = 0.0) -> None:
+        super().__init__(owned, ttl, now, Flag())
+        self.source, self.grace, self.timeout = source, grace, timeout
+        self.stopping, self.interrupted, self.cut_off = LightFuture(), LightFuture(), LightFuture()
+        self.called = self.working = self.reported = False
+        self.grace_until = math.inf
+
+    def warn(self) -> None:
+        """Ask the function to end soon."""
+        if not self.stopping.done:
+            self.stopping.set()
+
+    def stop(self) -> None:
+        """Ask the function to end now."""
+        self.warn()
+        if not self.interrupted.done:
+            self.interrupted.set()
+
+    @property
+    def timed_out(self) -> Ending:
+        return Ending("raised", error=f"the attempt took longer than timeout={self.timeout:g} s")
+
+
+class Source(Protocol):
+    """The protocol between this process and the cluster for one kind of execution."""
+
+    @property
+    def log(self) -> Log: ...
+
+    @property
+    def wake_at(self) -> float: ...
+
+    @property
+    def settled(self) -> bool:
+        """Whether the cluster has answered all that a stopping process must send."""
+
+    def wake(self) -> None:
+        """Do timed work. The runner may call this early."""
+
+    def flush(self) -> None: ...
+
+    def leave(self) -> None:
+        """Stop taking executions."""
+
+    def begin(self, execution: Execution) -> None:
+        """Call `Runner.start` or `Runner.finish` for an execution whose lease lasts."""
+
+    def lost(self, execution: Execution) -> None:
+        """Note that another process may repeat an execution that has begun."""
+
+    def returned(self, execution: Execution) -> None:
+        """Note that a function has ended, even if its execution was reported before."""
+
+    def report(self, execution: Execution, ending: Ending) -> None:
+        """Send the ending until the cluster has it. Called once for each execution."""
+
+
+class RunnerPorts(NamedTuple):
+    """The surroundings of a runner, besides those of a holder.
+
+    Attributes:
+        wall: Returns the seconds since the epoch.
+        random: Returns a number from 0 to 1.
+        start: Calls the function of an execution, in another place. `Runner.ended` must follow.
+    """
+
+    wall: Callable[[], float]
+    random: Callable[[], float]
+    start: Callable[[Execution], object]
+
+
+class Runner:
+    """The executions of one process.
+
+    Call `flush` after each batch of calls, and `wake` at `wake_at`.
+
+    Attributes:
+        sources: Each source adds itself.
+        leaving: Whether the process is stopping.
+        drained: Resolved when the process is stopping, and no function is within its grace period.
+    """
+
+    def __init__(self, holder_ports: HolderPorts, ports: RunnerPorts) -> None:
+        self.holder_ports, self.ports, self.now = holder_ports, ports, holder_ports.now
+        self.holder = Holder(holder_ports)
+        self.sources: list[Source] = []
+        self.leaving, self.drained = False, LightFuture()
+        self._open: dict[Execution, None] = {}  # until their ending is decided
+        self._left: LightFuture | None = None  # see `hand_over`
+        self._grace_at = math.inf  # when the next grace period ends
+
+    @property
+    def wake_at(self) -> float:
+        return min(self._grace_at, self.holder.wake_at, *(source.wake_at for source in self.sources))
+
+    def wake(self) -> None:
+        self.holder.wake()
+        for source in self.sources:
+            source.wake()
+
+    def flush(self) -> None:
+        if self.leaving:
+            self._end_grace()
+        for source in self.sources:
+            source.flush()
+        left = self._left
+        if left is not None and not (left.done or self._open) and all(source.settled for source in self.sources):
+            left.set(True)
+
+    def milliseconds(self) -> int:
+        """Return the time for a command."""
+        return int(self.ports.wall() * 1000)
+
+    # -- one execution ----------------------------------------------------------------------------------------------------------
+
+    def take(self, execution: Execution) -> None:
+        """Accept a grant. `Source.begin` follows as soon as the lease lasts long enough."""
+        self._open[execution] = None
+        if self.leaving:
+            execution.grace_until = self.now() + execution.grace
+        execution.gone.on_done(partial(self._lost, execution))
+        self.holder.hold(execution, execution.call.token, partial(self._held, execution))
+
+    def _held(self, execution: Execution, held: bool) -> None:
+        if held and execution.valid:
+            execution.source.begin(execution)
+        else:
+            self.finish(execution, STOPPED)
+
+    def start(self, execution: Execution) -> None:
+        """Call the function."""
+        execution.called = execution.working = True
+        self.ports.start(execution)
+
+    def _lost(self, execution: Execution) -> None:
+        execution.stop()
+        execution.source.lost(execution)
+
+    def ended(self, execution: Execution, ending: Ending) -> None:
+        """Process the end of a function."""
+        execution.working = False
+        execution.source.returned(execution)
+        if ending.ending == "succeeded" and ending.warned and (execution.interrupted.done or not execution.valid):
+            ending = STOPPED  # it has obeyed, and may have left work undone
+        if self.now() >= execution.limit and ending.ending != "succeeded":
+            ending = execution.timed_out
+        elif execution.stopping.done and ending.ending == "raised":  # it was asked to stop, so the error is not its fault
+            ending = STOPPED
+        self.finish(execution, ending)
+
+    def give_up(self, execution: Execution, ending: Ending) -> None:
+        """End an execution whose function may still run."""
+        if not execution.working:
+            ending = STOPPED
+        elif ending.error:
+            execution.source.log.error("%s failed: %s", str(execution.call), ending.error)
+        self._lose(execution, ending.error or "its process stops")
+        self.finish(execution, ending)
+
+    def _lose(self, execution: Execution, why: str) -> None:
+        execution.starting = None
+        self.holder.lose(execution, why)
+
+    def finish(self, execution: Execution, ending: Ending) -> None:
+        """Report an ending, unless the execution has one."""
+        if not execution.reported:
+            execution.reported = True
+            if ending == STOPPED:
+                ending = ending._replace(cause="cut_off" if execution.cut_off.done else "" if execution.called else "unstarted")
+            self._open.pop(execution, None)
+            self.holder.drop(execution)
+            execution.source.report(execution, ending)
+
+    # -- the end of the process -------------------------------------------------------------------------------------------------
+
+    def leave(self) -> None:
+        """Stop taking executions, and begin all grace periods. See `drained`."""
+        if not self.leaving:
+            self.leaving, now = True, self.now()
+            for execution in self._open:
+                execution.grace_until = now + execution.grace
+            for source in self.sources:
+                source.leave()
+
+    def hand_over(self, reply: LightFuture) -> None:
+        """Leave, and give up the functions that outlast all grace periods.
+
+        `reply` is resolved when the cluster knows all endings. The process should end then.
+        """
+        self.leave()
+        self._left = reply
+
+    def _end_grace(self) -> None:
+        """Cut off each function at the end of its grace period, but hand all over together.
+
+        A thread can't be ended, and would overlap with its repeat while this process waits for another function.
+        """
+        now = self.now()
+        for execution in [each for each in self._open if each.grace_until <= now and each.working and not each.cut_off.done]:
+            execution.source.log.warning(
+                "%s is cut off, because its process stops and grace=%g s has passed. A repeat starts from the beginning; "
+                "raise grace, or split the work",
+                str(execution.call),
+                execution.grace,
+            )
+            execution.cut_off.set()
+            self._lose(execution, "its process stops")
+        self._grace_at = min((each.grace_until for each in self._open if each.grace_until > now), default=math.inf)
+        if self._grace_at == math.inf:
+            if not self.drained.done:
+                self.drained.set(True)
+            for execution in tuple(self._open) if self._left is not None else ():
+                self.give_up(execution, STOPPED)
+
+    def stop(self) -> None:
+        """Tell all functions that their executions are lost."""
+        for execution in tuple(self._open):
+            self._lose(execution, "the cluster was stopped")

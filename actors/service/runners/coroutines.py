@@ -1,0 +1,143 @@
+"""Runs the coroutines of the application's `async` jobs, tasks and topic functions.
+
+A service without such functions never imports this module, or asyncio.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import threading
+import time
+import weakref
+from collections.abc import Awaitable
+from concurrent.futures import CancelledError, Future, InvalidStateError
+from functools import partial
+from typing import Any, Final
+
+from coterie.actors.runtime import forks
+from coterie.actors.service.runners.loop import Began
+
+LOOP_CHECK: Final = 1.0  # seconds between checks that a call's event loop still runs; a loop that is stopped this long has ended
+LOOP_POLL: Final = 0.02  # seconds between checks of a stopped event loop
+
+
+class Running:
+    """An awaitable on an event loop.
+
+    Attributes:
+        ended: Its result or its error. It stays open if the loop ends first, until somebody calls `abandon`.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, awaitable: Awaitable[Any], began: Began) -> None:
+        self.loop, self.ended = loop, Future[Any]()
+        self._task: asyncio.Future[Any] | None = None
+        self._beginning = loop.call_soon_threadsafe(self._begin, awaitable, began)
+
+    def _begin(self, awaitable: Awaitable[Any], began: Began) -> None:
+        task = self._task = self.loop.create_task(self._await(awaitable))
+        task.add_done_callback(partial(self._cancelled, awaitable))
+        began(partial(self.loop.call_soon_threadsafe, task.cancel))
+
+    async def _await(self, awaitable: Awaitable[Any]) -> None:
+        with contextlib.suppress(InvalidStateError):  # it was abandoned
+            try:
+                result = await awaitable
+            except (asyncio.CancelledError, GeneratorExit):
+                raise
+            except BaseException as error:  # noqa: BLE001 - asyncio would raise a SystemExit out of the loop, and end the server
+                self.ended.set_exception(error)
+            else:
+                self.ended.set_result(result)
+
+    def _cancelled(self, awaitable: Awaitable[Any], task: asyncio.Future[Any]) -> None:
+        if asyncio.iscoroutine(awaitable):  # otherwise Python warns about one that was cancelled before its first step
+            awaitable.close()
+        with contextlib.suppress(InvalidStateError):  # it has ended by itself
+            if task.cancelled():
+                self.ended.cancel()
+            elif (error := task.exception()) is not None:
+                self.ended.set_exception(error)
+
+    def abandon(self) -> None:
+        """Fail the call, because its event loop has ended."""
+        self._beginning.cancel()  # the application may run the loop again, after the next call has begun
+        if self._task is not None:
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                self.loop.call_soon_threadsafe(self._task.cancel)
+        with contextlib.suppress(InvalidStateError):
+            self.ended.set_exception(RuntimeError("the application ended its event loop before the function ended"))
+
+
+class CoroutineRunner:
+    """Runs coroutines on the application's event loop, or else on one in a thread."""
+
+    def __init__(self) -> None:
+        self._given: asyncio.AbstractEventLoop | None = None  # the application's loop
+        self._own: asyncio.AbstractEventLoop | None = None
+        self._process = 0
+
+    def use_running(self) -> None:
+        """Use the event loop of the caller from now on, if there is one."""
+        try:
+            self._given, self._own, self._process = asyncio.get_running_loop(), None, os.getpid()
+        except RuntimeError:
+            return
+
+    def start(self, awaitable: Awaitable[Any], began: Began) -> Running:
+        """Run `awaitable` in the caller's context. The caller must watch the result.
+
+        See `loop.EventLoop.call` for `began`.
+        """
+        return Running(self._current(), awaitable, began)
+
+    def run(self, awaitable: Awaitable[Any], began: Began) -> Any:
+        """Wait until `awaitable` has finished, and return its result."""
+        running = self.start(awaitable, began)
+        while not running.ended.done():
+            with contextlib.suppress(TimeoutError, CancelledError):
+                running.ended.exception(LOOP_CHECK)
+            if not running.ended.done() and has_ended(running.loop):
+                running.abandon()
+        return running.ended.result()
+
+    def _current(self) -> asyncio.AbstractEventLoop:
+        with _starting():
+            if self._process != os.getpid():  # the threads of the event loops don't survive a fork
+                self._given, self._own, self._process = None, None, os.getpid()
+            if self._given is not None and (self._given.is_running() or (self._own is None and not has_ended(self._given))):
+                return self._given
+            if self._own is None or self._own.is_closed():
+                self._own, running = asyncio.new_event_loop(), threading.Event()
+                self._own.call_soon(running.set)
+                forks.own_thread("coterie/async-functions", partial(_run, self._own)).start()
+                weakref.finalize(self, _end, self._own).atexit = False
+                running.wait()
+            return self._own
+
+
+def has_ended(loop: asyncio.AbstractEventLoop) -> bool:
+    """Return whether an event loop is closed or stays stopped.
+
+    Between two calls of `run_until_complete`, it is stopped only for a moment.
+    """
+    until = time.monotonic() + LOOP_CHECK
+    while not loop.is_running() and not loop.is_closed() and time.monotonic() < until:
+        time.sleep(LOOP_POLL)
+    return not loop.is_running()
+
+
+def _run(loop: asyncio.AbstractEventLoop) -> None:
+    try:
+        loop.run_forever()
+    finally:  # also after a SystemExit in a function
+        loop.close()
+
+
+def _end(loop: asyncio.AbstractEventLoop) -> None:
+    with contextlib.suppress(RuntimeError):  # it is closed
+        loop.call_soon_threadsafe(loop.stop)
+
+
+_starting: Final = forks.ProcessLock()

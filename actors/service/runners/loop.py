@@ -1,0 +1,69 @@
+"""Calls a function from a thread, whether it is plain or `async`."""
+
+from __future__ import annotations
+
+import contextlib
+import contextvars
+import inspect
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any
+
+from coterie.actors.runtime.databases import FreshConnections, like_a_request
+from coterie.actors.runtime.imports import IMPORTING
+
+if TYPE_CHECKING:
+    from coterie.actors.service.runners.coroutines import CoroutineRunner
+
+Began = Callable[[Callable[[], object]], object]  # receives a function that cancels an awaitable, which any thread may call
+
+
+class EventLoop:
+    """Calls the application's functions, and runs `async` ones on an event loop."""
+
+    def __init__(self) -> None:
+        self._runner: CoroutineRunner | None = None
+        self._open = threading.Event()  # calls wait until it is set
+        self._open.set()
+
+    @contextlib.contextmanager
+    def paused(self) -> Iterator[None]:
+        """Let new calls wait until the end of the `with` block."""
+        self._open.clear()
+        try:
+            yield
+        finally:
+            self._open.set()
+
+    def wait_until_open(self) -> None:
+        if not self._open.is_set():  # `wait` takes a lock, which a fork at that moment would leave locked in the child
+            self._open.wait()
+
+    def use_running(self) -> None:
+        """Use the event loop of the caller from now on, if there is one."""
+        if "asyncio" in sys.modules:  # otherwise there is none
+            self.coroutines().use_running()
+
+    def call(self, function: Callable[..., Any], *args: Any, began: Began = lambda cancel: None) -> Any:
+        """Call a topic function or a callback in this thread, and return its result.
+
+        The call leaves no context variables and no old database connections behind. It sees the caller's variables, such as the span.
+        """
+        self.wait_until_open()
+        with FreshConnections():
+            context = contextvars.copy_context()
+            result = context.run(function, *args)
+            return context.run(self.resolve, result, began)
+
+    def resolve(self, result: Any, began: Began) -> Any:
+        """Return the result of a call. Wait for an awaitable, even if it is cancelled."""
+        return self.coroutines().run(like_a_request(result), began) if inspect.isawaitable(result) else result
+
+    def coroutines(self) -> CoroutineRunner:
+        if self._runner is None:
+            with IMPORTING:
+                from coterie.actors.service.runners.coroutines import CoroutineRunner
+
+                self._runner = self._runner or CoroutineRunner()
+        return self._runner

@@ -1,0 +1,146 @@
+"""The places in which a function can run: a thread, or an event loop."""
+
+from __future__ import annotations
+
+import contextvars
+import queue
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from functools import partial
+from typing import TYPE_CHECKING, Final, Protocol
+
+from coterie.actors.runtime import forks, green
+from coterie.actors.runtime.databases import close_old_connections
+from coterie.actors.service.runners.calls import Invocation
+from coterie.actors.service.runners.core import Ending, Execution
+from coterie.actors.service.runners.loop import EventLoop
+
+if TYPE_CHECKING:
+    from coterie.actors.service.runners.coroutines import Running
+
+IDLE_TIME: Final = 60.0  # seconds after which a thread without work ends
+
+Ended = Callable[[Ending], object]  # any thread may call it
+
+
+class Place(Protocol):
+    """A strategy for where functions run. The runner's thread calls it, so it must not block."""
+
+    def start(self, execution: Execution, invocation: Invocation, ended: Ended) -> None:
+        """Begin the call, and call `ended` exactly once. Or raise, and never call it.
+
+        `invocation.run` follows the futures of `execution`. A place that can end a function by force follows them too.
+        """
+
+    def close(self) -> None:
+        """Release what is idle. No further calls follow."""
+
+
+class OwnThreads:
+    """Runs each call in a new thread, for functions that run rarely or long."""
+
+    def __init__(self, prefix: str, loop: EventLoop) -> None:
+        self._prefix, self._loop = prefix, loop
+
+    def start(self, execution: Execution, invocation: Invocation, ended: Ended) -> None:
+        forks.own_thread(self._prefix + invocation.call.name, lambda: ended(invocation.perform(self._loop))).start()
+
+    def close(self) -> None:
+        """Do nothing, because no thread is idle."""
+
+
+class ThreadPool:
+    """Runs each call in an idle thread, or in a new one."""
+
+    def __init__(self, name: str, loop: EventLoop) -> None:
+        self._name, self._loop = name, loop
+        self._calls: queue.SimpleQueue[tuple[Invocation, Ended] | None] = green.new_queue()
+        self._idle = threading.Semaphore(0)
+        self._started = 0
+
+    def start(self, execution: Execution, invocation: Invocation, ended: Ended) -> None:
+        if not self._idle.acquire(blocking=False):
+            forks.own_thread(self._name, self._serve).start()
+            self._started += 1
+        self._calls.put((invocation, ended))
+
+    def _serve(self) -> None:
+        while True:
+            try:
+                call = self._calls.get(timeout=IDLE_TIME)
+            except queue.Empty:
+                if not self._idle.acquire(blocking=False):  # a call is on its way
+                    continue
+                call = None
+            if call is None:
+                close_old_connections(everything=True)
+                return
+            ending = call[0].perform(self._loop)
+            self._idle.release()  # first, so that the task that follows this ending needs no new thread
+            call[1](ending)
+
+    def close(self) -> None:
+        for _ in range(self._started):
+            self._calls.put(None)
+
+
+class OnEventLoop:
+    """Runs `async` functions on an event loop.
+
+    One thread starts them all, since finding the loop may wait. It also fails the calls of a loop that has ended.
+    """
+
+    def __init__(self, name: str, loop: EventLoop) -> None:
+        self._name, self._loop = name, loop
+        self._calls: queue.SimpleQueue[tuple[Invocation, Ended] | None] = green.new_queue()
+        self._running: set[Running] = set()
+        self._started = False
+
+    def start(self, execution: Execution, invocation: Invocation, ended: Ended) -> None:
+        if not self._started:
+            forks.own_thread(self._name, self._serve).start()
+            self._started = True
+        self._calls.put((invocation, ended))
+
+    def _serve(self) -> None:
+        self._loop.coroutines()  # imports the module
+        from coterie.actors.service.runners.coroutines import LOOP_CHECK, has_ended
+
+        check_at = 0.0
+        while True:
+            try:
+                if (call := self._calls.get(timeout=LOOP_CHECK if self._running else None)) is None:
+                    return
+                contextvars.Context().run(self._begin, *call)  # no call sees the variables of an earlier one
+            except queue.Empty:
+                pass
+            if time.monotonic() >= check_at:
+                running = tuple(self._running)
+                dead = set(filter(has_ended, {each.loop for each in running}))
+                for each in running:
+                    if each.loop in dead:
+                        each.abandon()
+                check_at = time.monotonic() + LOOP_CHECK / 2
+
+    def _begin(self, invocation: Invocation, ended: Ended) -> None:
+        try:
+            self._loop.wait_until_open()
+            running = self._loop.coroutines().start(invocation.perform_async(), invocation.run._began_async)
+        except Exception as error:  # noqa: BLE001 - the loop has just closed, or the system refused a thread for a new one
+            ended(invocation.failed(error))
+        else:
+            self._running.add(running)
+            running.ended.add_done_callback(partial(self._ended, running, invocation, ended))
+
+    def _ended(self, running: Running, invocation: Invocation, ended: Ended, future: Future[Ending]) -> None:
+        self._running.discard(running)
+        try:
+            ending = future.result()
+        except BaseException as error:  # noqa: BLE001 - it was cancelled before its first step, or its loop has ended
+            ending = invocation.failed(error)
+        ended(ending)
+
+    def close(self) -> None:
+        self._calls.put(None)
