@@ -1,16 +1,20 @@
 """The special behaviour of a node with `Config.development`.
 
-It keeps its free ports, stays out of version control, outlives the reloads of a server, and says where its status page is.
+It keeps its free ports, stays out of version control and of tests, outlives the reloads of a server, and says where its status page is.
 """
 
 from __future__ import annotations
 
+import atexit
 import contextlib
+import functools
 import json
 import logging
 import os
+import shutil
 import socket
 import sys
+import tempfile
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -19,6 +23,7 @@ import attrs
 
 from coterie.actors.config import Config
 from coterie.actors.errors import BindFailed
+from coterie.actors.runtime import frames
 from coterie.transport.addresses import Address, parse_address
 from coterie.transport.errors import BindError
 from coterie.transport.escaping import escaped
@@ -49,6 +54,27 @@ def start_node(config: Config, start: Callable[[Config], Any]) -> Any:
             ignore.write_text("*\n")
         (directory / PORTS_FILE).write_text(json.dumps({name: parse_address(text).port for name, text in node.addresses().items() if text}))
     return node
+
+
+def apart_from_tests(config: Config) -> Config:
+    """Give a process that runs tests a node for development of its own.
+
+    On the project's node, a running server would get the tests' tasks, and run them without their mocks.
+    """
+    if not config.development or not frames.in_test_runner():
+        return config
+    temporary = getattr(getattr(frames.pytest_config(), "_tmp_path_factory", None), "_basetemp", None)
+    if temporary is not None and Path(config.data_dir).resolve().is_relative_to(temporary):  # the test has made this project
+        return config
+    free: dict[str, Any] = dict.fromkeys(_PURPOSES, "127.0.0.1:0") | {"http_addr": "", "grpc_addr": "", "client_addr": ""}
+    return attrs.evolve(config, data_dir=_directory_of_tests(config.data_dir), repl_buffer_dir="", **free)
+
+
+@functools.cache
+def _directory_of_tests(replaced: str) -> str:
+    directory, owner = tempfile.mkdtemp(prefix="coterie-tests-"), os.getpid()
+    atexit.register(lambda: shutil.rmtree(directory, ignore_errors=True) if os.getpid() == owner else None)  # not in a fork
+    return directory
 
 
 def _with_last_ports(config: Config) -> Config:

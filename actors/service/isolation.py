@@ -36,7 +36,7 @@ class ClusterSupervisor(pykka.ThreadingActor):
         """
         if len(args) != 1 or not isinstance(args[0], Config) or kwargs:
             raise TypeError("ClusterSupervisor.start takes one argument, a Config")
-        config = args[0]
+        config = development.apart_from_tests(args[0])
         in_thread = config.runs_in_thread and not config.is_client
         if in_thread and (library := green.patcher()):
             raise ConfigError(

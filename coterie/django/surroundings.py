@@ -7,24 +7,11 @@ A wrong guess would let tests change real data, or keep real writes in memory.
 from __future__ import annotations
 
 import sys
-import threading
-from collections.abc import Iterator
-from types import FrameType
 from typing import Final
 
-_TEST_RUNNERS: Final = ("_pytest", "django.test.runner", "unittest.main", "unittest.suite", "unittest.loader")
+from coterie.actors.runtime.frames import frames_of, in_test_runner
+
 _TEST_COMMANDS: Final = (["test"], ["testserver"])
-
-
-def frames_of(*packages: str) -> Iterator[FrameType]:
-    """Yield the frames of some packages or modules, in this and the main thread."""
-    prefixes = tuple(f"{package}." for package in packages)
-    frame: FrameType | None
-    for frame in (sys._getframe(), sys._current_frames().get(threading.main_thread().ident or 0)):
-        while frame is not None:
-            if f"{frame.f_globals.get('__name__')}.".startswith(prefixes):
-                yield frame
-            frame = frame.f_back
 
 
 def has_test_environment() -> bool:
@@ -34,7 +21,7 @@ def has_test_environment() -> bool:
 
 def runs_tests() -> bool:
     """Return whether this process runs tests, or loads the project for that."""
-    if has_test_environment() or any(frames_of(*_TEST_RUNNERS)):
+    if has_test_environment() or in_test_runner():
         return True
     # `manage.py test` loads the apps before it creates the runner.
     callers = (frame.f_locals.get("self") for frame in frames_of("django.core.management") if frame.f_code.co_name == "execute")

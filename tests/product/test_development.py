@@ -7,6 +7,7 @@ import json
 import os
 import signal
 import socket
+import subprocess
 import sys
 import time
 import urllib.request
@@ -159,3 +160,41 @@ def test_a_reload_keeps_the_node_and_the_end_of_the_server_ends_it(project, name
         with contextlib.suppress(ProcessLookupError):
             os.killpg(server.process.pid, signal.SIGKILL)
         server.kill()
+
+
+APP = """
+import os
+from coterie import Cluster
+
+cluster = Cluster.from_env(request_timeout=60, linger=0.01)
+
+@cluster.task
+def where() -> int:
+    return os.getpid()
+"""
+ITS_TESTS = """
+import os, unittest
+from shop import cluster, where
+
+class Tests(unittest.TestCase):
+    def test_alone(self):
+        with cluster:
+            assert cluster.map("flags").items() == []
+            assert {task.result(60) for task in [where.enqueue() for _ in range(12)]} == {os.getpid()}
+            cluster.map("flags").put("owner", "test")
+        with cluster:
+            assert cluster.map("flags").get("owner") == "test"
+"""
+
+
+@pytest.mark.parametrize("runner", [("pytest", "-p", "no:django"), pytest.param(("unittest",), marks=pytest.mark.long)], ids=lambda r: r[0])
+def test_the_tests_of_a_project_stay_away_from_its_running_node(project, forked_nodes, runner):
+    folder = project()
+    (folder / "shop.py").write_text(APP)
+    (folder / "test_shop.py").write_text(ITS_TESTS)
+    with Cluster.from_env(request_timeout=60) as server:
+        server.task(name="where")(lambda: 0)
+        server.map("flags").put("owner", "server")
+        tests = subprocess.run([sys.executable, "-m", *runner], capture_output=True, text=True, timeout=120, check=False)
+        assert tests.returncode == 0, tests.stdout + tests.stderr
+        assert server.map("flags").get("owner") == "server"

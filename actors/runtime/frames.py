@@ -1,0 +1,36 @@
+"""Reads the call stack to learn which program has called, such as a test runner.
+
+Variables would mislead, because subprocesses inherit them. So would `sys.modules`, because production code may import pytest.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections.abc import Iterator
+from types import FrameType
+from typing import Any, Final
+
+_TEST_RUNNERS: Final = ("_pytest", "django.test.runner", "unittest.main", "unittest.suite", "unittest.loader")
+
+
+def frames_of(*packages: str) -> Iterator[FrameType]:
+    """Yield the frames of some packages or modules, in this and the main thread."""
+    prefixes = tuple(f"{package}." for package in packages)
+    frame: FrameType | None
+    for frame in (sys._getframe(), sys._current_frames().get(threading.main_thread().ident or 0)):
+        while frame is not None:
+            if f"{frame.f_globals.get('__name__')}.".startswith(prefixes):
+                yield frame
+            frame = frame.f_back
+
+
+def in_test_runner() -> bool:
+    """Return whether pytest or unittest runs in this process."""
+    return any(frames_of(*_TEST_RUNNERS))
+
+
+def pytest_config() -> Any:
+    """Return the configuration of the pytest that is running, or None."""
+    values = (value for frame in frames_of("_pytest") for value in tuple(frame.f_locals.values()))
+    return next((value for value in values if type(value) is sys.modules["_pytest.config"].Config), None)
