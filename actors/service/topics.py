@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextvars
 import inspect
 from collections.abc import Callable, Mapping
 from fnmatch import fnmatchcase
@@ -12,6 +13,7 @@ from coterie.actors.errors import InvalidRequest, RejectRecord, UndecodablePaylo
 from coterie.actors.handler import FOR_HANDLER, REQUEUED, Record
 from coterie.actors.messages import DeadLetter, Each, StartAt
 from coterie.actors.runtime.arguments import plain
+from coterie.actors.runtime.databases import FreshConnections
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.signatures import body_runs, is_option, name_of, signature_of
 
@@ -66,6 +68,11 @@ class TopicFunction:
 
     def __str__(self) -> str:
         return f"the function {name_of(self.defined)}"
+
+    @property
+    def takes(self) -> Any:
+        """The type into which records are decoded."""
+        return self._type
 
     def prepare(self) -> None:
         """Work out which arguments the function takes. Raises InvalidRequest."""
@@ -128,4 +135,9 @@ class TopicFunction:
     def _call(self, values: dict[str, Any]) -> None:
         assert self._positional is not None
         named = {name: values[value] for name, value in self._named.items()}
-        self._loop.call(partial(self.function, *[values[value] for value in self._positional], **named), began=self.began)
+        call = partial(self.function, *[values[value] for value in self._positional], **named)
+        contextvars.copy_context().run(self._call_like_a_request, call)  # no call sees the variables of an earlier one
+
+    def _call_like_a_request(self, call: Callable[[], Any]) -> None:
+        with FreshConnections():
+            self._loop.call(call, began=self.began)
