@@ -201,7 +201,7 @@ class AsyncCluster(ClusterBase):
         """Publish a record to the handlers of all nodes. See `Cluster.publish`."""
         if self._functions.registering:
             await self._registered()
-        return await self._ask(Publish(topic, to_bytes(data), acks, message_id, headers, timeout))
+        return await self._ask(Publish(topic, to_bytes(data, topic, self._functions), acks, message_id, headers, timeout))
 
     async def apply(
         self, op: str, data: bytes = b"", *, session: str | UUID | None = None, number: int | None = None, timeout: Duration | None = None
@@ -221,7 +221,7 @@ class AsyncCluster(ClusterBase):
         """
         if self._functions.registering:
             await self._registered()
-        return await self._ask(PublishMany(topic, all_to_bytes(data), acks, timeout))
+        return await self._ask(PublishMany(topic, all_to_bytes(data, topic, self._functions), acks, timeout))
 
     async def write(self, op: str, data: bytes = b"", *, timeout: Duration | None = None) -> bytes:
         """Run `handle_write(op, data)` on the leader.

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack, overload
 
 from coterie.actors.config import Config
@@ -45,6 +46,7 @@ from coterie.actors.runtime.durations import Duration
 from coterie.actors.runtime.forks import ProcessLock
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.base import ClusterBase
+from coterie.actors.service.functions import Functions
 from coterie.actors.service.isolation import ClusterSupervisor
 from coterie.deprecated import renamed
 
@@ -178,7 +180,7 @@ class Cluster(ClusterBase):
             Indeterminate: The record may or may not have been published. Retry only with the same `message_id`.
             NotDelivered: The record was published, but the handlers of some members have not processed it. Only with `acks="all"`.
         """
-        return self.ref.ask(Publish(topic, to_bytes(data), acks, message_id, headers, timeout))
+        return self.ref.ask(Publish(topic, to_bytes(data, topic, self._functions), acks, message_id, headers, timeout))
 
     def apply(
         self, op: str, data: bytes = b"", *, session: str | UUID | None = None, number: int | None = None, timeout: Duration | None = None
@@ -214,7 +216,7 @@ class Cluster(ClusterBase):
         Returns:
             The positions of the records, from `first_seq` to `last_seq`.
         """
-        return self.ref.ask(PublishMany(topic, all_to_bytes(data), acks, timeout))
+        return self.ref.ask(PublishMany(topic, all_to_bytes(data, topic, self._functions), acks, timeout))
 
     def write(self, op: str, data: bytes = b"", *, timeout: Duration | None = None) -> bytes:
         """Run `handle_write(op, data)` on the leader. You can call this on any node.
@@ -442,7 +444,7 @@ class Cluster(ClusterBase):
         self.stop()
 
 
-def to_bytes(value: Any) -> bytes:
+def to_bytes(value: Any, topic: str, functions: Functions) -> bytes:
     """Return the content of a record: bytes unchanged, everything else as JSON.
 
     Raises InvalidRequest.
@@ -450,7 +452,14 @@ def to_bytes(value: Any) -> bytes:
     if value.__class__ is bytes:
         content: bytes = value
         return content
-    return _encoder()(value)
+    try:
+        return _encoder()(value)
+    except InvalidRequest:
+        if not (readers := [each.takes for each in tuple(functions.topics.values()) if fnmatchcase(str(topic), each.handler_topics)]):
+            raise
+    from coterie.actors.service.payloads import encode_for
+
+    return encode_for(value, readers)
 
 
 @functools.cache
@@ -460,7 +469,7 @@ def _encoder() -> Callable[[Any], bytes]:
     return encode
 
 
-def all_to_bytes(values: Any) -> list[bytes]:
+def all_to_bytes(values: Any, topic: str, functions: Functions) -> list[bytes]:
     """Return the contents of several records.
 
     Raises:
@@ -472,4 +481,4 @@ def all_to_bytes(values: Any) -> list[bytes]:
     records = list(values)
     if {bytes}.issuperset(map(type, records)):  # then msgspec is never imported
         return records
-    return list(map(_encoder(), records))
+    return [to_bytes(record, topic, functions) for record in records]

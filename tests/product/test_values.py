@@ -5,7 +5,7 @@ from __future__ import annotations
 import queue
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 import pydantic
 import pytest
@@ -69,3 +69,39 @@ def test_a_refused_value_writes_nothing(cluster):
     with pytest.raises(InvalidRequest, match=r"Webhook\.token is a secret"):
         cluster.publish_many("hooks", [b"first", Webhook(token="made up")])
     assert cluster.publish("hooks", b"second").seq == 1
+
+
+@dataclass
+class Envelope:
+    body: Any
+
+
+@dataclass
+class Charge:
+    body: Card
+
+
+@dataclass
+class GoldCharge:
+    body: GoldCard
+    note: str = ""
+
+
+def test_a_publish_is_refused_only_if_its_function_would_lose_data(cluster):
+    received = queue.SimpleQueue()
+
+    @cluster.on("charges")
+    def charged(charge: Charge):
+        received.put(charge)
+
+    @cluster.on("gold.*")
+    def charged_gold(charge: GoldCharge):
+        received.put(charge)
+
+    cluster.publish("charges", Envelope(Card("1")))
+    assert received.get(timeout=30) == Charge(Card("1"))
+    cluster.publish_many("gold.eu", [Charge(GoldCard("2", level=3))])
+    assert received.get(timeout=30) == GoldCharge(GoldCard("2", level=3))
+    for topic in ("charges", "unknown"):
+        with pytest.raises(InvalidRequest, match=r"Charge\.body has the type GoldCard"):
+            cluster.publish(topic, Charge(GoldCard("2", level=3)))

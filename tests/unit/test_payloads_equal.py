@@ -10,7 +10,7 @@ import enum
 import ipaddress
 import threading
 import uuid
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from decimal import Decimal
 from pathlib import Path, PurePath, PureWindowsPath
@@ -30,6 +30,7 @@ from typing_extensions import TypeAliasType, TypedDict
 
 from coterie import InvalidRequest, UndecodablePayload
 from coterie.actors.service.payloads import decoder, encode, encoder
+from coterie.actors.service.payloads.writing import write as write_json
 from coterie.transport import logs
 
 T = TypeVar("T")
@@ -267,11 +268,6 @@ def test_values_come_back_equal(kind, value):
         (dict[str, list[Animal | None]], {"a": [Dog("a")]}, r"Holder.x\[...\]\[...\] has the type Dog"),
         (Person, Employee(name="a", salary=1), "Holder.x has the type Employee"),
         (Box[Animal], Box(Dog("a")), "Holder.x.item has the type Dog"),
-        (Any, NOON, "Holder.x has the type datetime, but would come back as str"),
-        (Any, (1, 2), "Holder.x has the type tuple, but would come back as list"),
-        (Any, Animal("a"), "Holder.x has the type Animal, but would come back as dict"),
-        (Any, b"text", "Holder.x has the type bytes"),
-        (Any, Colour.RED, "Holder.x has the type Colour"),
         (float | None, float("nan"), "Holder.x can't be encoded as JSON: Out of range"),
         (list[float], [float("inf")], r"Holder.x\[...\] can't be encoded as JSON: Out of range"),
         (dict, {"a": float("inf")}, "Out of range"),
@@ -353,36 +349,20 @@ def changed(value, **fields):
         (model(token=pydantic.SecretStr)(token="made up"), "Model.token is a secret"),
         (model(token=list[pydantic.SecretBytes])(token=[b"made up"]), r"Model.token\[...\] is a secret"),
         (model(token=pydantic.Secret[int])(token=1), "Model.token is a secret"),
-        (model(token=(str, Field("", exclude=True)))(token="made up"), "Model.token would not come back"),
-        (model(token=(str, Field(exclude=True)))(token="made up"), "Model: token Field required"),
-        (model(x=Annotated[float, pydantic.PlainSerializer(round)])(x=1.5), "Model.x would not come back"),
         (model(x=Annotated[int, pydantic.AfterValidator(lambda x: x + 1)])(x=1), "Model.x would not come back"),
-        (model(x=str | dt.datetime)(x=NOON), "Model.x has the type datetime, but would come back as str"),
-        (model(x=list[int] | tuple[int, ...])(x=(1,)), "Model.x has the type tuple"),
-        (model(x=dict[int | str, int])(x={1: 1}), r"Model.x\[key\] has the type int"),
         (model(x=bytes)(x=b"\x89PNG"), r"utf-8.*at Model.x"),
         (model(ConfigDict(ser_json_bytes="base64"), x=bytes)(x=b"text"), "Model.x would not come back"),
         (model(a=(int, Field(0, serialization_alias="b")), b=(int, 0))(a=1, b=2), "Model.a would not come back"),
-        (changed(model(x=(int, Field(gt=0)))(x=1), x=0), "Model: x Input should be greater than 0"),
-        (Extras(when=NOON), "Extras.when has the type datetime"),
-        (changed(Private(), _token="made up"), "Private._token is a private attribute"),
-        (Terse(note=None), "Terse.note would not come back"),
         (Cents(1), "Cents.amount would not come back"),
         (Stamped(), "Stamped.key would not come back"),
         (Hidden("made up"), "Hidden._token would not come back"),
         (Blob(b"text"), "Blob.content would not come back"),
-        (Animal(None), r"Animal: Expected `str`, got `null` - at `\$.name`"),
         (Animal(b"text"), "Animal.name has the type bytes"),
         (HOLDERS["dataclass"](bytes)("text"), "Holder.x has the type str"),
         (HOLDERS["dataclass"](float)(2**53 + 1), "Holder.x has the type int, but would come back as float"),
-        (HOLDERS["dataclass"](dt.date)(NOON), r"Holder: Invalid RFC3339 encoded date - at `\$.x`"),
         (HOLDERS["dataclass"](Movie)({"seen": NOON.date(), "stars": 5}), "Holder.x.stars would not come back"),
         (HOLDERS["dataclass"](set[int])([1, 1]), "Holder.x would not come back"),
-        (HOLDERS["msgspec"](Annotated[int, msgspec.Meta(gt=0)])(0), r"Expected `int` >= 1 - at `\$.x`"),
-        (HOLDERS["dataclass"](list[Annotated[str, msgspec.Meta(pattern="a")]])(["b"]), "matching regex"),
-        (model(x=list[Annotated[str, Field(max_length=1)] | None]).model_construct(x=["ab"]), "at most 1 character"),
         (HOLDERS["dataclass"](dict)({None: 1}), "a dict with a key of the type NoneType"),
-        (model(x=Hero)(x=Hero(born=NOON.date(), key=KEY)), "Model.x.born has the type date, but would come back as str"),
         (Uncompared(1, Dog("a")), "Uncompared.pet has the type Dog"),
         (AnimalBox(Dog("a")), "AnimalBox.item has the type Dog"),
     ],
@@ -393,6 +373,82 @@ def test_what_a_library_would_drop_mask_or_retype_is_refused(value, text):
         with pytest.raises(InvalidRequest, match=text) as refusal:
             write(value)
         assert "made up" not in str(refusal.value)
+
+
+def check_refused_by_its_type_but_published(value, text, caplog):
+    with pytest.raises(InvalidRequest, match=text):
+        encoder(type(value))(value)
+    assert encode(value) == encode(value) == write_json(value)
+    warnings = warnings_in(caplog)
+    assert warnings and len(set(warnings)) == len(warnings)
+    assert all(each.startswith(type(value).__name__) and "made up" not in each for each in warnings)
+
+
+@pytest.mark.parametrize("library", HOLDERS)
+@pytest.mark.parametrize(
+    ("kind", "value", "text"),
+    [
+        (Any, NOON, "Holder.x has the type datetime, but would come back as str"),
+        (Any, (1, 2), "Holder.x has the type tuple, but would come back as list"),
+        (Any, Animal("a"), "Holder.x has the type Animal, but would come back as dict"),
+        (Any, b"text", "Holder.x has the type bytes"),
+        (Any, Colour.RED, "Holder.x has the type Colour"),
+    ],
+    ids=lambda each: str(each)[:30],
+)
+def test_a_field_that_loses_only_its_type_is_published_with_a_warning(library, kind, value, text, caplog):
+    holder = HOLDERS[library](kind)
+    check_refused_by_its_type_but_published(holder(x=value), text, caplog)
+
+
+@pytest.mark.parametrize(
+    ("value", "text"),
+    [
+        (model(token=(str, Field("", exclude=True)))(token="made up"), "Model.token would not come back"),
+        (model(token=(str, Field(exclude=True)))(token="made up"), "Model: token Field required"),
+        (model(x=Annotated[float, pydantic.PlainSerializer(round)])(x=1.5), "Model.x would not come back"),
+        (model(x=str | dt.datetime)(x=NOON), "Model.x has the type datetime, but would come back as str"),
+        (model(x=list[int] | tuple[int, ...])(x=(1,)), "Model.x has the type tuple"),
+        (model(x=dict[int | str, int])(x={1: 1}), r"Model.x\[key\] has the type int"),
+        (changed(model(x=(int, Field(gt=0)))(x=1), x=0), "Model: x Input should be greater than 0"),
+        (Extras(when=NOON), "Extras.when has the type datetime"),
+        (changed(Private(), _token="made up"), "Private._token is a private attribute"),
+        (Terse(note=None), "Terse.note would not come back"),
+        (Animal(None), r"Animal: Expected `str`, got `null` - at `\$.name`"),
+        (HOLDERS["dataclass"](dt.date)(NOON), r"Holder: Invalid RFC3339 encoded date - at `\$.x`"),
+        (HOLDERS["msgspec"](Annotated[int, msgspec.Meta(gt=0)])(0), r"Expected `int` >= 1 - at `\$.x`"),
+        (HOLDERS["dataclass"](list[Annotated[str, msgspec.Meta(pattern="a")]])(["b"]), "matching regex"),
+        (model(x=list[Annotated[str, Field(max_length=1)] | None]).model_construct(x=["ab"]), "at most 1 character"),
+        (model(x=Hero)(x=Hero(born=NOON.date(), key=KEY)), "Model.x.born has the type date, but would come back as str"),
+        (HOLDERS["dataclass"](dict)(Animal("a")), "Holder.x has the type Animal, but would come back as dict"),
+        (HOLDERS["dataclass"](Iterable[int])([1, 2]), "doesn't fit the type Holder"),
+    ],
+    ids=lambda each: each if isinstance(each, str) else "",
+)
+def test_what_is_left_out_on_purpose_or_only_breaks_an_annotation_is_published_with_a_warning(value, text, caplog):
+    check_refused_by_its_type_but_published(value, text, caplog)
+
+
+@attrs.define
+class HiddenAndWrong:
+    name: str
+    _token: str = ""
+
+
+@pytest.mark.parametrize(
+    ("value", "text"),
+    [
+        (model(x=int, token=pydantic.SecretStr).model_construct(x=None, token=pydantic.SecretStr("made up")), "is a secret"),
+        (model(x=int, boss=Person).model_construct(x=None, boss=Employee(name="a", salary=1)), "Model.boss holds a subclass"),
+        (HiddenAndWrong(None, "made up"), "_token would not come back"),
+        (HOLDERS["dataclass"](Iterable[float])([float("nan")]), "Out of range"),
+        (HOLDERS["dataclass"](Any)(HOLDERS["dataclass"](Any)({1: "a", "1": "b"})), "keys that are the same"),
+    ],
+    ids=lambda each: each if isinstance(each, str) else "",
+)
+def test_a_harmless_difference_hides_no_loss(value, text):
+    with pytest.raises(InvalidRequest, match=text):
+        encode(value)
 
 
 @pytest.mark.parametrize(

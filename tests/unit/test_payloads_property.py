@@ -1,5 +1,6 @@
 """Hypothesis builds types and values of them. Each value comes back equal, or is refused when it is written."""
 
+import contextlib
 import dataclasses
 import datetime as dt
 import enum
@@ -8,6 +9,7 @@ import uuid
 from decimal import Decimal
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, Optional
+from unittest import mock
 
 import attrs
 import msgspec
@@ -16,7 +18,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from coterie import InvalidRequest
-from coterie.actors.service.payloads import decoder, encode, encoder
+from coterie.actors.service.payloads import comparing, decoder, encode, encoder
 
 NUMBERS = itertools.count()
 OFFSETS = st.builds(dt.timezone, st.integers(-600, 600).map(lambda minutes: dt.timedelta(minutes=minutes)))
@@ -115,18 +117,20 @@ CASES = st.recursive(LEAVES, lambda inner: inner.flatmap(containers) | classes(i
 
 @settings(derandomize=True, database=None, suppress_health_check=list(HealthCheck))
 @given(classes(CASES), st.data())
-def test_a_value_comes_back_equal_or_is_refused(case, data):
+def test_a_value_comes_back_equal_or_is_refused_or_is_published_with_a_warning(case, data):
     holder = define("dataclass", {"x": case.kind})
     try:
-        read, writers = decoder(holder), (encode, encoder(holder))
+        read, write = decoder(holder), encoder(holder)
     except InvalidRequest:
         assert not case.ordinary
         return
+    log = mock.Mock()
     for value in map(holder, data.draw(st.lists(case.values, min_size=1, max_size=3))):
-        for write in writers:
+        for writer in (write, encode):
             try:
-                written = write(value)
+                with mock.patch.object(comparing, "_log", log) if writer is encode else contextlib.nullcontext():
+                    written = writer(value)
             except InvalidRequest:
                 assert not case.ordinary
             else:
-                assert read(written) == value
+                assert (writer is encode and not case.ordinary and log.warning.called) or read(written) == value

@@ -10,23 +10,23 @@ import codecs
 import datetime as dt
 import functools
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from decimal import Decimal
 from itertools import combinations
 from typing import Any, Final
 
 from coterie.actors.errors import InvalidRequest, UndecodablePayload, describe
 from coterie.actors.runtime.arguments import if_valid
-from coterie.actors.service.payloads.comparing import Comparison, Loss, refuse_masked
-from coterie.actors.service.payloads.reading import Reader, explain, reader
-from coterie.actors.service.payloads.shapes import ANY, Open, Shape, has_fields, is_model, is_pydantic, keys_of, own_shape, tag_of
+from coterie.actors.service.payloads.comparing import Comparison, Loss, covers, refuse_masked
+from coterie.actors.service.payloads.reading import Reader, explain, read_json, reader
+from coterie.actors.service.payloads.shapes import ANY, Open, Shape, has_fields, is_model, is_pydantic, own_shape, tag_of
 from coterie.actors.service.payloads.shortcuts import JSON_LEAVES, is_plain, trusts_equality, with_shortcut
 from coterie.actors.service.payloads.writing import fixed_fields, set_fixed_fields, unwritable_part, write, writer
 from coterie.transport.logs import Log
 from coterie.transport.text_files import exact_text
 
 _BYTE_ORDER_MARKS: Final = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
-__all__ = ["decoder", "encode", "encoder"]
+__all__ = ["decoder", "encode", "encode_for", "encoder"]
 
 Encoder = Callable[[Any], bytes]
 
@@ -45,9 +45,37 @@ def encode(value: Any) -> bytes:
     """Encode a value for unknown readers: bytes unchanged, all else as JSON.
 
     Raises:
-        InvalidRequest: JSON can't represent the value, or an instance in it would not come back as its own class.
+        InvalidRequest: JSON can't represent the value, or an instance in it would lose data, in JSON or when it is read as its own class.
     """
     return (_by_class.get(type(value)) or _for_class(type(value)))(value)
+
+
+def encode_for(value: Any, readers: Sequence[Any]) -> bytes:
+    """Encode a value that `encode` refuses, if its known readers take other types and get all of it.
+
+    Args:
+        readers: The types of the readers.
+
+    Raises:
+        InvalidRequest: As from `encode`.
+    """
+    cls: Any = type(value)
+    if not readers or not has_fields(cls) or cls in readers:
+        return encode(value)
+    data = _written(value)
+    try:
+        whole = all(kind is bytes or covers(read_json(write(_reader(Shape(kind))(data))), read_json(data)) for kind in readers)
+    except Exception:  # noqa: BLE001 - the application's type can raise anything
+        whole = False
+    if not whole:
+        return encode(value)
+    _refusing(_comparison(cls).check_written, value, "would not come back equal as its own class; readers of its topic need another type")
+    return data
+
+
+@functools.lru_cache(maxsize=_MAX_CLASSES)
+def _comparison(cls: Any) -> Comparison:
+    return Comparison(own_shape(cls), encode, any_reader=True)
 
 
 def encoder(kind: Any = None) -> Encoder:
@@ -145,7 +173,7 @@ def _for_class(cls: type) -> Encoder:
     elif has_fields(cls):
         shape = own_shape(cls)
         try:
-            made = _checked(shape, _reader(shape))
+            made = _checked(shape, _reader(shape), any_reader=True)
         except InvalidRequest:  # `decoder` refuses this class, so its readers use another type, such as `dict`
             made = _unreadable
     if len(_by_class) >= _MAX_CLASSES:
@@ -154,9 +182,9 @@ def _for_class(cls: type) -> Encoder:
     return made
 
 
-def _checked(shape: Shape, read: Reader) -> Encoder:
+def _checked(shape: Shape, read: Reader, any_reader: bool = False) -> Encoder:
     """Return an encoder that tries the shortcut, `==`, and a full comparison."""
-    comparison, quickly = Comparison(shape, encode), writer(shape.cls)
+    comparison, quickly = Comparison(shape, encode, any_reader), writer(shape.cls)
     has_fixed = any(each.cls is Open or fixed_fields(each.cls) for each in shape.walk())
 
     def careful(value: Any) -> bytes:
@@ -167,6 +195,13 @@ def _checked(shape: Shape, read: Reader) -> Encoder:
         try:
             back = read(data)
         except Exception as error:  # noqa: BLE001 - the application's type can raise anything
+            if any_reader:
+                _refusing(
+                    comparison.check_written,
+                    value,
+                    f"doesn't fit its own annotations, so only readers with another type get it: {explain(error)}",
+                )
+                return data
             _refusing(refuse_masked, value, str(shape))  # the reader's error would be about null or asterisks
             raise InvalidRequest(f"the value doesn't fit the type {shape}: {explain(error)}") from None
         _refusing(comparison.check, value, back)
@@ -197,8 +232,8 @@ def _untyped(value: Any) -> bytes:
 
 def _unreadable(value: Any) -> bytes:
     data = _written(value)
-    for name in keys_of(type(value)):
-        _refusing(_PLAIN.untyped, getattr(value, name, None), f"{type(value).__name__}.{name}")
+    cls: Any = type(value)
+    _refusing(_comparison(cls).check_written, value, "")
     return data
 
 

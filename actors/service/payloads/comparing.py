@@ -11,17 +11,18 @@ import dataclasses
 import datetime as dt
 import enum
 import math
+import sys
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping
 from decimal import Decimal
 from itertools import repeat
-from typing import Any, Final
+from typing import Any, Final, get_args
 
 import attrs
 import msgspec
 
 from coterie.actors.service.payloads.reading import read_json
-from coterie.actors.service.payloads.shapes import ANY, Open, Shape, has_fields, is_model, is_typed_dict
+from coterie.actors.service.payloads.shapes import ANY, Open, Shape, has_fields, is_model, is_pydantic, is_typed_dict, keys_of
 from coterie.actors.service.payloads.writing import SEQUENCES, parts, plain, write
 from coterie.transport.logs import Log
 
@@ -34,6 +35,10 @@ _SETS: Final = (set, frozenset)
 _ABSENT: Final = object()
 _NOT_FINITE: Final = "can't be encoded as JSON: Out of range float values, such as NaN and infinity; use None or a Decimal"
 _SECRET: Final = "is a secret, which pydantic writes as asterisks; use `str`, or add a `field_serializer` that returns `get_secret_value()`"
+_PRIVATE: Final = "is a private attribute, which pydantic doesn't write; make it a field, or leave it at its default"
+_LEFT_OUT: Final = (
+    "is excluded or changed by its model's serializer, so readers get another value; make it an ordinary field if they need it"
+)
 
 
 class Loss(Exception):
@@ -50,20 +55,52 @@ def refuse_masked(value: Any, path: str) -> None:
         refuse_masked(part, path + step)
 
 
+def covers(got: Any, sent: Any) -> bool:
+    """Return whether plain JSON has all of other JSON. Its objects may have more keys."""
+    if isinstance(got, dict) and isinstance(sent, dict):
+        return all(key in got and covers(got[key], part) for key, part in sent.items())
+    if isinstance(got, list) and isinstance(sent, list):
+        return len(got) == len(sent) and all(map(covers, got, sent))
+    return bool(got == sent)
+
+
 class Comparison:
     """The checks for the values of one type.
 
     Args:
         check_instance: Checks an instance of a class with fields against its own class.
+        any_reader: Readers may take another type, as those of a topic do. So a difference is a loss only if data goes missing
+            that the class doesn't leave out on purpose.
     """
 
-    def __init__(self, shape: Shape, check_instance: Callable[[Any], object]) -> None:
+    def __init__(self, shape: Shape, check_instance: Callable[[Any], object], any_reader: bool = False) -> None:
+        self._any_reader = any_reader
         self._shape, self._name, self._check_instance = shape, str(shape), check_instance
         self._logged: set[str] = set()
 
     def check(self, sent: Any, back: Any) -> None:
         """Raise Loss unless `back` has all that `sent` has."""
         self._item(sent, back, self._shape, self._name)
+
+    def check_written(self, sent: Any, doubt: str = "") -> None:
+        """Raise Loss unless the JSON of an instance has all its data.
+
+        Args:
+            doubt: A warning about the readers that may not get this data.
+        """
+        cls = type(sent)
+        written = read_json(write(sent))
+        for name, key in keys_of(cls).items():
+            part, path = getattr(sent, name, None), f"{self._name}.{name}"
+            if _is_left_out(cls, name) or _is_derived(cls, name):
+                continue
+            self.untyped(part, path)
+            if attrs.has(cls) and name.startswith("_") and not _equal(part, attrs.fields_dict(cls)[name].default):
+                raise Loss(_changed(path))
+            if is_model(cls) and isinstance(written, dict) and key in written and _lacks_fields(written[key], part):
+                raise Loss(f"{path} holds a subclass, but pydantic writes only the fields of the declared class; declare the subclass")
+        if doubt:
+            self._warn(self._name, doubt)
 
     def untyped(self, sent: Any, path: str) -> None:
         """Check that an untyped value loses nothing but its type in JSON."""
@@ -101,6 +138,10 @@ class Comparison:
             return
         if any(member.cls is Open for member in shape.members):
             self.untyped(sent, path)
+        elif self._any_reader and _loses_only_its_type(sent, back, shape):
+            self.untyped(sent, path)
+            if not _equal(sent, back):
+                self._converted(path, f"is written as {cls.__name__}, but a reader with this annotation gets it as plain JSON")
         elif has_fields(cls) and _origin(cls) is _origin(type(back)):
             self._fields(sent, back, _member(shape, back), path)
         elif isinstance(sent, Mapping) and isinstance(back, Mapping):
@@ -122,7 +163,12 @@ class Comparison:
             try:
                 self._compare(one, other, field.shape, f"{path}.{name}")
             except Loss:
-                if not _is_derived(type(sent), name):
+                if self._any_reader and _is_left_out(type(sent), name):
+                    self._warn(f"{path}.{name}", _LEFT_OUT)
+                elif self._any_reader and _writes_itself(type(sent)):
+                    refuse_masked(one, f"{path}.{name}")
+                    self._warn(f"{path}.{name}", _LEFT_OUT)
+                elif not _is_derived(type(sent), name):
                     raise
         if not is_model(type(sent)):
             return
@@ -132,10 +178,11 @@ class Comparison:
         private = getattr(back, "__pydantic_private__", None) or {}
         for name, one in (getattr(sent, "__pydantic_private__", None) or {}).items():
             other = private.get(name, _ABSENT)
-            if not (_equal(one, other) or (type(one) is type(other) and _lacks_equality(type(one)))):  # such as a lock
-                raise Loss(
-                    f"{path}.{name} is a private attribute, which pydantic doesn't write; make it a field, or leave it at its default"
-                )
+            if _equal(one, other) or (type(one) is type(other) and _lacks_equality(type(one))):  # such as a lock
+                continue
+            if not self._any_reader:
+                raise Loss(f"{path}.{name} {_PRIVATE}")
+            self._warn(f"{path}.{name}", _PRIVATE)
 
     def _mapping(self, sent: Mapping[Any, Any], back: Mapping[Any, Any], shape: Shape, path: str) -> None:
         if is_typed_dict(shape.cls):
@@ -174,7 +221,7 @@ class Comparison:
 
     def _sequence(self, sent: Any, back: Any, declared: Shape, path: str) -> None:
         if not any(isinstance(sent, each) and isinstance(back, each) for each in (list, tuple, _SETS, deque)):
-            if _declares(declared, sent):
+            if _declares(declared, sent) and not self._any_reader:
                 raise Loss(_retyped(sent, back, declared, path))
             self._converted(path, _as_declared(sent, back))
         if len(sent) != len(back):
@@ -193,14 +240,17 @@ class Comparison:
         refuse_masked(sent, path)
         if back is _ABSENT or back is None or type(sent) is type(back):
             raise Loss(_changed(path))
-        if _declares(shape, sent) or not _converts(sent, back):
+        if (_declares(shape, sent) and not (self._any_reader and type(back) is str)) or not _converts(sent, back):
             raise Loss(_retyped(sent, back, shape, path))
         self._converted(path, _as_declared(sent, back))
 
     def _converted(self, path: str, text: str) -> None:
+        self._warn(path, f"{text}; declare the type that you write")
+
+    def _warn(self, path: str, text: str) -> None:
         if path not in self._logged and len(self._logged) < 100:  # a recursive type has endless paths
             self._logged.add(path)
-            _log.warning("%s %s; declare the type that you write", path, text)
+            _log.warning("%s %s", path, text)
 
 
 def _as_declared(sent: Any, back: Any) -> str:
@@ -263,6 +313,56 @@ def _is_derived(cls: type, name: str) -> bool:
         field = cls.__dataclass_fields__[name]
         return not field.init and not field.compare
     return attrs.has(cls) and not (attribute := attrs.fields_dict(cls)[name]).init and not attribute.eq
+
+
+def _is_left_out(cls: Any, name: str) -> bool:
+    """Return whether a model excludes a field, or writes it in a way of its own."""
+    if not is_pydantic(cls) or (info := getattr(cls, "__pydantic_fields__", {}).get(name)) is None:
+        return False
+    own = cls.__pydantic_decorators__
+    return bool(
+        info.exclude
+        or getattr(info, "exclude_if", None)
+        or any({name, "*"} & set(each.info.fields) for each in own.field_serializers.values())
+        or any(map(_has_serializer, (info.annotation, *info.metadata)))
+    )
+
+
+def _writes_itself(cls: Any) -> bool:
+    """Return whether a model has a serializer for all its fields."""
+    return is_model(cls) and bool(
+        cls.__pydantic_decorators__.model_serializers
+        or cls.model_config.get("json_encoders")
+        or cls.model_dump_json.__module__ != "pydantic.main"
+    )
+
+
+def _has_serializer(hint: Any) -> bool:
+    return type(hint).__name__ in ("PlainSerializer", "WrapSerializer") or any(map(_has_serializer, get_args(hint)))
+
+
+def _lacks_fields(written: Any, sent: Any) -> bool:
+    """Return whether JSON lacks a field of an instance, or of one in a container."""
+    if has_fields(cls := type(sent)):
+        return isinstance(written, dict) and any(
+            name not in written and key not in written and name != "root" and not _is_left_out(cls, name)
+            for name, key in keys_of(cls).items()
+        )
+    if isinstance(sent, Mapping) and isinstance(written, dict):
+        return any(map(_lacks_fields, written.values(), sent.values()))
+    return isinstance(sent, _SEQUENCES) and isinstance(written, list) and any(map(_lacks_fields, written, sent))
+
+
+def _loses_only_its_type(sent: Any, back: Any, shape: Shape) -> bool:
+    """Return whether `back` is the whole JSON of a value that its annotation doesn't describe."""
+    if back is _ABSENT or not (shape.cls is object or (has_fields(type(sent)) and type(back) is dict)):
+        return False
+    writers = [write, getattr(sys.modules.get("pydantic_core"), "to_json", write)]  # they differ in bytes and durations
+    for writer in writers:
+        with contextlib.suppress(TypeError, ValueError):
+            if read_json(writer(sent)) == read_json(write(back)):
+                return True
+    return False
 
 
 def _lacks_equality(cls: Any) -> bool:
