@@ -278,6 +278,8 @@ def describe(error: BaseException) -> str:
     """
     try:
         text = f"{type(error).__name__}: {error}"
+        if isinstance(error, BaseExceptionGroup):  # its own text only counts the causes
+            text += ": " + "; ".join(map(describe, error.exceptions[:10]))
     except Exception:  # noqa: BLE001 - the `__str__` of an exception of the application
         text = f"{type(error).__name__}: (no text, because its __str__ raises an error)"
     if len(text) > MAX_ERROR_TEXT:

@@ -139,8 +139,6 @@ class Functions:
     def add_topic(self, function: TopicFunction) -> None:
         forks.notice()
         _check_name(self.topics.get(function.handler_name), function)
-        if self._ref is not None:
-            function.prepare()
         self.topics[function.handler_name] = function
         if self._ref is None:
             self._unstarted()
@@ -228,8 +226,6 @@ class Functions:
     def add_task(self, task: Task[..., Any, Any]) -> None:
         forks.notice()
         _check_name(self.tasks.get(task.name), task)
-        if self._ref is not None:
-            task.codec()
         self.tasks[task.name] = task
         if self._ref is not None and not self.forked and self.works and self.settings.serves(task.options.queue):
             self._run([task])
@@ -248,10 +244,7 @@ class Functions:
             self.add_task(task)
 
     def configure(self, config: Config) -> Config:
-        """Return the configuration with a handler for each topic function.
-
-        Raises InvalidRequest if an annotation refers to an undefined type.
-        """
+        """Return the configuration with a handler for each topic function."""
         reminders.cancel(config.node_id)
         self.loop.use_running()
         callbacks = {name: getattr(config, name) for name in ("on_leader_change", "on_election_start", "on_election_end")}
@@ -267,8 +260,6 @@ class Functions:
         self._configured = self._on_each_host() if self.works else []
         for function in self.topics.values() if self.works else ():
             function.prepare()
-        for task in self.served_tasks() if self.works else ():
-            task.codec()
         if not self._configured:
             return config
         return attrs.evolve(config, app_handlers=[*self._given, *self._configured])
@@ -307,7 +298,6 @@ class Functions:
     def _register_others(self) -> None:
         for function in self.topics.values():
             if self.works and function not in self._configured:
-                function.prepare()
                 self._register(function)
         self._await_beginning(self.topics.values())
         self._await_registrations()

@@ -8,12 +8,17 @@ from __future__ import annotations
 import dis
 import functools
 import inspect
+import itertools
 import re
+import sys
 from collections.abc import Callable
 from inspect import Parameter, Signature
-from typing import Any, Final
+from pathlib import Path
+from types import FunctionType
+from typing import Any, Final, ForwardRef, cast
 
 from coterie.actors.errors import InvalidRequest
+from coterie.actors.service import wrappers
 
 _VARIABLE: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 _RUN: Final = re.compile(r"\bRun\b")
@@ -22,30 +27,66 @@ _VALUE_TYPE: Final = re.compile(
 )
 
 
+if sys.version_info >= (3, 14):
+    import annotationlib
+
+    _signature = functools.partial(inspect.signature, annotation_format=annotationlib.Format.FORWARDREF)  # names may be undefined
+else:
+    _signature = inspect.signature
+
+
 def name_of(function: Any) -> str:
-    return str(getattr(function, "__qualname__", function))
+    """Return the module and the name of a function, for messages."""
+    while isinstance(function, functools.partial):  # its text would quote its arguments
+        function = function.func
+    named = function if hasattr(function, "__qualname__") else type(function)
+    module = getattr(named, "__module__", None)
+    return f"{module}.{named.__qualname__}" if module else str(named.__qualname__)
 
 
-def signature_of(function: Callable[..., Any], **options: Any) -> Signature:
+def fingerprint(function: Callable[..., Any]) -> str:
+    """Return what tells a function from another one of the same name, across processes.
+
+    That is its place and its required parameters. Both stay during a usual deploy, and however the module was started.
+    """
+    inner = wrappers.innermost(function)
+    module = getattr(inner, "__module__", None) or ""
+    if module in ("__main__", "__mp_main__") and hasattr(inner, "__code__"):
+        path = Path(inner.__code__.co_filename).absolute()
+        packages = list(itertools.takewhile(lambda folder: (folder / "__init__.py").exists(), path.parents))
+        module = ".".join([*(folder.name for folder in reversed(packages)), path.stem])
+    parameters = signature_of(function).parameters.values()
+    required = [each.name for each in parameters if each.default is Parameter.empty and each.kind not in _VARIABLE]
+    return f"{module}.{getattr(inner, '__qualname__', type(inner).__name__)}({', '.join(required)})"
+
+
+def signature_of(function: Callable[..., Any], own: bool = False) -> Signature:
     """Return the parameters that a caller must fill. Raises InvalidRequest.
 
+    The annotations are as the author wrote them. `annotations` resolves them.
+
     Args:
-        options: Those of `inspect.signature`.
+        own: Return those of the outermost wrapper.
     """
+    if isinstance(cast(object, function), classmethod):
+        raise InvalidRequest(f"{name_of(function)} is not a function until its class exists; apply the decorator to `Class.method` instead")
     if not callable(function):
         raise InvalidRequest(f"{function!r:.80} is not a function; put the decorator in the line before `def`, or pass a bound method")
     if any(inspect.isgeneratorfunction(each) or inspect.isasyncgenfunction(each) for each in (function, type(function).__call__)):
         raise _generator(function)
     try:
-        inner, outer = inspect.signature(function, **options), inspect.signature(function, follow_wrapped=not inspect.isfunction(function))
+        inner, outer = _signature(function), _signature(function, follow_wrapped=not inspect.isfunction(function))
     except ValueError:
         raise InvalidRequest(f"the parameters of {name_of(function)} are unknown; call it from a function of your own") from None
+    if own:
+        return outer
     # `functools.wraps` shows the parameters of the inner function, even if the wrapper supplies some of them itself.
     if len(outer.parameters) != len(inner.parameters) and not any(each.kind in _VARIABLE for each in outer.parameters.values()):
         inner = outer.replace(parameters=[_annotated_like(each, inner) for each in outer.parameters.values()])
     first = next(iter(inner.parameters), "")
     if first in ("self", "cls") and _uses(function, first):
-        raise InvalidRequest(f"{name_of(function)} is a method without an object; apply the decorator to `obj.{function.__name__}` instead")
+        bound = f"{'obj' if first == 'self' else 'Class'}.{getattr(function, '__name__', 'method')}"
+        raise InvalidRequest(f"{name_of(function)} is a method without an object; apply the decorator to `{bound}` instead")
     return inner
 
 
@@ -93,6 +134,12 @@ def job_caller(function: Callable[..., Any]) -> tuple[Callable[..., Any], bool]:
     """
     signature, call = signature_of(function), body_runs(function)
     parameters = [each for each in signature.parameters.values() if not _is_bound(function, each)]
+    if _supplied(function, parameters):
+        taker = next(filter(_asks_for_run, parameters), None)
+        if taker is None or taker is parameters[0] or taker.kind is Parameter.POSITIONAL_ONLY:
+            return call, taker is not None
+        keyword = taker.name
+        return (lambda run: call(**{keyword: run})), True
     taker = next(filter(_asks_for_run, parameters), None)
     if taker is None and parameters and parameters[0].default is Parameter.empty and parameters[0].kind is not Parameter.VAR_KEYWORD:
         taker = parameters[0]
@@ -109,6 +156,21 @@ def job_caller(function: Callable[..., Any]) -> tuple[Callable[..., Any], bool]:
     return (lambda run: call(**{keywords[0]: run})) if keywords else call, taker is not None
 
 
+def _supplied(function: Callable[..., Any], parameters: list[Parameter]) -> bool:
+    """Return whether a job's decorator fills the required parameters that ask for no `Run`."""
+    required = [each for each in parameters if each.default is Parameter.empty and each.kind not in _VARIABLE and not _asks_for_run(each)]
+    if not required or (passing := wrappers.passing(function)) == "same":
+        return False
+    if not any(each.kind in _VARIABLE for each in signature_of(function, own=True).parameters.values()) and type(function) is FunctionType:
+        return False  # the wrapper says what it takes
+    return passing == "more" or len(required) > 1 or any(map(_asks_for_run, parameters)) or _is_resource(required[0])
+
+
+def _is_resource(parameter: Parameter) -> bool:
+    text = _annotation(parameter)
+    return text.rpartition(".")[2] not in ("", "Any", "object") and not _VALUE_TYPE.match(text)
+
+
 def _asks_for_run(parameter: Parameter) -> bool:
     if parameter.kind in _VARIABLE:
         return False
@@ -118,10 +180,14 @@ def _asks_for_run(parameter: Parameter) -> bool:
 
 
 def _annotation(parameter: Parameter) -> str:
+    return annotation_text(parameter.annotation)
+
+
+def annotation_text(annotation: Any) -> str:
     """Return an annotation as text, since only type checkers may know its names."""
-    annotation = parameter.annotation
     if annotation is Parameter.empty:
         return ""
+    annotation = annotation.__forward_arg__ if isinstance(annotation, ForwardRef) else annotation
     return annotation.strip("'\"") if isinstance(annotation, str) else inspect.formatannotation(annotation)
 
 

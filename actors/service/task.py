@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import contextlib
-import copy
 import functools
+import importlib
 import inspect
 import math
+import pickle
+import sys
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from datetime import UTC, datetime, timedelta
-from typing import Any, Generic, ParamSpec, Protocol, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, Self, TypeVar, cast, overload
 from uuid import UUID
 
 from opentelemetry.trace import SpanKind
@@ -40,6 +42,9 @@ R = TypeVar("R")  # what a plain call returns
 T = TypeVar("T")  # the result of the task: for an `async` function, what awaiting it gives
 
 Duration = str | float | timedelta
+
+_OF_FUNCTIONS: Final = frozenset({"__code__", "__defaults__", "__kwdefaults__", "__globals__", "__annotations__"})
+_USING: Final = ("_id", "_key", "_delay", "_run_after", "_first")  # the attributes in which copies of a task differ
 
 
 def options_of(name: Any, **given: Any) -> TaskOptions:
@@ -91,7 +96,9 @@ class Task(Generic[P, R, T]):
         functools.update_wrapper(self, function, updated=())
         self.defined, self.function, self.options, self.name = function, body_runs(function), options, options.name
         self._node, self._on_commit = node, on_commit
-        self.codec = functools.cache(lambda: TaskCodec(options.name, function, names))  # annotations may name classes that follow
+        self.codec = functools.cache(lambda: TaskCodec(options.name, function, names))
+        self._origin = self  # the task that the decorator has returned
+        self._first: tuple[None, ...] = ()  # see `_Method`
         self._id, self._key = "", ""
         self._delay, self._run_after = 0.0, 0.0
         self._combiner = Combiner(node)
@@ -103,11 +110,47 @@ class Task(Generic[P, R, T]):
     def __repr__(self) -> str:
         return f"Task({self.name!r})"
 
-    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
+    if not TYPE_CHECKING:  # a misspelt attribute stays an error for type checkers
+
+        def __getattr__(self, name):
+            """Show the function's attributes, as `inspect` and other decorators expect."""
+            if name in ("delay", "apply_async"):
+                raise AttributeError(f"a Task has no {name}(); use enqueue(…), or using(…).enqueue(…)")
+            if name in _OF_FUNCTIONS or not (name.startswith("_") or name == "defined"):
+                with contextlib.suppress(AttributeError):
+                    return getattr(self.defined, name)
+            raise AttributeError(f"'Task' object has no attribute {name!r}")
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        if next(iter(signature_of(self.defined).parameters), "") == "self":
+            setattr(owner, name, _Method(self))
+
+    def __copy__(self) -> Self:
+        return self  # as for a function
+
+    def __deepcopy__(self, memo: object) -> Self:
+        return self
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle the task by its place in its module, as for a function."""
+        module, path = self.__module__, getattr(self, "__qualname__", "")
+        paths = [path, *(name for name, each in vars(sys.modules.get(module, sys)).items() if each is self._origin)]
+        for path in paths:
+            with contextlib.suppress(AttributeError, ImportError):
+                if _at(module, path) is self._origin:
+                    return _at, (module, path, {name: vars(self)[name] for name in _USING} if self is not self._origin else None)
+        raise pickle.PicklingError(f"{self} is no variable of its module; define it at the top level")
+
+    def _copy(self) -> Self:
+        other = object.__new__(type(self))
+        vars(other).update(vars(self))
+        return other
+
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run the function here, without the cluster. `current_run()` works in it."""
         run = CURRENT.get(None) or _local_run()
         with _as_current(run):
-            result = self.defined(*args, **kwargs)
+            result = cast("Callable[..., R]", self.defined)(*self._first, *args, **kwargs)
         return _awaited_in(run, result) if inspect.iscoroutine(result) else result  # type: ignore[return-value]
 
     def using(
@@ -128,7 +171,7 @@ class Task(Generic[P, R, T]):
         """
         if delay is not None and run_after is not None:
             raise InvalidRequest(f"task {self.name!r} has delay={delay!r} and run_after={run_after!r}; use one of them")
-        other = copy.copy(self)
+        other = self._copy()
         other._id, other._key = self._text("id", id, self._id), self._text("key", key, self._key)
         if run_after is not None:
             if not isinstance(run_after, datetime) or run_after.utcoffset() is None:
@@ -149,7 +192,7 @@ class Task(Generic[P, R, T]):
             raise InvalidRequest(f"task {self.name!r}: {option}={value!r:.80}: give a string that is not empty, a whole number or a UUID")
         return str(text)
 
-    def enqueue(self, *args: P.args, **kwargs: P.kwargs) -> TaskResult[T]:
+    def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskResult[T]:
         """Let the cluster run the function. Returns when a quorum has the task on disk.
 
         Inside `cluster.batch()`, or with `on_commit` inside a transaction, it checks the call and returns at once.
@@ -162,7 +205,7 @@ class Task(Generic[P, R, T]):
         with self._command(args, kwargs) as command, explain_old_node(self._node):
             return self._deferred(command) or self._enqueued(command, self._combiner.apply(command))
 
-    async def aenqueue(self, *args: P.args, **kwargs: P.kwargs) -> TaskResult[T]:
+    async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskResult[T]:
         """Let the cluster run the function, from asyncio. See `enqueue`."""
         if not self._batcher:
             with IMPORTING:  # a service without coroutines never imports asyncio
@@ -191,7 +234,7 @@ class Task(Generic[P, R, T]):
     @contextlib.contextmanager
     def _command(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Iterator[Enqueue]:
         """Create the command, and trace the block that sends it."""
-        command = self._stamped(Enqueue(self._id or random_id(), self.name, self.codec().encode(args, kwargs), self._key))
+        command = self._stamped(Enqueue(self._id or random_id(), self.name, self.codec().encode(self._first + args, kwargs), self._key))
         if not TRACING.refresh():
             yield command
             return
@@ -203,6 +246,26 @@ class Task(Generic[P, R, T]):
         if (error := refusal(self.name, command.id, outcome)) is not None:
             raise error
         return self.get_result(command.id)
+
+
+class _Method:
+    """A task in the body of a class, whose function takes `self` without using it."""
+
+    def __init__(self, task: Task[..., Any, Any]) -> None:
+        self._task, self._bound = task, task._copy()
+        self._bound._first = (None,)
+
+    def __get__(self, instance: object, owner: type | None = None) -> Task[..., Any, Any]:
+        return self._task if instance is None else self._bound
+
+
+def _at(module: str, path: str, using: Mapping[str, Any] | None = None) -> Any:
+    """Return the object with a dotted path in a module. This unpickles a `Task`."""
+    found: Any = functools.reduce(getattr, path.split("."), importlib.import_module(module))
+    if using is not None:
+        found = found._copy()
+        vars(found).update(using)
+    return found
 
 
 class TaskDecorator(Protocol):

@@ -1,23 +1,39 @@
-"""Encodes a task's arguments and result by the annotations of its function.
+"""Encodes a task's call and result by the annotations of its function.
 
-    arguments = msgpack {parameter: value}      a list of values for `*args`, and a dict for `**kwargs`
-
-Each value is encoded like a value of a map. Parameters that the caller left out get their defaults in the process that runs the task.
+The worker makes exactly the call that the caller made. `docs/formats.md` describes the two forms of the arguments.
+The named form is that of version 0.2.0. Workers of that version refuse the exact form, so it serves only calls that need it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from inspect import Parameter, Signature
-from typing import Any, NamedTuple
+import contextlib
+import functools
+import inspect
+import operator
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Iterator, Mapping
+from inspect import Parameter
+from itertools import starmap
+from types import FunctionType, GenericAlias, UnionType
+from typing import Any, Final, NamedTuple, Union, Unpack, cast, get_args, get_origin, get_type_hints
 
 import msgpack
 
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge, UndecodablePayload
-from coterie.actors.service import payloads
-from coterie.actors.service.signatures import signature_of
+from coterie.actors.service import payloads, wrappers
+from coterie.actors.service.annotations import RESULT, Annotations
+from coterie.actors.service.payloads.shapes import Shape, is_typed_dict
+from coterie.actors.service.signatures import name_of, signature_of
 from coterie.actors.state.task_commands import MAX_ARGUMENTS
 from coterie.proto.packing import pack
+
+EXACT: Final = "a call of coterie 0.3.0"  # the only key of the exact form; a worker of 0.2.0 quotes it in its error
+PLAIN: Final = ""  # in place of a parameter: the value is plain JSON, whatever the annotations say
+RAW: Final = "<bytes>"  # the same for bytes
+PLAIN_RESULT: Final = b" "  # precedes a result that is plain JSON in spite of its annotation
+
+_POSITIONAL: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+
+Call = tuple[tuple[Any, ...], dict[str, Any]]
 
 
 class _Codec(NamedTuple):
@@ -25,45 +41,76 @@ class _Codec(NamedTuple):
     decode: Callable[[bytes], Any]
 
 
-def _codec(annotation: Any) -> _Codec:
-    if annotation not in (Parameter.empty, Any, object):
-        kind = type(None) if annotation is None else annotation
-        return _Codec(payloads.encoder(kind), payloads.decoder(kind))
+class _Value(NamedTuple):
+    """An argument of the exact form."""
+
+    keyword: str | None
+    parameter: str  # whose annotation decodes `data`, or `PLAIN` or `RAW`
+    data: bytes
+
+
+def _codec(annotation: Any, strict: bool = False) -> _Codec:
+    """Return the codec of a type. Without a type, `strict` also refuses subclasses of plain JSON."""
+    annotation = _readable(annotation)
+    if annotation is bytes or (annotation is not Parameter.empty and Shape(annotation).cls is not object):
+        return _Codec(payloads.encoder(annotation), payloads.decoder(annotation))
     encode, decode = payloads.encoder(), payloads.decoder()
 
     def unchanged(value: Any) -> bytes:
         data = encode(value)
-        if decode(data) != value:
+        if (back := decode(data)) != value or (strict and not _same(back, value)):
             raise InvalidRequest(f"without an annotation, this {type(value).__name__} would arrive as plain JSON; annotate its type")
         return data
 
     return _Codec(unchanged, decode)
 
 
+def _readable(hint: Any) -> Any:
+    """Replace `Iterable`, which says nothing about JSON, by a type that does."""
+    origin, arguments = get_origin(hint) or hint, get_args(hint)
+    if origin is Iterable:
+        return GenericAlias(Collection, arguments or (Any,))
+    if origin in (Union, UnionType) and any(cast(object, get_origin(each)) is Iterable for each in arguments):
+        return functools.reduce(operator.or_, map(_readable, arguments))
+    return hint
+
+
 class TaskCodec:
-    """The codec of one function.
+    """The codec of one function. It resolves each annotation for the first value that needs it.
 
     Args:
         names: The names beside the function's definition, which its annotations may use.
-
-    Raises:
-        InvalidRequest: An annotation can't be resolved, or does not describe JSON.
     """
 
     def __init__(self, name: str, function: Callable[..., Any], names: Mapping[str, Any]) -> None:
-        self._name = name
-        try:
-            self._signature: Signature = signature_of(function, locals=names, eval_str=True)
-        except NameError as error:
-            raise InvalidRequest(f"task {name!r}: {error}; define or import its types, also if only annotations use them") from None
-        self._codecs = {each.name: self._for(f"parameter {each.name!r}", each.annotation) for each in self._signature.parameters.values()}
-        self._result = self._for("result", self._signature.return_annotation)
+        self._name, self._function, self._annotations = name, function, Annotations(function, names)
+        self._signature = signature_of(function)
+        self._parameters = self._signature.parameters
+        self._positional = [name for name, each in self._parameters.items() if each.kind in _POSITIONAL]
+        self._variable = {each.kind: name for name, each in self._parameters.items()}
+        self._wrapped = bool(wrappers.wrappers(function))
+        self._own = signature_of(function, own=True) if type(function) is FunctionType else None
+        self._trusted = functools.cache(lambda: wrappers.passing(function) == "same")  # whether the parameters say what a caller passes
+        self._codecs = {PLAIN: _codec(Parameter.empty), RAW: _codec(bytes)}
 
-    def _for(self, what: str, annotation: Any) -> _Codec:
-        try:
-            return _codec(annotation)
-        except InvalidRequest as error:
-            raise InvalidRequest(f"task {self._name!r}, {what}: {error}") from None
+    def _codec(self, parameter: str) -> _Codec:
+        """Return the codec of a parameter, of `RESULT`, or of `kwargs.key`. Raises InvalidRequest."""
+        if (codec := self._codecs.get(parameter)) is None:
+            name, _, key = parameter.partition(".")
+            hint, strict = self._annotations.resolve(name), False
+            if name == RESULT and get_origin(hint) in (Awaitable, Coroutine):
+                hint = get_args(hint)[-1]
+            elif get_origin(hint) is Unpack and is_typed_dict(keys := get_args(hint)[0]):
+                hint, strict = Parameter.empty, True
+                with contextlib.suppress(NameError):
+                    hint = get_type_hints(keys).get(key, hint)
+            codec = self._codecs[parameter] = _codec(hint, strict)
+        return codec
+
+    def _where(self, what: str) -> str:
+        return f"task {self._name!r}, {what} of {name_of(self._function)}"
+
+    # -- the caller's side ------------------------------------------------------------------------------------------------------
 
     def encode(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bytes:
         """Encode the arguments of a call.
@@ -73,40 +120,209 @@ class TaskCodec:
             InvalidRequest, PayloadTooLarge: A value would not arrive as it is.
         """
         try:
-            given = self._signature.bind(*args, **kwargs).arguments
+            data = self._named(args, kwargs)
+        except InvalidRequest:
+            data = None
         except TypeError as error:
-            raise TypeError(f"task {self._name!r}: {error}") from None
+            if self._trusted():
+                raise TypeError(f"task {self._name!r}: {error}") from None
+            data = None
+        if data is None:
+            self._check_wrapper(args, kwargs)
+            data = pack({EXACT: [*starmap(self._exact, enumerate(args)), *starmap(self._exact, kwargs.items())]})
+        return self._limited("arguments have", data)
+
+    def _named(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bytes | None:
+        """Return the named form, or None if it can't express the call."""
+        if not kwargs and len(args) == len(self._positional) == len(self._parameters):  # `bind` takes longer than all the rest
+            given: Mapping[str, Any] = dict(zip(self._positional, args, strict=True))
+        else:
+            given = self._signature.bind(*args, **kwargs).arguments
         encoded = {}
         for name, value in given.items():
-            parameter = self._signature.parameters[name]
-            if value is None and parameter.default is None:  # as in `copy_to: str = None`
-                continue
+            parameter = self._parameters[name]
             try:
-                encoded[name] = _each(parameter, self._codecs[name].encode, value)
-            except InvalidRequest as error:
-                raise InvalidRequest(f"task {self._name!r}, argument {name!r}: {error}") from None
-        return self._limited("arguments have", pack(encoded))
+                encoded[name] = _each(parameter, self._codec(name).encode, value)
+            except InvalidRequest:
+                if value is None and parameter.default is None:  # as in `copy_to: str = None`; the worker passes it again
+                    continue
+                raise
+            # With a wrapper that supplies the first argument, this may be the annotation of another value.
+            if self._wrapped and not self._trusted() and not _same(_each(parameter, self._codec(name).decode, encoded[name]), value):
+                return None
+        if not self._wrapped:  # only a wrapper can tell `f(1)` from `f(n=1)`
+            return pack(encoded)
+        try:
+            self._check_wrapper(args, kwargs)
+        except TypeError:  # version 0.2.0 passed keywords by position, so a wrapper could do without `**kwargs`
+            self._check_wrapper(*self._by_name(dict(given)))
+            return pack(encoded)
+        if not given:
+            return pack(encoded)
+        if not encoded:
+            return None
+        # A worker of 0.2.0 keeps the last value of a repeated key, so it ignores this one.
+        form = next(iter(encoded)), (len(args), list(kwargs))
+        return bytes(msgpack.Packer().pack_map_pairs([form, *encoded.items()]))
 
-    def decode(self, data: bytes) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Return the positional and the keyword arguments. Raises UndecodablePayload."""
-        call, parameters = self._signature.bind_partial(), self._signature.parameters
-        for name, value in msgpack.unpackb(data).items():
-            if name not in parameters:
-                raise UndecodablePayload(f"this version of the function has no parameter {name!r}; deploy workers before their callers")
+    def _check_wrapper(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> None:
+        """Raise TypeError if the outermost wrapper would refuse a call."""
+        if self._own is not None:
             try:
-                call.arguments[name] = _each(parameters[name], self._codecs[name].decode, value)
-            except UndecodablePayload as error:
-                raise UndecodablePayload(f"the argument {name!r} doesn't fit its annotation: {error}") from None
-        call.apply_defaults()  # otherwise a left-out parameter would shift the positional ones after it
+                self._own.bind(*args, **kwargs)
+            except TypeError as error:
+                raise TypeError(f"task {self._name!r}: {error}") from None
+
+    def _exact(self, place: int | str, value: Any) -> _Value:
+        """Encode an argument by the first annotation with which it arrives as it is."""
+        keyword, expected = place if isinstance(place, str) else None, self._expected(place)
+        fitting: list[_Value] = []
+        error: InvalidRequest | None = None
+        for parameter in self._candidates(expected, value):
+            try:
+                codec = self._codec(parameter)
+                found = _Value(keyword, parameter, codec.encode(value))
+            except InvalidRequest as refusal:
+                error = error or refusal
+                continue
+            if _same(codec.decode(found.data), value):
+                return found
+            fitting += [found] if parameter == expected != PLAIN else []  # such as a tuple for a `list`
+        if fitting:
+            return fitting[0]
+        why = error or f"this {type(value).__name__} would arrive as plain JSON; annotate its type"
+        raise InvalidRequest(f"{self._where(f'argument {keyword or expected or place!r}')}: {why}")
+
+    def _expected(self, place: int | str) -> str:
+        """Return the parameter that gets an argument if no wrapper interferes."""
+        if isinstance(place, int):
+            return self._positional[place] if place < len(self._positional) else self._variable.get(Parameter.VAR_POSITIONAL, PLAIN)
+        if place in self._parameters and self._parameters[place].kind in (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY):
+            return place
+        if (rest := self._variable.get(Parameter.VAR_KEYWORD)) is None:
+            return PLAIN
+        with contextlib.suppress(InvalidRequest):
+            if get_origin(self._annotations.resolve(rest)) is Unpack:
+                return f"{rest}.{place}"
+        return rest
+
+    def _candidates(self, expected: str, value: Any) -> Iterator[str]:
+        yield expected
+        parameter = self._parameters.get(expected)
+        if not self._trusted() or not self._is_usable(expected) or (value is None and parameter and parameter.default is None):
+            yield from (PLAIN, RAW)
+        if not self._trusted():
+            yield from self._parameters
+
+    def _is_usable(self, parameter: str) -> bool:
+        """Return whether an annotation can be resolved, and describes JSON."""
+        try:
+            self._codec(parameter)
+        except InvalidRequest:
+            return False
+        return True
+
+    # -- the worker's side ------------------------------------------------------------------------------------------------------
+
+    def decode(self, data: bytes) -> Call:
+        """Return the positional and the keyword arguments.
+
+        Raises:
+            UndecodablePayload: They don't fit this version of the function.
+        """
+        pairs = msgpack.unpackb(data, object_pairs_hook=tuple)
+        if pairs and pairs[0][0] == EXACT:
+            values = [(keyword, self._decoded(parameter, each)) for keyword, parameter, each in pairs[0][1]]
+            return tuple(value for keyword, value in values if keyword is None), {key: value for key, value in values if key is not None}
+        given = {name: self._argument(name, value) for name, value in dict(pairs).items()}
+        if len(pairs) > len(given):
+            return self._as_called(given, *pairs[0][1])
+        if len(given) == len(self._positional) == len(self._parameters):
+            return tuple(given[name] for name in self._positional), {}
+        return self._by_name(given)
+
+    def _argument(self, name: str, encoded: Any) -> Any:
+        kind = Parameter.VAR_POSITIONAL if type(encoded) is list else Parameter.VAR_KEYWORD if type(encoded) is tuple else None
+        parameter = self._parameter(name)
+        if kind is not (parameter.kind if parameter.kind in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD) else None):
+            raise self._other_version(f"has another kind of parameter {name!r}")
+        return _each(parameter, functools.partial(self._decoded, name), dict(encoded) if kind is Parameter.VAR_KEYWORD else encoded)
+
+    def _parameter(self, name: str) -> Parameter:
+        if name not in self._parameters:
+            raise self._other_version(f"has no parameter {name!r}")
+        return self._parameters[name]
+
+    def _other_version(self, what: str) -> UndecodablePayload:
+        return UndecodablePayload(f"this version of the function {name_of(self._function)} {what}; deploy workers before their callers")
+
+    def _decoded(self, parameter: str, data: bytes) -> Any:
+        if parameter not in self._codecs:
+            self._parameter(parameter.partition(".")[0])
+        try:
+            return self._codec(parameter).decode(data)
+        except (UndecodablePayload, InvalidRequest) as error:
+            raise UndecodablePayload(
+                f"the argument {parameter!r} of {name_of(self._function)} doesn't fit its annotation: {error}"
+            ) from None
+
+    def _as_called(self, given: dict[str, Any], count: int, keywords: list[str]) -> Call:
+        """Rebuild a call with `count` positional arguments. One that is absent was None."""
+        more = given.pop(self._variable.get(Parameter.VAR_POSITIONAL, PLAIN), ())
+        rest = given.pop(self._variable.get(Parameter.VAR_KEYWORD, PLAIN), {})
+        names = self._positional[: count - len(more)]
+        if len(names) + len(more) != count or not given.keys() <= {*names, *keywords} or (more and names != self._positional):
+            return self._by_name(given | self._packed(more, rest))  # this version has its parameters in another order
+        return (*map(given.get, names), *more), {name: rest[name] if name in rest else given.get(name) for name in keywords}
+
+    def _packed(self, more: tuple[Any, ...], rest: dict[str, Any]) -> dict[str, Any]:
+        return {self._variable[kind]: each for kind, each in ((Parameter.VAR_POSITIONAL, more), (Parameter.VAR_KEYWORD, rest)) if each}
+
+    def _by_name(self, given: dict[str, Any]) -> Call:
+        """Build a call that gives each parameter its value, and leaves out the others."""
+        last = [name for name in self._positional if name in given and self._parameters[name].kind is Parameter.POSITIONAL_ONLY]
+        needed = self._positional if self._variable.get(Parameter.VAR_POSITIONAL) in given else self._positional[: self._end_of(last)]
+        for name, parameter in self._parameters.items():
+            if name in given or parameter.kind in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD):
+                continue
+            if parameter.default is Parameter.empty and (name in needed or self._trusted()):
+                raise self._other_version(f"needs the argument {name!r}")
+            if name in needed:  # a gap would shift the later ones
+                given[name] = parameter.default
+        call = inspect.BoundArguments(self._signature, given)
         return call.args, call.kwargs
+
+    def _end_of(self, names: list[str]) -> int:
+        return self._positional.index(names[-1]) + 1 if names else 0
+
+    # -- results ----------------------------------------------------------------------------------------------------------------
 
     def encode_result(self, value: Any) -> bytes:
         """Encode a result. Raises InvalidRequest, PayloadTooLarge."""
-        return self._limited("result has", self._result.encode(value))
+        try:
+            data = self._codec(RESULT).encode(value)
+        except InvalidRequest as error:
+            if (data := self._plain_result(value)) == b"":
+                raise InvalidRequest(f"{self._where('result')}: {error}") from None
+        return self._limited("result has", data)
+
+    def _plain_result(self, value: Any) -> bytes:
+        """Encode a result whose annotation is of no use, or return b""."""
+        usable, plain = self._is_usable(RESULT), self._codecs[PLAIN]
+        if not usable or (self._wrapped and self._codec(RESULT).decode is not bytes):  # a wrapper may return something else
+            with contextlib.suppress(InvalidRequest):
+                if _same(plain.decode(data := plain.encode(value)), value):
+                    return PLAIN_RESULT + data
+        return b""
 
     def decode_result(self, data: bytes) -> Any:
         """Decode a result. Raises UndecodablePayload."""
-        return self._result.decode(data)
+        if data.startswith(PLAIN_RESULT) and not (self._is_usable(RESULT) and self._codec(RESULT).decode is bytes):
+            return self._codecs[PLAIN].decode(data)
+        try:
+            return self._codec(RESULT).decode(data)
+        except InvalidRequest as error:
+            raise UndecodablePayload(f"{self._where('result')}: {error}") from None
 
     def _limited(self, what: str, data: bytes) -> bytes:
         if len(data) > MAX_ARGUMENTS:
@@ -120,3 +336,12 @@ def _each(parameter: Parameter, convert: Callable[[Any], Any], value: Any) -> An
     if parameter.kind is Parameter.VAR_POSITIONAL:
         return tuple(map(convert, value))
     return {name: convert(each) for name, each in value.items()} if parameter.kind is Parameter.VAR_KEYWORD else convert(value)
+
+
+def _same(back: Any, value: Any) -> bool:
+    """Return whether a value that has come back equal has also kept its classes."""
+    if type(back) is not type(value):
+        return type(back) is float and type(value) is int
+    if isinstance(value, dict):
+        return all(map(_same, back, value)) and all(map(_same, back.values(), value.values()))
+    return all(map(_same, back, value)) if isinstance(value, (list, tuple)) else True

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import contextvars
-import inspect
 from collections.abc import Callable, Mapping
 from fnmatch import fnmatchcase
 from functools import partial
-from typing import Any, Final, Literal, get_args
+from inspect import Parameter
+from typing import Any, Final, Literal, cast, get_args
 
 from coterie.actors.errors import InvalidRequest, RejectRecord, UndecodablePayload
 from coterie.actors.handler import FOR_HANDLER, REQUEUED, Record
@@ -15,9 +16,13 @@ from coterie.actors.messages import DeadLetter, Each, StartAt
 from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.databases import FreshConnections
 from coterie.actors.runtime.imports import IMPORTING
+from coterie.actors.service import wrappers
+from coterie.actors.service.annotations import Annotations, UnresolvedAnnotation
 from coterie.actors.service.signatures import body_runs, is_option, name_of, signature_of
+from coterie.transport.logs import Log
 
-_NO_TYPE: Final = inspect.Parameter.empty
+LOG: Final = Log("coterie.functions")
+_NO_TYPE: Final = Parameter.empty
 MAX_CLUSTER_NAME: Final = 244  # bytes; with its prefix, it names a lock and a map
 
 
@@ -50,7 +55,7 @@ class TopicFunction:
         for field, value, valid in (("each", each, ("node", "process", "cluster")), ("start", start, ("now", "oldest"))):
             if value not in valid:
                 raise InvalidRequest(f"{field}={value!r}: use {' or '.join(map(repr, valid))}")
-        self.defined, self._loop, self._names = function, loop, names
+        self.defined, self._loop = function, loop
         self.function = body_runs(function)
         self.handler_topics, self.each, self.start_at = topics, each, start
         self.handler_name = name or f"{getattr(function, '__name__', type(function).__name__)} on {topics}"
@@ -61,10 +66,9 @@ class TopicFunction:
         self._type: Any = bytes
         self._positional: list[str] | None = None  # what the function gets: `data` or `record`
         self._named: dict[str, str] = {}  # the same for parameters that must be passed by keyword
-        try:
-            self._prepare()
-        except NameError:  # the type may be defined later in the module
-            return
+        self._annotations = Annotations(function, names or {})
+        with contextlib.suppress(UnresolvedAnnotation, NameError):  # the type may be defined later in the module
+            self._prepare(may_import=False)
 
     def __str__(self) -> str:
         return f"the function {name_of(self.defined)}"
@@ -75,43 +79,86 @@ class TopicFunction:
         return self._type
 
     def prepare(self) -> None:
-        """Work out which arguments the function takes. Raises InvalidRequest."""
+        """Work out which arguments the function takes, and log it if that fails.
+
+        The fault of one function must not stop the others. Its records become dead letters, which can be requeued.
+        """
         try:
             self._prepare()
-        except NameError as error:
-            raise InvalidRequest(
-                f"{self}: {error}; define or import its types before the cluster starts, also if only annotations use them"
-            ) from None
+        except InvalidRequest as error:
+            LOG.error("%s. Until then, its records become dead letters", error)
 
-    def _prepare(self) -> None:
+    def _prepare(self, may_import: bool = True) -> None:
+        """Resolve the annotations that decide what the function gets. Raises InvalidRequest."""
         if self._positional is not None:
             return
-        positional, named = list[str](), dict[str, str]()
-        for place, parameter in enumerate(signature_of(self.defined, locals=self._names, eval_str=True).parameters.values()):
-            kind, annotation = parameter.kind, parameter.annotation
-            wanted = [*positional, *named.values()]
-            if kind is parameter.VAR_KEYWORD:
+        positional, named, kind = list[str](), dict[str, str](), cast(Any, bytes)
+        parameters = [each for each in signature_of(self.defined).parameters.values() if each.kind is not each.VAR_KEYWORD]
+        record = next((each for each in parameters if self._takes_record(each)), None)
+        data = self._content([each for each in parameters if each is not record], may_import)
+        for place, parameter in enumerate(parameters):
+            if parameter is not record and parameter is not data:
                 continue
-            about_record = Record in (annotation, *get_args(annotation)) or (parameter.name == "record" and annotation in (_NO_TYPE, Any))
-            if about_record and "record" not in wanted:
-                value = "record"
-            elif "data" not in wanted and not is_option(self.defined, parameter):
-                value, self._type = "data", bytes if annotation is _NO_TYPE else annotation
-            elif parameter.default is _NO_TYPE and kind is not parameter.VAR_POSITIONAL:
-                raise InvalidRequest(
-                    f"{self} has the parameter {parameter.name!r}; take only the content, and if you need it, a parameter of the type Record"
-                )
-            else:
-                continue
-            if kind is not parameter.KEYWORD_ONLY and len(positional) == place:
+            value = "record" if parameter is record else "data"
+            if parameter.kind is not parameter.KEYWORD_ONLY and len(positional) == place:
                 positional.append(value)
             else:
                 named[parameter.name] = value
-        if self._type not in (bytes, DeadLetter):
-            with IMPORTING:
-                from coterie.actors.service import payloads
-            self._decode = payloads.decoder(self._type)
-        self._positional, self._named, self._names = positional, named, None
+        if data is not None and data.annotation is not _NO_TYPE:
+            kind = self._type_of(data, may_import)
+        if kind not in (bytes, DeadLetter):
+            self._decode = self._decoder(kind)
+        self._type, self._named, self._positional = kind, named, positional
+
+    def _takes_record(self, parameter: Parameter) -> bool:
+        try:
+            annotation = self._annotations.resolve(parameter.name, may_import=False)
+        except UnresolvedAnnotation:
+            return self._annotations.names(parameter.name, Record)
+        return Record in (annotation, *get_args(annotation)) or (parameter.name == "record" and annotation in (_NO_TYPE, Any))
+
+    def _content(self, parameters: list[Parameter], may_import: bool) -> Parameter | None:
+        """Return the parameter that gets the content, if there is one."""
+        takers = [each for each in parameters if not is_option(self.defined, each)]
+        required = [each for each in takers if each.default is _NO_TYPE and each.kind is not each.VAR_POSITIONAL]
+        if len(required) > 1 and wrappers.passing(self.defined) != "same":  # a decorator supplies the others
+            typed = [each for each in required if each.annotation is not _NO_TYPE and self._may_be_content(each, may_import)]
+            if found := typed[:1] or [each for each in required if each.name in ("data", "payload")]:
+                return found[0]
+        if extra := [each for each in required if each is not takers[0]]:
+            raise InvalidRequest(
+                f"{self} has the parameter {extra[0].name!r}; take only the content, and if you need it, a parameter of the type Record"
+            )
+        return takers[0] if takers else None
+
+    def _may_be_content(self, parameter: Parameter, may_import: bool) -> bool:
+        try:
+            kind = self._type_of(parameter, may_import)
+            return kind is DeadLetter or self._decoder(kind) is not None
+        except InvalidRequest as error:
+            if not may_import and isinstance(error, (UnresolvedAnnotation, NameError)):
+                raise
+            return False
+
+    def _type_of(self, parameter: Parameter, may_import: bool) -> Any:
+        try:
+            return self._annotations.resolve(parameter.name, may_import)
+        except UnresolvedAnnotation as error:
+            raise UnresolvedAnnotation(f"{self}, parameter {parameter.name!r}: {error}") from None
+
+    def _decoder(self, kind: Any) -> Callable[[bytes], Any]:
+        with IMPORTING:
+            from coterie.actors.service import payloads
+        try:
+            return payloads.decoder(kind)
+        except InvalidRequest as error:
+            raise type(error)(f"{self}: {error}") from None
+
+    def _ready(self) -> None:
+        try:
+            self._prepare()
+        except InvalidRequest as error:
+            raise RejectRecord(str(error)) from None
 
     def handle_sync(self, topic: str, data: bytes, record: Any) -> None:
         if not fnmatchcase(topic, self.handler_topics):  # only from a node with an earlier version
@@ -119,6 +166,7 @@ class TopicFunction:
         headers = record.headers
         if headers and REQUEUED in headers and headers.get(FOR_HANDLER) != self.handler_name:
             return  # another handler had failed on this record
+        self._ready()
         value: Any = data
         if self._decode is not None:
             try:
@@ -129,6 +177,8 @@ class TopicFunction:
 
     def handle_dead_letter(self, letter: DeadLetter, record: Record) -> None:
         """Pass a dead letter to the function, if its parameter has the type `DeadLetter`."""
+        with contextlib.suppress(InvalidRequest):  # otherwise each dead letter would cause another one
+            self._prepare()
         if self._type is DeadLetter:
             self._call({"data": letter, "record": record})
 

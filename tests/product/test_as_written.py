@@ -139,6 +139,41 @@ def test_a_job_is_called_as_its_author_expects(cluster):
     }
 
 
+def supplying(function):
+    @functools.wraps(function)
+    def wrapper(*args, **kwargs):
+        kwargs.setdefault("db", "session")
+        return function(*args, **kwargs)
+
+    return wrapper
+
+
+def test_a_decorator_supplies_an_argument_to_tasks_jobs_and_topic_functions(cluster):
+    got = queue.SimpleQueue()
+
+    @cluster.task(retries=0)
+    @supplying
+    def supplied_task(number: int, db: Session = None):  # noqa: F821
+        return [number, db]
+
+    @cluster.on("supplied")
+    @supplying
+    def supplied_function(db: Session, number: int, log: Logger | None = None):  # noqa: F821
+        got.put((db, number))
+
+    assert supplied_task.enqueue(1).result(WAIT) == [1, "session"]
+    cluster.publish("supplied", 2)
+    assert got.get(timeout=WAIT) == ("session", 2)
+
+    @cluster.job()
+    @supplying
+    def supplied_job(db, run):
+        got.put((db, run.attempt))
+        run.stopping.wait()
+
+    assert got.get(timeout=WAIT) == ("session", 1)
+
+
 def test_a_function_that_cannot_be_called_so_is_refused():
     class Service:
         def tick(self):

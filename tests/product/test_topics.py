@@ -174,14 +174,23 @@ class Address:
     city: str
 
 
-def test_an_undefined_type_is_refused_at_the_latest_when_the_cluster_starts() -> None:
+def test_an_undefined_type_stops_only_its_own_function(caplog: pytest.LogCaptureFixture) -> None:
     cluster = Cluster(node_id="n1")
+    got: list[int] = []
 
     @cluster.on("t")
     def receive(value: Missing) -> None: ...  # type: ignore[name-defined]  # noqa: F821
 
-    with in_memory(cluster), pytest.raises(InvalidRequest, match="'Missing' is not defined; define or import"):
-        cluster.start()
+    @cluster.on("t")
+    def healthy(value: int) -> None:
+        got.append(value)
+
+    with in_memory(cluster), cluster:
+        cluster.publish("t", 1, acks="all")
+        (letter,) = eventually(lambda: cluster.dead_letters("t").letters)
+    assert got == [1]
+    assert "receive, parameter 'value': name 'Missing' is not defined; define or import" in letter.reason
+    eventually(lambda: any("'Missing' is not defined; define or import" in text for text in caplog.messages))
 
 
 def test_an_undecodable_record_is_one_dead_letter_at_once_and_the_next_is_handled(nodes: LocalCluster) -> None:

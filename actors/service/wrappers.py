@@ -1,0 +1,79 @@
+"""Finds out what the decorators around a function do with its arguments.
+
+`functools.wraps` shows the parameters of the inner function, even if the wrapper supplies, drops or converts arguments.
+So coterie trusts these parameters only if the source of each wrapper shows that it passes its arguments on unchanged.
+"""
+
+from __future__ import annotations
+
+import ast
+import functools
+import inspect
+import textwrap
+from collections.abc import Callable, Iterator
+from types import FunctionType, MethodType
+from typing import Any, Final, Literal
+
+MAX_LAYERS: Final = 100  # a mock has every attribute
+
+Passing = Literal["same", "more", "unknown"]  # the arguments that the inner function gets, compared with those of the call
+
+
+def layers(function: Any) -> Iterator[Any]:
+    """Yield a callable and each one that it stands for, the outermost first."""
+    for _ in range(MAX_LAYERS):
+        yield function
+        if isinstance(function, functools.partial):
+            function = function.func
+        elif type(function) in (MethodType, staticmethod):
+            function = function.__func__
+        elif hasattr(function, "__wrapped__"):
+            function = function.__wrapped__
+        elif isinstance(function, type):
+            function = function.__init__  # type: ignore[misc]
+        elif type(call := type(function).__call__) is FunctionType:
+            function = call
+        else:
+            return
+
+
+def innermost(function: Any) -> Any:
+    """Return the function whose source has the parameters and annotations."""
+    return list(layers(function))[-1]
+
+
+def wrappers(function: Any) -> list[Any]:
+    """Return the wrappers that decorators have put around a function."""
+    transparent = (MethodType, staticmethod, functools.partial)
+    return [each for each in layers(function) if type(each) not in transparent and hasattr(each, "__wrapped__")]
+
+
+def passing(function: Callable[..., Any]) -> Passing:
+    """Return how the wrappers of a function, if it has any, pass on a call."""
+    found = {_passing(each) for each in wrappers(function)}
+    return "more" if "more" in found else "unknown" if "unknown" in found else "same"
+
+
+def _passing(wrapper: Any) -> Passing:
+    if type(wrapper) is not FunctionType:  # a proxy passes `isinstance`
+        return "unknown"
+    try:
+        definition = ast.parse(textwrap.dedent(inspect.getsource(wrapper.__code__))).body[0]
+        cells = zip(wrapper.__code__.co_freevars, wrapper.__closure__ or (), strict=True)
+        inner = {name for name, cell in cells if cell.cell_contents is wrapper.__wrapped__}  # type: ignore[attr-defined]
+    except (OSError, SyntaxError, ValueError, IndexError):  # it has no source, or is a lambda within a longer statement
+        return "unknown"
+    if not isinstance(definition, (ast.FunctionDef, ast.AsyncFunctionDef)):
+        return "unknown"
+    own, nodes = definition.args, [node for statement in definition.body for node in ast.walk(statement)]
+    if own.vararg is None or own.kwarg is None or own.posonlyargs or own.args or own.kwonlyargs:
+        return "unknown"
+    args, kwargs = own.vararg.arg, own.kwarg.arg
+    calls = [node for node in nodes if isinstance(node, ast.Call) and ast.unparse(node.func) in inner]
+    passed = [[ast.unparse(each) for each in (*call.args, *call.keywords)] for call in calls]
+    stores = [ast.unparse(node.value) for node in nodes if isinstance(node, ast.Subscript) and isinstance(node.ctx, ast.Store)]
+    methods = {ast.unparse(node) for node in nodes if isinstance(node, ast.Attribute)}
+    if any(len(each) > 2 for each in passed) or kwargs in stores or methods & {f"{kwargs}.setdefault", f"{kwargs}.update"}:
+        return "more"
+    uses = sum(isinstance(node, ast.Name) and node.id in (args, kwargs) for node in nodes)
+    return "same" if passed and all(each == [f"*{args}", f"**{kwargs}"] for each in passed) and uses == 2 * len(passed) else "unknown"
