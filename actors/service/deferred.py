@@ -11,10 +11,10 @@ import itertools
 import threading
 import weakref
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 from coterie.actors.errors import (
     BatchFailed,
@@ -35,6 +35,8 @@ from coterie.actors.state.task_commands import Enqueue
 WINDOW: Final = 16  # requests of one sender that wait for their answers; together they fill the node's window
 CANCEL_DELAY: Final = 60_000  # milliseconds by which a task is delayed that is sent only to be cancelled
 
+T = TypeVar("T")
+
 # Work that yields each future for which it must wait, so that threads and coroutines can share its code.
 Steps = Generator[LightFuture, None, None]
 
@@ -49,6 +51,7 @@ class Deferred:
 
     Attributes:
         wanted: A holder that learns of no rollback sets this. Once it returns False, the task counts as dropped.
+        when_stored: Called once the task is stored, in the thread that has sent it. It must not raise.
         error: Why the task was not stored, or may not be. None while it is held, and when it is stored.
     """
 
@@ -57,6 +60,7 @@ class Deferred:
         self.id, self.name = command.id, command.task
         self.wanted: Callable[[], bool] = _always
         self.error: BaseException | None = None
+        self.when_stored: list[Callable[[], object]] = []
         self._node, self._stamp, self._key = node, stamp, command.order_key
         self._thread, self._own_id = threading.get_ident(), own_id
         self._unsent = [command]  # `pop` is atomic, so one thread takes it, and a signal handler can't deadlock
@@ -140,9 +144,11 @@ class Transactions:
     Attributes:
         begin: Gets the `on_commit` of a task, which is None if the task leaves it to the project. Returns None to send the task without
             waiting. Otherwise it returns a function, which gets the task with a hold for the transaction, and must `release` it at the commit.
+        in_thread: Gets `on_commit` and a function. For a coroutine, it calls the function where `begin` sees the transaction.
     """
 
     begin: Callable[[bool | None], Callable[[Deferred], object] | None] | None = None
+    in_thread: Callable[[bool | None, Callable[[], Any]], Awaitable[Any]] | None = None
 
 
 TRANSACTIONS: Final = Transactions()
@@ -217,6 +223,19 @@ def defer(create: Callable[[], Deferred], on_commit: bool | None) -> Deferred | 
         task.hold()
         batch._tasks.append(task)
     return task
+
+
+async def adefer(call: Callable[[], T], on_commit: bool | None) -> T:
+    """Run a call that uses `defer`, for a coroutine."""
+    deferred: T = call() if TRANSACTIONS.in_thread is None else await TRANSACTIONS.in_thread(on_commit, call)
+    return deferred
+
+
+def drop_all(node: Callable[[], Any], why: str) -> None:
+    """Drop the held tasks of one cluster object."""
+    for task in _all_pending():
+        if task._node == node:
+            task.drop(why)
 
 
 def release(tasks: Sequence[Deferred]) -> None:
@@ -316,6 +335,10 @@ def _sending(tasks: Sequence[Deferred]) -> Steps:
         yield request.settled
     if others := [task._settled for task in tasks if not task._settled.done]:  # another thread sends them
         yield gather(others)
+    for task in tasks:
+        while task.error is None and task.when_stored:
+            with contextlib.suppress(IndexError):  # another thread was faster
+                task.when_stored.pop()()
 
 
 def _send_next(left: deque[Deferred]) -> _Request | None:

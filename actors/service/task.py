@@ -23,7 +23,7 @@ from coterie.actors.runtime.arguments import plain, switch
 from coterie.actors.runtime.durations import seconds
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.combining import Combiner
-from coterie.actors.service.deferred import Deferred, defer, refusal
+from coterie.actors.service.deferred import Deferred, adefer, defer, refusal
 from coterie.actors.service.holder import Flag, Item
 from coterie.actors.service.run import CURRENT, Run
 from coterie.actors.service.runners.tasks import TaskOptions
@@ -212,7 +212,8 @@ class Task(Generic[P, R, T]):
                 from coterie.actors.service.batching import Batcher
             self._batcher.append(Batcher(self._node))
         with self._command(args, kwargs) as command, explain_old_node(self._node):
-            return self._deferred(command) or self._enqueued(command, await self._batcher[0].apply(command, None))
+            held = await adefer(lambda: self._deferred(command), self._on_commit)
+            return held or self._enqueued(command, await self._batcher[0].apply(command, None))
 
     def get_result(self, id: str) -> TaskResult[T]:  # noqa: A002
         """Return an earlier task of this function. Like `Cluster.task_result`, but typed."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import contextvars
 from collections.abc import Callable, Mapping
 from fnmatch import fnmatchcase
 from functools import partial
@@ -14,7 +13,6 @@ from coterie.actors.errors import InvalidRequest, RejectRecord, UndecodablePaylo
 from coterie.actors.handler import FOR_HANDLER, REQUEUED, Record
 from coterie.actors.messages import DeadLetter, Each, StartAt
 from coterie.actors.runtime.arguments import plain
-from coterie.actors.runtime.databases import FreshConnections
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service import wrappers
 from coterie.actors.service.annotations import Annotations, UnresolvedAnnotation
@@ -185,9 +183,4 @@ class TopicFunction:
     def _call(self, values: dict[str, Any]) -> None:
         assert self._positional is not None
         named = {name: values[value] for name, value in self._named.items()}
-        call = partial(self.function, *[values[value] for value in self._positional], **named)
-        contextvars.copy_context().run(self._call_like_a_request, call)  # no call sees the variables of an earlier one
-
-    def _call_like_a_request(self, call: Callable[[], Any]) -> None:
-        with FreshConnections():
-            self._loop.call(call, began=self.began)
+        self._loop.call(partial(self.function, *[values[value] for value in self._positional], **named), began=self.began)

@@ -6,7 +6,7 @@ from django.apps import AppConfig
 from django.conf import settings
 from django.utils.module_loading import autodiscover_modules, import_string
 
-from coterie.django import servers
+from coterie.django import servers, transactions
 from coterie.django.project import cluster
 
 
@@ -18,6 +18,8 @@ class CoterieConfig(AppConfig):
     verbose_name = "coterie"
 
     def ready(self) -> None:
+        transactions.install()
+        transactions.of_project()  # raises if the setting is invalid
         if not cluster.in_tests():
             servers.watch()
         autodiscover_modules("tasks")

@@ -1,4 +1,4 @@
-"""A backend for `django.tasks`, or for its backport before Django 6.
+"""A backend for `django.tasks`, and for its backport `django_tasks`.
 
 Each queue is one task of coterie, whose argument names the function. So `concurrency` limits a queue, and its tasks start in order.
 """
@@ -11,10 +11,10 @@ import sys
 import time
 from collections.abc import Collection
 from datetime import UTC, datetime
+from functools import partial
 from importlib import import_module
 from typing import Any, Final
 
-import django
 from django.apps import apps
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
@@ -26,26 +26,31 @@ from coterie.actors.runtime.forks import ProcessLock
 from coterie.actors.service.run import Run, current_run
 from coterie.actors.service.runners.tasks import TaskOptions
 from coterie.actors.service.task import Task, options_of
+from coterie.actors.service.worker_settings import DEFAULT_QUEUE, MAX_QUEUE
 from coterie.actors.state.task_commands import ENDED, TaskRecord, TaskState
-from coterie.django import reports
+from coterie.django import packages, reports, transactions
 from coterie.django.project import cluster, lower_keys
 from coterie.django.reports import Report
 
-_PACKAGE: Final = "django.tasks" if django.VERSION >= (6,) else "django_tasks"
-try:
-    _tasks: Any = import_module(_PACKAGE)
-except ImportError:
-    raise ImproperlyConfigured(f"coterie's TaskBackend needs Django 6, not {django.__version__}; or install django-tasks") from None
-_base: Any = import_module(f"{_PACKAGE}.base")
-_signals: Any = import_module(f"{_PACKAGE}.signals")
-_DoesNotExist: Any = import_module(f"{_PACKAGE}.exceptions").TaskResultDoesNotExist
-_BaseBackend: Any = import_module(f"{_PACKAGE}.backends.base").BaseTaskBackend
-_normalize: Any = import_module("django.utils.json" if django.VERSION >= (6,) else "django_tasks.utils").normalize_json
+_BaseBackend: Any = packages.default().Backend
+transactions.install()  # a module may enqueue before the app is ready
 
 # Django's own backends don't retry, and its users expect to find a result the next day.
-DEFAULTS: Final = {"retries": 0, "backoff": 1, "concurrency": 4, "limit": None, "timeout": None, "keep": "24h", "grace": 10, "ttl": 10}
+DEFAULTS: Final[dict[str, Any]] = {
+    "retries": 0,
+    "backoff": 1,
+    "concurrency": None,
+    "limit": None,
+    "timeout": None,
+    "keep": "24h",
+    "grace": 10,
+    "ttl": 10,
+    "process": False,
+    "on_commit": True,
+}
 DEPLOY_PATIENCE: Final = 600.0  # seconds after it was due for which a task waits for a worker that has its function
 DEPLOY_PAUSE: Final = 5.0  # seconds between these tries
+_LISTS: Final = (list, tuple, set, frozenset)
 _STATUS: Final = {"delayed": "READY", "waiting": "READY", "running": "RUNNING", "succeeded": "SUCCESSFUL", "failed": "FAILED"}
 
 # Django creates a backend for each thread, so the state of the process is here.
@@ -58,7 +63,7 @@ _adding: Final = ProcessLock()
 class TaskBackend(_BaseBackend):
     """Runs the tasks of `django.tasks` in the project's cluster.
 
-    `OPTIONS` takes the arguments of `Cluster.task`, except `name`. They apply to each queue.
+    `OPTIONS` takes the arguments of `Cluster.task`, except `name` and `queue`. They apply to each queue.
     """
 
     supports_defer = True
@@ -70,35 +75,53 @@ class TaskBackend(_BaseBackend):
         super().__init__(alias, params)
         if not any(str(app).startswith("coterie.django") for app in settings.INSTALLED_APPS):
             raise ImproperlyConfigured('no process would run the tasks of coterie\'s TaskBackend; add "coterie.django" to INSTALLED_APPS')
-        self._options = DEFAULTS | lower_keys(f"TASKS[{alias!r}]['OPTIONS']", self.options)
-        if unknown := sorted(self._options.keys() - DEFAULTS.keys()):
+        self._package = packages.of_caller()
+        self.task_class = self._package.base.Task
+        given = lower_keys(f"TASKS[{alias!r}]['OPTIONS']", self.options)
+        if unknown := sorted(given.keys() - DEFAULTS.keys()):
             raise ImproperlyConfigured(f"settings.TASKS[{alias!r}] has no option {unknown[0]!r}; the options are {', '.join(DEFAULTS)}")
-        for name in sorted(self.queues) or [_tasks.DEFAULT_TASK_QUEUE_NAME]:
+        self._options = DEFAULTS | {"on_commit": params.get("ENQUEUE_ON_COMMIT", True)} | given  # the name in earlier django-tasks
+        self._on_commit = transactions.checked(f"TASKS[{alias!r}]", self._options.pop("on_commit"))
+        in_children = self._options["process"]
+        if isinstance(in_children, _LISTS) and self.queues and (unknown := [name for name in in_children if name not in self.queues]):
+            raise ImproperlyConfigured(f"settings.TASKS[{alias!r}]: PROCESS names {unknown[0]!r}, which is not in QUEUES; add it there")
+        for name in sorted(self.queues) or [DEFAULT_QUEUE]:
             self._queue(name)
 
     def _queue(self, name: str) -> Task[..., Any, Any]:
         """Return the task of coterie for a queue, and let this process run it."""
-        try:
-            options = options_of(_name_of(self.alias, name), **self._options)
-        except InvalidRequest as error:
-            raise ImproperlyConfigured(f"settings.TASKS[{self.alias!r}]: {error}") from None
+        options = self._options_of(name)
         with _adding():
             queue = _queues.get((self.alias, name))
-            if queue is None or queue.options != options:  # tests may override the settings
-                queue = _queues[self.alias, name] = Task(_run, options, cluster._task_node, {})
+            if queue is None or (queue.options, queue._on_commit) != (options, self._on_commit):  # tests may override the settings
+                queue = _queues[self.alias, name] = Task(_run, options, cluster._task_node, {}, self._on_commit)
                 if not _only or name in _only:
                     cluster._functions.add_task(queue)
         return queue
 
+    def _options_of(self, queue: str) -> TaskOptions:
+        given = self._options | {"queue": queue_of(queue)}
+        if isinstance(given["process"], _LISTS):
+            given["process"] = queue in given["process"]
+        if given["concurrency"] is None:
+            del given["concurrency"]
+        try:
+            options = options_of(_name_of(self.alias, queue), **given)
+        except InvalidRequest as error:
+            raise ImproperlyConfigured(f"settings.TASKS[{self.alias!r}]: {error}") from None
+        return options._replace(shared="concurrency" not in given and not options.process)
+
     def validate_task(self, task: Any) -> None:
         """Raise InvalidTask for a task that can't run. Django calls this for each one."""
-        super().validate_task(task)
+        self._package.Backend.validate_task(self, task)  # each package has its own exception
         _declared[task.module_path] = task
         if (self.alias, task.queue_name) not in _queues:  # with empty QUEUES, any name is valid
             self._queue(task.queue_name)
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
         """Enqueue a task. Returns when a quorum has it on disk.
+
+        Inside a transaction or a batch, it checks the call and returns at once.
 
         Raises:
             TypeError, ValueError, PayloadTooLarge: The arguments are no JSON, or too large.
@@ -110,57 +133,74 @@ class TaskBackend(_BaseBackend):
             run_after = timezone.make_aware(run_after, timezone.get_default_timezone())
         call = {
             "function": task.module_path,
-            "args": _normalize(args),
-            "kwargs": _normalize(kwargs),
+            "args": self._package.normalize(args),
+            "kwargs": self._package.normalize(kwargs),
             "backend": self.alias,
             "queue": task.queue_name,
             "run_after": None if run_after is None else run_after.isoformat(),
         }
         data = reports.to_json(call, f"the arguments of {task.module_path} have", reports.MAX_CALL)
         queue, now = self._queue(task.queue_name), int(time.time() * 1000)
-        task_id = queue.using(run_after=run_after).enqueue(data).id
-        result = _result(task, json.loads(data), TaskRecord(0, task_id, queue.name, b"", "waiting", now, now), Report())
-        _signals.task_enqueued.send(type(self), task_result=result)
+        handle = queue.using(run_after=run_after).enqueue(data)
+        result = _result(task, json.loads(data), TaskRecord(0, handle.id, queue.name, b"", "waiting", now, now), Report())
+        enqueued = self._package.signals.task_enqueued
+        if handle._deferred is None:
+            enqueued.send(type(self), task_result=result)
+        else:
+            handle._deferred.when_stored.append(partial(enqueued.send_robust, type(self), task_result=result))
         return result
 
     def get_result(self, result_id: str) -> Any:
         """Return a task with its current state. Raises TaskResultDoesNotExist."""
+        missing = self._package.DoesNotExist
         try:
             found = cluster.task_result(str(result_id))
         except InvalidRequest as error:  # ids often come from URLs
-            raise _DoesNotExist(str(error)) from None
+            raise missing(str(error)) from None
         try:
             record = found._record()
         except UnknownTask as error:
-            raise _DoesNotExist(str(error)) from None
+            raise missing(str(error)) from None
         if not record.name.startswith(_name_of(self.alias, "")):
-            raise _DoesNotExist(f"task {record.id!r} belongs to {record.name!r}, not to the backend {self.alias!r}")
+            raise missing(f"task {record.id!r} belongs to {record.name!r}, not to the backend {self.alias!r}")
         report = reports.report_of(record)
         if (call := reports.call_of(record, report)) is None:
-            raise _DoesNotExist(f"task {record.id!r} was cancelled")
-        if not isinstance(task := _find(call["function"]), _base.Task):
-            raise _DoesNotExist(f"task {record.id!r} belongs to {call['function']!r}, which is no task in this version of the project")
+            raise missing(f"task {record.id!r} was cancelled")
+        if packages.of_task(task := _find(call["function"])) is None:
+            raise missing(f"task {record.id!r} belongs to {call['function']!r}, which is no task in this version of the project")
         return _result(_as_enqueued(task, call), call, record, report)
 
 
-def serve_only(names: Collection[str]) -> None:
-    """Let this process run only some queues. Call this before it works.
+def queues_among(names: Collection[str]) -> set[str]:
+    """Return the names that one of coterie's backends accepts as its queues."""
+    return {name for backend in _backends() for name in names if name in backend.queues or not backend.queues}
 
-    Raises:
-        ValueError: No backend has one of the queues.
-    """
-    backends = [backend for backend in _tasks.task_backends.all() if isinstance(backend, TaskBackend)]
-    for name in names:
-        having = [backend for backend in backends if name in backend.queues or not backend.queues]
-        if not having:
-            known = ", ".join(sorted({each for backend in backends for each in backend.queues})) or "none"
-            raise ValueError(f"there is no queue {name!r}; coterie's queues in settings.TASKS: {known}")
-        for backend in having:
-            backend._queue(name)
+
+def known_queues() -> set[str]:
+    """Return the queues that `settings.TASKS` lists for coterie's backends."""
+    return {name for backend in _backends() for name in backend.queues}
+
+
+def serve_only(names: Collection[str]) -> None:
+    """Let this process run only these of Django's queues. Call this before it works."""
+    for backend in _backends():
+        for name in names:
+            if not backend.queues:
+                backend._queue(name)
     _only.update(names)
     for (_, name), queue in _queues.items():
         if name not in _only:
             cluster._functions.tasks.pop(queue.name, None)
+
+
+def queue_of(name: str) -> str:
+    """Return coterie's name for a queue. Django allows more characters."""
+    valid = "".join(each if each.isprintable() and each not in " ,;" else "_" for each in name)
+    return valid.encode()[:MAX_QUEUE].decode(errors="ignore") or "_"
+
+
+def _backends() -> list[TaskBackend]:
+    return [backend for backend in packages.default().backends.all() if isinstance(backend, TaskBackend)]
 
 
 def _name_of(alias: str, queue: str) -> str:
@@ -187,6 +227,10 @@ def _find(path: str) -> Any:
     return _declared.get(path) or getattr(sys.modules.get(module), name, None)
 
 
+def _package_of(task: Any) -> packages.Package:
+    return packages.of_task(task) or packages.default()
+
+
 def _as_enqueued(task: Any, call: dict[str, Any]) -> Any:
     run_after = call["run_after"] and _local(datetime.fromisoformat(call["run_after"]))
     return dataclasses.replace(task, backend=call["backend"], queue_name=call["queue"], run_after=run_after, priority=0)
@@ -202,11 +246,11 @@ def _moment(milliseconds: int) -> datetime | None:
 
 def _result(task: Any, call: dict[str, Any], record: TaskRecord, report: Report) -> Any:
     """Return Django's `TaskResult`."""
-    attempts = report.attempts
-    result = _base.TaskResult(
+    attempts, base = report.attempts, _package_of(task).base
+    result = base.TaskResult(
         task=task,
         id=record.id,
-        status=_base.TaskResultStatus[_STATUS[record.state]],
+        status=base.TaskResultStatus[_STATUS[record.state]],
         enqueued_at=_moment(record.enqueued),
         started_at=_moment(report.started),
         last_attempted_at=_moment(max((each.started for each in attempts), default=0)),
@@ -214,7 +258,7 @@ def _result(task: Any, call: dict[str, Any], record: TaskRecord, report: Report)
         args=call["args"],
         kwargs=call["kwargs"],
         backend=call["backend"],
-        errors=[_base.TaskError(exception_class_path=each.exception, traceback=each.traceback) for each in attempts if each.exception],
+        errors=[base.TaskError(exception_class_path=each.exception, traceback=each.traceback) for each in attempts if each.exception],
         worker_ids=[reports.UNKNOWN_WORKER] * report.omitted + [each.worker for each in attempts],
     )
     object.__setattr__(result, "_return_value", report.value)
@@ -231,20 +275,20 @@ def _run(call: bytes) -> bytes:
     record, options = run._call.task, run._call.options
     report = reports.report_of(record)
     task = _task_to_run(given, run, record, report)
-    sender = type(task.get_backend())
+    sender, package = type(task.get_backend()), _package_of(task)
     result = _result(task, given, record, report)
-    _signals.task_started.send_robust(sender, task_result=result)
+    package.signals.task_started.send_robust(sender, task_result=result)
 
     def finished(state: TaskState) -> None:
         ended = replace(record, state=state, ended=int(time.time() * 1000))
-        _signals.task_finished.send_robust(sender, task_result=_result(task, given, ended, report))
+        package.signals.task_finished.send_robust(sender, task_result=_result(task, given, ended, report))
 
     returned = False
     try:
-        context = [_base.TaskContext(task_result=result)] if task.takes_context else []
+        context = [package.base.TaskContext(task_result=result)] if task.takes_context else []
         value = task.call(*context, *result.args, **result.kwargs)
         returned = True
-        report.value = json.loads(reports.to_json(_normalize(value), f"the result of {task.module_path} has", reports.MAX_VALUE))
+        report.value = json.loads(reports.to_json(package.normalize(value), f"the result of {task.module_path} has", reports.MAX_VALUE))
     except BaseException as error:
         if not isinstance(error, Retry):
             report.fail(error)
@@ -272,7 +316,7 @@ def _task_to_run(call: dict[str, Any], run: Run, record: TaskRecord, report: Rep
     """
     path = call["function"]
     try:
-        if isinstance(found := _find(path), _base.Task):
+        if packages.of_task(found := _find(path)) is not None:
             return _as_enqueued(found, call)
         due = max(record.enqueued / 1000, datetime.fromisoformat(call["run_after"]).timestamp() if call["run_after"] else 0)
         if found is not None or time.time() >= due + DEPLOY_PATIENCE:

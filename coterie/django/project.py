@@ -19,10 +19,13 @@ from coterie.actors.config import Config
 from coterie.actors.environment import DEVELOPMENT_DIRECTORY, DEVELOPMENT_ID
 from coterie.actors.errors import ConfigError
 from coterie.actors.runtime.imports import IMPORTING
+from coterie.actors.service import deferred
 from coterie.actors.service.functions import Functions
 from coterie.cluster import Cluster
 from coterie.django import surroundings
 from coterie.locks import Lock, Locks
+
+ON_COMMIT: Final = "on_commit"  # the key of `settings.COTERIE` that is no field of `Config`
 
 
 class _ProjectFunctions(Functions):
@@ -118,6 +121,7 @@ class ProjectCluster(Cluster):
 
     def reset(self) -> None:
         """Stop, and let the next use start again with the settings of that moment."""
+        deferred.drop_all(self._task_node, "its test has ended")  # the transaction of a `TestCase` outlasts each test
         self.stop()
         self._ref = None
         vars(self).pop("config", None)
@@ -131,7 +135,7 @@ def lower_keys(name: str, given: object) -> dict[str, Any]:
 
 
 def _defaults() -> dict[str, Any]:
-    return lower_keys("COTERIE", getattr(settings, "COTERIE", {}))
+    return {name: value for name, value in lower_keys("COTERIE", getattr(settings, "COTERIE", {})).items() if name != ON_COMMIT}
 
 
 def _from_environment() -> Config:

@@ -30,6 +30,7 @@ SETTINGS = """
 INSTALLED_APPS += ["coterie.django", "shop"]
 TASKS = {"default": {"BACKEND": "coterie.django.TaskBackend", "QUEUES": ["default", "mail"], "OPTIONS": {"GRACE": 100}}}
 COTERIE = {"REQUEST_TIMEOUT": 60, "LINGER": 100}
+DATABASES["other"] = {"ENGINE": "django.db.backends.sqlite3", "NAME": BASE_DIR / "other.sqlite3"}
 ROOT_URLCONF = "shop.urls"
 STATIC_ROOT = BASE_DIR / "static"
 """
@@ -43,9 +44,9 @@ class Project:
         self.directory = directory
         self.environment = {"PATH": PATH, "DJANGO_SETTINGS_MODULE": "mysite.settings", "PYTHONPATH": str(directory), "PYTEST_ADDOPTS": ""}
 
-    def run(self, *command: str, code: int = 0, cwd: Path | None = None, **variables: str) -> str:
+    def run(self, *command: str, code: int = 0, cwd: Path | None = None, patience: float = PATIENCE, **variables: str) -> str:
         environment = os.environ | self.environment | variables
-        done = subprocess.run(command, cwd=cwd or self.directory, env=environment, capture_output=True, timeout=PATIENCE, check=False)
+        done = subprocess.run(command, cwd=cwd or self.directory, env=environment, capture_output=True, timeout=patience, check=False)
         output = (done.stderr + done.stdout).decode(errors="replace")
         assert done.returncode == code, output[-20_000:]
         return output
@@ -190,8 +191,35 @@ def test_a_dedicated_worker_runs_its_queues(project: Project) -> None:
         project.await_runs("mail", "job")
         worker.terminate()
         assert worker.wait(PATIENCE) == 0
-    assert "tasks: native, django:default:mail;" in (project.directory / "output").read_text()
+    assert "tasks: native, patient, hasty, django:default:mail;" in (project.directory / "output").read_text()
     assert project.shell(f"print(label.get_result({waiting!r}).status)") == "READY"
+
+
+@long
+@pytest.mark.parametrize(
+    ("flags", "variables", "served"),
+    [
+        ("--queue ocr --task-threads 2", {}, "scan"),
+        ("--queue ocr --queue mail", {}, "scan, django:default:mail"),
+        ("", {"COTERIE_QUEUES": "mail"}, "django:default:mail"),
+    ],
+)
+def test_queues_of_django_and_of_coterie_are_the_same(project: Project, flags: str, variables: dict[str, str], served: str) -> None:
+    project.shell(
+        "scan.enqueue('scan'); native.enqueue('native'); label.enqueue('default'); print(label.using(queue_name='mail').enqueue('mail'))"
+    )
+    expected = {name.rpartition(":")[2] for name in served.split(", ")}
+    with project.start(f"python manage.py coterie_worker {flags}", **variables) as worker:
+        project.await_runs(*expected, "job")
+        worker.terminate()
+        assert worker.wait(PATIENCE) == 0
+    assert f"tasks: {served};" in (project.directory / "output").read_text()
+    assert set(dict(project.ran())) == expected | {"job"}
+
+
+@long
+def test_a_worker_refuses_invalid_flags(project: Project) -> None:
+    assert "--max-memory 'much'" in project.manage("coterie_worker", "--max-memory", "much", code=2)
 
 
 @long
@@ -282,3 +310,34 @@ def test_tests_leave_the_real_cluster_that_their_script_has_used(project: Projec
 def test_the_backend_for_django_tasks(project: Project) -> None:
     assert "Ran 8 tests" in project.manage("test", "shop.backend")
     assert "undeclared" not in dict(project.ran())
+
+
+def test_tasks_wait_for_the_commit(project: Project) -> None:
+    assert "Ran 13 tests" in project.manage("test", "shop.commits")
+
+
+@pytest.mark.skipif(not (find_spec("django.tasks") and find_spec("django_tasks")), reason="needs Django 6 and django-tasks")
+def test_the_backport_has_its_own_classes_signals_and_exceptions_on_django_6(project: Project) -> None:
+    (project.directory / "shop" / "both.py").write_text(BOTH_PACKAGES)
+    assert "Ran 9 tests" in project.manage("test", "shop.backend", "shop.both", TASKS_PACKAGE="django_tasks")
+
+
+BOTH_PACKAGES = """
+import django.tasks, django_tasks
+from django.test import SimpleTestCase
+from coterie.django import cluster
+from coterie.testing import wait_for_tasks
+from . import tasks
+
+@django.tasks.task
+def built_in():
+    return "built in"
+
+class Both(SimpleTestCase):
+    def test_they_share_a_queue(self):
+        results = built_in.enqueue(), tasks.label.enqueue("backport")
+        wait_for_tasks(cluster, 60)
+        results = [result.task.get_result(result.id) for result in results]
+        assert [type(result) for result in results] == [django.tasks.TaskResult, django_tasks.TaskResult]
+        assert [result.return_value for result in results] == ["built in", "BACKPORT"]
+"""

@@ -103,3 +103,78 @@ def test_persistent_connections_survive_a_restart_of_postgresql(tmp_path, postgr
         f'"PORT": {port}, "CONN_MAX_AGE": null, "CONN_HEALTH_CHECKS": true}}'
     )
     assert output_of(tmp_path, SERVICE.replace("BREAK", restart), database) == EXPECTED
+
+
+CUSTOMERS = """
+import queue
+import django
+from asgiref.sync import sync_to_async
+from django.conf import settings
+from django.core.cache import cache
+from django.core.cache.backends.locmem import LocMemCache
+from django.db import connection, transaction
+from django.urls import get_script_prefix, get_urlconf, set_urlconf
+from django.utils import timezone, translation
+from coterie import Cluster
+
+class Cache(LocMemCache):
+    def close(self):
+        opened.clear()
+
+database = {"ENGINE": "django.db.backends.sqlite3", "NAME": "shop.db", "CONN_MAX_AGE": None}
+settings.configure(DEBUG=True, TIME_ZONE="UTC", FORCE_SCRIPT_NAME="/shop", DATABASES={"default": database}, CACHES={"default": {"BACKEND": "__main__.Cache"}})
+django.setup()
+cluster, seen, opened = Cluster(SETTINGS), queue.Queue(), []
+
+def query(text="select 1"):
+    earlier = len(connection.queries)
+    with connection.cursor() as cursor:
+        return earlier, cursor.execute(text).fetchall()
+
+def serve_customer(queries):
+    seen.put((translation.get_language(), timezone.get_current_timezone_name(), get_urlconf(), get_script_prefix(), queries, len(opened)))
+    translation.activate("de")
+    timezone.activate("Asia/Tokyo")
+    set_urlconf("other")
+    opened.append(cache.get("key"))
+
+def plain(record=None):
+    serve_customer(query()[0])
+
+async def coroutine(record=None):
+    serve_customer((await sync_to_async(query)())[0])
+
+def check(kind):
+    print(kind, {seen.get(timeout=30) for _ in range(3)})
+
+@cluster.task(concurrency=1)
+def insert(number: int, forgetful: bool) -> None:
+    if forgetful:
+        transaction.atomic().__enter__()
+    query(f"insert into orders values ({number})")
+
+with cluster:
+    query("create table orders (number)")
+    for number in range(3):
+        insert.enqueue(number, number == 1).result(30)
+    print("orders", query("select * from orders")[1])
+    for function in (plain, coroutine):
+        task = cluster.task(concurrency=1)(function)
+        [task.enqueue().result(30) for _ in range(3)]
+        check("task")
+        cluster.on(function.__name__)(function)
+        cluster.publish_many(function.__name__, [b"1", b"2", b"3"], acks="all")
+        check("topic")
+    cluster.job()(lambda: plain())
+    check("job")
+"""
+
+
+def test_each_call_starts_as_clean_as_a_request(tmp_path):
+    *lines, orders = sorted(output_of(tmp_path, CUSTOMERS).splitlines(), key=lambda line: line.startswith("orders"))
+    clean = "{('en-us', 'UTC', None, '/shop/', 0, 0)}"
+    assert orders == "orders [(0,), (2,)]"
+    assert [line for line in lines if "rolled back" not in line] == [
+        f"{kind} {clean}" for kind in ("task", "topic", "task", "topic", "job")
+    ]
+    assert sum("left an atomic block open" in line for line in lines) == 1

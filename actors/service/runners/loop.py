@@ -51,10 +51,11 @@ class EventLoop:
         The call leaves no context variables and no old database connections behind. It sees the caller's variables, such as the span.
         """
         self.wait_until_open()
-        with FreshConnections():
-            context = contextvars.copy_context()
-            result = context.run(function, *args)
-            return context.run(self.resolve, result, began)
+        return contextvars.copy_context().run(self._call, function, args, began)
+
+    def _call(self, function: Callable[..., Any], args: tuple[Any, ...], began: Began) -> Any:
+        with FreshConnections():  # inside the context, which has Django's caches
+            return self.resolve(function(*args), began)
 
     def resolve(self, result: Any, began: Began) -> Any:
         """Return the result of a call. Wait for an awaitable, even if it is cancelled."""

@@ -91,3 +91,23 @@ def block():
 
 def undeclared():
     note("undeclared")
+
+
+@task
+def groups():
+    return sorted(Group.objects.values_list("name", flat=True))
+
+
+@cluster.task(on_commit=True)
+def patient(label: str) -> str:
+    return label
+
+
+@cluster.task(on_commit=False)
+def hasty(label: str) -> str:
+    return label
+
+
+@cluster.task(queue="ocr")
+def scan(label: str) -> None:
+    note(label)

@@ -1,5 +1,6 @@
 import os
 
+from django.contrib.auth.models import Group
 from django.http import JsonResponse
 from django.urls import path
 
@@ -20,3 +21,12 @@ async def result(request, result_id):
 
 
 urlpatterns = [path("flags/<name>", flag), path("enqueue/<text>", enqueue), path("results/<result_id>", result)]
+
+
+def sign_up(request, name):
+    tasks.groups.enqueue()
+    Group.objects.create(name=name)  # raises for a name that exists
+    return JsonResponse({})
+
+
+urlpatterns += [path("groups/<name>", sign_up)]

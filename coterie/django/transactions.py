@@ -1,0 +1,138 @@
+"""Holds tasks back until the caller's transactions have committed.
+
+Each task is one of Django's `on_commit` callbacks, so Django drops it on a rollback, also of a savepoint.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import logging
+from collections.abc import Callable
+from typing import Any, Final, TypeVar
+
+from asgiref.sync import sync_to_async
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.db import DEFAULT_DB_ALIAS, connections
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+from coterie.actors.errors import BatchFailed, Indeterminate, describe
+from coterie.actors.service import deferred
+from coterie.actors.service.deferred import Deferred
+from coterie.django.project import ON_COMMIT, lower_keys
+
+# Not a `Log`, which may drop a line or write it after a short command has ended.
+LOG: Final = logging.getLogger("coterie.django")
+
+T = TypeVar("T")
+
+
+class _Send:
+    """The callback of one task in the transaction of one database."""
+
+    def __init__(self, task: Deferred, connection: Any) -> None:
+        self.task, self.connection, self.committed, self.released = task, connection, False, False
+        self.__qualname__ = f"enqueue of {task.name}"  # Django logs it
+
+    def __call__(self) -> None:
+        _send([self])
+
+    def is_wanted(self) -> bool:
+        """Return False after a rollback, of which Django gives no notice."""
+        # `committed` again, because another thread may commit meanwhile.
+        return self.committed or any(entry[1] is self for entry in reversed(self.connection.run_on_commit)) or self.committed
+
+
+def install() -> None:
+    """Let tasks wait for the transactions of Django."""
+    if deferred.TRANSACTIONS.begin is not _begin:
+        deferred.TRANSACTIONS.begin, deferred.TRANSACTIONS.in_thread = _begin, _in_thread
+        BaseDatabaseWrapper.run_and_clear_commit_hooks = _sending_all(BaseDatabaseWrapper.run_and_clear_commit_hooks)
+
+
+def checked(name: str, on_commit: object) -> bool:
+    """Return the value of a setting. Raises ImproperlyConfigured."""
+    if not isinstance(on_commit, bool):
+        raise ImproperlyConfigured(f"settings.{name}: ON_COMMIT must be True or False, got {on_commit!r:.80}")
+    return on_commit
+
+
+def of_project() -> bool:
+    """Return whether `@cluster.task` waits for the commit by default."""
+    return checked("COTERIE", lower_keys("COTERIE", getattr(settings, "COTERIE", {})).get(ON_COMMIT, False))
+
+
+async def _in_thread(on_commit: bool | None, defer: Callable[[], T]) -> T:
+    """Call `defer` in the thread that has the connections of a coroutine."""
+    return await sync_to_async(defer)() if on_commit or (on_commit is None and of_project()) else defer()
+
+
+def _begin(on_commit: bool | None) -> Callable[[Deferred], None] | None:
+    if not (on_commit or of_project()):
+        return None
+    # Without autocommit, the end of a block commits nothing, and Django may never run the callbacks.
+    inside = [each for each in connections.all(initialized_only=True) if each.in_atomic_block and each.commit_on_exit]
+    own = [each for each in inside if not all(block._from_testcase for block in each.atomic_blocks)]
+    # `TestCase` opens a block on each database, but `captureOnCommitCallbacks` stands in for the commit of one.
+    waited = own or [each for each in inside if each.alias == DEFAULT_DB_ALIAS] or inside[:1]
+    return functools.partial(_hold, waited) if waited else None
+
+
+def _hold(waited: list[Any], task: Deferred) -> None:
+    callbacks = [_Send(task, connection) for connection in waited]
+    task.wanted = lambda: all(each.is_wanted() for each in callbacks)
+    for _ in callbacks[1:]:  # the task comes with one hold
+        task.hold()
+    for each in callbacks:
+        each.connection.on_commit(each)
+
+
+def _sending_all(run_callbacks: Callable[[Any], None]) -> Callable[[Any], None]:
+    """Wrap the method that runs a connection's callbacks after its commit.
+
+    Django forgets the remaining callbacks when one raises, although the data is committed. It would also send one task at a time.
+    """
+
+    @functools.wraps(run_callbacks)
+    def run(connection: Any) -> None:
+        ours = [entry[1] for entry in connection.run_on_commit if isinstance(entry[1], _Send)]
+        if not ours:
+            return run_callbacks(connection)
+        connection.validate_no_atomic_block()
+        for each in ours:
+            each.committed = True
+        entries: list[Any] = []
+        for is_ours, neighbours in itertools.groupby(connection.run_on_commit, lambda entry: isinstance(entry[1], _Send)):
+            group = list(neighbours)
+            entries += [(set(), functools.partial(_send, [entry[1] for entry in group]), False)] if is_ours else group
+        connection.run_on_commit = entries
+        try:
+            return run_callbacks(connection)
+        finally:
+            _send(ours)
+
+    return run
+
+
+def _send(callbacks: list[_Send]) -> None:
+    """Send the tasks of committed callbacks, and log each one that is lost.
+
+    An exception would tell the caller that its transaction has failed, and skip the other callbacks.
+    """
+    tasks = [each.task for each in callbacks if not each.released and each.task.held]
+    for each in callbacks:
+        each.committed = each.released = True
+    try:
+        deferred.release(tasks)
+    except BatchFailed:
+        for task in tasks:
+            if task.error is not None:
+                LOG.error(
+                    "the task %s (%s) %s: its transaction has committed, but sending it failed with %s. "
+                    "Enqueue it again; an outbox table avoids such losses",
+                    task.name,
+                    task.id,
+                    "may be lost" if isinstance(task.error, Indeterminate) else "is lost",
+                    describe(task.error),
+                )

@@ -1,0 +1,193 @@
+"""Tests of a project that enqueues inside transactions."""
+
+import contextlib
+from unittest import mock
+
+from asgiref.sync import async_to_sync
+from django.contrib.auth.models import Group
+from django.core.exceptions import ImproperlyConfigured
+from django.db import IntegrityError, connection, transaction
+from django.test import TestCase, TransactionTestCase, override_settings
+
+from coterie import NoQuorum, PayloadTooLarge, UnknownTask
+from coterie.django import cluster
+from coterie.testing import wait_for_tasks
+
+from . import tasks
+from .backend import with_options
+from .compat import exceptions, signals
+
+
+class Failure(Exception):
+    pass
+
+
+def fail():
+    raise Failure
+
+
+@contextlib.contextmanager
+def rolled_back(using=None):
+    with contextlib.suppress(Failure), transaction.atomic(using):
+        yield
+        fail()
+
+
+class Observing:
+    databases = frozenset({"default", "other"})
+
+    def setUp(self):
+        self.sent = []
+        signals.task_enqueued.connect(self.note)
+        self.addCleanup(signals.task_enqueued.disconnect, self.note)
+
+    def note(self, task_result, **_):
+        self.sent.append(task_result.args[0] if task_result.args else task_result.id)
+
+    def stored(self, *results):
+        """Return whether the cluster has each task. Unlike a question about a task, this sends none."""
+        with mock.patch("coterie.actors.service.deferred.find", return_value=None):
+            return [self.knows(result.id) for result in results]
+
+    def knows(self, task_id):
+        with contextlib.suppress(UnknownTask):
+            return bool(cluster.task_result(task_id).status())
+        return False
+
+
+class Commits(Observing, TransactionTestCase):
+    def test_a_task_sees_all_that_its_transaction_wrote(self):
+        with transaction.atomic():
+            result = tasks.groups.enqueue()
+            assert (result.status, self.stored(result), self.sent) == ("READY", [False], [])
+            Group.objects.create(name="staff")
+            with self.assertRaises(PayloadTooLarge):
+                tasks.echo.enqueue("x" * 600_000)
+        assert (self.stored(result), self.sent) == ([True], [result.id])
+        wait_for_tasks(cluster, 60)
+        assert tasks.groups.get_result(result.id).return_value == ["staff"]
+
+    def test_a_rollback_drops_the_tasks_of_its_block(self):
+        with transaction.atomic():
+            before = tasks.echo.enqueue("before")
+            with rolled_back():
+                with transaction.atomic():
+                    inner = tasks.echo.enqueue("inner")
+                native = tasks.patient.enqueue("native")
+            self.assertRaises(exceptions.TaskResultDoesNotExist, inner.refresh)
+            after = tasks.echo.enqueue("after")
+        with rolled_back():
+            outer = tasks.echo.enqueue("outer")
+        wait_for_tasks(cluster, 60)
+        assert self.stored(before, inner, native, after, outer) == [True, False, False, True, False]
+        assert self.sent == ["before", "after"]
+        self.assertRaisesRegex(UnknownTask, "rolled back", native.result, 60)
+
+    def test_a_task_waits_for_every_database(self):
+        with transaction.atomic("other"):
+            alone = tasks.echo.enqueue()
+            with transaction.atomic():
+                both = tasks.echo.enqueue()
+            assert self.stored(alone, both) == [False, False]
+        assert self.stored(alone, both) == [True, True]
+        with rolled_back(), transaction.atomic("other"):
+            first = tasks.echo.enqueue()
+        with transaction.atomic(), rolled_back("other"):
+            second = tasks.echo.enqueue()
+        wait_for_tasks(cluster, 60)
+        assert self.stored(first, second) == [False, False]
+
+    def test_tasks_keep_their_place_among_callbacks_and_survive_one_that_raises(self):
+        with self.assertRaises(Failure), transaction.atomic():
+            tasks.echo.enqueue(1)
+            transaction.on_commit(lambda: tasks.echo.enqueue(2))
+            tasks.echo.enqueue(3)
+            transaction.on_commit(fail)
+            last = tasks.echo.enqueue(4)
+        assert (self.sent, self.stored(last)) == ([1, 2, 3, 4], [True])
+
+    def test_asking_for_a_result_sends_its_task_at_once(self):
+        with transaction.atomic():
+            asked, other, native = tasks.echo.enqueue(1), tasks.echo.enqueue(2), tasks.patient.enqueue("a")
+            asked.refresh()
+            assert (native.result(60), self.stored(asked, other)) == ("a", [True, False])
+            wait_for_tasks(cluster, 60)
+            assert tasks.echo.get_result(other.id).return_value == [[2], {}]
+        assert self.sent == [1, 2]
+
+    def test_the_options_of_backend_project_and_task(self):
+        def sent_at_once():
+            with transaction.atomic():
+                return self.stored(*(task.enqueue("a") for task in (tasks.echo, tasks.native, tasks.patient, tasks.hasty)))
+
+        assert sent_at_once() == [False, True, False, True]
+        with with_options(ON_COMMIT=False), override_settings(COTERIE={"ON_COMMIT": True}):
+            assert sent_at_once() == [True, False, False, True]
+        with override_settings(TASKS={"default": {"BACKEND": "coterie.django.TaskBackend", "ENQUEUE_ON_COMMIT": False}}):
+            assert sent_at_once() == [True, True, False, True]
+        with with_options(ON_COMMIT="no"), self.assertRaisesRegex(ImproperlyConfigured, "True or False, got 'no'"):
+            tasks.echo.enqueue()
+
+    def test_a_coroutine_joins_the_transaction_of_its_caller(self):
+        @async_to_sync
+        async def enqueue():
+            return await tasks.echo.aenqueue(), await tasks.patient.aenqueue("a")
+
+        with transaction.atomic():
+            results = enqueue()
+            assert self.stored(*results) == [False, False]
+        assert self.stored(*results, *enqueue()) == [True] * 4
+
+    def test_a_request_with_atomic_requests(self):
+        with mock.patch.dict(connection.settings_dict, ATOMIC_REQUESTS=True):
+            self.client.get("/groups/staff")
+            wait_for_tasks(cluster, 60)
+            with self.assertLogs("django.request"), self.assertRaises(IntegrityError):
+                self.client.get("/groups/staff")
+        wait_for_tasks(cluster, 60)
+        assert [tasks.groups.get_result(each).return_value for each in self.sent] == [["staff"]]
+
+    def test_a_batch_and_a_transaction_both_hold_a_task(self):
+        with cluster.batch():
+            with transaction.atomic():
+                kept = tasks.echo.enqueue("kept")
+            with rolled_back():
+                dropped = tasks.echo.enqueue("dropped")
+            assert self.stored(kept) == [False]
+        assert (self.stored(kept, dropped), self.sent) == ([True, False], ["kept"])
+
+    def test_without_autocommit_a_task_is_sent_at_once(self):
+        transaction.set_autocommit(False)
+        self.addCleanup(transaction.set_autocommit, True)
+        self.addCleanup(transaction.rollback)
+        with transaction.atomic():
+            assert self.stored(tasks.echo.enqueue()) == [True]
+
+    def test_a_task_that_is_lost_after_the_commit_is_named(self):
+        later = []
+        cluster.start()
+        broken = mock.patch.object(type(cluster), "ref", mock.PropertyMock(side_effect=NoQuorum("no leader")))
+        with self.assertLogs("coterie.django", "ERROR") as logged, broken, transaction.atomic():
+            results = tasks.echo.enqueue(), tasks.patient.enqueue("a")
+            transaction.on_commit(lambda: later.append("ran"))
+        for line, name, result in zip(logged.output, ("django:default:default", "patient"), results, strict=True):
+            assert f"{name} ({result.id}) is lost" in line and "no leader" in line, line
+        assert (later, self.sent) == (["ran"], [])
+        self.assertRaises(NoQuorum, results[1].result, 60)
+
+
+class InTheTransactionOfATest(Observing, TestCase):
+    @classmethod
+    def setUpTestData(cls):
+        tasks.echo.enqueue("of the class")
+
+    def test_a_task_runs_only_if_the_test_waits_for_it(self):
+        result = tasks.echo.enqueue(1)
+        assert self.stored(result) == [False]
+        wait_for_tasks(cluster, 60)
+        assert (tasks.echo.get_result(result.id).status, self.sent) == ("SUCCESSFUL", [1])
+
+    def test_captured_callbacks_send_it(self):
+        with self.captureOnCommitCallbacks(execute=True):
+            result = tasks.echo.enqueue(1)
+        assert (self.stored(result), self.sent) == ([True], [1])
