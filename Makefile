@@ -6,9 +6,10 @@ SEEDS ?= 2000
 ROUNDS ?= 100
 # The files that have tests with the marker `alone`, so that their run need not import all others.
 ALONE = $(sort $(shell grep -rl --include='test_*.py' 'mark\.alone' tests))
-# The slow tests that CI runs: upgrades, faults on real processes, and Go peers.
+# The slow tests that CI runs: upgrades, faults on real processes, Go peers, and the examples of earlier releases.
 FAULTS := tests/chaos/test_rounds.py tests/chaos/test_upgrade.py tests/chaos/test_upgrade_tasks.py
-INTEGRATION := tests/interop $(FAULTS)
+EXAMPLES := tests/chaos/test_earlier_examples.py
+INTEGRATION := tests/interop $(FAULTS) $(EXAMPLES)
 
 .DEFAULT_GOAL := help
 .PHONY: help install test lint types contracts bytecode checks alone parallel unit peers integration long sim chaos chaos-tasks chaos-replicas chaos-clients chaos-deploys stress failover calm endurance bench demo wheel package docs reference screenshots proto clean
@@ -83,6 +84,7 @@ peers:
 integration: install
 	$(BIN)/python -m pytest -n 4 --dist load --maxschedchunk 1 --durations 3 -m long tests/interop
 	$(BIN)/python -m pytest -n 2 --dist worksteal --durations 3 -m long $(FAULTS)
+	$(BIN)/python -m pytest -n 3 --dist load --maxschedchunk 1 --durations 3 -m long $(EXAMPLES)
 
 long: install
 	$(BIN)/python -m pytest -n 2 --dist loadfile -m "(long or campaign or hypothesis) and not alone" $(INTEGRATION:%=--ignore=%)
