@@ -150,6 +150,7 @@ class Apply:
         number: The number of the command in its session, from 1. A retry with the same session and number is not applied again and
             returns the first result.
         timeout: Seconds to wait for the answer. None: `Config.request_timeout`.
+        again: This is a retry, with a session. If the cluster may have forgotten that session, it raises Indeterminate and applies nothing.
 
     Raises:
         HandlerFailed: `handle_apply` raised an error. The command counts as applied.
@@ -164,12 +165,20 @@ class Apply:
     session: str | None = None
     number: int | None = None
     timeout: float | None = None
+    again: bool = attrs.field(default=False, kw_only=True, eq=False, repr=False)
 
     def __init__(
-        self, op: str, data: bytes = b"", session: str | UUID | None = None, number: int | None = None, timeout: Duration | None = None
+        self,
+        op: str,
+        data: bytes = b"",
+        session: str | UUID | None = None,
+        number: int | None = None,
+        timeout: Duration | None = None,
+        *,
+        again: bool = False,
     ) -> None:
         self.op = op if op.__class__ is str else plain(op)
-        self.data = data
+        self.data, self.again = data, again
         self.session = None if session is None else _id(session)
         self.number = None if number is None else _whole(number)
         self.timeout = None if timeout is None else to_seconds(timeout)

@@ -7,9 +7,8 @@ from collections.abc import Iterable
 
 import msgspec
 
-from coterie.actors.errors import AlreadyApplied, CoterieError, HandlerFailed, SessionExpired
-from coterie.actors.messages import Applied
-from coterie.actors.replication.sessions import Result, Row, Sessions
+from coterie.actors.commands.proposals import Outcome, outcome_again, outcome_of
+from coterie.actors.commands.sessions import Result, Row, Sessions
 from coterie.proto.command import Command, UnknownCommand, decode_command
 from coterie.proto.errors import WireError
 from coterie.proto.record_batch import Record
@@ -42,7 +41,7 @@ class CommandLog:
         self._origin = origin
         self.position = 0
         self.sessions = Sessions()
-        self.answers: list[tuple[int, Applied | CoterieError]] = []
+        self.answers: list[tuple[int, Outcome]] = []
         self.settled: list[Row] = []
         self.counters = {"commands_failed": 0, "commands_repeated": 0, "commands_expired": 0, "commands_malformed": 0}
         self._applied = 0
@@ -125,17 +124,7 @@ class CommandLog:
             self.answers.append((step.command.ticket, _outcome(step, step.command, result)))
 
 
-def _outcome(step: Step, command: Command, result: Result | None) -> Applied | CoterieError:
-    """Return the answer for the caller of a command."""
-    index, row = step.index, step.row
-    if command.session is not None and row is None:
-        place = f"number {command.number} of session {command.session!r}"
-        return SessionExpired(
-            f"the cluster no longer remembers {place}, and this attempt did not apply the command; start a new session, with number 1"
-        )
-    if step.again and row is not None:
-        index, result = row.index, row.result
-    if result is None:
-        return AlreadyApplied(f"the command {command.op!r} was applied before, as number {index}; this node does not know its result")
-    succeeded, data = result
-    return Applied(index, data) if succeeded else HandlerFailed(data.decode(errors="replace"))
+def _outcome(step: Step, command: Command, result: Result | None) -> Outcome:
+    if command.session is not None and (step.again or step.row is None):
+        return outcome_again(command, step.row)
+    return outcome_of(step.index, result)

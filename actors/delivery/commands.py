@@ -10,15 +10,22 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Generator, Iterator
+from functools import partial
 from typing import Any, ClassVar, Final
 
 import pykka
 
 from coterie.actors.buffer.contract import BufferState, Gap, NewState, ReplicationBuffer, StateHead
 from coterie.actors.buffer.messages import CommandsDone, KeepState, Stored
+from coterie.actors.commands.channel import ChannelPorts
+from coterie.actors.commands.progress import CommandProgress
+from coterie.actors.commands.proposals import Proposals, Request
+from coterie.actors.commands.reads import CurrentReads
+from coterie.actors.commands.sessions import Sessions
+from coterie.actors.commands.snapshots import FETCH_PAUSE, FetchState, Replaced, Snapshots
 from coterie.actors.delivery.actor import CommandsMoved
 from coterie.actors.delivery.command_log import CommandLog
-from coterie.actors.delivery.proposals import PendingCommand, Proposals
+from coterie.actors.delivery.reads import CHANNEL
 from coterie.actors.delivery.settings import DeliverySettings
 from coterie.actors.delivery.topic_queue import TopicQueue
 from coterie.actors.errors import CoterieError, HandlerFailed, Indeterminate, InvalidRequest, describe
@@ -33,12 +40,10 @@ from coterie.actors.handler import (
     StateFile,
 )
 from coterie.actors.messages import Apply, ReplicationGap
-from coterie.actors.replication.command_snapshots import FETCH_PAUSE, FetchState, Replaced, Snapshots
 from coterie.actors.replication.messages import NewBatches, ProposeCommands, Restored, Topology
 from coterie.actors.replication.metrics import ReplicationMetrics
-from coterie.actors.replication.publish_queue import PublishStatistics
-from coterie.actors.replication.sessions import Sessions
-from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref
+from coterie.actors.replication.publish_queue import PublishStatistics, check_command, too_large
+from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref, clock
 from coterie.actors.tracing import Traced, headers_of
 from coterie.proto.command import COMMANDS_TOPIC, ORIGIN_BYTES, UnknownCommand
 
@@ -49,7 +54,7 @@ STOP_TIMEOUT: Final = 2.0  # seconds to wait for the handler when the node stops
 Script = Generator[LightFuture | float | None, None, None]  # see `Commands._serve`
 
 
-CommandsMessage = Apply | Traced | AwaitCommands | PendingCommand | NewBatches | Stored | Restored | SetHandler | Topology
+CommandsMessage = Apply | Traced | AwaitCommands | NewBatches | Stored | Restored | SetHandler | Topology
 
 
 class Commands(Actor[CommandsMessage]):
@@ -62,6 +67,7 @@ class Commands(Actor[CommandsMessage]):
     Args:
         writer: The buffer writer's reference.
         publisher, delivery: Send a message to that actor. Return False if the actor has stopped.
+        read_index: See `ChannelPorts`.
         fetch_state: Asks the other nodes for a snapshot of the handler's state. None: there is no way to ask them.
     """
 
@@ -79,6 +85,7 @@ class Commands(Actor[CommandsMessage]):
         settings: DeliverySettings,
         fetch_state: FetchState | None,
         *,
+        read_index: Callable[[str, float], LightFuture],
         metrics: ReplicationMetrics,
         on_crash: Callable[[Crash], None] | None = None,
     ) -> None:
@@ -87,8 +94,10 @@ class Commands(Actor[CommandsMessage]):
         self._settings, self._fetch_state, self._metrics = settings, fetch_state, metrics
         self._statistics = PublishStatistics(self._metrics, self.log)
         origin = os.urandom(ORIGIN_BYTES)  # marks the commands that this node proposes until it stops
-        self._proposals = Proposals(origin, settings.limits, publisher, self.ref.send)
-        self._term = 0
+        self._progress = CommandProgress(clock.now())
+        self._reads = CurrentReads(CHANNEL, ChannelPorts(now=clock.now, when_done=self.when_done, read_index=read_index), self._progress)
+        self._proposals = Proposals(origin, settings.limits.request_timeout, publisher, self._reads, lambda: self._log.sessions)
+        self._topology = Topology()
         # The log, and the handler's position in the log.
         stored = state.topics.get(COMMANDS_TOPIC)
         self._queue = TopicQueue(COMMANDS_TOPIC, 1, stored.next_seq - 1 if stored is not None and stored.next_seq else 0)
@@ -125,9 +134,7 @@ class Commands(Actor[CommandsMessage]):
             return self._apply(message.message, headers_of(message.context))
         if type(message) is AwaitCommands:
             return self._await(message.commands)
-        if type(message) is PendingCommand:
-            self._refused(message)
-        elif type(message) is NewBatches:
+        if type(message) is NewBatches:
             for batch in message.batches:
                 self._queue.arrived(batch, self._handler is not None and self._queue.held < self._settings.memory)
             self._report_soon()
@@ -140,27 +147,31 @@ class Commands(Actor[CommandsMessage]):
             self._support = message.commands if message.ref is not None else None
             self._set_handler(message.ref if message.commands.applies else None)
         elif type(message) is Topology:
-            self._term = message.term
+            self._topology = message
+            self._reads.set_topology(message)
         else:
             self.log.warning("unexpected message: a %s", type(message).__name__)
         return None
 
     def flush(self) -> None:
-        self._proposals.flush()
         if self._waits_for is None:
             self._continue()
         if self._log.answers:
             self._answer()
         if self._waiters:
             self._answer_waiters()
-        times = (self._waits_for if isinstance(self._waits_for, float) else None, self._proposals.expire_at, self._report_at)
+        self._progress.applied = self._log.position if self._running else 0
+        self._reads.flush(clock.now())
+        self._proposals.flush()
+        requests_at = clock.for_timer(min(self._proposals.wake_at, self._reads.wake_at))
+        times = (self._waits_for if isinstance(self._waits_for, float) else None, requests_at, self._report_at)
         self.wake_at(min((when for when in times if when is not None), default=None))
 
     def on_wake(self, now: float) -> None:
         if isinstance(self._waits_for, float) and self._waits_for <= now:
             self._waits_for = None
-        if self._proposals.expire_at is not None and self._proposals.expire_at <= now:
-            self._proposals.expire(now)
+        self._proposals.expire(clock.now(), bool(self._topology.leader_id))
+        self._reads.expire(clock.now())
         if self._report_at is not None and self._report_at <= now:
             self._report()
 
@@ -184,7 +195,7 @@ class Commands(Actor[CommandsMessage]):
                 reply.fail(HandlerFailed("the node is stopping"))
 
     def on_restart(self) -> None:
-        raise RuntimeError("the command actor lost its position; the node stops, since commands must stay in order")
+        raise RuntimeError("the command actor crashed and cannot resume safely; the node stops")
 
     def _apply(self, message: Apply, headers: dict[str, str] | None = None) -> Any:
         """Propose a command, with trace `headers` for its record if tracing is on."""
@@ -196,21 +207,30 @@ class Commands(Actor[CommandsMessage]):
                 raise HandlerFailed(f"op={op!r}: the handler on this node does not override handle_apply; the command was not applied")
             if self._error is not None:
                 raise HandlerFailed(f"op={op!r}: the command was not applied, because this node's handler takes no commands: {self._error}")
-            self._proposals.add(message, headers, self.reply_to)
+            data, limit = check_command(message), self._settings.limits.max_payload
+            if len(data) > limit:
+                raise too_large(COMMANDS_TOPIC, len(data), limit)
+            request = Request(message, [(op, data)], len(data), self.reply_to or LightFuture())
+            request.headers, self._progress.stored = headers, self._queue.last
+            if self.reply_to is None:
+                request.reply.on_done(partial(self._told, request))
+            self._proposals.add(request)
         except CoterieError as error:
             if self.reply_to is not None:
                 raise
             self._statistics.unheard(1, error)
         return LATER
 
-    def _refused(self, pending: PendingCommand) -> None:
-        if self._proposals.refused(pending):
-            self._proposals.retry(pending)
+    def _told(self, request: Request) -> None:
+        """Report a command that was sent with `tell`, unless it reached the log."""
+        if isinstance(error := request.reply.error, CoterieError) and not (request.last or request.outcomes):
+            self._statistics.unheard(1, error)
 
     def _answer(self) -> None:
         """Answer the callers of the commands that the handler has applied."""
         answers, self._log.answers = self._log.answers, []
-        self._proposals.answer(answers)
+        for ticket, outcome in answers:
+            self._proposals.applied(ticket, outcome)
 
     # -- the handler ----------------------------------------------------------------------------------------------------------
 
@@ -290,6 +310,8 @@ class Commands(Actor[CommandsMessage]):
         self._queue.forget()
         self._queue.cursor = position + 1
         self._knows_sessions = self._new_sessions = self._running = True
+        self._progress.applied = position
+        self._proposals.restored()
         self._report_soon()
 
     def _next_commands(self) -> Script:
@@ -416,7 +438,9 @@ class Commands(Actor[CommandsMessage]):
                 if self._snapshots.index >= last:
                     break
             if self._error is None:
-                self._emit(ReplicationGap(time=time.time(), term=self._term, topic=COMMANDS_TOPIC, first_missing=first, last_missing=last))
+                self._emit(
+                    ReplicationGap(time=time.time(), term=self._topology.term, topic=COMMANDS_TOPIC, first_missing=first, last_missing=last)
+                )
                 text = f"commands {first} to {last} were removed before this node's handler applied them, and no node has a snapshot that replaces them"
                 self._stop_handler(HandlerFailed(f"{text}; implement handle_snapshot and handle_restore in your handler"))
             yield time.monotonic() + FETCH_PAUSE

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from coterie.actors.buffer.contract import ReplicationBuffer
 from coterie.actors.buffer.reader import Reader, refuse_gap
-from coterie.actors.replication.command_snapshots import Snapshots
+from coterie.actors.commands.snapshots import Snapshots
 from coterie.actors.state import schedules
 from coterie.actors.state.jobs import RUNNING, JobRecord
 from coterie.actors.state.state import SharedState

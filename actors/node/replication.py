@@ -16,6 +16,7 @@ from coterie.actors.buffer.contract import BufferState, ReplicationBuffer, Reten
 from coterie.actors.buffer.messages import Stored
 from coterie.actors.buffer.snapshots import StateTransfer
 from coterie.actors.buffer.writer import BufferWriter, BufferWriterMessage
+from coterie.actors.commands.reads import read_from
 from coterie.actors.config import Config
 from coterie.actors.delivery.ack_sender import SendAcks
 from coterie.actors.delivery.actor import CommandsMoved, Delivery, DeliveryMessage, HandlerPositions
@@ -24,7 +25,7 @@ from coterie.actors.delivery.cluster_wide import ClusterLinks
 from coterie.actors.delivery.commands import Commands, CommandsMessage
 from coterie.actors.delivery.dead_letters import DeadLetterService
 from coterie.actors.delivery.positions import KeptPositions
-from coterie.actors.delivery.reads import Reads, read_from
+from coterie.actors.delivery.reads import Reads
 from coterie.actors.delivery.settings import DeliverySettings
 from coterie.actors.disk.data_dir import HANDLERS_FILE
 from coterie.actors.errors import StorageError
@@ -104,7 +105,7 @@ class PeerLinks:
         read_index(leader, lease, timeout, channel): Asks a leader which commands of a channel a read must see. See `delivery.reads.There`.
         renew(leader, processes, timeout): Renews the leases of this node's processes at a leader. See `state.processes`.
         positions: Stores the position of this node's handler on other nodes.
-        fetch_state(channel, at_least): Fetches a snapshot of a handler's state. See `replication.command_snapshots.FetchState`.
+        fetch_state(channel, at_least): Fetches a snapshot of a handler's state. See `commands.snapshots.FetchState`.
     """
 
     leader: LeaderLink
@@ -226,7 +227,17 @@ class Replication:
         )
         fetch = partial(links.fetch_state, COMMANDS_TOPIC) if links.fetch_state is not None else None
         self.commands = Commands.start(
-            node, buffer, state, self.writer, self._to_publisher, self.delivery.send, self._emit, delivery, fetch, **common
+            node,
+            buffer,
+            state,
+            self.writer,
+            self._to_publisher,
+            self.delivery.send,
+            self._emit,
+            delivery,
+            fetch,
+            read_index=partial(self._last_command, COMMANDS_TOPIC),
+            **common,
         )
         self.state = self._start_state(state)
         channels: dict[str, Any] = {COMMANDS_TOPIC: self.commands, STATE_TOPIC: self.state}
@@ -276,7 +287,7 @@ class Replication:
             buffer=self._buffer,
             writer=self.writer,
             propose=self._to_publisher,
-            read_index=self._last_state_command,
+            read_index=partial(self._last_command, STATE_TOPIC),
             confirm=lambda: self._raft.ask(ReadIndex(), block=False),
             renew=links.renew,
             all_read=self._all_read,
@@ -286,8 +297,8 @@ class Replication:
         )
         return StateActor.start(self._node, max(0, stored.next_seq - 1) if stored is not None else 0, settings, others, self._on_crash)
 
-    def _last_state_command(self, leader: str, timeout: float) -> LightFuture:
-        return self.read_from(False, STATE_TOPIC) if leader == self._node else self._links.read_index(leader, False, timeout, STATE_TOPIC)
+    def _last_command(self, channel: str, leader: str, timeout: float) -> LightFuture:
+        return self.read_from(False, channel) if leader == self._node else self._links.read_index(leader, False, timeout, channel)
 
     def _state_moved(self, applied: int, acknowledged: int, warnings: tuple[str, ...], counters: dict[str, int]) -> None:
         """Report the position of the shared state to the status and to the leader."""

@@ -25,9 +25,18 @@ from coterie.actors.process.telemetry import Losses
 from coterie.actors.replication.publish_run import PublishRun
 from coterie.actors.runtime import LightFuture
 from coterie.actors.state import commands
-from coterie.actors.state.messages import MAX_BATCH, NewTaskBatch, StateBatch, StateCommand, StateRead, TaskBatch, WatchMap, WatchOwned
+from coterie.actors.state.messages import (
+    MAX_BATCH,
+    MAX_REQUEST,
+    NewTaskBatch,
+    StateBatch,
+    StateCommand,
+    StateRead,
+    TaskBatch,
+    WatchMap,
+    WatchOwned,
+)
 from coterie.actors.state.ownership import client_node
-from coterie.actors.state.proposals import MAX_REQUEST
 from coterie.actors.tracing import Traced
 from coterie.proto.command import UnknownCommand
 from coterie.proto.errors import WireError, brief

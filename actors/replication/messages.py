@@ -175,20 +175,7 @@ class StreamedBatches:
 
 
 class ProposeCommands:
-    """From `Commands` to the publisher: propose these commands of a channel.
-
-    Attributes:
-        commands: [(record, timeout in seconds, reply)], with replies as in `Chunk.replies`.
-    """
-
-    __slots__ = ("channel", "commands")
-
-    def __init__(self, channel: str, commands: list[tuple[Record, float, Any]]) -> None:
-        self.channel, self.commands = channel, commands
-
-
-class ProposeState:
-    """From the actor of the shared state to the publisher: propose these requests.
+    """From the actor of a command channel to the publisher: propose these requests.
 
     Attributes:
         requests: [(records, timeout in seconds, forced, newer, reply)]. The records of a request stay in one batch, and share the reply.
@@ -196,10 +183,10 @@ class ProposeState:
             newer: The request needs format 5, and the log may have no such command yet.
     """
 
-    __slots__ = ("requests",)
+    __slots__ = ("channel", "requests")
 
-    def __init__(self, requests: list[tuple[list[bytes], float, bool, bool, Any]]) -> None:
-        self.requests = requests
+    def __init__(self, channel: str, requests: list[tuple[list[Record], float, bool, bool, Any]]) -> None:
+        self.channel, self.requests = channel, requests
 
 
 class OwnPublish:

@@ -166,8 +166,8 @@ class Chunk:
         size: The bytes of data, message ids and headers.
         sent_at: When the chunk was first sent to a leader on another node, 0.0 before that.
         refused: Whether a leader has refused the chunk.
-        forced: See `ProposeState`. Such chunks get a log entry of their own.
-        newer: See `ProposeState`. Such chunks are forwarded apart from others.
+        forced: See `ProposeCommands`. Such chunks get a log entry of their own.
+        newer: See `ProposeCommands`. Such chunks are forwarded apart from others.
         in_doubt: The chunk is sent again, although it may already be in the log.
         settled: The callers have their answer. The records may still enter the log.
     """

@@ -49,7 +49,6 @@ from coterie.actors.replication.messages import (
     OwnPublish,
     PeerAcks,
     ProposeCommands,
-    ProposeState,
     SessionClosed,
     StreamedBatches,
     Topology,
@@ -61,6 +60,7 @@ from coterie.actors.replication.publish_run import PublishRun, RunReply
 from coterie.actors.replication.state_machine import StateMachine
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture
 from coterie.actors.tracing import TRACING
+from coterie.proto.command import STATE_TOPIC
 from coterie.proto.forwarding import is_question
 
 TICK: Final = 0.05  # seconds between two checks of deadlines, metrics and everything else that no caller waits for
@@ -71,7 +71,6 @@ PublisherMessage = (
     | PublishMany
     | PublishRun
     | ProposeCommands
-    | ProposeState
     | OwnPublish
     | StateMachineMessage
     | PeerAcks
@@ -159,7 +158,6 @@ class Publisher(Actor[PublisherMessage]):
             Topology: self._set_topology,
             StreamedBatches: self._applier.streamed,
             ProposeCommands: self._propose_commands,
-            ProposeState: self._propose_state,
             Installed: self._installed,
         }
         self._requests: dict[type, Callable[[Any, LightFuture], object]] = {  # these get the caller's future, and resolve it later
@@ -444,18 +442,14 @@ class Publisher(Actor[PublisherMessage]):
     # -- rare requests --------------------------------------------------------------------------------------------------------
 
     def _propose_commands(self, message: ProposeCommands) -> None:
-        for record, timeout, reply in message.commands:
-            try:
-                self._queue.add_command(message.channel, record, timeout, reply)
-            except CoterieError as error:
-                if reply is not None:
-                    reply.fail(error)
-                else:
-                    self._statistics.unheard(1, error)
-
-    def _propose_state(self, message: ProposeState) -> None:
         for records, timeout, forced, newer, reply in message.requests:
-            self._queue.add_state(records, timeout, forced, newer, reply)
+            if message.channel == STATE_TOPIC:
+                self._queue.add_state(records, timeout, forced, newer, reply)
+                continue
+            try:
+                self._queue.add_command(message.channel, records[0], timeout, reply)
+            except CoterieError as error:
+                reply.fail(error)
 
     def _change_topics(self, message: DeleteTopics | SetRetention, reply: LightFuture) -> None:
         self._topic_commands.add(message, reply, self._topology, self._applier.known, time.monotonic())

@@ -612,7 +612,7 @@ class SharedNode(Actor[SharedNodeMessage]):
                 self._connect_later()
             for message, answer in unanswered:
                 request = _untraced(message)
-                if isinstance(request, StateCommand):
+                if isinstance(request, Apply):
                     request.again = True
                 if _repeatable(request):
                     self._keep(message, answer, new=False)

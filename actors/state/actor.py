@@ -21,11 +21,11 @@ import attrs
 from coterie.actors.buffer.contract import Gap, NewState, ReplicationBuffer, StateHead
 from coterie.actors.buffer.messages import CommandsDone, KeepState, NewBatch, Stored
 from coterie.actors.buffer.reader import Reader, refuse_gap
+from coterie.actors.commands.sessions import Sessions
+from coterie.actors.commands.snapshots import FETCH_PAUSE, FetchState, Replaced, Snapshots
 from coterie.actors.errors import CoterieError, StorageError, describe
 from coterie.actors.handler import AwaitCommands, StateFile
-from coterie.actors.replication.command_snapshots import FETCH_PAUSE, FetchState, Replaced, Snapshots
-from coterie.actors.replication.messages import NewBatches, ProposeState, Restored
-from coterie.actors.replication.sessions import Sessions
+from coterie.actors.replication.messages import NewBatches, ProposeCommands, Restored
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref, clock, presence, run_in_thread
 from coterie.actors.state.messages import ProcessEnded, RenewLease
 from coterie.actors.state.ports import Ports
@@ -73,7 +73,7 @@ class Neighbours:
 
     buffer: ReplicationBuffer
     writer: Ref[KeepState | CommandsDone]
-    propose: Callable[[ProposeState], bool]
+    propose: Callable[[ProposeCommands], bool]
     read_index: Callable[[str, float], LightFuture]
     confirm: Callable[[], LightFuture]
     renew: Callable[[str, tuple[str, ...], float], LightFuture]

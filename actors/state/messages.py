@@ -23,6 +23,7 @@ from coterie.proto.packing import pack
 if TYPE_CHECKING:
     from coterie.actors.state.commands import Command
 
+MAX_REQUEST: Final = 2 << 20  # bytes. A value in a map may have 1 MiB, whatever `max_payload` is
 MAX_BATCH: Final = 128  # commands in a `StateBatch`; the cluster remembers this many of one session
 MAX_BATCH_BYTES: Final = 1 << 18  # a batch ends with the command that exceeds this
 _TASK_OPS: Final = frozenset(
@@ -39,12 +40,10 @@ class StateCommand(Apply):
 
     Attributes:
         after: Index of a command that was applied before this one was first sent.
-        again: The node's previous process received this command, and ended without an answer.
         moves: The sender is a client. If this node takes long, the client sends the command to another node too.
     """
 
     after: int = 0
-    again: bool = False
     moves: bool = False
 
 

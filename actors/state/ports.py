@@ -10,22 +10,20 @@ from typing import Any
 
 import attrs
 
-from coterie.actors.replication.messages import ProposeState
-from coterie.actors.runtime import LightFuture, WhenDone
+from coterie.actors.commands.channel import ChannelPorts
+from coterie.actors.replication.messages import ProposeCommands
+from coterie.actors.runtime import LightFuture
 from coterie.transport.logs import Log
 
 
 @attrs.frozen(kw_only=True)
-class Ports:
+class Ports(ChannelPorts):
     """The surroundings of a `Replica`.
 
     Attributes:
-        now: See `runtime.clock`.
         wall: Returns the seconds since the epoch. They appear in commands, but decide nothing there.
-        when_done: Calls a function as part of the actor, once a future is resolved.
         in_background: Runs work that grows with the data in another thread. Returns the future of its result.
         propose: Sends commands to the publisher. Returns False if that has stopped.
-        read_index(leader, timeout): Asks a leader, which may be this node, for its last command. Returns a future of ReadFrom.
         confirm: Asks Raft to confirm that this node leads. Returns a future of ReadPoint.
         renew(leader, processes, timeout): Sends `RenewLease` to a leader, which may be this node. Returns the future of its answer.
         all_read: Returns whether all members read this format of the log. Only a leader knows.
@@ -34,12 +32,9 @@ class Ports:
     """
 
     log: Log
-    now: Callable[[], float]
     wall: Callable[[], float]
-    when_done: WhenDone
     in_background: Callable[[Callable[[], Any]], LightFuture]
-    propose: Callable[[ProposeState], bool]
-    read_index: Callable[[str, float], LightFuture]
+    propose: Callable[[ProposeCommands], bool]
     confirm: Callable[[], LightFuture]
     renew: Callable[[str, tuple[str, ...], float], LightFuture]
     all_read: Callable[[int], bool]

@@ -14,20 +14,37 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final
 
+import msgpack
 import msgspec
 
-from coterie.actors.errors import CoterieError, DiskFull, HandlerFailed, Indeterminate, InvalidRequest, NoQuorum, Overloaded, describe
+from coterie.actors.commands.channel import Channel
+from coterie.actors.commands.progress import CommandProgress
+from coterie.actors.commands.proposals import Proposals, Request, outcome_again, outcome_of
+from coterie.actors.commands.reads import CurrentReads, WaitingRead
+from coterie.actors.commands.sessions import Result, Sessions, StateSessions
+from coterie.actors.errors import (
+    CoterieError,
+    DiskFull,
+    HandlerFailed,
+    Indeterminate,
+    InvalidRequest,
+    NoQuorum,
+    Overloaded,
+    PayloadTooLarge,
+    describe,
+)
 from coterie.actors.replication.messages import Topology
-from coterie.actors.replication.publish_queue import check_data, check_timeout
-from coterie.actors.replication.sessions import Result, Sessions, StateSessions
+from coterie.actors.replication.publish_queue import check_command, check_data, check_timeout
 from coterie.actors.runtime import LightFuture
 from coterie.actors.state import job_reports, queries, task_reports
 from coterie.actors.state.clients import Clients
-from coterie.actors.state.commands import ACQUIRING, Command, decode, encode
+from coterie.actors.state.commands import ACQUIRING, GROWING, WINDOWED, Command, decode, encode
 from coterie.actors.state.job_commands import JOB_OPS
 from coterie.actors.state.leading import DELAY, Leading
 from coterie.actors.state.locks import LockGranted
 from coterie.actors.state.messages import (
+    MAX_REQUEST,
+    AppliedBatch,
     ClientsHeard,
     GetJobs,
     GetTasks,
@@ -35,6 +52,7 @@ from coterie.actors.state.messages import (
     ProcessStarted,
     ReleaseEnded,
     RenewLease,
+    StateBatch,
     StateCommand,
     StateRead,
     StateRequest,
@@ -45,15 +63,12 @@ from coterie.actors.state.messages import (
 )
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.processes import Processes
-from coterie.actors.state.progress import CommandProgress
-from coterie.actors.state.proposals import Request, StateProposals, outcome_again, outcome_of
-from coterie.actors.state.reads import StateReads, WaitingRead
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.task_commands import LEAVING, TASK_OPS, Work
 from coterie.actors.state.task_format import TaskFormat
 from coterie.actors.state.task_node import TaskNode
 from coterie.actors.state.watches import StateWatches
-from coterie.proto.command import UnknownCommand, decode_command
+from coterie.proto.command import STATE_TOPIC, UnknownCommand, decode_command
 from coterie.proto.errors import WireError
 from coterie.proto.record_batch import Record
 
@@ -61,6 +76,15 @@ PROPOSAL_TIMEOUT: Final = 5.0  # seconds for the node's own commands; it propose
 MAX_BULK_READS: Final = 1024  # reads of whole maps that may wait for the thread that answers them
 NEWER_OPS: Final = frozenset({*TASK_OPS, *JOB_OPS})  # of format 5
 CONSISTENCIES: Final = ("linearizable", "lease", "local")  # a read for `lease` gets the stronger guarantee
+CHANNEL: Final = Channel(
+    topic=STATE_TOPIC,
+    noun="change",
+    applier="this node",
+    if_behind="see `coterie status` for why it is behind",
+    own_limits=True,  # so that topics can't starve it
+    max_reads=65_536,
+    max_read_bytes=64 << 20,
+)
 
 ReplicaMessage = StateRequest | Topology | ReleaseEnded | GetJobs | GetTasks | RenewLease
 
@@ -82,8 +106,8 @@ class Replica:
         self.progress = CommandProgress(ports.now())
         self.counters = {"commands_failed": 0, "commands_repeated": 0, "commands_expired": 0, "commands_malformed": 0}
         self._has_leader = False
-        self._reads = StateReads(ports, self.progress)
-        self._proposals = StateProposals(origin, timeout, ports, self.progress, self._reads.catch_up, lambda: self.sessions)
+        self._reads = CurrentReads(CHANNEL, ports, self.progress)
+        self._proposals = Proposals(origin, timeout, ports.propose, self._reads, lambda: self.sessions)
         self._processes = Processes(node, self.state, ports, self._propose, origin.hex())
         self._clients = Clients(self.state, ports)
         self._leading = Leading(self.state, ports, self._propose)
@@ -182,7 +206,7 @@ class Replica:
     # -- commands ---------------------------------------------------------------------------------------------------------------
 
     def _command(self, message: StateCommand, reply: LightFuture) -> None:
-        request = Request(message, reply)
+        request = _request(message, reply)
         if not self.state.tasks.upgraded and self.progress.error is None and not request.ops.isdisjoint(TASK_OPS):
             needs = any(op in TASK_OPS and is_upgraded(data) for op, data in request.commands)
             if self._format.hold(message, reply, needs, check_timeout(message.timeout, self._timeout)):
@@ -190,17 +214,17 @@ class Replica:
         self._admit(message, reply, request)
 
     def _admit(self, message: StateCommand, reply: LightFuture, request: Request | None = None) -> None:
-        request = request or Request(message, reply)
+        request = request or _request(message, reply)
         request.newer = not self.state.tasks.used and not request.ops.isdisjoint(NEWER_OPS)
         request.newer |= not self.state.maps.has_positions and "move_positions" in request.ops
         if request.ops == {"work"} and all(_leaves(data) for _, data in request.commands):
-            request.ops = {"leave"}  # it acquires nothing, so full disks and queues must not refuse it
+            request.ops, request.growing = {"leave"}, set()  # it acquires nothing, so full disks and queues must not refuse it
         if not message.again:  # otherwise an error would wrongly say that nothing was changed
             if self.progress.error is not None:
                 raise HandlerFailed(f"{message.op}: the change was not applied, because {self.progress.error}")
             if not request.ops.isdisjoint(ACQUIRING):
                 self._check_able_to_own()
-        self._proposals.add(request, message)
+        self._proposals.add(request)
 
     def _check_able_to_own(self) -> None:
         """Raise an error if a process could not learn of its item, or keep it."""
@@ -262,7 +286,7 @@ class Replica:
             if verdict.again or row is None:  # the revision stays, as on nodes of all versions
                 self.counters["commands_repeated" if verdict.again else "commands_expired"] += 1
                 if own:
-                    self._proposals.applied(command.ticket, outcome_again(row))
+                    self._proposals.applied(command.ticket, outcome_again(command, row))
                 return
         changes = self.state.changes
         before, result = len(changes), self._result(index, command.op, command.data)
@@ -357,6 +381,18 @@ def _leaves(data: bytes) -> bool:
     except (InvalidRequest, UnknownCommand):
         return False
     return isinstance(command, Work) and command.slots == LEAVING
+
+
+def _request(message: StateCommand, reply: LightFuture) -> Request:
+    data = check_command(message)
+    if len(data) > MAX_REQUEST:
+        raise PayloadTooLarge(f"{message.op}: the request has {len(data)} bytes, and the limit is {MAX_REQUEST}; store less")
+    batch = isinstance(message, StateBatch)
+    request = Request(message, msgpack.unpackb(data, use_list=False) if batch else [(message.op, data)], len(data), reply)
+    request.batch = AppliedBatch if batch else None
+    request.after, request.moves = message.after, message.moves
+    request.growing, request.windowed = request.ops & GROWING, not request.ops.isdisjoint(WINDOWED)
+    return request
 
 
 def _finished(answer: bytes | Callable[[], bytes]) -> bytes:

@@ -16,6 +16,7 @@ from typing import Any, Final
 import msgspec
 import pykka
 
+from coterie.actors.commands.progress import CommandProgress
 from coterie.actors.errors import describe
 from coterie.actors.runtime import LightFuture
 from coterie.actors.state.commands import RETRY
@@ -25,7 +26,6 @@ from coterie.actors.state.maps import KeyChanged, StoredValue, sorted_keys
 from coterie.actors.state.messages import KeyRow, MapChanges, MapsConfirmed, OwnedChanges, TaskChanges, WatchMap, WatchOwned
 from coterie.actors.state.ownership import Lost, Owned, is_client, node_of
 from coterie.actors.state.ports import Ports
-from coterie.actors.state.progress import CommandProgress
 from coterie.actors.state.state import Change, SharedState
 from coterie.actors.state.tasks import TaskAssigned
 from coterie.proto.packing import pack

@@ -16,15 +16,15 @@ import pytest
 from opentelemetry.trace import NonRecordingSpan, SpanContext, TraceFlags, use_span
 
 from coterie import AsyncCluster, DiskFull, InvalidRequest, RevisionConflict
+from coterie.actors.commands.sessions import PER_SESSION
 from coterie.actors.replication.forwarding import Reception
 from coterie.actors.replication.publish_queue import ForwardedChunk, PublishQueue
-from coterie.actors.replication.sessions import PER_SESSION
 from coterie.actors.state.messages import MAX_BATCH, StateBatch, StateCommand
 from coterie.actors.tracing import TRACING
 from coterie.maps import AsyncMap
 from coterie.testing import FREE_PORT, LocalCluster
 from tests.product.nodes import node_of, pause_process
-from tests.product.test_map_retries import BOTH_ENDS, LOST
+from tests.product.test_command_retries import BOTH_ENDS, LOST
 
 pytestmark = pytest.mark.usefixtures("forked_nodes")
 

@@ -12,13 +12,13 @@ from unittest import mock
 
 import attrs
 
+from coterie.actors.commands.sessions import Row, Sessions, Verdict
 from coterie.actors.raft import doubt, election, follower, leader
 from coterie.actors.raft.core import RaftCore
 from coterie.actors.raft.log import Configurations, HardState, LogCache
 from coterie.actors.raft.node import Node, RaftRole
 from coterie.actors.raft.ready import AppendToken, ReadConfirmed, Ready
 from coterie.actors.raft.settings import Settings
-from coterie.actors.replication.sessions import Row, Sessions, Verdict
 from tests.sim.founding_bugs import FOUNDING_BUGS
 from tests.sim.joining_bugs import JOINING_BUGS
 from tests.sim.reads import ReadRequest, ReadRequests

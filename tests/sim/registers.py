@@ -13,10 +13,10 @@ from bisect import bisect_right
 from itertools import count
 from typing import Any
 
+from coterie.actors.commands.sessions import Row, Sessions
 from coterie.actors.raft.log import SnapshotMark
 from coterie.actors.raft.node import RaftRole
 from coterie.actors.raft.refusals import Refusal
-from coterie.actors.replication.sessions import Row, Sessions
 from coterie.proto.raft_messages import COMMAND, LogEntry
 from tests.histories.checker import check
 from tests.histories.history import READ, History

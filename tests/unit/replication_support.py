@@ -230,6 +230,7 @@ class Node:
                 leader=links.port(name),
                 send_acks=links.send_acks(name),
                 follow=follow_link,
+                read_index=lambda leader, lease, timeout, channel: links.nodes[leader].read_from(lease, channel),
                 fetch_state=None if fetch_state is None else lambda channel, at_least: fetch_state(at_least),
             ),
             self.events.append,

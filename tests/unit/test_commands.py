@@ -7,11 +7,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from coterie.actors.commands import sessions as bounds
+from coterie.actors.commands.sessions import Sessions
 from coterie.actors.delivery.command_log import CommandLog
 from coterie.actors.errors import AlreadyApplied, HandlerFailed, SessionExpired
 from coterie.actors.messages import Applied
-from coterie.actors.replication import sessions as bounds
-from coterie.actors.replication.sessions import Sessions
 from coterie.proto.command import Command, UnknownCommand, decode_command, encode_command
 from coterie.proto.errors import WireError
 
@@ -34,7 +34,10 @@ def run(commands, records, handle=lambda index, op, data: (True, data)):
 
 def responses(commands):
     """Return what the proposers get, by ticket. Errors are returned as (type, text)."""
-    return [(ticket, (type(answer), str(answer)) if isinstance(answer, Exception) else answer) for ticket, answer in commands.answers]
+    return [
+        (ticket, (type(answer), str(answer)) if isinstance(answer, Exception) else Applied(index, answer))
+        for ticket, (index, answer) in commands.answers
+    ]
 
 
 # -- the record -------------------------------------------------------------------------------------------------------------------
@@ -82,7 +85,7 @@ def test_handler_gets_each_command_once_and_the_proposer_its_result():
     commands = CommandLog(MINE)
     got = run(commands, [record("a", 1), record("b", 7, origin=THEIRS), record("c", 2)])
     assert [op for _, op, _ in got] == ["a", "b", "c"] and commands.position == 3
-    assert commands.answers == [(1, Applied(1, b"a")), (2, Applied(3, b"c"))]
+    assert responses(commands) == [(1, Applied(1, b"a")), (2, Applied(3, b"c"))]
 
 
 def test_failed_command_counts_as_applied():
@@ -99,7 +102,7 @@ def test_retry_in_a_session_returns_the_first_result_without_calling_the_handler
     got = run(commands, [record("a", 4, "s", 1, THEIRS), record("a", 5, "s", 1)])
     assert got == []
     a, b = Applied(1, b"a"), Applied(3, b"b")
-    assert commands.answers == [(1, a), (2, a), (3, b), (5, a)]
+    assert responses(commands) == [(1, a), (2, a), (3, b), (5, a)]
 
 
 def test_unknown_session_must_start_with_number_one():
@@ -114,7 +117,7 @@ def test_retry_after_a_large_result_raises_already_applied():
     commands = CommandLog(MINE)
     big = bytes(bounds.MAX_RESULT + 1)
     run(commands, [record("a", 1, "s", 1)], lambda *_: (True, big))
-    assert commands.answers.pop() == (1, Applied(1, big))
+    assert commands.answers.pop() == (1, (1, big))
     run(commands, [record("a", 2, "s", 1)])
     (ticket, (kind, text)) = responses(commands)[0]
     assert (ticket, kind) == (2, AlreadyApplied) and "number 1" in text

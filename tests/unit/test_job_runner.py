@@ -13,8 +13,8 @@ from typing import Any
 import msgpack
 import pytest
 
+from coterie.actors.commands.sessions import StateSessions
 from coterie.actors.errors import Indeterminate, NoQuorum
-from coterie.actors.replication.sessions import StateSessions
 from coterie.actors.runtime import LightFuture, clock, run_in_thread
 from coterie.actors.service.runners import jobs
 from coterie.actors.service.runners.actor import Add, HandOver, RunnerActor

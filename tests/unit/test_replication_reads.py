@@ -7,7 +7,8 @@ import threading
 import pytest
 
 from coterie import HandlerActor, HandlerFailed, InvalidRequest, NoQuorum, NotLeader, Overloaded, Read
-from coterie.actors.delivery.reads import KINDS, LEASE, LINEARIZABLE, LOCAL, Asked, ReadQueue, Reads
+from coterie.actors.delivery import reads
+from coterie.actors.delivery.reads import KINDS, Reads
 from coterie.actors.handler import SetHandler
 from coterie.actors.replication.messages import ReadFrom, Topology
 from coterie.actors.runtime import LightFuture
@@ -15,104 +16,6 @@ from tests.unit.actors import actor_of
 from tests.waiting import eventually
 
 WAIT = 20
-
-
-def asked(kind: str, op: str = "r", deadline: float = 100.0) -> Asked:
-    return Asked(kind, op, b"", None, LightFuture(), deadline)
-
-
-# -- the queue ----------------------------------------------------------------------------------------------------------------------------
-
-
-def test_read_that_arrives_during_a_request_waits_for_the_next_one():
-    queue = ReadQueue(10)
-    first, second, late = asked(LINEARIZABLE), asked(LINEARIZABLE), asked(LINEARIZABLE)
-    queue.add(first)
-    queue.add(second)
-    assert queue.to_ask(LINEARIZABLE) and not queue.to_ask(LEASE)
-    queue.asking(LINEARIZABLE)
-    queue.add(late)
-    assert not queue.to_ask(LINEARIZABLE), "only one request at a time"
-    assert queue.point(LINEARIZABLE, 0) is False
-    assert queue.take(10) == [first, second]
-    assert queue.to_ask(LINEARIZABLE)
-
-
-def test_read_waits_for_its_commands_while_others_pass_it():
-    queue = ReadQueue(10)
-    behind, local = asked(LINEARIZABLE), asked(LOCAL)
-    queue.add(behind)
-    queue.asking(LINEARIZABLE)
-    assert queue.point(LINEARIZABLE, 7) is True
-    queue.add(local)
-    assert queue.take(10) == [local]
-    queue.answered()
-    queue.applied(6)
-    assert queue.take(10) == []
-    queue.applied(7)
-    assert queue.take(10) == [behind]
-    queue.answered()
-    assert queue.waiting == 0
-    queue.add(asked(LEASE))
-    queue.asking(LEASE)
-    assert queue.point(LEASE, 7) is False, "the handler has already applied them"
-
-
-def test_new_handler_resets_the_progress_and_the_ready_reads():
-    queue = ReadQueue(10)
-    ready, parked, local = asked(LINEARIZABLE), asked(LEASE), asked(LOCAL)
-    queue.applied(5)
-    queue.add(ready)
-    queue.asking(LINEARIZABLE)
-    queue.point(LINEARIZABLE, 5)
-    queue.add(parked)
-    queue.asking(LEASE)
-    queue.point(LEASE, 9)
-    queue.add(local)
-    queue.handler_replaced()
-    assert queue.handled == 0
-    assert queue.take(10) == [local]
-    assert queue.to_ask(LINEARIZABLE) and queue.to_ask(LEASE)
-    assert queue.waiting == 3
-
-
-def test_every_read_ends_at_its_deadline_with_a_definite_error():
-    queue = ReadQueue(10)
-    unasked, of_leader, behind, ready, at_handler = (asked(kind, deadline=1.0) for kind in (LEASE, LINEARIZABLE, LEASE, LOCAL, LOCAL))
-    queue.add(at_handler)
-    queue.take(10)
-    queue.add(ready)
-    queue.add(behind)
-    queue.asking(LEASE)
-    queue.point(LEASE, 3)
-    queue.add(of_leader)
-    queue.asking(LINEARIZABLE)
-    queue.add(unasked)
-    assert queue.expire(0.9, "") == 0
-    assert queue.expire(1.0, ": not leader") == 5
-    assert isinstance(unasked.reply.error, NoQuorum) and "not leader" in str(unasked.reply.error)
-    assert isinstance(of_leader.reply.error, NoQuorum)
-    for read, text in ((behind, "command 3"), (ready, "did not answer"), (at_handler, "did not answer")):
-        assert isinstance(read.reply.error, Overloaded) and text in str(read.reply.error)
-    assert queue.all_expired()
-    queue.answered()
-    queue.point(LINEARIZABLE, 0)
-    assert queue.take(10) == [] and queue.waiting == 0, "expired reads are dropped"
-
-
-def test_full_queue_refuses_and_close_fails_all_waiting_reads():
-    queue = ReadQueue(2)
-    reads = [asked(LOCAL), asked(LINEARIZABLE)]
-    for read in reads:
-        queue.add(read)
-    with pytest.raises(Overloaded, match="2 reads already wait"):
-        queue.add(asked(LOCAL))
-    queue.close(NoQuorum("the end"))
-    assert [str(read.reply.error) for read in reads] == ["the end", "the end"]
-    assert queue.waiting == 0
-
-
-# -- the actor ----------------------------------------------------------------------------------------------------------------------------
 
 
 class Echo(HandlerActor):
@@ -298,3 +201,68 @@ def test_stop_answers_all_waiting_reads(setup):
     setup.ref.stop()
     with pytest.raises(NoQuorum, match="stopping"):
         read.get(timeout=WAIT)
+
+
+def test_read_waits_for_its_commands_while_others_pass_it(setup):
+    setup.ref.tell(LEADS)
+    behind = setup.read("linearizable")
+    setup.question(0).set(ReadFrom(7, False))
+    ((commands, handled),) = eventually(lambda: setup.awaited, within=WAIT)
+    assert setup.read("local").get(timeout=WAIT) == b"r!"
+    passing = setup.read("lease")
+    setup.question(1).set(ReadFrom(0, True))
+    assert passing.get(timeout=WAIT) == b"r!"
+    assert (commands, behind.done) == (7, False)
+    handled.set(True)
+    assert behind.get(timeout=WAIT) == b"r!"
+
+
+def test_read_that_was_ready_for_the_old_handler_asks_the_leader_again(setup):
+    setup.ref.tell(LEADS)
+    actor_of(setup.handler).free.clear()
+    setup.read("local", "blocks")
+    eventually(lambda: actor_of(setup.handler).batches, within=WAIT)
+    ready, local = setup.read("linearizable"), setup.read("local")
+    setup.question(0).set(ReadFrom(0, False))
+    eventually(lambda: actor_of(setup.ref).counters["by round"], within=WAIT)
+    second = Echo.start()
+    setup.ref.tell(SetHandler(second))
+    actor_of(setup.handler).free.set()
+    assert local.get(timeout=WAIT) == b"r!"
+    assert not ready.done
+    setup.question(1).set(ReadFrom(0, False))
+    assert ready.get(timeout=WAIT) == b"r!"
+    second.stop()
+
+
+def test_every_read_ends_at_its_deadline_with_a_definite_error(setup):
+    setup.ref.tell(LEADS)
+    actor_of(setup.handler).free.clear()
+    at_handler = setup.read("local", timeout=1)
+    eventually(lambda: actor_of(setup.handler).batches, within=WAIT)
+    ready, behind = setup.read("local", timeout=0.1), setup.read("lease", timeout=2)
+    setup.question(0).set(ReadFrom(3, True))
+    of_leader = setup.read("linearizable", timeout=0.1)
+    setup.question(1)
+    unasked = setup.read("linearizable", timeout=0.1)
+    for read, kind, text in (
+        (unasked, NoQuorum, "no leader could be asked"),
+        (of_leader, NoQuorum, "no quorum confirmed"),
+        (behind, Overloaded, "handler did not apply command 3"),
+        (ready, Overloaded, "did not answer"),
+        (at_handler, Overloaded, "did not answer"),
+    ):
+        with pytest.raises(kind, match=text):
+            read.get(timeout=WAIT)
+    eventually(lambda: actor_of(setup.ref).counters["not answered"] == 5, within=WAIT)
+
+
+def test_too_many_waiting_reads_are_refused(monkeypatch):
+    monkeypatch.setattr(reads, "MAX_WAITING", 2)
+    setup = Setup()
+    waiting = [setup.read("linearizable"), setup.read("lease")]
+    with pytest.raises(Overloaded, match="reads wait on this node: 2 with"):
+        setup.read("local").get(timeout=WAIT)
+    setup.ref.stop()
+    setup.handler.stop()
+    assert [type(read.error) for read in waiting] == [NoQuorum, NoQuorum]

@@ -4,9 +4,9 @@ import attrs
 import msgpack
 import pytest
 
+from coterie.actors.commands.sessions import StateSessions
 from coterie.actors.errors import Indeterminate, NoQuorum
 from coterie.actors.replication.messages import Topology
-from coterie.actors.replication.sessions import StateSessions
 from coterie.actors.runtime import LightFuture
 from coterie.actors.service.holder import Holder, HolderPorts, Item
 from coterie.actors.state import watches

@@ -8,9 +8,9 @@ import attrs
 import msgpack
 import pytest
 
+from coterie.actors.commands import proposals
 from coterie.actors.errors import DiskFull, NoQuorum, NotLeader, Overloaded, SessionExpired
 from coterie.actors.replication.messages import Topology
-from coterie.actors.state import proposals
 from coterie.actors.state.commands import (
     Acquire,
     BeginTerm,

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Any
 from unittest import mock
 
+from coterie.actors.commands.progress import CommandProgress
 from coterie.actors.runtime import clock
 from coterie.actors.service.holder import HolderLease
 from coterie.actors.service.lock_requests import LockRequests
@@ -20,7 +21,6 @@ from coterie.actors.state.commands import NOTHING
 from coterie.actors.state.expiry import Elapsed
 from coterie.actors.state.leases import LeaderLeases, NodeLease
 from coterie.actors.state.processes import Processes
-from coterie.actors.state.progress import CommandProgress
 from coterie.actors.state.replica import Replica
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.tasks import TaskQueue, TaskTable

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import attrs
 
+from coterie.actors.commands.sessions import Row, StateSessions
 from coterie.actors.errors import CoterieError, DiskFull, Indeterminate, NoQuorum, NotLeader
 from coterie.actors.messages import PublishedMany
 from coterie.actors.raft.log import FORCED_TERMS
@@ -18,8 +19,7 @@ from coterie.actors.raft.messages import Leadership, ReadPoint
 from coterie.actors.raft.node import RaftRole
 from coterie.actors.raft.ready import Ready
 from coterie.actors.raft.refusals import Refusal
-from coterie.actors.replication.messages import ProposeState, ReadFrom, Topology
-from coterie.actors.replication.sessions import Row, StateSessions
+from coterie.actors.replication.messages import ProposeCommands, ReadFrom, Topology
 from coterie.actors.runtime import LightFuture, clock
 from coterie.actors.state.commands import skip_command
 from coterie.actors.state.messages import ProcessEnded, ProcessStarted, RenewLease
@@ -295,7 +295,7 @@ class NodeRun:
 
     # -- the publisher ------------------------------------------------------------------------------------------------------------
 
-    def _propose(self, message: ProposeState) -> bool:
+    def _propose(self, message: ProposeCommands) -> bool:
         for records, timeout, forced, _, reply in message.requests:
             self._queue.append(Publish(records, self.kernel.now + timeout, forced, partial(_resolve, reply)))
         return True

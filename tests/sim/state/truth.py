@@ -10,8 +10,8 @@ from bisect import bisect_right
 from collections.abc import Collection, Sequence
 from typing import Any
 
+from coterie.actors.commands.sessions import StateSessions
 from coterie.actors.errors import DiskFull
-from coterie.actors.replication.sessions import StateSessions
 from coterie.actors.runtime import LightFuture, clock
 from coterie.actors.service.holder import Item
 from coterie.actors.state.commands import ACQUIRING, NOTHING, decode, decode_result

@@ -7,8 +7,8 @@ from itertools import chain
 from typing import Any, Final
 
 from coterie.actors.buffer.contract import ReplicationBuffer, StateHead
+from coterie.actors.commands.sessions import Row, Sessions, StateSessions
 from coterie.actors.errors import DiskFull, StorageError, describe
-from coterie.actors.replication.sessions import Row, Sessions, StateSessions
 from coterie.actors.runtime import LightFuture
 from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.command_state import ROWS, decode_block

@@ -1,19 +1,20 @@
 """Admits and proposes the commands of this node, and answers their callers.
 
-The shared state has its own limits, so topics can't starve it. Changes of maps and new tasks pass a window, so leases never wait behind many of them.
-The commands of one request stay together: the log gets all of them or none.
+The commands of one request stay together: the log gets all of them or none. If the outcome is unknown, the node catches up and looks for
+them in the sessions before it proposes them again. Some requests pass a window, so that others, such as leases, never wait behind many.
 """
 
 from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
-import msgpack
-
+from coterie.actors.commands.channel import Channel
+from coterie.actors.commands.reads import CurrentReads
+from coterie.actors.commands.sessions import Result, Row, Sessions
 from coterie.actors.errors import (
     AlreadyApplied,
     CoterieError,
@@ -24,21 +25,15 @@ from coterie.actors.errors import (
     NoQuorum,
     NotLeader,
     Overloaded,
-    PayloadTooLarge,
     SessionExpired,
 )
-from coterie.actors.messages import Applied, PublishedMany
-from coterie.actors.replication.messages import ProposeState
-from coterie.actors.replication.publish_queue import check_command, check_timeout
-from coterie.actors.replication.sessions import Result, Row, Sessions
+from coterie.actors.messages import Applied, Apply, Published, PublishedMany
+from coterie.actors.replication.messages import ProposeCommands
+from coterie.actors.replication.publish_queue import check_timeout
 from coterie.actors.runtime import LightFuture
-from coterie.actors.state.commands import GROWING, WINDOWED
-from coterie.actors.state.messages import AppliedBatch, StateBatch, StateCommand
-from coterie.actors.state.ports import Ports
-from coterie.actors.state.progress import CommandProgress
-from coterie.proto.command import encode_command
+from coterie.proto.command import Command, encode_command
+from coterie.proto.record_batch import Record
 
-MAX_REQUEST: Final = 2 << 20  # bytes. A value in a map may have 1 MiB, whatever `max_payload` is
 MAX_WAITING: Final = 65_536  # commands without an answer, for maps and for leases each. Commands that free may use as many again
 MAX_WAITING_BYTES: Final = 128 << 20
 WINDOW: Final = 2048  # windowed commands that are proposed and not yet applied
@@ -54,44 +49,54 @@ Outcome = tuple[int, bytes | CoterieError]  # the index of a command, and its re
 
 
 class Request:
-    """The commands of one `StateCommand`, until its caller has the answer.
+    """The commands of one `Apply`, until its caller has the answer.
 
     The publisher resolves this object like a future, and may do so in another thread. `set` only means that the commands are in the log.
+
+    Args:
+        commands: The op and the data of each.
+        size: Their bytes.
 
     Attributes:
         first: The number of the first command in its session.
         after: Index of a command that was committed before this request was first sent.
+        again: An earlier attempt got no answer, for example because the node's process ended.
+        moves: The sender is a client. If this node takes long, the client sends the request to another node too.
+        growing: Its ops that need room. The others free or maintain something.
+        windowed: It passes the window.
+        batch: Makes the answer from the last index and all outcomes. None: the request has one command, and gets Applied.
+        headers: The trace headers of its record.
         forced: The leader must accept the request although the disks are below their reserve.
         newer: It is among the first for tasks, so the leader must check that all members can read it.
         last: The index of its last command, 0 until the publisher has reported it.
-        doubt: An earlier error after which the log may still contain the commands.
-        moves: See `StateCommand`.
+        unknown: An earlier error after which the log may still contain the commands.
         checked: The node has just caught up, and the log lacks the commands.
         refusal: Why the request of a client waits for that check.
     """
 
     done = False  # for the publisher: every error is of interest
-    proposed = forced = newer = checked = False
+    proposed = forced = newer = checked = moves = windowed = False
     last = ticket = after = 0
-    doubt: Indeterminate | None = None
+    batch: Callable[[int, list[bytes | CoterieError]], object] | None = None
+    headers: dict[str, str] | None = None
+    unknown: Indeterminate | None = None
     refusal: CoterieError | None = None
     deadline = math.inf
     refused: Callable[[Request, CoterieError], object]
 
-    def __init__(self, message: StateCommand, reply: LightFuture) -> None:
-        data = check_command(message)
-        if len(data) > MAX_REQUEST:
-            raise PayloadTooLarge(f"{message.op}: the request has {len(data)} bytes, and the limit is {MAX_REQUEST}; store less")
-        self.batch = isinstance(message, StateBatch)
-        self.commands: list[tuple[str, bytes]] = msgpack.unpackb(data, use_list=False) if self.batch else [(message.op, data)]
-        self.ops = {op for op, _ in self.commands}
-        self.windowed = not self.ops.isdisjoint(WINDOWED)
-        self.session, self.first, self.size, self.reply = message.session, message.number or 0, len(data), reply
-        self.moves = message.moves
+    def __init__(self, message: Apply, commands: Sequence[tuple[str, bytes]], size: int, reply: LightFuture) -> None:
+        self.commands, self.size, self.reply = commands, size, reply
+        self.session, self.first, self.again, self.timeout = (
+            message.session,
+            message.number or 0,
+            message.again and message.session is not None,
+            message.timeout,
+        )
+        self.ops = self.growing = {op for op, _ in commands}
         self.outcomes: list[Outcome] = []
 
-    def set(self, published: PublishedMany) -> None:
-        self.last = published.first_seq + published.count - 1
+    def set(self, published: Published | PublishedMany) -> None:
+        self.last = published.seq if isinstance(published, Published) else published.first_seq + published.count - 1
 
     def fail(self, error: CoterieError) -> None:
         self.refused(self, error)
@@ -107,13 +112,14 @@ class _Load:
         self.size += sign * request.size
 
 
-class StateProposals:
+class Proposals:
     """The requests of this node that have no answer yet.
 
     Args:
         origin: Marks the commands that this node proposes until it stops.
         timeout: Seconds for requests that set none.
-        catch_up: Takes a timeout, and returns a future that is resolved when this node has applied all committed commands.
+        propose: Sends commands to the publisher. Returns False if that has stopped.
+        reads: The reads of the same channel, through which this node catches up.
         sessions: Returns the current sessions.
 
     Attributes:
@@ -124,13 +130,12 @@ class StateProposals:
         self,
         origin: bytes,
         timeout: float,
-        ports: Ports,
-        progress: CommandProgress,
-        catch_up: Callable[[float], LightFuture],
+        propose: Callable[[ProposeCommands], bool],
+        reads: CurrentReads,
         sessions: Callable[[], Sessions],
     ) -> None:
-        self._origin, self._timeout, self._ports, self._progress = origin, timeout, ports, progress
-        self._catch_up, self._sessions = catch_up, sessions
+        self._origin, self._timeout, self._propose, self._sessions = origin, timeout, propose, sessions
+        self._channel, self._ports, self._progress, self._catch_up = reads.channel, reads.ports, reads.progress, reads.catch_up
         self._ticket = 0
         self._pending: dict[int, Request] = {}  # by ticket
         self._waiting: deque[Request] = deque()  # for the window
@@ -139,19 +144,20 @@ class StateProposals:
         self._window = _Load()
         self.wake_at = math.inf
 
-    def add(self, request: Request, message: StateCommand) -> None:
+    def add(self, request: Request) -> None:
         """Admit a request. Raises InvalidRequest."""
-        request.deadline = self._ports.now() + check_timeout(message.timeout, self._timeout)
-        request.after = message.after if message.again or message.moves else max(self._progress.stored, self._progress.applied)
+        request.deadline = self._ports.now() + check_timeout(request.timeout, self._timeout)
+        if not (request.again or request.moves):
+            request.after = max(self._progress.stored, self._progress.applied)
         request.ticket = self._ticket = self._ticket + 1
         request.refused = self._refused_anywhere
-        load, times = self._loads[request.windowed], 2 if request.ops.isdisjoint(GROWING) else 1
-        full = load.commands >= times * MAX_WAITING or load.size >= times * MAX_WAITING_BYTES
+        load, times = self._loads[request.windowed], 1 if request.growing else 2
+        full = self._channel.own_limits and (load.commands >= times * MAX_WAITING or load.size >= times * MAX_WAITING_BYTES)
         load.add(request)
         self._pending[request.ticket] = request
         self.wake_at = min(self.wake_at, request.deadline + EXPIRY_DELAY)
-        if message.again:
-            self._refused(request, Indeterminate("the node restarted before it answered: the change may or may not take effect"))
+        if request.again:
+            self._refused(request, Indeterminate(f"an earlier attempt got no answer: the {self._channel.noun} may or may not take effect"))
         elif full:
             text = f"{load.commands} changes ({load.size} bytes) of maps, locks, jobs and tasks wait on this node, which is the limit"
             self._refuse(request, Overloaded(f"{text}; nothing was changed. Send fewer at once", reason="queue_full"))
@@ -172,11 +178,13 @@ class StateProposals:
             return
         ready, self._ready, now = [each for each in self._ready if each.ticket in self._pending], [], self._ports.now()
         ready = [each for each in ready if not each.moves or self._may_propose(each, now)]
-        if ready and not self._ports.propose(
-            ProposeState([(self._records(each), _patience(each, now), each.forced, each.newer, each) for each in ready])
+        if ready and not self._propose(
+            ProposeCommands(
+                self._channel.topic, [(self._records(each), _patience(each, now), each.forced, each.newer, each) for each in ready]
+            )
         ):
             for request in ready:
-                self._end(request, request.doubt or NoQuorum("the node is stopping; nothing was changed", reason="stopping"))
+                self._end(request, request.unknown or NoQuorum("the node is stopping; nothing was changed", reason="stopping"))
 
     def _may_propose(self, request: Request, now: float) -> bool:
         """Return whether a client's request can go to the log now. If not, check it."""
@@ -192,11 +200,12 @@ class StateProposals:
         if (left := request.deadline - self._ports.now()) > 0:
             self._ports.when_done(self._catch_up(left), partial(self._caught_up, request))
 
-    def _records(self, request: Request) -> list[bytes]:
+    def _records(self, request: Request) -> list[Record]:
         origin, ticket, session = self._origin, request.ticket, request.session
-        return [
+        records: list[Record] = [
             encode_command(op, data, origin, ticket, session, number) for number, (op, data) in enumerate(request.commands, request.first)
         ]
+        return records if request.headers is None else [[record, None, request.headers] for record in records]
 
     # -- outcomes -------------------------------------------------------------------------------------------------------------
 
@@ -227,8 +236,8 @@ class StateProposals:
             return
         if error is not None:
             request.reply.fail(error)
-        elif request.batch:
-            request.reply.set(AppliedBatch(max(index for index, _ in request.outcomes), [result for _, result in request.outcomes]))
+        elif request.batch is not None:
+            request.reply.set(request.batch(max(index for index, _ in request.outcomes), [result for _, result in request.outcomes]))
         elif isinstance(result := request.outcomes[0][1], bytes):
             request.reply.set(Applied(request.outcomes[0][0], result))
         else:
@@ -236,11 +245,11 @@ class StateProposals:
 
     def _refuse(self, request: Request, error: CoterieError) -> None:
         """Answer a request that was not carried out for lack of room."""
-        if request.ops <= GROWING or request.ops.isdisjoint(GROWING):
+        if len(request.growing) in (0, len(request.ops)):
             self._end(request, error)
             return
         alone = SessionExpired("the other commands of the batch were refused; send this one alone")
-        request.outcomes = [(0, error if op in GROWING else alone) for op, _ in request.commands]
+        request.outcomes = [(0, error if op in request.growing else alone) for op, _ in request.commands]
         self._end(request)
 
     # -- errors and retries ---------------------------------------------------------------------------------------------------
@@ -255,15 +264,15 @@ class StateProposals:
         if request.ticket not in self._pending:
             return
         if isinstance(error, Indeterminate):
-            request.doubt = error
+            request.unknown = error
             if request.session is not None:
                 self._check(request)
         elif request.moves and isinstance(error, (NoQuorum, NotLeader, Overloaded)) and getattr(error, "reason", "") != "queue_full":
             self._check(request, error)  # the attempt had only a part of the request's time
-        elif isinstance(error, DiskFull) and request.ops.isdisjoint(GROWING) and not request.forced:
+        elif isinstance(error, DiskFull) and not (request.growing or request.forced):
             request.forced = True  # not at the first attempt, since such a request can't share a log entry with others
             self._ready.append(request)
-        elif request.doubt is not None:
+        elif request.unknown is not None:
             return
         elif request.forced and isinstance(error, InvalidRequest):
             self._end(request, DiskFull("the disks are below their reserve, and the leader runs version 0.1.0; free disk space"))
@@ -279,8 +288,11 @@ class StateProposals:
         """
         if read.error is not None or request.ticket not in self._pending or self._answer_from_sessions(request):
             return  # after an error, the caller gets Indeterminate at its deadline
-        if not self._sessions().remembers(request.after):
-            self._end(request, request.doubt or Indeterminate("the change waited too long for a quorum: it may or may not take effect"))
+        if request.first <= 1 and not self._sessions().remembers(request.after):  # a forgotten session refuses the other numbers
+            self._end(
+                request,
+                request.unknown or Indeterminate(f"the {self._channel.noun} waited too long for a quorum: it may or may not take effect"),
+            )
         elif request.deadline - self._ports.now() > RETRY_MARGIN:
             request.checked = True
             self._ready.append(request)
@@ -288,7 +300,7 @@ class StateProposals:
     def _answer_from_sessions(self, request: Request) -> bool:
         find = self._sessions().find
         rows = [find(request.session or "", request.first + offset) for offset in range(len(request.commands))]
-        if None in rows:
+        if any(row is None or row.index > self._progress.applied for row in rows):  # a handler may not have returned the result yet
             return False
         request.outcomes = [outcome_of(row.index, row.result) for row in rows if row is not None]
         self._end(request)
@@ -300,7 +312,7 @@ class StateProposals:
             return
         for request in [each for each in self._pending.values() if each.deadline + EXPIRY_DELAY <= now]:
             self._progress.exists(request.last, now)
-            self._end(request, _late(request, has_leader))
+            self._end(request, _late(self._channel, request, has_leader))
         self._waiting = deque(each for each in self._waiting if each.ticket in self._pending)
         self.wake_at = max(now + TICK, min((each.deadline + EXPIRY_DELAY for each in self._pending.values()), default=math.inf))
 
@@ -318,14 +330,15 @@ class StateProposals:
 def outcome_of(index: int, result: Result | None) -> Outcome:
     """Return the outcome of a command with this result in its session."""
     if result is None:
-        return index, AlreadyApplied(f"the change was applied before, as command {index}; this node does not know its result")
+        return index, AlreadyApplied(f"the command was applied before, as number {index}; this node does not know its result")
     return index, result[1] if result[0] else HandlerFailed(result[1].decode(errors="replace"))
 
 
-def outcome_again(row: Row | None) -> Outcome:
+def outcome_again(command: Command, row: Row | None) -> Outcome:
     """Return the outcome of a command that its session keeps from being applied."""
     if row is None:
-        return 0, SessionExpired("the cluster does not remember the session, and this attempt changed nothing; start a new session")
+        text = f"the cluster no longer remembers number {command.number} of session {command.session!r}"
+        return 0, SessionExpired(f"{text}, and this attempt did not apply the command; start a new session, with number 1")
     return outcome_of(row.index, row.result)
 
 
@@ -334,13 +347,15 @@ def _patience(request: Request, now: float) -> float:
     return min(request.deadline - now, MOVING_ATTEMPT if request.moves else math.inf)
 
 
-def _late(request: Request, has_leader: bool) -> CoterieError:
+def _late(channel: Channel, request: Request, has_leader: bool) -> CoterieError:
     if request.last:
-        return Indeterminate("the change is committed and takes effect, but this node did not apply it within the deadline")
-    if request.doubt is None and request.refusal is not None:
+        return Indeterminate(
+            f"the {channel.noun} is committed and takes effect, but {channel.applier} did not apply it within the deadline"
+        )
+    if request.unknown is None and request.refusal is not None:
         return request.refusal
-    if request.doubt is not None or request.proposed or not request.windowed:
-        return request.doubt or Indeterminate("no outcome within the deadline: the change may or may not take effect")
+    if request.unknown is not None or request.proposed or not request.windowed:
+        return request.unknown or Indeterminate(f"no outcome within the deadline: the {channel.noun} may or may not take effect")
     if has_leader:
         return Overloaded("earlier changes took until the deadline; nothing was changed. Send fewer at once", reason="queue_full")
     return NoQuorum("no leader was found within the deadline; nothing was changed", reason="no_leader")

@@ -1,4 +1,4 @@
-"""Tracks how far a node's copy of the shared state is behind the log."""
+"""Tracks how far a node's copy of a channel's state is behind the log."""
 
 from __future__ import annotations
 

@@ -12,18 +12,17 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
 
+from coterie.actors.commands.channel import Channel, ChannelPorts
+from coterie.actors.commands.progress import CommandProgress
 from coterie.actors.errors import CoterieError, NoQuorum, NotLeader, Overloaded
-from coterie.actors.replication.messages import Topology
-from coterie.actors.runtime import LightFuture
-from coterie.actors.state.ports import Ports
-from coterie.actors.state.progress import CommandProgress
+from coterie.actors.raft.messages import ReadIndex, ReadPoint
+from coterie.actors.replication.messages import CommandsUpTo, ReadFrom, Topology
+from coterie.actors.runtime import LightFuture, Ref
 
 TICK: Final = 0.05  # least seconds between two searches for late reads
 RETRY_PAUSE: Final = 0.05  # seconds before the node asks again after the leader could not answer
 LEADER_TIMEOUT: Final = 2.0  # seconds to wait for the leader's answer
 INTERVAL: Final = 0.5  # seconds between questions that only keep the age of views low
-MAX_WAITING: Final = 65_536  # reads
-MAX_WAITING_BYTES: Final = 64 << 20
 MAX_ROUNDS: Final = 16  # answered questions without reads that may wait for their commands
 
 
@@ -45,15 +44,15 @@ class _Round(NamedTuple):
     reads: list[WaitingRead]
 
 
-class StateReads:
-    """The linearizable reads of one node.
+class CurrentReads:
+    """The reads of one channel that wait until this node's copy is current.
 
     Attributes:
         watched: Whether a view needs to know its age, so that the node asks regularly.
     """
 
-    def __init__(self, ports: Ports, progress: CommandProgress) -> None:
-        self._ports, self._progress = ports, progress
+    def __init__(self, channel: Channel, ports: ChannelPorts, progress: CommandProgress) -> None:
+        self.channel, self.ports, self.progress = channel, ports, progress
         self._topology = Topology()
         self._unasked: list[WaitingRead] = []
         self._asked: list[WaitingRead] = []
@@ -77,7 +76,7 @@ class StateReads:
 
     def add(self, read: WaitingRead) -> None:
         """Answer a read once the copy is current. Raises Overloaded."""
-        if self._count >= MAX_WAITING or self._size >= MAX_WAITING_BYTES:
+        if self._count >= self.channel.max_reads or self._size >= self.channel.max_read_bytes:
             raise Overloaded(f"read {read.op!r}: {self._count} reads already wait on this node, which is the limit; send fewer at once")
         self._count += 1
         self._size += read.size
@@ -88,7 +87,7 @@ class StateReads:
         """Return a future that is resolved when the copy has all that is committed now."""
         reply = LightFuture()
         try:
-            self.add(WaitingRead("catch up", 0, reply, self._ports.now() + timeout, reply.set))
+            self.add(WaitingRead("catch up", 0, reply, self.ports.now() + timeout, reply.set))
         except Overloaded as error:
             reply.fail(error)
         return reply
@@ -100,7 +99,7 @@ class StateReads:
             self._asked_at = self._retry_at = -math.inf
 
     def flush(self, now: float) -> None:
-        progress = self._progress
+        progress = self.progress
         if self._rounds:
             rounds, self._rounds = self._rounds, []
             for each in rounds:
@@ -121,24 +120,29 @@ class StateReads:
             self._retry_at = now + RETRY_PAUSE
             return
         self._asked, self._unasked = self._unasked, []
-        self._question = self._ports.read_index(topology.leader_id, LEADER_TIMEOUT)
-        self._ports.when_done(self._question, partial(self._answered, now))
+        self._question = self.ports.read_index(topology.leader_id, LEADER_TIMEOUT)
+        self.ports.when_done(self._question, partial(self._answered, now))
 
     def _answered(self, asked_at: float, question: LightFuture) -> None:
         if question is not self._question:
             return
         self._trouble = question.error
         if question.error is not None:
-            self._retry_at = self._ports.now() + RETRY_PAUSE
+            self._retry_at = self.ports.now() + RETRY_PAUSE
             self._ask_again()
             return
         command = question.get().commands
-        self._progress.exists(command, self._ports.now())
+        self.progress.exists(command, self.ports.now())
         self._rounds.append(_Round(command, asked_at, self._asked))
         self._question, self._asked = None, []
 
     def _ask_again(self) -> None:
         self._question, self._unasked, self._asked = None, self._asked + self._unasked, []
+
+    def begin_again(self) -> None:
+        """Ask again for all reads, because the copy was replaced by one that may be older."""
+        rounds, self._rounds = self._rounds, []
+        self._unasked[:0] = (read for each in rounds for read in each.reads)
 
     def _end(self, reads: list[WaitingRead], error: CoterieError | None = None) -> None:
         for read in reads:
@@ -149,24 +153,54 @@ class StateReads:
             else:
                 read.reply.fail(error)
 
-    def expire(self, now: float) -> None:
-        """Fail the reads whose deadline has passed."""
+    def expire(self, now: float) -> int:
+        """Fail the reads whose deadline has passed, and return their number."""
         if now < self._expire_at:
-            return
-        behind = f"within the deadline (last applied: {self._progress.applied}); see `clusterctl status` for why it is behind"
+            return 0
+        before = self._count
+        behind = f"within the deadline (last applied: {self.progress.applied}); {self.channel.if_behind}"
         trouble = f": {self._trouble}" if self._trouble is not None else ""
         places: list[tuple[list[WaitingRead], type[CoterieError], str]] = [
             (self._unasked, NoQuorum, f"no leader could be asked within the deadline{trouble}"),
             (self._asked, NoQuorum, "no quorum confirmed the leader within the deadline"),
-            *((each.reads, Overloaded, f"this node did not apply command {each.command} {behind}") for each in self._rounds),
+            *((each.reads, Overloaded, f"{self.channel.applier} did not apply command {each.command} {behind}") for each in self._rounds),
         ]
         for reads, kind, text in places:
             late, reads[:] = [read for read in reads if read.deadline <= now], [read for read in reads if read.deadline > now]
             for read in late:
                 self._end([read], kind(f"read {read.op!r}: {text}"))
         self._expire_at = max(now + TICK, min((read.deadline for reads, _, _ in places for read in reads), default=math.inf))
+        return before - self._count
 
     def fail_all(self, error: CoterieError) -> None:
         for reads in (self._unasked, self._asked, *(each.reads for each in self._rounds)):
             self._end(reads, error)
             reads.clear()
+
+
+def read_from(raft: Ref[ReadIndex], publisher: Ref[CommandsUpTo], lease: bool, channel: str) -> LightFuture:
+    """Ask this node, as the leader, which command of a channel a read must wait for.
+
+    Returns:
+        A future with a `ReadFrom`, or with the error `NotLeader`.
+    """
+    answer = LightFuture()
+    asked: LightFuture = raft.ask(ReadIndex(lease), block=False)
+
+    def indexed() -> None:
+        """Continue in the Raft actor's thread, once Raft has answered."""
+        if asked.error is not None:
+            answer.fail(_typed(asked.error))
+            return
+        point: ReadPoint = asked.get()
+        counted: LightFuture = publisher.ask(CommandsUpTo(point.index, channel), block=False)
+        counted.on_done(
+            lambda: answer.fail(_typed(counted.error)) if counted.error is not None else answer.set(ReadFrom(counted.get(), point.by_lease))
+        )
+
+    asked.on_done(indexed)
+    return answer
+
+
+def _typed(error: BaseException) -> CoterieError:
+    return error if isinstance(error, CoterieError) else NotLeader()
