@@ -151,6 +151,7 @@ class Apply:
             returns the first result.
         timeout: Seconds to wait for the answer. None: `Config.request_timeout`.
         again: This is a retry, with a session. If the cluster may have forgotten that session, it raises Indeterminate and applies nothing.
+        after: For `again`, the index of a command that was applied before the first attempt. The later it is, the more retries succeed.
 
     Raises:
         HandlerFailed: `handle_apply` raised an error. The command counts as applied.
@@ -166,6 +167,7 @@ class Apply:
     number: int | None = None
     timeout: float | None = None
     again: bool = attrs.field(default=False, kw_only=True, eq=False, repr=False)
+    after: int = attrs.field(default=0, kw_only=True, eq=False, repr=False)
 
     def __init__(
         self,
@@ -176,9 +178,10 @@ class Apply:
         timeout: Duration | None = None,
         *,
         again: bool = False,
+        after: int = 0,
     ) -> None:
         self.op = op if op.__class__ is str else plain(op)
-        self.data, self.again = data, again
+        self.data, self.again, self.after = data, again, after
         self.session = None if session is None else _id(session)
         self.number = None if number is None else _whole(number)
         self.timeout = None if timeout is None else to_seconds(timeout)

@@ -27,7 +27,11 @@ def rows(trio: publish.Trio, count: int) -> Iterator[Row]:
             what = f"{consistency} reads on {where}, {WAITING} waiting"
             yield absolute(what, figures["rate"], "/s", TARGET) if consistency == "linearizable" else info(what, figures["rate"], "/s")
             yield info(f"{what}: processor time of its process for each", figures["cpu_us"], "µs")
-    yield info("a single linearizable read on the leader, p50", trio.leader.read(1, max(10, count // 100), "linearizable")["p50_ms"], "ms")
+    few = max(10, count // 100)
+    on_leader = trio.leader.read(1, few, "linearizable")["p50_ms"]
+    on_follower = json.loads(trio.children[0].ask(f"read 1 {few} linearizable"))["p50_ms"]
+    yield info("a single linearizable read on the leader, p50", on_leader, "ms")
+    yield info("the same on a follower, as a multiple of that", on_follower / on_leader, "×")
 
 
 def main() -> None:

@@ -76,7 +76,7 @@ class Request:
 
     done = False  # for the publisher: every error is of interest
     proposed = forced = newer = checked = moves = windowed = False
-    last = ticket = after = 0
+    last = ticket = 0
     batch: Callable[[int, list[bytes | CoterieError]], object] | None = None
     headers: dict[str, str] | None = None
     unknown: Indeterminate | None = None
@@ -92,6 +92,7 @@ class Request:
             message.again and message.session is not None,
             message.timeout,
         )
+        self.after = message.after if message.after.__class__ is int else 0
         self.ops = self.growing = {op for op, _ in commands}
         self.outcomes: list[Outcome] = []
 

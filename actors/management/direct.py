@@ -1,11 +1,12 @@
-"""Carries `Forward` and `Acks` of `coterie.v1.Node` over direct streams.
+"""Carries `Forward`, `Acks` and `ReadIndex` of `coterie.v1.Node` over direct streams.
 
 Voters use them in place of gRPC, with the same messages. On `Acks`, the leader also sends an empty message when somebody waits for
-acknowledgements.
+acknowledgements. `ReadIndex` has the messages of `Forward`, with a question as the batch and its answer as the payload.
 """
 
 from __future__ import annotations
 
+import itertools
 import threading
 from collections.abc import Callable
 from functools import partial
@@ -17,6 +18,8 @@ from coterie.actors.errors import CoterieError, NotLeader, Unreachable
 from coterie.actors.management.client import AckStream, ForwardLink, OnClosed, OnReply, take_reply
 from coterie.actors.management.grpc_api import decode
 from coterie.actors.management.node_api import NodePorts, encode_reply, take_acks
+from coterie.actors.replication.messages import ReadFrom
+from coterie.actors.runtime import LightFuture
 from coterie.proto.direct_stream import Greeting
 from coterie.proto.errors import WireError
 from coterie.proto.generated import node_pb2 as node
@@ -25,10 +28,49 @@ from coterie.transport.grpc_client import JOIN_TIMEOUT
 from coterie.transport.raft_server import StreamSession
 from coterie.transport.tls import Tls
 
-FORWARD, ACKS = "Forward", "Acks"
+FORWARD, ACKS, READ_INDEX = "Forward", "Acks", "ReadIndex"
 
 M = TypeVar("M", bound=Message)
 Send = Callable[[bytes], bool]
+
+
+class Questions:
+    """The follower's end of `ReadIndex`. Thread-safe.
+
+    Attributes:
+        ended: Whether further questions need a new stream.
+    """
+
+    def __init__(self, open_link: Callable[[OnReply, OnClosed], ForwardLink]) -> None:
+        self._numbers, self.ended = itertools.count(), False
+        self._open: dict[int, LightFuture] = {}
+        self._link = open_link(self._replied, self._closed)
+
+    def ask(self, lease: bool, channel: str) -> LightFuture:
+        """Return the future of a ReadFrom."""
+        number = next(self._numbers)
+        answer = self._open[number] = LightFuture()
+        if not self._link.send(number, node.ReadIndexRequest(lease=lease, topic=channel).SerializeToString()) or self.ended:
+            self.close()
+        return answer
+
+    def close(self) -> None:
+        self._link.close()
+        self._closed(None)
+
+    def _replied(self, number: int, payload: bytes | None, error: Exception | None) -> None:
+        if (answer := self._open.pop(number, None)) is None:
+            return
+        if error is not None:
+            answer.fail(error)
+        else:
+            reply = node.ReadIndexReply.FromString(payload or b"")
+            answer.set(ReadFrom(reply.commands, reply.by_lease))
+
+    def _closed(self, error: Exception | None) -> None:
+        self.ended = True
+        for number in tuple(self._open):
+            self._replied(number, None, error or NotLeader())
 
 
 class DirectClient:
@@ -49,11 +91,14 @@ class DirectClient:
             stream.close()
             stream.join(JOIN_TIMEOUT)
 
-    def open_link(self, address: str, leader_id: str, on_reply: OnReply, on_closed: OnClosed) -> ForwardLink:
+    def open_link(self, address: str, leader_id: str, on_reply: OnReply, on_closed: OnClosed, method: str = FORWARD) -> ForwardLink:
         def refuse(body: bytes) -> None:  # the batch is certainly not in the log, so it may be sent again
             on_reply(node.ForwardRequest.FromString(body).id, None, NotLeader())
 
-        return ForwardLink(self._open(address, FORWARD, leader_id, partial(take_reply, on_reply), on_closed, refuse))
+        return ForwardLink(self._open(address, method, leader_id, partial(take_reply, on_reply), on_closed, refuse))
+
+    def open_questions(self, address: str, leader_id: str) -> Questions:
+        return Questions(partial(self.open_link, address, leader_id, method=READ_INDEX))
 
     def open_acks(self, address: str, leader_id: str, on_wanted: Callable[[], object], on_closed: OnClosed) -> AckStream:
         return AckStream(self._open(address, ACKS, leader_id, lambda _: on_wanted(), on_closed, lambda _: None), self._node_id)
@@ -97,6 +142,8 @@ class DirectService:
         if greeting.method == ACKS:
             self._acknowledging.add(send)
             return StreamSession(partial(self._acknowledged, greeting.caller), partial(self._acknowledging.discard, send))
+        if greeting.method == READ_INDEX:
+            return StreamSession(partial(self._asked, send), lambda: None)
         raise WireError(f"the method {greeting.method!r} of a direct stream is unknown")
 
     def want_acks(self) -> None:
@@ -107,6 +154,20 @@ class DirectService:
     def _forwarded(self, session: object, reply: OnReply, body: bytes) -> None:
         request = _decode(node.ForwardRequest, body)
         self._ports.forwarded(session, request.id, request.batch, reply, request.trace)
+
+    def _asked(self, send: Send, body: bytes) -> None:
+        message = _decode(node.ForwardRequest, body)
+        request = _decode(node.ReadIndexRequest, message.batch)
+        point = self._ports.read_from(request.lease, request.topic)
+
+        def answer() -> None:
+            if point.error is not None:
+                _reply(send, message.id, None, point.error if isinstance(point.error, CoterieError) else NotLeader())
+            else:
+                found: ReadFrom = point.get()
+                _reply(send, message.id, node.ReadIndexReply(commands=found.commands, by_lease=found.by_lease).SerializeToString(), None)
+
+        point.on_done(answer)
 
     def _acknowledged(self, caller: str, body: bytes) -> None:
         batch = _decode(node.AckBatch, body)

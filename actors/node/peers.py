@@ -17,7 +17,7 @@ from coterie.actors.disk.data_dir import POSITIONS_FILE
 from coterie.actors.errors import CoterieError, InvalidRequest, NotLeader
 from coterie.actors.handler import StateFile
 from coterie.actors.management.client import AckStream, ForwardLink, NodeClient
-from coterie.actors.management.direct import DirectClient, DirectService
+from coterie.actors.management.direct import DirectClient, DirectService, Questions
 from coterie.actors.management.messages import StateReach, WholeState
 from coterie.actors.management.node_api import NodePorts, State, StoredPosition
 from coterie.actors.management.service import refused, then
@@ -63,13 +63,16 @@ class Peers:
         self.replication: Replication | None = None
         self.warnings = MemberWarnings()
         self._node_id, self._client, self._directory = node_id, client, directory
-        self.direct = DirectService(node_id, NodePorts(self._forwarded, self._session_closed, self._acks_arrived))
+        self.direct = DirectService(
+            node_id, NodePorts(self._forwarded, self._session_closed, self._acks_arrived, read_from=self._read_from)
+        )
         self._direct_client = DirectClient(node_id, tls, self._direct_refused)
         self._only_grpc = ("", 0)  # the leader and term in which a direct stream has failed
         self._kept = KeptPositions(directory / POSITIONS_FILE if directory is not None else None)
         self._lock = threading.Lock()
         self._acks: tuple[str, AckStream] | None = None  # (leader id, the stream to this leader)
         self._asks_for_acks = False  # whether that leader says when somebody waits, as it does on a direct stream
+        self._questions: tuple[str, Questions] | None = None  # (leader id, the stream for read indexes)
         self._closed = False
         self._shared_at = 0.0  # when this node last sent the subscribers' positions to the other nodes
 
@@ -132,6 +135,16 @@ class Peers:
         return self.connect(leader_id, lambda client, address: client.follow(address, cursors, on_batches, on_closed))
 
     def _read_index(self, leader_id: str, lease: bool, timeout: float, channel: str) -> LightFuture:
+        if leader_id not in self.topology.behind and (direct := self._direct_address(leader_id)):
+            with self._lock:
+                before = self._questions
+                if before is None or before[0] != leader_id or before[1].ended:
+                    self._questions = leader_id, self._direct_client.open_questions(direct, leader_id)
+                questions = self._questions
+            assert questions is not None
+            if before is not None and before is not questions:
+                before[1].close()
+            return questions[1].ask(lease, channel)
         address = self.topology.grpc_addr.get(leader_id, "")
         return self._client.read_index(address, lease, timeout, channel) if address else refused(NotLeader())
 

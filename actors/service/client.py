@@ -176,6 +176,7 @@ class SharedNode(Actor[SharedNodeMessage]):
         self._working: dict[str, Any] | None = None  # the settings of the latest node, if they differ from those of this process
         self._requested = False  # whether an operator has restarted the latest node
         self._last_command = 0  # index of the latest answered `StateCommand`
+        self._last_applied = 0  # the same for the application's commands
         self._check_at = self._age_at = 0.0  # when to check requests that wait here, and those that the node has
         self._ages: dict[int, float] = {}  # seconds since the node got a request, by its number
         self.own_actors: list[Ref[Any]] = []
@@ -234,7 +235,7 @@ class SharedNode(Actor[SharedNodeMessage]):
 
         Any thread may call this.
         """
-        if isinstance(message, StateCommand):
+        if isinstance(message, Apply):
             self._track(message, answer)
         if self._traces():
             message = self._with_context(message)
@@ -265,7 +266,7 @@ class SharedNode(Actor[SharedNodeMessage]):
         traces = self._traces()  # first, because it may send a request
         connection, direct, until = self._connection, self._direct, time.monotonic() + timeout
         if connection is not None and direct is not None and not connection.busy:
-            if isinstance(message, StateCommand):
+            if isinstance(message, Apply):
                 self._track(message, answer)
             traced = self._with_context(message) if traces else message
             if direct.ask(traced, answer, timeout):
@@ -280,17 +281,21 @@ class SharedNode(Actor[SharedNodeMessage]):
         bisect.insort(self._waiting, request, key=lambda each: each.new)  # those of a lost connection are older than the new ones
         self._waiting_bytes += request.size
 
-    def _track(self, command: StateCommand, answer: LightFuture) -> None:
+    def _track(self, command: Apply, answer: LightFuture) -> None:
         """Record the log position before a command.
 
         A restarted node searches for the command from there.
         """
-        command.after = self._last_command
-        answer.on_done(partial(self._command_answered, answer))
+        shared = isinstance(command, StateCommand)
+        if shared or not command.again:
+            command.after = self._last_command if shared else self._last_applied
+        answer.on_done(partial(self._command_answered, shared, answer))
 
-    def _command_answered(self, answer: LightFuture) -> None:
-        if answer.error is None:
+    def _command_answered(self, shared: bool, answer: LightFuture) -> None:
+        if answer.error is None and shared:
             self._last_command = answer.get().index or self._last_command  # 0: a batch had no effect
+        elif answer.error is None:
+            self._last_applied = answer.get().index
 
     def tell(self, message: Any) -> None:
         """Send a request whose answer nobody reads, and log its failure.
@@ -605,7 +610,7 @@ class SharedNode(Actor[SharedNodeMessage]):
         with self._lock:
             if connection is self._latest:
                 self._connection, self._latest, self._leaving = None, None, False
-                self._last_command = 0  # the next node may have a shorter log, from a backup
+                self._last_command = self._last_applied = 0  # the next node may have a shorter log, from a backup
                 self._events.send(ForgetState())
                 if time.monotonic() > self._connected_at + STABLE:
                     self._pause = FIRST_PAUSE

@@ -22,7 +22,7 @@ import pykka
 from coterie.actors.config import Config, client_token, open_client_tls
 from coterie.actors.errors import CoterieError, InvalidRequest, NoQuorum, Unreachable
 from coterie.actors.handler import complete
-from coterie.actors.messages import RegisterHandler
+from coterie.actors.messages import Apply, RegisterHandler
 from coterie.actors.process.connection import Connection, DirectConnection, Unanswered
 from coterie.actors.process.messages import Attach, Heartbeat, Leaving
 from coterie.actors.process.remote_connection import HEARTBEAT, OVERDUE, SILENCE
@@ -72,8 +72,9 @@ class RemoteNode(SharedNode):
     def where(self) -> str:
         return f"the node {self._found.welcome.node}" if self._found is not None else "a node"
 
-    def _track(self, command: StateCommand, answer: LightFuture) -> None:
-        command.moves = True
+    def _track(self, command: Apply, answer: LightFuture) -> None:
+        if isinstance(command, StateCommand):
+            command.moves = True
         super()._track(command, answer)
 
     def _register(self, message: RegisterHandler, answer: LightFuture) -> None:

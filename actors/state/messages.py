@@ -39,11 +39,9 @@ class StateCommand(Apply):
     Raises the same errors as `Apply`, and InvalidRequest while a member runs a version without the shared state.
 
     Attributes:
-        after: Index of a command that was applied before this one was first sent.
         moves: The sender is a client. If this node takes long, the client sends the command to another node too.
     """
 
-    after: int = 0
     moves: bool = False
 
 

@@ -390,7 +390,7 @@ def _request(message: StateCommand, reply: LightFuture) -> Request:
     batch = isinstance(message, StateBatch)
     request = Request(message, msgpack.unpackb(data, use_list=False) if batch else [(message.op, data)], len(data), reply)
     request.batch = AppliedBatch if batch else None
-    request.after, request.moves = message.after, message.moves
+    request.moves = message.moves
     request.growing, request.windowed = request.ops & GROWING, not request.ops.isdisjoint(WINDOWED)
     return request
 

@@ -17,7 +17,7 @@ from unittest import mock
 
 import pytest
 
-from coterie import Apply, Cluster, HandlerActor, Indeterminate
+from coterie import AlreadyApplied, Apply, Cluster, HandlerActor, Indeterminate
 from coterie.actors.commands.sessions import STATE_ROWS, Sessions
 from coterie.actors.replication.forwarding import Reception
 from coterie.actors.replication.publish_queue import ForwardedChunk
@@ -155,3 +155,15 @@ def test_a_put_that_was_lost_is_sent_again_in_a_cluster_with_a_long_history(
 
     assert put.result() > before
     assert channel.get(leader, "key") == "newer"
+
+
+@pytest.mark.parametrize("channel", [HandlerChannel])
+def test_a_node_that_restarts_under_a_living_handler_applies_no_retry_again(channel: Any, member: Cluster, tmp_path: Path) -> None:
+    """The results were only in the node's memory. This is how a retry gets AlreadyApplied."""
+    member.apply("key", b"older", session="mine", number=1)
+    channel.put(member, "key", "newer")
+    os.kill(node_of(tmp_path), signal.SIGKILL)
+    channel.put(member, "last", "1")
+    with pytest.raises(AlreadyApplied):
+        member.ref.ask(Apply("key", b"older", "mine", 1, again=True))
+    assert channel.get(member, "key") == "newer"

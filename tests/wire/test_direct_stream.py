@@ -11,6 +11,8 @@ import pytest
 from coterie.actors.errors import NotLeader, Overloaded, Unreachable
 from coterie.actors.management.direct import DirectClient, DirectService
 from coterie.actors.management.node_api import NodePorts
+from coterie.actors.replication.messages import ReadFrom
+from coterie.actors.runtime import LightFuture
 from coterie.cli.tls import make_files
 from coterie.proto.direct_stream import BEGIN, MAX_MESSAGE, Greeting, MessageDecoder, encode_greeting, encode_message
 from coterie.proto.generated.node_pb2 import AckBatch
@@ -31,10 +33,19 @@ class Leader:
 
     def __init__(self, tls=None, serves=True):
         self.seen = queue.SimpleQueue()
-        ports = NodePorts(lambda *batch: self.seen.put(batch), lambda session: self.seen.put("closed"), lambda *acks: self.seen.put(acks))
+        ports = NodePorts(
+            lambda *batch: self.seen.put(batch),
+            lambda session: self.seen.put("closed"),
+            lambda *acks: self.seen.put(acks),
+            read_from=self.asked,
+        )
         self.service = DirectService("n1", ports)
         self.server = RaftServer("127.0.0.1:0", print, tls=tls, on_stream=self.service.accept if serves else None)
         self.address = f"127.0.0.1:{self.server.port}"
+
+    def asked(self, lease, channel):
+        self.seen.put((lease, channel, answer := LightFuture()))
+        return answer
 
     def next(self):
         return self.seen.get(timeout=WAIT)
@@ -95,6 +106,23 @@ def test_batches_arrive_in_order_and_get_their_replies(start, tls_of, secure):
     assert leader.next() == "closed"
     assert not link.send(3, b"late")
     assert follower.seen.empty() and not follower.refused
+
+
+def test_each_read_index_gets_its_own_answer_or_the_end_of_the_stream(start):
+    leader = start()
+    questions = Follower().client.open_questions(leader.address, "n1")
+    answers = [questions.ask(lease, channel) for lease, channel in ((True, "a"), (False, "b"), (False, "c"))]
+    asked = [leader.next() for _ in answers]
+    assert [each[:2] for each in asked] == [(True, "a"), (False, "b"), (False, "c")]
+    asked[1][2].fail(NotLeader("n3"))
+    asked[0][2].set(ReadFrom(7, True))
+    assert answers[0].get(timeout=WAIT) == ReadFrom(7, True)
+    with pytest.raises(NotLeader, match="n3"):
+        answers[1].get(timeout=WAIT)
+    leader.server.close()
+    with pytest.raises(Unreachable):
+        answers[2].get(timeout=WAIT)
+    assert questions.ended and isinstance(questions.ask(False, "a").error, NotLeader)
 
 
 def test_a_batch_that_may_have_arrived_is_not_refused_when_the_stream_ends(start):
