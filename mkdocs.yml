@@ -81,6 +81,7 @@ nav:
       - Management: management.md
       - Operations: operations.md
       - Monitoring: monitoring.md
+      - Hooks and Sentry: hooks.md
       - Tracing: tracing.md
       - Logging: logging.md
       - Troubleshooting: troubleshooting.md

@@ -184,6 +184,13 @@ class UnknownTask(CoterieError, LookupError):
     """The cluster has no task with this id, or no longer keeps its result."""
 
 
+class HookFailed(CoterieError):
+    """A `before_enqueue` or `around_task` hook has raised, so its call has failed.
+
+    The message names the hook, and `__cause__` is its error.
+    """
+
+
 class BatchFailed(CoterieError):
     """Not all tasks of a batch were stored. Its `__cause__` is the first error.
 

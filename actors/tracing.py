@@ -81,6 +81,7 @@ class Tracing:
         parents: Iterable[SpanContext] | None,
         attributes: Mapping[str, Any],
         links: Iterable[SpanContext] = (),
+        base: Context | None = None,
     ) -> Span:
         """Start a span. It does not become the current span.
 
@@ -90,10 +91,11 @@ class Tracing:
             parents: None: the current span is the parent. If all contexts belong to one trace, the first one is the parent, and the new
                 span links to the others. If they belong to several traces, the new span starts a new trace and links to all of them.
                 An empty list also starts a new trace.
+            base: With `parents`, the context whose baggage the sampler and the span processors see.
         """
         context = None
         if parents is not None:
-            context = Context()
+            context = Context() if base is None else trace.set_span_in_context(trace.INVALID_SPAN, base)
             parents = list(parents)
             if parents and all(parent.trace_id == parents[0].trace_id for parent in parents):
                 context = trace.set_span_in_context(trace.NonRecordingSpan(parents.pop(0)), context)

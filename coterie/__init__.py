@@ -35,7 +35,7 @@ _NAMES = {
     "coterie.actors.errors": (
         "AccessDenied AlreadyApplied AlreadyMember BindFailed ConfigError CoterieError DeadlineExceeded DiskFull HandlerFailed Indeterminate "
         "InvalidRequest LockLost LockTimeout NoQuorum NotDelivered NotLeader Overloaded PayloadTooLarge RejectRecord RevisionConflict RunLost "
-        "BatchFailed Retry TaskCancelled TaskFailed TaskTimeout UnknownTask "
+        "BatchFailed HookFailed Retry TaskCancelled TaskFailed TaskTimeout UnknownTask "
         "SessionExpired StorageError UndecodablePayload UnknownMember Unreachable VersionMismatch"
     ),
     "coterie.actors.event_bus": "EventStream",
@@ -51,7 +51,7 @@ _NAMES = {
     "coterie.aio": "AsyncCluster",
     "coterie.cluster": "Cluster",
     "coterie.actors.service.run": "Run current_run",
-    "coterie.tasks": "Task TaskResult",
+    "coterie.tasks": "Task TaskFailure TaskResult",
 }
 _MODULE_OF = {name: module for module, names in _NAMES.items() for name in names.split()}
 __all__ = list(_MODULE_OF)

@@ -9,6 +9,7 @@ from coterie.actors.errors import CoterieError as CoterieError
 from coterie.actors.errors import DeadlineExceeded as DeadlineExceeded
 from coterie.actors.errors import DiskFull as DiskFull
 from coterie.actors.errors import HandlerFailed as HandlerFailed
+from coterie.actors.errors import HookFailed as HookFailed
 from coterie.actors.errors import Indeterminate as Indeterminate
 from coterie.actors.errors import InvalidRequest as InvalidRequest
 from coterie.actors.errors import LockLost as LockLost
@@ -84,6 +85,7 @@ from coterie.actors.service.run import current_run as current_run
 from coterie.aio import AsyncCluster as AsyncCluster
 from coterie.cluster import Cluster as Cluster
 from coterie.tasks import Task as Task
+from coterie.tasks import TaskFailure as TaskFailure
 from coterie.tasks import TaskResult as TaskResult
 
 __version__: str

@@ -9,6 +9,7 @@ its handlers.
 from __future__ import annotations
 
 import atexit
+import contextvars
 import logging
 import os
 import sys
@@ -23,7 +24,7 @@ MAX_WAITING: Final = 10_000  # maximum length of the queue; further records are 
 RECORD_BYTES: Final = 1024  # memory that a record takes besides its texts
 EXIT_TIMEOUT: Final = 1.0  # seconds to write the queued records when the interpreter exits
 
-Item = tuple[logging.Logger, logging.LogRecord]
+Item = tuple[logging.Logger, logging.LogRecord, contextvars.Context]
 
 
 class LogBacklog:
@@ -37,8 +38,11 @@ class LogBacklog:
         self._queue: Background[Item] = Background("coterie/log", self._hand_over, most, self._lost, size=lambda item: size_of(item[1]))
         self._last: logging.Logger | None = None
         self.elsewhere = 0
-        self.put = self._queue.put
         self.drain = self._queue.drain
+
+    def put(self, item: tuple[logging.Logger, logging.LogRecord]) -> bool:
+        """Queue a record. Its filters and handlers see the caller's context variables."""
+        return self._queue.put((*item, contextvars.copy_context()))
 
     @property
     def dropped(self) -> int:
@@ -53,12 +57,12 @@ class LogBacklog:
 
         The background thread ignores exceptions of the logger, because it could report them only in the log.
         """
-        self._last, record = item
+        self._last, record, context = item
         # Here, and not in a formatter, because the application chooses the formatter. Messages quote names and errors of users.
         record.msg = escaped(record.msg)
         if traceback := record.exc_text or (record.exc_info and logging.Formatter().formatException(record.exc_info)):
             record.exc_text = indented(traceback)  # formatters prefer it to `exc_info`
-        self._last.handle(record)
+        context.run(self._last.handle, record)
 
     def _lost(self, count: int) -> None:
         assert self._last is not None

@@ -30,7 +30,7 @@ from coterie.actors.runtime import LightFuture, forks, gather
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.state import commands
 from coterie.actors.state.messages import MAX_BATCH, MAX_BATCH_BYTES, outcomes_of, request_encoded
-from coterie.actors.state.task_commands import Enqueue
+from coterie.actors.state.task_commands import Enqueue, needs_upgrade
 
 WINDOW: Final = 16  # requests of one sender that wait for their answers; together they fill the node's window
 CANCEL_DELAY: Final = 60_000  # milliseconds by which a task is delayed that is sent only to be cancelled
@@ -57,11 +57,12 @@ class Deferred:
 
     def __init__(self, command: Enqueue, node: Callable[[], Any], stamp: Callable[[Enqueue], Enqueue], own_id: bool) -> None:
         commands.check(command)
-        self.id, self.name = command.id, command.task
+        self.id, self.name = command.id, command.label or command.task
         self.wanted: Callable[[], bool] = _always
         self.error: BaseException | None = None
         self.when_stored: list[Callable[[], object]] = []
         self._node, self._stamp, self._key = node, stamp, command.order_key
+        self._newer = needs_upgrade(command)  # a cluster with old nodes refuses the whole request, so it has only such tasks
         self._thread, self._own_id = threading.get_ident(), own_id
         self._unsent = [command]  # `pop` is atomic, so one thread takes it, and a signal handler can't deadlock
         self._holds: list[None] = []
@@ -344,11 +345,11 @@ def _sending(tasks: Sequence[Deferred]) -> Steps:
 def _send_next(left: deque[Deferred]) -> _Request | None:
     """Send as many of the first tasks as fit into one request."""
     node, tasks, encoded, size = left[0]._node, list[Deferred](), list[tuple[str, bytes]](), 0
-    answer = LightFuture()
+    newer, answer = left[0]._newer, LightFuture()
     request = _Request(tasks, set(), LightFuture())
     answer.on_done(partial(_answered, request, answer))
     try:
-        while left and len(tasks) < MAX_BATCH and size <= MAX_BATCH_BYTES and left[0]._node == node:
+        while left and len(tasks) < MAX_BATCH and size <= MAX_BATCH_BYTES and left[0]._node == node and left[0]._newer == newer:
             task = left.popleft()
             if task.held and not task.wanted():
                 task.drop("its transaction was rolled back")
@@ -390,7 +391,8 @@ def refusal(name: str, task_id: str, outcome: bytes | BaseException) -> BaseExce
 
 
 def old_node(node: Callable[[], Any]) -> CoterieError:
-    """Return the error for a node of version 0.1.0, which has no tasks."""
+    """Return the error for a node whose version lacks tasks, or an option of them."""
     return InvalidRequest(
-        f"the node of this host runs a version of coterie without tasks ({node().node}); nothing was changed: upgrade all nodes first"
+        f"the node of this host runs a version of coterie without tasks ({node().node}), or without this option of them; "
+        "nothing was changed: upgrade all nodes first"
     )

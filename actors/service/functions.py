@@ -34,7 +34,9 @@ from coterie.transport.logs import Log
 
 if TYPE_CHECKING:
     from coterie.actors.service.deferred import Batch
+    from coterie.actors.service.hooks import Hooks, TaskFailure
     from coterie.actors.service.keeper import Locks
+    from coterie.actors.service.run import Run
     from coterie.actors.service.runners.actor import RunnerMessage
     from coterie.actors.service.task import Task, TaskDecorator
     from coterie.actors.service.task_results import TaskResult
@@ -47,6 +49,9 @@ TURN_PATIENCE: Final = 10.0  # the same with `each="cluster"`, where another pro
 
 P = ParamSpec("P")
 T = TypeVar("T")
+BeforeEnqueue = TypeVar("BeforeEnqueue", bound=Callable[[dict[str, str]], object])
+AroundTask = TypeVar("AroundTask", bound="Callable[[Run], object]")
+OnTaskFailed = TypeVar("OnTaskFailed", bound="Callable[[TaskFailure], object]")
 F = TypeVar("F", bound=Callable[..., Any])
 
 
@@ -227,12 +232,28 @@ class Functions:
         forks.notice()
         _check_name(self.tasks.get(task.name), task)
         self.tasks[task.name] = task
-        if self._ref is not None and not self.forked and self.works and self.settings.serves(task.options.queue):
+        self.adopt(task)
+        if self._ref is not None and not self.forked and self.works and self._serves(task):
             self._run([task])
 
     def served_tasks(self) -> list[Task[..., Any, Any]]:
         """Return the tasks of the queues that this process runs."""
-        return [task for task in self.tasks.values() if self.settings.serves(task.options.queue)]
+        return [task for task in self.tasks.values() if self._serves(task)]
+
+    def _serves(self, task: Task[..., Any, Any]) -> bool:
+        return self.settings.serves(task.options.queue) or task.name in (task.hooks or self.hooks).on_task_failed
+
+    @functools.cached_property
+    def hooks(self) -> Hooks:
+        with IMPORTING:  # a service without tasks needs neither the commands nor msgspec
+            from coterie.actors.service.hooks import Hooks
+        return Hooks()
+
+    def adopt(self, task: Task[..., Any, Any]) -> None:
+        """Let this object's hooks apply to a task, unless it has those of another object."""
+        task.hooks = task.hooks or self.hooks
+        if task.name not in task.hooks.on_task_failed:
+            task.options = task.options._replace(hooks=tuple(task.hooks.on_task_failed))
 
     def copy(self, other: Functions) -> None:
         """Register the functions of another cluster object too."""
@@ -514,13 +535,15 @@ class Decorators:
         process: bool = ...,
         retries: int = ...,
         backoff: str | float | timedelta = ...,
-        concurrency: int = ...,
+        concurrency: int | None = ...,
         limit: int | None = ...,
         timeout: str | float | timedelta | None = ...,
         keep: str | float | timedelta = ...,
         grace: str | float | timedelta = ...,
         ttl: str | float | timedelta = ...,
         on_commit: bool | None = ...,
+        priority: int = ...,
+        expires: str | float | timedelta | None = ...,
     ) -> TaskDecorator: ...
 
     def task(
@@ -533,13 +556,15 @@ class Decorators:
         process: bool = False,
         retries: int = 3,
         backoff: str | float | timedelta = 1.0,
-        concurrency: int = 4,
+        concurrency: int | None = None,
         limit: int | None = None,
         timeout: str | float | timedelta | None = None,
         keep: str | float | timedelta = "1h",
         grace: str | float | timedelta = 10.0,
         ttl: str | float | timedelta = 10.0,
         on_commit: bool | None = None,
+        priority: int = 0,
+        expires: str | float | timedelta | None = None,
     ) -> Any:
         """Let a function run in the background, once, somewhere in the cluster.
 
@@ -560,13 +585,14 @@ class Decorators:
             process: Whether the function runs in a child process, which `timeout` and `cancel(force=True)` can end.
             retries: How often a task runs again after its function has raised, its process has died, or its `timeout` has passed.
             backoff: The longest pause before the first retry. It doubles with each retry, up to ten minutes.
-            concurrency: How many of these tasks run at a time in each process.
+            concurrency: How many of these tasks run at a time in each process. None: four, and a plain function shares `task_threads`.
             limit: How many of these tasks run at a time in the whole cluster. None: no limit.
             timeout: Time after which an attempt is lost, and counts as failed. None: no limit.
             keep: How long the result stays, and with it the protection of the task's `id`.
             grace: Time for an attempt to finish when its process stops gracefully.
             ttl: Time after which another process gets a task if its host has died or is cut off.
             on_commit: Whether `enqueue` inside a transaction of Django waits for the commit. None: as the project's settings say.
+            priority, expires: The defaults for `Task.using`.
         """
         with IMPORTING:
             from coterie.actors.service.task import Task, options_of
@@ -579,12 +605,64 @@ class Decorators:
             function = function.defined if isinstance(function, Task) else function
             options = options_of(name or getattr(function, "__name__", type(function).__name__), **given, keep=keep, grace=grace, ttl=ttl)
             task = Task[..., Any, Any](function, options, self._task_node, names, on_commit)
+            task._using = task.using(priority=priority, expires=expires)._using
             self._functions.add_task(task)
             return task
 
         if isinstance(function, str):
             raise TypeError(f"use @cluster.task(name={function!r})")
         return register if function is None else register(function, 2)
+
+    def before_enqueue(self, hook: BeforeEnqueue, /) -> BeforeEnqueue:
+        """Call a function in each `enqueue`, with a dict for the task's headers.
+
+        ```python
+        @cluster.before_enqueue
+        def stamp(headers: dict[str, str]) -> None:
+            headers["tenant"] = tenant.get()
+        ```
+
+        The attempts find them in `Run.headers`. A task has up to 32 headers of 16 KiB together.
+        If the hook raises, `enqueue` raises HookFailed.
+        """
+        self._functions.hooks.add("before_enqueue", hook)
+        return hook
+
+    def around_task(self, hook: AroundTask, /) -> AroundTask:
+        """Run each attempt inside a context manager, in the attempt's thread or coroutine.
+
+        ```python
+        @cluster.around_task
+        @contextmanager
+        def scope(run: Run) -> Iterator[None]:
+            with use_tenant(run.headers["tenant"]):
+                yield
+        ```
+
+        The first hook is the outermost. It sees the function's exception, but can't suppress it. If the hook raises, the attempt fails.
+        """
+        self._functions.hooks.add("around_task", hook)
+        return hook
+
+    def on_task_failed(self, hook: OnTaskFailed, /) -> OnTaskFailed:
+        """Call a function at least once for each task that fails for good.
+
+        ```python
+        @cluster.on_task_failed
+        def alert(failure: TaskFailure) -> None: ...
+        ```
+
+        The call is a task of its own, so it also happens if the failed task's process was killed. If the hook raises, it is retried.
+        """
+        with IMPORTING:
+            from coterie.actors.service.task import failure_task
+
+        functions, hooks = self._functions, self._functions.hooks
+        task = failure_task(hook, self._task_node, functions.tasks, hooks)
+        hooks.on_task_failed[task.name] = hook
+        for each in (task, *(other for other in functions.tasks.values() if other.name not in hooks.on_task_failed)):
+            functions.add_task(each)  # the others register again, and name the hook
+        return hook
 
     def batch(self) -> Batch:
         """Send all tasks that a block enqueues together, at its end.

@@ -48,6 +48,7 @@ class Run:
             An `async` function is then cancelled.
         stopping: True once the run should end soon: the run is lost or cancelled, or the process of a job is stopping.
             `run.stopping.wait(10)` sleeps until then, for at most ten seconds.
+        name: The name of the task or the job. For `django.tasks`, the path of the function.
         headers: The headers with which the task was enqueued. A job has none.
     """
 
@@ -56,6 +57,7 @@ class Run:
         self._lost, self._stopping = LostFlag(item, confirm), _Stopping()
         self.lost: Flag = self._lost
         self.stopping: Flag = self._stopping
+        self.name = ""
         self.headers: Mapping[str, str] = MappingProxyType({})
         self._item = item
         self._call: Call | None = None  # None in a plain call of a task

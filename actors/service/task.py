@@ -12,30 +12,30 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, ParamSpec, Protocol, Self, TypeVar, cast, overload
 from uuid import UUID
-
-from opentelemetry.trace import SpanKind
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime import clock
 from coterie.actors.runtime.arguments import plain, switch
 from coterie.actors.runtime.durations import seconds
 from coterie.actors.runtime.imports import IMPORTING
+from coterie.actors.service import task_spans, wrappers
 from coterie.actors.service.combining import Combiner
 from coterie.actors.service.deferred import Deferred, adefer, defer, refusal
 from coterie.actors.service.holder import Flag, Item
+from coterie.actors.service.hooks import INTEGRATIONS, Arguments, FailureCodec, Hooks, check_hook, fits, replaces
 from coterie.actors.service.run import CURRENT, Run
 from coterie.actors.service.runners.tasks import TaskOptions
-from coterie.actors.service.signatures import body_runs, name_of, signature_of
+from coterie.actors.service.signatures import body_runs, fingerprint, name_of, signature_of
 from coterie.actors.service.task_codec import TaskCodec
 from coterie.actors.service.task_results import TaskResult, explain_old_node
-from coterie.actors.service.worker_settings import queue_name
+from coterie.actors.service.worker_settings import DEFAULT_QUEUE, queue_name
 from coterie.actors.state import commands
 from coterie.actors.state.messages import random_id
 from coterie.actors.state.ownership import Owned
-from coterie.actors.state.task_commands import Enqueue, Work
-from coterie.actors.tracing import TRACING, to_text
+from coterie.actors.state.task_commands import HOOK_PREFIX, MAX_HOOKS, MAX_PRIORITY, MAX_SHORT, Enqueue, Work, needs_upgrade
+from coterie.actors.tracing import TRACING
 
 P = ParamSpec("P")
 R = TypeVar("R")  # what a plain call returns
@@ -44,7 +44,29 @@ T = TypeVar("T")  # the result of the task: for an `async` function, what awaiti
 Duration = str | float | timedelta
 
 _OF_FUNCTIONS: Final = frozenset({"__code__", "__defaults__", "__kwdefaults__", "__globals__", "__annotations__"})
-_USING: Final = ("_id", "_key", "_delay", "_run_after", "_first")  # the attributes in which copies of a task differ
+HOOK_RETRIES: Final = 15  # of an `on_task_failed` hook; with the usual back-off, they take about an hour
+_NO_HOOKS: Final = Hooks()
+
+
+class _Using(NamedTuple):
+    """The options of `enqueue`, in which the copies of a task differ. Times are seconds.
+
+    Attributes:
+        expires: After `enqueue`. `expires_at` is the same as a moment. 0: never.
+        label: See `Enqueue`.
+        first: The arguments that precede the caller's. See `_Method`.
+    """
+
+    id: str = ""
+    key: str = ""
+    delay: float = 0.0
+    run_after: float = 0.0
+    priority: int = 0
+    timeout: float = 0.0
+    expires: float = 0.0
+    expires_at: float = 0.0
+    label: str = ""
+    first: tuple[None, ...] = ()
 
 
 def options_of(name: Any, **given: Any) -> TaskOptions:
@@ -55,6 +77,8 @@ def options_of(name: Any, **given: Any) -> TaskOptions:
         try:
             if value is None and option in ("limit", "timeout"):
                 values[option] = 0
+            elif value is None and option == "concurrency":
+                values["shared"] = True
             elif option in ("queue", "process"):
                 values[option] = queue_name(value) if option == "queue" else switch(value)
             elif least is None:
@@ -68,6 +92,7 @@ def options_of(name: Any, **given: Any) -> TaskOptions:
         except ValueError as error:
             raise InvalidRequest(f"task {name!r}: {option}={value!r}: {error}") from None
     options = TaskOptions(plain(name), **values)
+    options = options._replace(shared=options.shared and not options.process)
     commands.check(Work(options.name, "node", "process", options.concurrency, options.ttl))
     return options
 
@@ -80,6 +105,7 @@ class Task(Generic[P, R, T]):
     Attributes:
         name: The name under which the cluster knows it.
         defined: The application's function.
+        hooks: Those of the cluster object that has the task.
     """
 
     def __init__(
@@ -94,15 +120,19 @@ class Task(Generic[P, R, T]):
         if on_commit is not None and not isinstance(on_commit, bool):
             raise InvalidRequest(f"task {options.name!r}: on_commit={on_commit!r:.80}: give True, False or None")
         functools.update_wrapper(self, function, updated=())
-        self.defined, self.function, self.options, self.name = function, body_runs(function), options, options.name
+        shared = options.shared and not any(map(inspect.iscoroutinefunction, wrappers.layers(function)))
+        self.options = options._replace(shared=shared, function=fingerprint(function)[:MAX_SHORT])
+        self.defined, self.function, self.name = function, body_runs(function), options.name
+        self._given = options  # without what this class and the hooks add
+        self.hooks: Hooks | None = None
         self._node, self._on_commit = node, on_commit
         self.codec = functools.cache(lambda: TaskCodec(options.name, function, names))
         self._origin = self  # the task that the decorator has returned
-        self._first: tuple[None, ...] = ()  # see `_Method`
-        self._id, self._key = "", ""
-        self._delay, self._run_after = 0.0, 0.0
-        self._combiner = Combiner(node)
-        self._batcher: list[Any] = []  # created at the first `aenqueue`, and shared with the results of `using`
+        self._using = _Using()
+        self._queue = "" if options.queue == DEFAULT_QUEUE or options.name.startswith("django:") else options.queue  # see `Enqueue`
+        # By `needs_upgrade`, since a cluster with old nodes refuses such a command together with the rest of its request.
+        self._combiners = {False: Combiner(node), True: Combiner(node)}
+        self._batchers: dict[bool, Any] = {}  # filled at the first `aenqueue`, and shared with the results of `using`
 
     def __str__(self) -> str:
         return f"the task {name_of(self.defined)}"
@@ -138,19 +168,32 @@ class Task(Generic[P, R, T]):
         for path in paths:
             with contextlib.suppress(AttributeError, ImportError):
                 if _at(module, path) is self._origin:
-                    return _at, (module, path, {name: vars(self)[name] for name in _USING} if self is not self._origin else None)
+                    return _at, (module, path, self._using if self is not self._origin else None)
         raise pickle.PicklingError(f"{self} is no variable of its module; define it at the top level")
 
-    def _copy(self) -> Self:
+    def _with(self, using: _Using) -> Self:
         other = object.__new__(type(self))
-        vars(other).update(vars(self))
+        vars(other).update(vars(self), _using=using)
         return other
+
+    def _labelled(self, label: str) -> Self:
+        """Return this task with the name that lists, logs, spans and hooks show."""
+        return self._with(self._using._replace(label=label[:MAX_SHORT]))
+
+    @property
+    def around(self) -> list[Callable[[Run], Any]]:
+        """The `around_task` hooks of an attempt. An `on_task_failed` hook has none."""
+        return [] if self.name.startswith(HOOK_PREFIX) else (self._origin.hooks or _NO_HOOKS).around_task
+
+    def _arguments(self, data: bytes) -> Arguments:
+        """Return the arguments that `TaskFailure` shows."""
+        return self.codec().decode(data)
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run the function here, without the cluster. `current_run()` works in it."""
-        run = CURRENT.get(None) or _local_run()
+        run = CURRENT.get(None) or _local_run(self.name)
         with _as_current(run):
-            result = cast("Callable[..., R]", self.defined)(*self._first, *args, **kwargs)
+            result = cast("Callable[..., R]", self.defined)(*self._using.first, *args, **kwargs)
         return _awaited_in(run, result) if inspect.iscoroutine(result) else result  # type: ignore[return-value]
 
     def using(
@@ -160,6 +203,9 @@ class Task(Generic[P, R, T]):
         key: str | int | UUID | None = None,
         delay: Duration | None = None,
         run_after: datetime | None = None,
+        priority: int | None = None,
+        timeout: Duration | None = None,
+        expires: Duration | datetime | None = None,
     ) -> Self:
         """Return this task with options for `enqueue`.
 
@@ -168,21 +214,44 @@ class Task(Generic[P, R, T]):
             key: Tasks with the same key run one at a time and in order, even if their functions differ.
             delay: The time after `enqueue` at which the task is due, such as "24h".
             run_after: The same as a moment, with a time zone.
+            priority: From -100 to 100. A task with a higher one starts first, unless the order of a key says otherwise.
+            timeout: Time for each attempt, in place of the function's `timeout`.
+            expires: The time after `enqueue`, or the moment, at which the task is cancelled if it has not started.
         """
         if delay is not None and run_after is not None:
             raise InvalidRequest(f"task {self.name!r} has delay={delay!r} and run_after={run_after!r}; use one of them")
-        other = self._copy()
-        other._id, other._key = self._text("id", id, self._id), self._text("key", key, self._key)
+        now = self._using
+        changes: dict[str, Any] = {"id": self._text("id", id, now.id), "key": self._text("key", key, now.key)}
         if run_after is not None:
-            if not isinstance(run_after, datetime) or run_after.utcoffset() is None:
-                raise InvalidRequest(f"task {self.name!r}: run_after={run_after!r}: give a datetime with a time zone, or use delay")
-            other._delay, other._run_after = 0.0, run_after.timestamp()
+            changes |= {"delay": 0.0, "run_after": self._moment("run_after", run_after, "delay")}
         elif delay is not None:
-            try:
-                other._delay, other._run_after = seconds(delay), 0.0
-            except ValueError as error:
-                raise InvalidRequest(f"task {self.name!r}: delay={delay!r}: {error}") from None
-        return other
+            changes |= {"delay": self._seconds("delay", delay, may_be_zero=True), "run_after": 0.0}
+        if isinstance(expires, datetime):
+            changes |= {"expires": 0.0, "expires_at": max(self._moment("expires", expires, "a duration"), 0.001)}
+        elif expires is not None:
+            changes |= {"expires": self._seconds("expires", expires), "expires_at": 0.0}
+        if timeout is not None:
+            changes["timeout"] = self._seconds("timeout", timeout)
+        if priority is not None:
+            if not isinstance(priority, int) or isinstance(priority, bool) or abs(priority) > MAX_PRIORITY:
+                raise InvalidRequest(
+                    f"task {self.name!r}: priority={priority!r:.80}: give a whole number from -{MAX_PRIORITY} to {MAX_PRIORITY}"
+                )
+            changes["priority"] = int(priority)
+        return self._with(now._replace(**changes))
+
+    def _moment(self, option: str, value: object, instead: str) -> float:
+        if not isinstance(value, datetime) or value.utcoffset() is None:
+            raise InvalidRequest(f"task {self.name!r}: {option}={value!r}: give a datetime with a time zone, or use {instead}")
+        return value.timestamp()
+
+    def _seconds(self, option: str, value: Duration, may_be_zero: bool = False) -> float:
+        try:
+            if not (found := seconds(value)) and not may_be_zero:
+                raise ValueError("give a time above zero")
+        except ValueError as error:
+            raise InvalidRequest(f"task {self.name!r}: {option}={value!r}: {error}") from None
+        return found
 
     def _text(self, option: str, value: Any, default: str) -> str:
         if value is None:
@@ -199,21 +268,22 @@ class Task(Generic[P, R, T]):
 
         Raises:
             TypeError, InvalidRequest, PayloadTooLarge: The arguments don't fit the function, or a limit.
+            HookFailed: A `before_enqueue` hook has raised.
             NoQuorum, Overloaded, DiskFull: The task was not enqueued.
             Indeterminate: The task may or may not run. With `using(id=…)`, you can safely enqueue it again.
         """
         with self._command(args, kwargs) as command, explain_old_node(self._node):
-            return self._deferred(command) or self._enqueued(command, self._combiner.apply(command))
+            return self._deferred(command) or self._enqueued(command, self._combiners[needs_upgrade(command)].apply(command))
 
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskResult[T]:
         """Let the cluster run the function, from asyncio. See `enqueue`."""
-        if not self._batcher:
+        if not self._batchers:
             with IMPORTING:  # a service without coroutines never imports asyncio
                 from coterie.actors.service.batching import Batcher
-            self._batcher.append(Batcher(self._node))
+            self._batchers.update({False: Batcher(self._node), True: Batcher(self._node)})
         with self._command(args, kwargs) as command, explain_old_node(self._node):
             held = await adefer(lambda: self._deferred(command), self._on_commit)
-            return held or self._enqueued(command, await self._batcher[0].apply(command, None))
+            return held or self._enqueued(command, await self._batchers[needs_upgrade(command)].apply(command, None))
 
     def get_result(self, id: str) -> TaskResult[T]:  # noqa: A002
         """Return an earlier task of this function. Like `Cluster.task_result`, but typed."""
@@ -224,24 +294,37 @@ class Task(Generic[P, R, T]):
 
     def _deferred(self, command: Enqueue) -> TaskResult[T] | None:
         """Leave the task to the caller's batch or transaction, if there is one."""
-        task = defer(lambda: Deferred(command, self._node, self._stamped, bool(self._id)), self._on_commit)
+        task = defer(lambda: Deferred(command, self._node, self._stamped, bool(self._using.id)), self._on_commit)
         return None if task is None else TaskResult(task, self._node, self._decode)
 
     def _stamped(self, command: Enqueue) -> Enqueue:
         """Return the command with the times for sending it now."""
-        now = int(time.time() * 1000)
-        return command._replace(time=now, due=max(now + math.ceil(self._delay * 1000), math.ceil(self._run_after * 1000)))
+        now, using = int(time.time() * 1000), self._using
+        due = max(now + math.ceil(using.delay * 1000), math.ceil(using.run_after * 1000))
+        expires = now + math.ceil(using.expires * 1000) if using.expires else math.ceil(using.expires_at * 1000)
+        return command._replace(time=now, due=due, expires=expires)
+
+    def _command(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> contextlib.AbstractContextManager[Enqueue]:
+        """Create the command, and trace the block that sends it."""
+        using = self._using
+        arguments, task_id = self.codec().encode(using.first + args, kwargs), using.id or random_id()
+        command = Enqueue(
+            task_id, self.name, arguments, using.key, 0, 0, "", using.label, None, using.priority, 0, using.timeout, self._queue
+        )
+        return self._traced(command) if TRACING.refresh() else contextlib.nullcontext(self._completed(command))
 
     @contextlib.contextmanager
-    def _command(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Iterator[Enqueue]:
-        """Create the command, and trace the block that sends it."""
-        command = self._stamped(Enqueue(self._id or random_id(), self.name, self.codec().encode(self._first + args, kwargs), self._key))
-        if not TRACING.refresh():
-            yield command
-            return
-        with TRACING.current(TRACING.start(f"enqueue {self.name}", SpanKind.PRODUCER, None, attributes(self.name, command.id))) as span:
-            context = span.get_span_context()
-            yield command._replace(trace=to_text(context)) if context.is_valid else command
+    def _traced(self, command: Enqueue) -> Iterator[Enqueue]:
+        with task_spans.enqueuing(self.name, command.label, command.id) as context:
+            yield self._completed(command._replace(trace=context))
+
+    def _completed(self, command: Enqueue) -> Enqueue:
+        """Add the headers and the times. The application's headers go before those for tracing."""
+        headers = (self._origin.hooks or _NO_HOOKS).headers()
+        for optional in (task_spans.baggage_headers(), *(each.headers() for each in INTEGRATIONS)):
+            if optional and fits(both := {**optional, **headers}):
+                headers = both
+        return self._stamped(command._replace(headers=headers) if headers else command)
 
     def _enqueued(self, command: Enqueue, outcome: bytes | BaseException) -> TaskResult[T]:
         if (error := refusal(self.name, command.id, outcome)) is not None:
@@ -253,20 +336,32 @@ class _Method:
     """A task in the body of a class, whose function takes `self` without using it."""
 
     def __init__(self, task: Task[..., Any, Any]) -> None:
-        self._task, self._bound = task, task._copy()
-        self._bound._first = (None,)
+        self._task, self._bound = task, task._with(task._using._replace(first=(None,)))
 
     def __get__(self, instance: object, owner: type | None = None) -> Task[..., Any, Any]:
         return self._task if instance is None else self._bound
 
 
-def _at(module: str, path: str, using: Mapping[str, Any] | None = None) -> Any:
+def _at(module: str, path: str, using: _Using | None = None) -> Any:
     """Return the object with a dotted path in a module. This unpickles a `Task`."""
     found: Any = functools.reduce(getattr, path.split("."), importlib.import_module(module))
-    if using is not None:
-        found = found._copy()
-        vars(found).update(using)
-    return found
+    return found if using is None else found._with(using)
+
+
+def failure_task(
+    hook: Callable[..., Any], node: Callable[[], Any], tasks: Mapping[str, Task[..., Any, Any]], hooks: Hooks
+) -> Task[..., Any, Any]:
+    """Return the task that calls an `on_task_failed` hook. Raises InvalidRequest."""
+    check_hook("on_task_failed", hook)
+    name = HOOK_PREFIX + fingerprint(hook).partition("(")[0][-200:]
+    if name in hooks.on_task_failed and not replaces(hook, hooks.on_task_failed[name]):
+        raise InvalidRequest(f"two on_task_failed hooks have the name {name_of(hook)}; define each as a function with its own name")
+    if name not in hooks.on_task_failed and len(hooks.on_task_failed) >= MAX_HOOKS:
+        raise InvalidRequest(f"there are {MAX_HOOKS} on_task_failed hooks, which is the limit; combine some")
+    task = Task[..., Any, Any](hook, TaskOptions(name, retries=HOOK_RETRIES, keep=0.0), node, {})
+    codec: Any = FailureCodec(lambda name: tasks[name]._arguments if name in tasks else None)
+    task.codec = functools.cache(lambda: codec)
+    return task
 
 
 class TaskDecorator(Protocol):
@@ -279,14 +374,11 @@ class TaskDecorator(Protocol):
     def __call__(self, function: Callable[P, T], /) -> Task[P, T, T]: ...
 
 
-def attributes(name: str, task_id: str) -> dict[str, Any]:
-    """Return the attributes of a task's spans."""
-    return {"messaging.system": "coterie", "messaging.destination.name": name, "messaging.message.id": task_id}
-
-
-def _local_run() -> Run:
+def _local_run(name: str) -> Run:
     item = Item(Owned("task", random_id(), ""), 1.0, clock.now, Flag())
-    return Run(item.owned.name, datetime.now(UTC), 1, 0, item, lambda item: True)
+    run = Run(item.owned.name, datetime.now(UTC), 1, 0, item, lambda item: True)
+    run.name = name
+    return run
 
 
 @contextlib.contextmanager

@@ -34,7 +34,7 @@ from coterie.actors.service import deferred
 from coterie.actors.service.deferred import Deferred
 from coterie.actors.state.commands import Counted, check, decode_result
 from coterie.actors.state.messages import AppliedBatch, StateCommand, StateRead, request
-from coterie.actors.state.task_commands import ENDED, ChangeTasks, Enqueue, TaskRecord, TaskState, decode_task
+from coterie.actors.state.task_commands import ENDED, ChangeTasks, Enqueue, Progress, TaskRecord, TaskState, decode_task
 from coterie.proto.packing import pack
 
 R = TypeVar("R", covariant=True)
@@ -140,21 +140,38 @@ class TaskResult(Generic[R]):
 
     async def astatus(self) -> TaskState:
         """Return the state of the task. See `status`."""
-        await self._asend()
-        return self._found(await self._aask(StateRead("task", pack((self.id,))))).state
+        return (await self._arecord()).state
 
-    def cancel(self) -> bool:
-        """Cancel the task. Returns False if it is already running, or has ended.
+    async def _arecord(self) -> TaskRecord:
+        await self._asend()
+        return self._found(await self._aask(StateRead("task", pack((self.id,)))))
+
+    def progress(self) -> Progress | None:
+        """Return what the latest attempt has last passed to `Run.report`, or None.
+
+        It has `done`, `total` and `text`. Raises UnknownTask.
+        """
+        return self._record().progress
+
+    async def aprogress(self) -> Progress | None:
+        """Return the progress of the task. See `progress`."""
+        return (await self._arecord()).progress
+
+    def cancel(self, *, force: bool = False) -> bool:
+        """Cancel the task. Returns True only if no attempt has ever begun, and none will.
 
         A running function is asked to stop: `run.stopping` is set, and a coroutine is cancelled. It is not retried.
+
+        Args:
+            force: With `process=True`, also kill the child process if the function has not ended after its `grace`.
         """
         self._send(to_cancel=True)
-        return _counted(self._ask(self._cancellation()))
+        return _counted(self._ask(self._cancellation(force)))
 
-    async def acancel(self) -> bool:
+    async def acancel(self, *, force: bool = False) -> bool:
         """Cancel the task. See `cancel`."""
         await self._asend(to_cancel=True)
-        return _counted(await self._aask(self._cancellation()))
+        return _counted(await self._aask(self._cancellation(force)))
 
     def _send(self, to_cancel: bool = False) -> None:
         if (task := self._deferred or deferred.find(self.id)) is not None:
@@ -180,8 +197,8 @@ class TaskResult(Generic[R]):
         with explain_old_node(self._node):
             return (await ask_async(self._node(), message)).get()
 
-    def _cancellation(self) -> StateCommand:
-        return request(ChangeTasks("cancel", self.id, time=int(time.time() * 1000)))
+    def _cancellation(self, force: bool) -> StateCommand:
+        return request(ChangeTasks("cancel", self.id, time=int(time.time() * 1000), force=bool(force)))
 
     def _wait(self, until: float) -> StateRead:
         wait = max(0.0, min(until - time.monotonic(), LONGEST_WAIT))
@@ -194,14 +211,14 @@ class TaskResult(Generic[R]):
         return task
 
     def _value(self, task: TaskRecord) -> R:
-        what = f"task {task.name} ({task.id})"
+        what = f"task {task.label or task.name} ({task.id})"
         if task.state == "cancelled":
-            raise TaskCancelled(f"{what} was cancelled")
+            raise TaskCancelled(f"{what} was cancelled: {task.error}" if task.error else f"{what} was cancelled")
         if task.state == "failed":
-            raise TaskFailed(f"{what} failed in attempt {task.attempt}: {task.error}; `clusterctl tasks retry` runs it again")
+            raise TaskFailed(f"{what} failed in attempt {task.attempt}: {task.error}; `coterie tasks retry` runs it again")
         if task.state != "succeeded":
             last = f" (last error: {task.error})" if task.error else ""
-            raise TaskTimeout(f"{what} is still {task.state}{last}; wait longer, or see `clusterctl tasks` for why")
+            raise TaskTimeout(f"{what} is still {task.state}{last}; wait longer, or see `coterie tasks` for why")
         if task.error:
             raise UndecodablePayload(f"{what} has succeeded, but its result was not stored: {task.error}")
         return self._decode(task.name, task.result)

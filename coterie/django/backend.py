@@ -93,10 +93,11 @@ class TaskBackend(_BaseBackend):
         options = self._options_of(name)
         with _adding():
             queue = _queues.get((self.alias, name))
-            if queue is None or (queue.options, queue._on_commit) != (options, self._on_commit):  # tests may override the settings
+            if queue is None or (queue._given, queue._on_commit) != (options, self._on_commit):  # tests may override the settings
                 queue = _queues[self.alias, name] = Task(_run, options, cluster._task_node, {}, self._on_commit)
                 if not _only or name in _only:
                     cluster._functions.add_task(queue)
+                cluster._functions.adopt(queue)  # its hooks also apply in a process that only enqueues
         return queue
 
     def _options_of(self, queue: str) -> TaskOptions:

@@ -14,7 +14,7 @@ from functools import partial
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from coterie.actors.errors import CoterieError, RejectRecord, Retry, describe
+from coterie.actors.errors import CoterieError, RejectRecord, Retry, UndecodablePayload, describe
 from coterie.actors.runtime.databases import FreshConnections, like_a_request
 from coterie.actors.runtime.durations import seconds
 from coterie.actors.service.holder import Item
@@ -22,7 +22,7 @@ from coterie.actors.service.job import Job
 from coterie.actors.service.run import CURRENT, Run
 from coterie.actors.service.runners.core import Call, Ending
 from coterie.actors.service.runners.loop import EventLoop
-from coterie.actors.service.runners.scopes import scope
+from coterie.actors.service.runners.scopes import Scope
 from coterie.actors.state.commands import MAX_TEXT
 from coterie.transport.logs import Log
 
@@ -49,7 +49,9 @@ class Invocation:
         due = datetime.fromtimestamp(call.due // 1000, UTC).replace(microsecond=call.due % 1000 * 1000)
         due = due.astimezone(definition.tz) if isinstance(definition, Job) else due
         self.run = Run(call.id, due, call.attempt, call.token, item, confirm)
-        self.run._call = call
+        self.run._call, self.run.name = call, (call.task and call.task.label) or call.name
+        self._scope = Scope(call, self.run, () if isinstance(definition, Job) else definition.around)
+        self._undecodable: UndecodablePayload | None = None
         if call.task is not None and call.task.headers:
             self.run.headers = MappingProxyType(call.task.headers)
 
@@ -69,7 +71,7 @@ class Invocation:
             if self.is_async:
                 ending: Ending = loop.coroutines().run(self.perform_async(), run._began_async)
                 return ending
-            with FreshConnections(last=self.call.kind == "job", shared=True), scope(self.definition, self.call, run):
+            with FreshConnections(last=self.call.kind == "job", shared=True), self._scope.entered():
                 value = loop.resolve(self._bound()(), run._began_async)  # a plain wrapper may return a coroutine
         except BaseException as error:  # noqa: BLE001 - this is application code
             return self.failed(error)
@@ -85,7 +87,7 @@ class Invocation:
         return self._succeeded(value)
 
     async def _await(self) -> Any:
-        with scope(self.definition, self.call, self.run):
+        with self._scope.entered():
             return await self._bound()()
 
     def _bound(self) -> Callable[[], Any]:
@@ -93,7 +95,11 @@ class Invocation:
         if isinstance(definition, Job):
             return partial(definition.function, self.run) if definition.wants_run else definition.function
         assert self.call.task is not None
-        args, kwargs = definition.codec().decode(self.call.task.arguments)
+        try:
+            args, kwargs = definition.codec().decode(self.call.task.arguments)
+        except UndecodablePayload as error:  # another process may have a version of the function that fits
+            self._undecodable = error
+            raise Retry(str(error)) from error  # no error for spans, hooks and Sentry
         return partial(definition.function, *args, **kwargs)
 
     def _succeeded(self, value: Any) -> Ending:
@@ -108,7 +114,8 @@ class Invocation:
     def failed(self, error: BaseException) -> Ending:
         """Log an error of the call, and return its ending. Never raises."""
         with contextlib.suppress(BaseException):  # the methods of the error are application code too
-            return self._failed(error)._replace(data=self.run._notes)
+            context = self._scope.failed_in or contextvars.copy_context()  # so that the log has what the hooks have set
+            return context.run(self._failed, error)._replace(data=self.run._notes)
         return Ending("raised", self.run._notes, f"{type(error).__name__}: (no text, because describing it raises an error)")
 
     def _failed(self, error: BaseException) -> Ending:
@@ -117,6 +124,11 @@ class Invocation:
             if not expected:
                 self._log.error("%s failed: %s", call.id, text, exc_info=error)
             return Ending("raised", error=text)
+        if self._undecodable is not None:
+            text = _storable(describe(self._undecodable))
+            if not call.task.declined:
+                self._log.warning("%s is handed back, because this process can't decode it: %s", str(call), text)
+            return Ending("postponed", error=text, cause="undecodable")
         if isinstance(error, Retry):
             try:
                 return Ending("postponed", error=text, after=None if error.after is None else seconds(error.after))

@@ -3,27 +3,58 @@
 from __future__ import annotations
 
 import contextlib
-from typing import TYPE_CHECKING
+import contextvars
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
 
-from opentelemetry.trace import SpanKind
-
+from coterie.actors.errors import RejectRecord, Retry, RunLost
+from coterie.actors.service import hooks, task_spans
 from coterie.actors.service.run import Run
 from coterie.actors.service.runners.core import Call
-from coterie.actors.tracing import TRACING, from_text
-
-if TYPE_CHECKING:
-    from coterie.actors.service.runners.calls import Definition
 
 
-def scope(definition: Definition, call: Call, run: Run) -> contextlib.AbstractContextManager[object]:
-    """Return the context in which the arguments are decoded and the function runs.
+class Scope:
+    """The integrations, the span and the hooks of one call, from the outside in.
 
-    It sees the function's exception. An exception of its own fails the call.
+    Attributes:
+        failed_in: The context variables at the moment when the call raised. The log record of the failure needs them.
     """
-    if call.task is None or not TRACING.refresh():
-        return contextlib.nullcontext()
-    from coterie.actors.service.task import attributes
 
-    parent = from_text(call.task.trace) if call.task.trace else None
-    more = attributes(call.name, call.id) | {"coterie.attempt": call.attempt}
-    return TRACING.current(TRACING.start(f"run {call.name}", SpanKind.CONSUMER, [parent] if parent is not None else [], more))
+    def __init__(self, call: Call, run: Run, around: Sequence[Callable[[Run], Any]]) -> None:
+        self._call, self._run, self._around = call, run, around
+        self.failed_in: contextvars.Context | None = None
+
+    @contextlib.contextmanager
+    def entered(self) -> Iterator[None]:
+        """Surround the function. An exception of a hook fails the call."""
+        with contextlib.ExitStack() as stack:
+            for integration in hooks.INTEGRATIONS:
+                stack.enter_context(integration.around(self._run, self._call.kind))
+            if self._call.task is not None:
+                stack.enter_context(task_spans.running(self._call.task))
+            for hook in self._around:
+                stack.push(self._note)
+                stack.enter_context(hooks.around(hook, self._run))
+            stack.push(self._note)
+            try:
+                yield
+            except BaseExceptionGroup as group:
+                if (meant := _meaning(group)) is group:
+                    raise
+                raise meant from None
+
+    def _note(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if error is not None and self.failed_in is None:
+            self.failed_in = contextvars.copy_context()
+
+
+def _meaning(group: BaseExceptionGroup[BaseException]) -> BaseException:
+    """Return the `Retry` or the like that a task group has wrapped, or else the group."""
+    for kind in (Retry, RejectRecord, RunLost):
+        found, others = group.split(kind)
+        if found is not None and others is None:
+            first: BaseException = found
+            while isinstance(first, BaseExceptionGroup):
+                first = first.exceptions[0]
+            return first
+    return group

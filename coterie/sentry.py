@@ -1,0 +1,121 @@
+"""Reports the errors of tasks and jobs to Sentry. It needs sentry-sdk 2 or 3.
+
+sentry_sdk.init(dsn=…, integrations=[CoterieIntegration()])
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+from coterie.actors.errors import Retry
+from coterie.actors.service import hooks
+from coterie.actors.service.run import Run
+
+try:
+    import sentry_sdk
+    from sentry_sdk.integrations import Integration
+    from sentry_sdk.scope import use_isolation_scope
+    from sentry_sdk.utils import capture_internal_exceptions
+except ImportError as missing:
+    raise ImportError(f"coterie.sentry needs sentry-sdk 2 or 3 ({missing}); run `pip install -U sentry-sdk`") from None
+
+__all__ = ["CoterieIntegration"]
+
+_TRACE: Final = "sentry-trace"
+_BAGGAGE: Final = "sentry-baggage"  # OpenTelemetry has the header `baggage`
+_ORIGIN: Final = "auto.queue.coterie"
+_sdk: Any = sentry_sdk  # its two versions start spans in different ways
+
+
+class CoterieIntegration(Integration):
+    """Gives each attempt of a task and each run of a job its own scope in Sentry.
+
+    An attempt continues the trace of the request that enqueued the task. Its exception becomes an event with the tags `coterie.task`
+    and `coterie.task_id`, or for a job `coterie.job` and `coterie.run_id`. `Retry` is no error.
+    """
+
+    identifier = "coterie"
+
+    def __init__(self) -> None:
+        self._base = sentry_sdk.get_isolation_scope()  # has the tags that the application sets next to `init`
+
+    @staticmethod
+    def setup_once() -> None:
+        hooks.INTEGRATIONS.append(_Hooks())
+
+
+class _Hooks:
+    """See `hooks.Integration`. They do nothing while Sentry's client lacks the integration."""
+
+    def headers(self) -> Mapping[str, str]:
+        with capture_internal_exceptions():
+            if sentry_sdk.get_client().get_integration(CoterieIntegration) is not None:
+                found = {_TRACE: sentry_sdk.get_traceparent(), _BAGGAGE: sentry_sdk.get_baggage()}
+                return {name: value for name, value in found.items() if value}
+        return {}
+
+    @contextlib.contextmanager
+    def around(self, run: Run, kind: str) -> Iterator[None]:
+        integration: Any = sentry_sdk.get_client().get_integration(CoterieIntegration)
+        if integration is None:
+            yield
+            return
+        with use_isolation_scope(integration._base.fork()) as scope, contextlib.ExitStack() as span:
+            scope.clear_breadcrumbs()
+            scope.set_user(None)
+            scope.set_tag(f"coterie.{kind}", run.name)
+            scope.set_tag("coterie.task_id" if kind == "task" else "coterie.run_id", run.id)
+            scope.set_context("coterie", {"name": run.name, "id": run.id, "attempt": run.attempt})
+            with capture_internal_exceptions():
+                span.enter_context(_span(run, kind))
+            try:
+                yield
+            except Retry:
+                span.close()
+                raise
+            except BaseException as error:
+                if isinstance(error, Exception) or not run.stopping.is_set():  # otherwise coterie has cancelled the coroutine
+                    _report(error, scope)
+                raise
+
+
+def _span(run: Run, kind: str) -> Any:
+    """Continue the caller's trace, or begin one, and start the call's root span."""
+    incoming = {name: run.headers[ours] for name, ours in ((_TRACE, _TRACE), ("baggage", _BAGGAGE)) if ours in run.headers}
+    operation = "queue.process" if kind == "task" else "function"
+    attributes = {"messaging.system": "coterie", "messaging.destination.name": run.name, "messaging.message.id": run.id}
+    _sdk.get_isolation_scope().set_new_propagation_context()
+    if hasattr(_sdk, "start_transaction") and not _streams_spans():
+        transaction = _sdk.continue_trace(incoming, op=operation, name=run.name, source="task")
+        transaction.origin = _ORIGIN
+        span = _sdk.start_transaction(transaction)
+        for name, value in attributes.items():
+            transaction.set_data(name, value)
+    else:
+        _sdk.traces.continue_trace(incoming)
+        attributes |= {"sentry.op": operation, "sentry.origin": _ORIGIN, "sentry.segment.name.source": "task"}
+        span = _sdk.traces.start_span(name=run.name, attributes=attributes, parent_span=None)
+    _sdk.get_current_scope().set_transaction_name(run.name, source="task")
+    return span
+
+
+def _streams_spans() -> bool:
+    """Return whether version 2 is set to trace as version 3 does."""
+    enabled = getattr(_sdk.tracing_utils, "has_span_streaming_enabled", None)
+    return enabled is not None and bool(enabled(_sdk.get_client().options))
+
+
+def _options() -> dict[str, Any]:
+    """Return the client's options for an event. Version 3 finds them itself."""
+    return {"client_options": sentry_sdk.get_client().options} if sentry_sdk.VERSION.startswith("2.") else {}
+
+
+def _report(error: BaseException, scope: Any) -> None:
+    with capture_internal_exceptions():
+        event, hint = _sdk.utils.event_from_exception(error, mechanism={"type": "coterie", "handled": False}, **_options())
+        sentry_sdk.capture_event(event, hint=hint)
+    # coterie logs the error next, in this scope, and version 2 would turn that record into a second event.
+    reported = id(error)
+    scope.add_event_processor(lambda event, hint: None if id((hint.get("exc_info") or (None, None))[1]) == reported else event)
