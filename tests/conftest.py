@@ -13,6 +13,7 @@ import pytest
 
 from coterie.actors.service import reminders
 from coterie.transport import logs
+from tests import borrowed
 from tests.campaigns import share
 
 # Many container images set this variable. Each of the hundreds of processes that the tests start would compile all modules again.
@@ -22,6 +23,8 @@ sys.dont_write_bytecode = False
 # Shells ignore SIGINT for background jobs, and children inherit that. Tests that send SIGINT need the default.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+borrowed.watch()
 
 # no deadline for single examples: a busy machine may pause
 hypothesis.settings.register_profile("coterie", deadline=None, derandomize=True, max_examples=share(100))
@@ -78,3 +81,10 @@ def _no_late_reminders():
     yield
     for node in tuple(reminders._unstarted):
         reminders.cancel(node)
+
+
+@pytest.fixture(autouse=True)
+def _no_disk_in_borrowed_threads():
+    yield
+    found, borrowed.violations[:] = borrowed.violations[:1], []
+    assert not found, f"a borrowed thread has used a disk:\n{found[0]}"

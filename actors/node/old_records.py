@@ -1,7 +1,7 @@
 """Finds out which records were published before this node's handlers began.
 
 The time of a batch comes from the clock of the member that published it. So the node asks the members for their clocks, and goes by the
-slowest one. Every doubt makes records count as new: a handler may then get older records, but it misses none.
+slowest one. Every uncertainty makes records count as new: a handler may then get older records, but it misses none.
 """
 
 from __future__ import annotations

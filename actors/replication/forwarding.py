@@ -229,7 +229,7 @@ class Forwarding:
                 TRACING.finish(sent.span, unknown)
             for chunk in sent.chunks:
                 if chunk.repeatable:
-                    chunk.in_doubt = True
+                    chunk.maybe_logged = True
                     # After this time, the leader may have forgotten the message ids.
                     chunk.deadline = min(chunk.deadline, chunk.sent_at + MIN_REMEMBERED_MS / 1000)
                     self._topics[sent.topic].returned.append(chunk)

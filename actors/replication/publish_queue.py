@@ -168,7 +168,7 @@ class Chunk:
         refused: Whether a leader has refused the chunk.
         forced: See `ProposeCommands`. Such chunks get a log entry of their own.
         newer: See `ProposeCommands`. Such chunks are forwarded apart from others.
-        in_doubt: The chunk is sent again, although it may already be in the log.
+        maybe_logged: The chunk is sent again, although it may already be in the log.
         settled: The callers have their answer. The records may still enter the log.
     """
 
@@ -176,7 +176,7 @@ class Chunk:
         "acks",
         "deadline",
         "forced",
-        "in_doubt",
+        "maybe_logged",
         "newer",
         "order",
         "queued_at",
@@ -204,7 +204,7 @@ class Chunk:
         self.queued_at = time.monotonic()
         self.sent_at = 0.0
         self.timeout: float | None = None
-        self.refused = self.in_doubt = self.settled = self.forced = self.newer = False
+        self.refused = self.maybe_logged = self.settled = self.forced = self.newer = False
 
     @property
     def repeatable(self) -> bool:
@@ -222,7 +222,7 @@ class Chunk:
         head.records, self.records = self.records[:count], self.records[count:]
         head.replies, self.replies = self.replies[:count], self.replies[count:]
         head.queued_at, head.sent_at = self.queued_at, self.sent_at
-        head.refused, head.in_doubt = self.refused, self.in_doubt
+        head.refused, head.maybe_logged = self.refused, self.maybe_logged
         head.size = sum(map(record_size, head.records))
         self.size -= head.size
         self.order = self.order[0], self.order[1] + count
@@ -263,7 +263,7 @@ class Chunk:
         """
         if self.settled:
             return
-        if self.in_doubt and not isinstance(error, Indeterminate):
+        if self.maybe_logged and not isinstance(error, Indeterminate):
             error = Indeterminate(
                 f"the leader's first answer was lost, and sending the publish again failed. It may or may not take effect: {error}"
             )

@@ -97,9 +97,7 @@ class Ref(pykka.ActorRef[Any], Generic[Message]):
         """Like `send`, but if the actor is idle, this thread handles the message.
 
         That saves a thread switch. Returns False if the actor has stopped.
-
-        Args:
-            may_block: Whether this thread may wait for a disk. If not, the actor's own thread does such work (see `Actor.may_block`).
+        `Actor` has the rule for `may_block`.
         """
         actor = self.actor
         return (actor is not None and actor.run_if_idle(message, may_block=may_block)) or self.send(message)
@@ -151,8 +149,9 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
     - An `ask` always gets a reply, even if the actor stops at the same moment.
     - `Ref.run` lets an idle actor handle a message in the sender's thread, which saves a thread switch.
 
-    Attributes:
-        may_block: Whether the current thread may wait for a disk. If not, call `finish_later` instead.
+    The rule for borrowed threads: a sender that keeps deadlines lends its thread with `may_block=False`, since a disk can hang. While
+    `may_block` is False, the actor touches no disk and fires no timer. It calls `finish_later`, and its own thread does such work. The
+    same holds for every actor to which it lends the thread in turn. The tests fail on a violation (tests/borrowed.py).
     """
 
     use_daemon_thread: ClassVar[bool] = True

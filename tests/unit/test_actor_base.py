@@ -12,8 +12,9 @@ import pykka
 import pytest
 
 from coterie.actors.errors import CoterieError, InvalidRequest, StorageError
-from coterie.actors.runtime import LATER, MAX_RESTARTS, Actor, Crash, LightFuture, gather
+from coterie.actors.runtime import LATER, MAX_RESTARTS, Actor, Crash, LightFuture, gather, presence
 from coterie.transport import logs
+from tests import borrowed
 from tests.unit.actors import actor_of
 from tests.waiting import eventually
 
@@ -465,3 +466,16 @@ def test_timer_set_in_the_thread_of_a_sender_always_fires():
             eventually(lambda: clock.woken_at >= clock.set_at, "the timer has fired", within=10)
     finally:
         ref.stop()
+
+
+def test_the_suite_notices_a_disk_in_a_borrowed_thread(tmp_path):
+    class Careless(Actor):
+        def on_receive(self, message):
+            presence.has_ended(tmp_path, message)
+
+    ref = Careless.start()
+    eventually(lambda: ref.actor.run_if_idle("1-a", may_block=True))
+    assert not borrowed.violations
+    eventually(lambda: ref.actor.run_if_idle("1-a", may_block=False))
+    assert "on_receive" in borrowed.violations.pop()
+    ref.stop()
