@@ -19,6 +19,7 @@ from coterie.actors.state.ports import Ports
 from coterie.actors.state.processes import Propose
 from coterie.actors.state.state import Change, SharedState
 from coterie.actors.state.task_commands import AdvanceTasks
+from coterie.actors.state.task_times import SKEW, advance_within
 from coterie.proto.record_batch import BULK
 
 DELAY: Final = 0.02  # seconds from a change of the state to the next check, so that one check serves many commands
@@ -39,6 +40,7 @@ class Leading:
         self._keys: KeyTimers | None = None
         self._mark = 0, ports.now()  # the revision of the last recorded time, and when this node applied it
         self._advancing: LightFuture | None = None
+        self._untimed_since: float | None = None  # since when periods of tasks have waited for this leader's time
         self.wake_at = math.inf
 
     def set_topology(self, topology: Topology) -> None:
@@ -48,6 +50,7 @@ class Leading:
         self._keys, self.wake_at = None, -math.inf
         if not topology.leads:
             return
+        self._untimed_since = -math.inf  # nobody knows how long they have waited
         if self._leases is None or self._leases.term != topology.term:
             self._leases = LeaderLeases(self._state, topology.term)
         else:  # this node seemed not to lead while its disk did not answer
@@ -93,12 +96,20 @@ class Leading:
 
     def _advance_tasks(self, now: float) -> float:
         """Let due tasks start, and forget old results. Returns when to check again."""
-        wall = self._ports.wall()
-        left = self._state.tasks.advance_at / 1000 - wall
-        if left > 0:
+        wall, tasks = self._ports.wall(), self._state.tasks
+        left = tasks.advance_at / 1000 - wall
+        if (within := advance_within(tasks) / 1000) == math.inf:
+            self._untimed_since = None
+        else:
+            self._untimed_since = now if self._untimed_since is None else self._untimed_since
+            left = min(left, self._untimed_since + within - now)
+        if tasks.records and tasks.clock > wall * 1000 + SKEW:  # a clock was ahead, and the periods that it has begun would last too long
+            left = 0
+        if now + left > now:
             return now + min(left, CLOCK_CHECK) if left < math.inf else math.inf
         if self._advancing is None or self._advancing.done:
             self._advancing = self._propose(AdvanceTasks(math.ceil(wall * 1000)), None)
+            self._untimed_since = None if within == math.inf else now
         return now + RETRY
 
     def _expire(self, keys: list[Expire]) -> None:

@@ -105,7 +105,7 @@ class Replica:
         self.sessions: Sessions = StateSessions()
         self.progress = CommandProgress(ports.now())
         self.counters = {"commands_failed": 0, "commands_repeated": 0, "commands_expired": 0, "commands_malformed": 0}
-        self._has_leader = False
+        self._has_leader = self._leads = False
         self._reads = CurrentReads(CHANNEL, ports, self.progress)
         self._proposals = Proposals(origin, timeout, ports.propose, self._reads, lambda: self.sessions)
         self._processes = Processes(node, self.state, ports, self._propose, origin.hex())
@@ -138,7 +138,7 @@ class Replica:
 
     def _note(self, message: WatchMap | WatchOwned | StopWatch | ProcessStarted | ProcessEnded | ClientsHeard | Topology) -> None:
         if isinstance(message, Topology):
-            self._has_leader = bool(message.leader_id)
+            self._has_leader, self._leads = bool(message.leader_id), message.leads
             self._reads.set_topology(message)
             self._leading.set_topology(message)
             self._format.set_topology(message)
@@ -263,7 +263,7 @@ class Replica:
         self._leading.applied(state.changes, now)
         self._format.applied()
         if state.tasks.used:
-            self._tasks.applied(state.changes, now)
+            self._tasks.applied(state.changes, now, self._leads and index >= self.progress.stored)
         self._watches.take(state.changes)
         state.changes.clear()
         if state.ownership.version != version:

@@ -51,13 +51,13 @@ from coterie.actors.state.locks import LockGranted, LockRequest, LockTable
 from coterie.actors.state.maps import KeyChanged, MapTable, StoredValue, sorted_keys
 from coterie.actors.state.ownership import Lost, Owned, Ownership
 from coterie.actors.state.task_commands import AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, NoteAttempt, UpgradeTasks, Work
-from coterie.actors.state.tasks import TaskAssigned, TaskEnded, TaskTable
+from coterie.actors.state.tasks import TaskAssigned, TaskEnded, TaskTable, TaskTrouble
 from coterie.proto.command import UnknownCommand
 
 SNAPSHOT: Final = 1  # version of the snapshot's format; a later one may append values to rows that earlier versions can ignore
 CHUNK_BYTES: Final = 1 << 20
 
-Change = KeyChanged | LockGranted | Lost | JobChanged | TaskAssigned | TaskEnded
+Change = KeyChanged | LockGranted | Lost | JobChanged | TaskAssigned | TaskEnded | TaskTrouble
 
 
 class SharedState:

@@ -24,6 +24,8 @@ MAX_HOOKS: Final = 16  # of one name
 MAX_SHORT: Final = 255  # characters of a label, of the name of a queue or a function, and of the text of a progress
 MAX_QUEUES: Final = 1000  # names of tasks
 MAX_STEP: Final = 2000  # tasks that one `AdvanceTasks` or `ChangeTasks` changes
+MAX_DECLINED: Final = 125  # times that a task is handed back as undecodable before it fails, which takes ten minutes
+FROZEN_TIME: Final = 300_000  # milliseconds for which a task waits for a process that doesn't answer
 LEAVING: Final = -1  # the slots of a process that stops gracefully
 HOOK_PREFIX: Final = "coterie.on_task_failed:"  # of the name of a task that calls a hook; see `Work.hooks`
 THREADS, CHILDREN = "threads", "children"  # the pools of a process; see `Work.pool`
@@ -224,6 +226,11 @@ def needs_upgrade(command: object) -> bool:
     return isinstance(command, NoteAttempt) or (isinstance(command, ChangeTasks) and command.force)
 
 
+def declined_pause(declined: int) -> int:
+    """Return the milliseconds until a task that was handed back so often is tried again."""
+    return min(50 << min(declined, 10), 5000)
+
+
 class Progress(NamedTuple):
     """What a task has last reported about its work. `total` is None if it is unknown."""
 
@@ -237,6 +244,7 @@ class Assignment(msgspec.Struct, array_like=True, gc=False, frozen=True, omit_de
 
     Attributes:
         cancelled: Its function should stop. `forced`: its child process should be killed.
+        pool: See `Work`.
         confirm: The process must record the start in the log before it calls the function.
         begun: The function is known to have been called. See `NoteAttempt`.
         crowded: The process has ended with other work under way, so this task may be innocent.
@@ -252,15 +260,16 @@ class Assignment(msgspec.Struct, array_like=True, gc=False, frozen=True, omit_de
     timeout: float
     started: int
     cancelled: bool = False
-    forced: bool = False
+    pool: str = ""
+    reserved: bool = False
     confirm: bool = False
+    alone: int = 0
+    alone_until: int = 0
+    forced: bool = False
     begun: bool = False
     crowded: bool = False
     overdue: int = 0
     frozen: bool = False
-    alone: int = 0
-    alone_until: int = 0
-    reserved: bool = False
 
 
 # Snapshots contain the fields in this order. Half a million of these must fit into memory, and load within seconds.

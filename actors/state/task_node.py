@@ -1,6 +1,6 @@
 """A node's own work for tasks: it answers those who wait, and ends hung attempts.
 
-A process ends its attempts itself when their `timeout` has passed. The node steps in if the process can't, because it is paused.
+A process ends its attempts itself when their `timeout` has passed. The node steps in if the process can't, because it is frozen.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from coterie.actors.state.commands import RETRY
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.processes import Propose
 from coterie.actors.state.state import Change, SharedState
-from coterie.actors.state.task_commands import ENDED, EndAttempt
-from coterie.actors.state.tasks import TaskAssigned, TaskEnded
+from coterie.actors.state.task_commands import ENDED, FROZEN_TIME, EndAttempt
+from coterie.actors.state.tasks import TaskAssigned, TaskEnded, TaskTrouble
 
 HUNG_AFTER: Final = 1.0  # seconds after a `timeout`, and a tenth of it for clocks of different speed
 MAX_WAITERS: Final = 65_536
@@ -28,11 +28,17 @@ TICK: Final = 0.05  # least seconds between two checks
 
 @attrs.define(eq=False)
 class _Timer:
-    """Times an attempt. Its process counts from before its first question."""
+    """Times an attempt. Its process counts from before its first question.
+
+    Attributes:
+        asked: Whether the process has asked about the attempt. It can't begin without that.
+        frozen_at: When the node saw that the state has the process as frozen.
+    """
 
     since: float
     asked: bool = False
     proposed_at: float = -math.inf
+    frozen_at: float | None = None
 
 
 class TaskNode:
@@ -49,7 +55,8 @@ class TaskNode:
         self._state, self.wake_at = state, -math.inf
         self._answer(list(self._waiters))
 
-    def applied(self, changes: Iterable[Change], now: float) -> None:
+    def applied(self, changes: Iterable[Change], now: float, logs: bool) -> None:
+        """Process the changes of commands. If `logs`, this node leads and they are new."""
         for change in changes:
             if change.__class__ is TaskEnded:
                 for _, reply in self._take(change.task.id):
@@ -58,6 +65,10 @@ class TaskNode:
                 task = self._state.tasks.running.get(change.id)
                 if task is not None and task.run is not None and task.run.timeout:
                     self.wake_at = min(self.wake_at, now + TICK)
+            elif change.__class__ is TaskTrouble and logs:
+                name = f"{change.task.name} {change.task.label!r}" if change.task.label else change.task.name
+                log = self._ports.log.error if change.task.state == "failed" else self._ports.log.warning
+                log("the task %s (%s) %s", name, change.task.id, change.text)
 
     # -- those who wait ---------------------------------------------------------------------------------------------------------
 
@@ -107,13 +118,17 @@ class TaskNode:
         times = [deadline for waiters in self._waiters.values() for deadline, _ in waiters]
         before, self._timers = self._timers, {}
         for task in self._state.tasks.running.values():
-            if (run := task.run) is None or run.node != self._node or not run.timeout:
+            if (run := task.run) is None or run.node != self._node or not run.timeout or (run.overdue and not run.frozen):
                 continue
             timer = self._timers[task.id, run.token] = before.get((task.id, run.token)) or _Timer(now)
-            due = max(timer.since + 1.1 * run.timeout + HUNG_AFTER, timer.proposed_at + RETRY)
+            due, cause = timer.since + 1.1 * run.timeout + HUNG_AFTER, "frozen" if timer.asked else ""
+            if run.frozen:
+                timer.frozen_at = now if timer.frozen_at is None else timer.frozen_at
+                due, cause = timer.frozen_at + FROZEN_TIME / 1000, "abandoned"
+            due = max(due, timer.proposed_at + RETRY)
             if now >= due:
                 timer.proposed_at, due = now, now + RETRY
                 error = f"its process on {self._node} did not end the attempt after timeout={run.timeout:g} s"
-                self._propose(EndAttempt(task.id, run.token, "hung", error=error, time=int(self._ports.wall() * 1000)), None)
+                self._propose(EndAttempt(task.id, run.token, "hung", error=error, time=int(self._ports.wall() * 1000), cause=cause), None)
             times.append(due)
         self.wake_at = max(now + TICK, min(times, default=math.inf))

@@ -6,7 +6,6 @@ No function here walks through all tasks in the thread of the state actor. Times
 from __future__ import annotations
 
 import heapq
-import math
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final, NamedTuple
 
@@ -25,7 +24,6 @@ NEARLY_FULL: Final = 0.8  # of `MAX_OPEN_BYTES`
 RECENT_DROP: Final = 900.0  # seconds for which the status warns of dropped tasks
 
 MAX_PAGE: Final = 1000  # tasks in one list
-MAX_SEARCH: Final = 256  # records that the search for a queue's oldest task looks at
 MOST_WARNINGS: Final = 10  # about single queues
 
 
@@ -66,28 +64,13 @@ def _queue_status(table: TaskTable, queue: TaskQueue, now: int) -> TaskQueueStat
         delayed=counts["delayed"],
         running=counts["running"],
         failed=counts["failed"],
-        oldest=_age(_oldest_due(table, queue), now) if counts["waiting"] else None,
+        oldest=_age(table.oldest_due(queue), now) if counts["waiting"] else None,
         workers=len(workers),
         slots=min(sum(worker.slots for worker in workers), queue.limit or 1 << 62),
         paused=queue.paused,
         succeeded=queue.totals["succeeded"],
         dropped=queue.totals["dropped"],
     )
-
-
-def _oldest_due(table: TaskTable, queue: TaskQueue) -> float:
-    """Return since when the oldest task of a queue has waited."""
-    oldest: float = table.records[next(iter(queue.held))].due if queue.held else math.inf
-    places = [0] if table.oldest_ready(queue) is not None else []
-    for place in places:  # the list grows
-        task = queue.ready[place]
-        current = table.records.get(task.id) is task
-        if current:
-            oldest = min(oldest, task.due)
-        # An interrupted task starts first, but its wait has begun again. So older ones may be below it in the heap.
-        if (task.attempt or not current) and len(places) < MAX_SEARCH:
-            places += range(2 * place + 1, min(2 * place + 3, len(queue.ready)))
-    return oldest
 
 
 # -- warnings ---------------------------------------------------------------------------------------------------------------------

@@ -1,36 +1,36 @@
-"""The tasks of the shared state: who waits, who runs where, and what has ended.
+"""The commands for tasks in the shared state: what each one does to a task.
 
     delayed ──► waiting ──► running ──► succeeded, failed or cancelled
        ▲           ▲           │
        └───────────┴───────────┘ retry
 
 The state machine itself assigns tasks to the free slots of processes. So a task starts with the commit that enqueues it, and no process
-races for a claim. A task has an owner only while it runs.
+races for a claim. Until `upgraded`, each command must do exactly what version 0.2.0 does.
 """
 
 from __future__ import annotations
 
-import heapq
-import math
 import sys
-from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from operator import attrgetter
-from typing import Any, Final, NamedTuple
+from typing import Final
 
-import attrs
 import msgspec
 from msgspec.structs import replace
 
-from coterie.actors.state.commands import MAX_TEXT, NOTHING, Counted, Done, Granted, Refused, Result, Taken, of_row
-from coterie.actors.state.ownership import Lost, Owned, Ownership
+from coterie.actors.state import task_times
+from coterie.actors.state.commands import MAX_TEXT, NOTHING, Counted, Done, Granted, Refused, Result, Taken
+from coterie.actors.state.ownership import Lost, Owned, Ownership, is_client
 from coterie.actors.state.task_commands import (
     ENDED,
+    FROZEN_TIME,
     LEAVING,
+    MAX_DECLINED,
     MAX_ENDED_BYTES,
     MAX_OPEN_BYTES,
     MAX_QUEUES,
+    MAX_SHORT,
     MAX_STEP,
     AdvanceTasks,
     Assignment,
@@ -43,113 +43,43 @@ from coterie.actors.state.task_commands import (
     TaskState,
     UpgradeTasks,
     Work,
-    decode_tasks,
+    declined_pause,
 )
+from coterie.actors.state.task_queue import TaskQueue, Worker
+from coterie.actors.state.task_scheduler import Scheduler
+from coterie.actors.state.task_store import ALONE_AFTER, TaskAssigned, TaskChange, TaskEnded, TaskStore, TaskTrouble
 
-SPARE: Final = 1000  # outdated entries that a heap may have, beyond one for each current entry
-SHORT_LINE: Final = 64  # tasks of one key that a list holds; a deque needs ten times the memory of a short list
-ROW_BYTES: Final = 1 << 19  # of the tasks in one row of a snapshot
-FORGET_SLACK: Final = 0.1  # of `keep`, and at least half a second: how late the leader forgets results, so that one command serves many
+__all__ = ["TaskAssigned", "TaskEnded", "TaskQueue", "TaskTable", "TaskTrouble", "Worker"]
 
-
-class TaskAssigned(NamedTuple):
-    """A process has got a task, or should stop it."""
-
-    node: str
-    process: str
-    id: str
+MAX_DECLINERS: Final = 32  # processes that a task remembers as unable to decode it
+MAX_SUSPECT_PAUSE: Final = 60_000  # milliseconds
+EXPIRED: Final = "it expired before it could start"
+# A process of version 0.2.0 reports arguments that it can't decode as an error of the function.
+_UNDECODABLE: Final = ("UndecodablePayload: this version of the function has no parameter ", "UndecodablePayload: the argument '")
 
 
-class TaskEnded(NamedTuple):
-    """A task has succeeded, has failed for good, or was cancelled or deleted."""
-
-    task: TaskRecord
-
-
-class Worker(NamedTuple):
-    """A process that runs the tasks of a name. See `Work`."""
-
-    node: str
-    process: str
-    slots: int
-    ttl: float
-    timeout: float
-    revision: int
-
-
-@attrs.define(eq=False)
-class TaskQueue:
-    """The tasks of one name.
+class TaskTable(TaskStore):
+    """All tasks. After each command that has `stirred` a queue, call `assign`.
 
     Attributes:
-        limit, retries, keep: See `Work`.
-        workers: By node and process. The one that has waited longest for a task comes first.
-        totals: Since the first task: attempts `started`, `retried`, tasks by their last state, `dropped` failed tasks, and the
-            milliseconds that attempts have `waited` and `ran`. Also `dropped_at`, the time of the latest drop.
-        counts: Its tasks, by state.
-        busy: The running tasks of each process, by node and process.
-        ready: A heap of the waiting tasks that no key holds back. It may also have outdated records.
-        held: The ids of the other waiting tasks, oldest first.
-        results, failed: The ids of ended tasks, oldest first.
+        wanted: Whether a node has asked for format 6. This is no part of the replicated state.
     """
 
-    name: str
-    limit: int = 0
-    retries: int = 3
-    keep: int = 3_600_000
-    paused: bool = False
-    workers: dict[tuple[str, str], Worker] = attrs.field(factory=dict)
-    totals: Counter[str] = attrs.field(factory=Counter)
-    counts: Counter[str] = attrs.field(factory=Counter)
-    busy: dict[tuple[str, str], int] = attrs.field(factory=dict)
-    ready: list[TaskRecord] = attrs.field(factory=list)
-    held: dict[str, None] = attrs.field(factory=dict)
-    results: OrderedDict[str, None] = attrs.field(factory=OrderedDict)
-    failed: OrderedDict[str, None] = attrs.field(factory=OrderedDict)
+    def __init__(self, ownership: Ownership, changed: Callable[[TaskChange], object]) -> None:
+        super().__init__(ownership, changed)
+        self.wanted = False
 
-    def free_worker(self) -> Worker | None:
-        """Return the process with the most free slots, or None if no task may start."""
-        if self.paused or 0 < self.limit <= self.counts["running"]:
-            return None
-        best, most = None, 0
-        for place, worker in self.workers.items():
-            if (free := worker.slots - self.busy.get(place, 0)) > most:
-                best, most = worker, free
-        return best
-
-
-class TaskTable:
-    """All tasks. After each command, the caller must call `assign`.
-
-    Attributes:
-        records: By id. The other containers are indexes of these, and `_put` and `_remove` keep them so.
-        running: The running tasks, by id.
-        open_bytes, ended_bytes: As `MAX_OPEN_BYTES` and `MAX_ENDED_BYTES` limit them.
-        used: Whether the log has had any command for tasks.
-        stirred: The queues in which a task may be able to start.
-    """
-
-    def __init__(self, ownership: Ownership, changed: Callable[[TaskAssigned | TaskEnded | Lost], object]) -> None:
-        self._ownership, self._changed = ownership, changed
-        self.records: dict[str, TaskRecord] = {}
-        self.queues: dict[str, TaskQueue] = {}
-        self.running: dict[str, TaskRecord] = {}
-        self.open_bytes = self.ended_bytes = self._order = 0
-        self.upgraded = self.wanted = False
-        self.stirred: dict[str, TaskQueue] = {}
-        self._delayed: list[tuple[int, TaskRecord]] = []  # a heap by due time; it may also have outdated records
-        self._lines: dict[str, list[str] | deque[str]] = {}  # {key: the ids of its due tasks}; only the first may run
-
-    @property
-    def used(self) -> bool:
-        return self.upgraded or bool(self.queues)
-
-    def _next_order(self) -> int:
-        self._order += 1
-        return self._order
-
-    def _is_current(self, task: TaskRecord) -> bool:
-        return self.records.get(task.id) is task
+    def upgrade(self, command: UpgradeTasks, index: int) -> Result:
+        if self.upgraded:
+            return NOTHING
+        self.upgraded = True
+        for queue in self.queues.values():
+            for place, worker in queue.workers.items():
+                queue.workers[place] = worker._replace(since=worker.revision, limit=queue.limit, retries=queue.retries, keep=queue.keep)
+        for node, process in sorted({place for queue in self.queues.values() for place in queue.workers}):
+            self.changed(TaskAssigned(node, process, ""))  # it registers again, with the fields that format 5 has ignored
+        task_times.stamp_earlier_results(self)
+        return Done(index)
 
     def _queue(self, name: str) -> TaskQueue | Refused:
         if name not in self.queues:
@@ -158,100 +88,9 @@ class TaskTable:
                 if unused is None:
                     return Refused(f"{MAX_QUEUES} names of tasks are in use, which is the limit; combine some")
                 del self.queues[unused.name]
+                self.stirred.pop(unused.name, None)
             self.queues[name] = TaskQueue(name)
         return self.queues[name]
-
-    # -- the indexes ------------------------------------------------------------------------------------------------------------
-
-    def _put(self, task: TaskRecord) -> None:
-        """Store a task, in place of its earlier record."""
-        if (before := self.records.get(task.id)) is not None:
-            self._unindex(before)
-        self.records[task.id] = task
-        queue, state = self.queues[task.name], task.state
-        queue.counts[state] += 1
-        if state in ENDED:
-            self.ended_bytes += task.size
-            (queue.failed if state == "failed" else queue.results)[task.id] = None
-            return
-        self.open_bytes += task.size
-        if state == "delayed":
-            heapq.heappush(self._delayed, (task.due, task))
-        elif state == "waiting" and (not task.key or self._lines[task.key][0] == task.id):
-            self._make_ready(task)
-        elif state == "waiting":
-            queue.held[task.id] = None
-        elif (run := task.run) is not None:
-            self.running[task.id] = task
-            queue.busy[run.node, run.process] = queue.busy.get((run.node, run.process), 0) + 1
-            self._ownership.add(run.node, Owned("task", task.id, run.process), run.ttl, run.token)
-
-    def _unindex(self, task: TaskRecord) -> None:
-        queue = self.queues[task.name]
-        queue.counts[task.state] -= 1
-        if task.state in ENDED:
-            self.ended_bytes -= task.size
-            del (queue.failed if task.state == "failed" else queue.results)[task.id]
-            return
-        self.open_bytes -= task.size
-        if task.key:
-            queue.held.pop(task.id, None)
-        if (run := task.run) is not None:
-            del self.running[task.id]
-            queue.busy[run.node, run.process] -= 1
-            if not queue.busy[run.node, run.process]:
-                del queue.busy[run.node, run.process]
-            self._ownership.remove(run.node, Owned("task", task.id, run.process), run.ttl)
-            self.stirred[queue.name] = queue
-
-    def _remove(self, task_id: str) -> None:
-        self._unindex(self.records.pop(task_id))
-
-    def _make_ready(self, task: TaskRecord) -> None:
-        queue = self.stirred[task.name] = self.queues[task.name]
-        heapq.heappush(queue.ready, task)
-        if task.key:
-            queue.held.pop(task.id, None)
-
-    def _become_due(self, task: TaskRecord) -> None:
-        """Let a task wait for a slot, behind the earlier tasks of its key."""
-        order = self._next_order()
-        if task.key and not task.turn:
-            self._join_line(task)
-        self._put(replace(task, order=order, state="waiting", turn=task.turn or order))
-
-    def _join_line(self, task: TaskRecord) -> None:
-        line = self._lines.setdefault(task.key, [])
-        line.append(task.id)
-        if len(line) == SHORT_LINE:
-            self._lines[task.key] = deque(line)
-
-    def _leave_line(self, task: TaskRecord) -> None:
-        line = self._lines[task.key]
-        first = line[0] == task.id
-        line.remove(task.id)
-        if not line:
-            del self._lines[task.key]
-        elif first:
-            self._make_ready(self.records[line[0]])
-
-    def _drop_outdated(self, queue: TaskQueue) -> None:
-        """Shrink the heaps after cancellations: outdated records keep their arguments."""
-        if len(queue.ready) > 2 * queue.counts["waiting"] + SPARE:
-            queue.ready = sorted(filter(self._is_current, queue.ready))
-        if len(self._delayed) > SPARE and len(self._delayed) > 2 * sum(each.counts["delayed"] for each in self.queues.values()) + SPARE:
-            self._delayed = sorted(each for each in self._delayed if self._is_current(each[1]))
-
-    def oldest_ready(self, queue: TaskQueue) -> TaskRecord | None:
-        """Return the task of a queue that starts next."""
-        while queue.ready and not self._is_current(queue.ready[0]):
-            heapq.heappop(queue.ready)
-        return queue.ready[0] if queue.ready else None
-
-    def _next_delayed(self) -> TaskRecord | None:
-        while self._delayed and not self._is_current(self._delayed[0][1]):
-            heapq.heappop(self._delayed)
-        return self._delayed[0][1] if self._delayed else None
 
     # -- starting ---------------------------------------------------------------------------------------------------------------
 
@@ -269,68 +108,78 @@ class TaskTable:
             )
         if isinstance(queue := self._queue(name), Refused):
             return queue
+        if task.priority:
+            queue.totals["prioritized"] += 1
         if due > time:
-            task.order = self._next_order()
-            self._put(task)
+            task.order = self.next_order()
+            self.put(task)
         else:
-            self._become_due(task)
+            self.become_due(task)
         return Done(index)
 
     def work(self, command: Work, index: int) -> Result:
         name, node, process, slots, ttl, timeout, limit, retries, keep = command[:9]
         if isinstance(queue := self._queue(name), Refused):
             return queue
-        self.dismiss(name, node, process)
-        if slots != LEAVING:  # a process that stops may run the previous version
+        before, worker = self.remove_worker(queue, (node, process)), Worker(node, process, slots, ttl, timeout, index)
+        if self.upgraded:
+            since = before.since if before is not None and (before.limit, before.retries, before.keep) == command[6:9] else index
+            more = command.function, command.queue, command.pool, command.hooks, command.overdue, command.ahead
+            worker = Worker(node, process, slots, ttl, timeout, index, since, limit, retries, keep, *more)
+        self.add_worker(queue, worker, command.pool_slots)
+        if self.upgraded:
+            queue.adopt_options()
+        elif slots != LEAVING:  # a process that stops may run the previous version
             queue.limit, queue.retries, queue.keep = limit, retries, keep
-        queue.workers[node, process] = Worker(node, process, slots, ttl, timeout, index)
-        self._ownership.add(node, Owned("worker", name, process), ttl, index)
-        self.stirred[name] = queue
         return Granted(index)
 
-    def upgrade(self, command: UpgradeTasks, index: int) -> Result:
-        self.upgraded = True
-        return Done(index)
+    def dismiss(self, name: str, node: str, process: str) -> bool:
+        """Remove the registration of a process. Its running tasks stay."""
+        queue = self.queues[name]
+        found = self.remove_worker(queue, (node, process)) is not None
+        if self.upgraded:
+            queue.adopt_options()
+            self.stirred[name] = queue
+        return found
+
+    def assign(self, index: int, time: int) -> None:
+        """Give waiting tasks to free slots. `index` becomes their token."""
+        Scheduler(self, index, time).assign()
+
+    # -- what a process reports -------------------------------------------------------------------------------------------------
 
     def note_attempt(self, command: NoteAttempt, index: int) -> Result:
         task = self.running.get(command.id)
         if task is None or task.run is None or task.run.token != command.token:
             return NOTHING
         if command.event == "progress":
-            self.records[task.id] = self.running[task.id] = replace(task, progress=Progress(*command[4:]))
+            task = replace(task, progress=Progress(command.done, command.total, command.text[:MAX_SHORT]))
+        if command.event == "overdue":
+            self.amend(task, begun=True, overdue=task.run.overdue if task.run and task.run.overdue else max(1, command.time), frozen=False)
+        else:
+            self.amend(task, begun=True)
         return Done(index)
 
-    def dismiss(self, name: str, node: str, process: str) -> bool:
-        """Remove the registration of a process. Its running tasks stay."""
-        worker = self.queues[name].workers.pop((node, process), None)
-        if worker is not None:
-            self._ownership.remove(node, Owned("worker", name, process), worker.ttl)
-        return worker is not None
-
-    def assign(self, index: int, time: int) -> None:
-        """Give waiting tasks to free slots. `index` becomes their token."""
-        stirred, self.stirred = self.stirred, {}
-        for name in sorted(stirred):
-            queue = stirred[name]
-            while (task := self.oldest_ready(queue)) is not None and (worker := queue.free_worker()) is not None:
-                heapq.heappop(queue.ready)
-                node, process = place = worker.node, worker.process
-                queue.workers[place] = queue.workers.pop(place)
-                run = Assignment(node, process, index, worker.ttl, worker.timeout, max(time, task.due))
-                self._put(replace(task, state="running", attempt=task.attempt + 1, run=run))
-                queue.totals["started"] += 1
-                queue.totals["waited"] += run.started - task.due
-                self._changed(TaskAssigned(node, process, task.id))
-
-    # -- ending -----------------------------------------------------------------------------------------------------------------
-
     def end_attempt(self, command: EndAttempt, index: int) -> Result:
-        task_id, token, ending, data, error, due, time, _ = command
-        task = self.running.get(task_id)
+        task_id, token, ending, data, error, due, time, cause = command
+        task = self.records.get(task_id)
         if task is None or task.run is None or task.run.token != token:
+            if task is not None and task.awaits and task.awaits == token and task.state == "delayed":
+                self.become_due(replace(task, due=time))
             return NOTHING
-        run, error = task.run, error[:MAX_TEXT]
-        self.queues[task.name].totals["ran"] += max(0, time - run.started)
+        run, queue, error = task.run, self.queues[task.name], error[:MAX_TEXT]
+        if self.upgraded:
+            if ending == "hung":
+                return Done(index) if self._hung(task, run, cause, error, time) else NOTHING
+            queue.totals["active_at"] = time
+            if cause == "undecodable" or (ending == "raised" and error.startswith(_UNDECODABLE) and self._is_older(queue, run)):
+                self._decline(replace(task, result=data or task.result), run, error, time)
+                return Done(index)
+            if cause in ("unstarted", "expired"):
+                self._take_back(task, 1 if cause == "expired" else 0, time)  # the pause lets the leader judge the expiry first
+                return Done(index)
+            task = self._after_call(task, cause)
+        queue.totals["ran"] += max(0, time - run.started)
         if data:
             task = replace(task, result=data)
         if ending == "succeeded":
@@ -340,22 +189,134 @@ class TaskTable:
         else:
             self._repeat(task, error, due, time, counts=ending in ("raised", "hung"))
         if ending == "hung":  # further tasks would hang there too
-            self._changed(Lost(run.node, Owned("task", task_id, run.process)))
+            self.changed(Lost(run.node, Owned("task", task_id, run.process)))
             if self.dismiss(task.name, run.node, run.process):
-                self._changed(Lost(run.node, Owned("worker", task.name, run.process)))
+                self.changed(Lost(run.node, Owned("worker", task.name, run.process)))
         return Done(index)
+
+    @staticmethod
+    def _is_older(queue: TaskQueue, run: Assignment) -> bool:
+        worker = queue.workers.get((run.node, run.process))
+        return worker is not None and not worker.function
+
+    def _after_call(self, task: TaskRecord, cause: str) -> TaskRecord:
+        """Clear a task whose process has survived the call, or count that it was cut off."""
+        if cause == "cut_off":
+            self.queues[task.name].totals["cut_off"] += 1
+            return replace(task, stops=task.stops + 1, declined=0, decliners=())
+        return replace(task, deaths=0, declined=0, decliners=()) if task.deaths or task.declined else task
+
+    def _take_back(self, task: TaskRecord, pause: int, time: int) -> None:
+        """Let a task wait again whose function was certainly not called. It was no attempt."""
+        assert task.run is not None
+        self.queues[task.name].totals["returned"] += 1
+        cancelled, task = task.run.cancelled, replace(task, attempt=task.attempt - 1, run=None)
+        if cancelled:
+            self._end(task, "cancelled", "", time)
+        elif pause:
+            self.put(replace(task, state="delayed", due=time + pause, pause=pause))
+        else:
+            self.put(replace(task, state="waiting"))
+
+    def _decline(self, task: TaskRecord, run: Assignment, error: str, time: int) -> None:
+        """Keep a task for a process that can decode it, for a bounded time."""
+        queue = self.queues[task.name]
+        queue.totals["undecodable"] += 1
+        decliners = (*(each for each in task.decliners if each != run.process), run.process)[-MAX_DECLINERS:]
+        hopeless = all(worker.process in decliners for worker in queue.living)
+        if task.declined >= (MAX_DECLINED if hopeless else 10 * MAX_DECLINED) and not run.cancelled:
+            error = f"no process could decode it, so its function was not called: {error}"[:MAX_TEXT]
+            self.changed(TaskTrouble(task, f"has failed for good: {error}"))
+            self._end(replace(task, attempt=task.attempt - 1), "failed", error, time)
+        else:
+            self._take_back(
+                replace(task, declined=task.declined + 1, decliners=decliners, error=error), declined_pause(task.declined), time
+            )
+
+    # -- processes that freeze or end -------------------------------------------------------------------------------------------
+
+    def _hung(self, task: TaskRecord, run: Assignment, cause: str, error: str, time: int) -> bool:
+        """Process an attempt that its process has not ended in time. Returns whether it is news."""
+        if run.overdue and not (run.frozen and cause == "abandoned"):
+            return False
+        node, process = place = run.node, run.process
+        for owned in self.ownership.of_process(*place):  # further tasks would hang there too; it registers again when it answers
+            if owned.kind == "worker" and self.queues[owned.name].workers[place].slots != LEAVING:
+                self.dismiss(owned.name, node, process)
+                self.changed(Lost(node, owned))
+        if cause == "frozen" or (run.begun and not run.frozen):
+            task = self.amend(task, begun=True, overdue=max(1, time), frozen=True)
+            # A retry would freeze the next process. If none follows and no key waits, the task can fail at once.
+            if task.key or task.failures < self.queues[task.name].retries or self._is_crowded(task, run):
+                self.changed(
+                    TaskTrouble(task, f"is past its timeout, and its process {process} on {node} doesn't answer; no retry starts yet")
+                )
+                return True
+        if cause or run.begun:
+            self._interrupt(task, error, False, time)
+        else:  # the process has never asked about it
+            self._repeat(task, task.error, 0, time, counts=False)
+        self.changed(Lost(node, Owned("task", task.id, process)))
+        return True
 
     def interrupt(self, task_id: str, died: bool, time: int) -> None:
         """End the attempt of a process that has ended, or whose lease has."""
         task = self.running[task_id]
         assert task.run is not None
-        worker = self.queues[task.name].workers.get((task.run.node, task.run.process))
-        if worker is not None and worker.slots == LEAVING:
-            self._repeat(task, task.error, 0, time, counts=False)
-        elif died:
-            self._repeat(task, f"its process on {task.run.node} died during the attempt", 0, time, counts=True)
-        else:  # a host gets tasks until its lease ends, so this one may never have started
-            self._repeat(replace(task, forgiven=True), f"{task.run.node} was silent during the attempt", 0, time, counts=task.forgiven)
+        run, queue = task.run, self.queues[task.name]
+        worker = queue.workers.get((run.node, run.process))
+        error = f"its process on {run.node} died during the attempt" if died else f"{run.node} was silent during the attempt"
+        if worker is not None and worker.slots == LEAVING and not run.overdue:
+            self._repeat(self._after_call(task, "cut_off") if run.begun else task, task.error, 0, time, counts=False)
+        elif run.overdue:
+            self._interrupt(task, f"the attempt took longer than timeout={run.timeout:g} s, and then {error}", died, time)
+        elif self.upgraded:
+            self._interrupt(task, error, died, time)
+        else:  # a host gets tasks until its lease ends, so this one may never have started there
+            self._repeat(replace(task, forgiven=task.forgiven or not died), error, 0, time, counts=died or task.forgiven)
+
+    def _is_crowded(self, task: TaskRecord, run: Assignment) -> bool:
+        """Return whether other work in the process of an attempt may be the cause of its end."""
+        if run.crowded or len(self.occupied[run.node, run.process]) > 1:
+            return True
+        return (
+            not run.alone_until and not run.alone and any(each.kind == "run" for each in self.ownership.of_process(run.node, run.process))
+        )
+
+    def _interrupt(self, task: TaskRecord, error: str, died: bool, time: int) -> None:
+        """Charge a task for the loss of its process only if that is certainly fair.
+
+        It must have begun, and nothing else may have run there. Otherwise the attempt is free, and the task becomes a suspect, which
+        finds the truth: its next attempt records its start, and the one after that runs alone. So no task kills processes for ever.
+        """
+        assert task.run is not None
+        run, crowded = task.run, self._is_crowded(task, task.run)
+        if not run.crowded:  # their turn comes when this one has gone
+            for other in self.occupied[run.node, run.process]:
+                self.amend(self.running[other], crowded=True)
+        older = bool(task.deaths) and not run.confirm  # a process of version 0.2.0 records no start
+        began = run.begun or older
+        timed_out = bool(run.overdue) and not run.frozen
+        counts = timed_out or (
+            began and not crowded and (bool(run.alone_until or run.alone) if older else died or run.frozen or task.deaths > 0)
+        )
+        deaths = task.deaths + (not timed_out and (began or not task.deaths))
+        pause = min(1000 << min(deaths - ALONE_AFTER, 16), MAX_SUSPECT_PAUSE) if deaths >= ALONE_AFTER else 0
+        # A frozen client looks like a dead one. But if the same attempt is silent past its timeout again, it is probably the cause.
+        frozen = is_client(run.process) and run.begun and task.deaths > 0 and not died and 0 < run.timeout * 1000 <= time - run.started
+        if not began:
+            error = f"its process on {run.node} {'died' if died else 'was silent'}, perhaps before the attempt began"
+        self.queues[task.name].totals["interrupted"] += 1
+        task = replace(task, deaths=deaths, awaits=run.token if frozen else 0)
+        self._repeat(task, error, time + (FROZEN_TIME if frozen else pause), time, counts)
+        after = self.records.get(task.id)
+        if after is not None and after.state == "failed":
+            self.changed(TaskTrouble(after, f"has failed for good in attempt {task.attempt}: {error}"))
+        elif after is not None and after.state not in ENDED and began:
+            then = "runs alone next" if deaths >= ALONE_AFTER else "runs again"
+            self.changed(TaskTrouble(after, f"{then}, which uses {'a' if counts else 'no'} retry: {error} (process {run.process})"))
+
+    # -- ending -----------------------------------------------------------------------------------------------------------------
 
     def _repeat(self, task: TaskRecord, error: str, due: int, time: int, counts: bool) -> None:
         """Let a running task wait again. It keeps its turn, so it holds back its key."""
@@ -367,146 +328,146 @@ class TaskTable:
             self._end(task, "failed", error, time)
         else:
             queue.totals["retried"] += 1
-            self._put(replace(task, state="delayed" if due > time else "waiting", due=max(due, time), run=None, error=error))
+            pause = max(0, due - time) if self.upgraded else 0
+            self.put(replace(task, state="delayed" if due > time else "waiting", due=max(due, time), run=None, error=error, pause=pause))
 
     def _end(self, task: TaskRecord, state: TaskState, error: str, time: int) -> None:
         queue = self.queues[task.name]
-        arguments = task.arguments if state == "failed" else b""
-        ended = replace(task, order=self._next_order(), state=state, arguments=arguments, turn=0, run=None, ended=time, error=error)
-        self._put(ended)
+        arguments, headers = (task.arguments, task.headers) if state == "failed" else (b"", None)
+        ended = replace(task, order=self.next_order(), state=state, arguments=arguments, turn=0, run=None, ended=time, error=error)
+        ended.headers, ended.pause, ended.awaits, ended.decliners = headers, 0, 0, ()
+        self.put(ended)
         if task.key and task.turn:
-            self._leave_line(task)
+            self.leave_line(task)
         queue.totals[state] += 1
-        self._changed(TaskEnded(ended))
-        if state != "failed" and not queue.keep:
-            self._remove(task.id)
-        while self.ended_bytes > MAX_ENDED_BYTES:
+        self.changed(TaskEnded(ended))
+        if state == "failed":
+            for hook in queue.hooks:
+                self._call_hook(hook, ended, time)
+        elif not queue.keep:
+            self.remove(task.id)
+        if self.result_bytes + self.failed_bytes > MAX_ENDED_BYTES:
             self._evict(time)
 
+    def _call_hook(self, hook: str, failed: TaskRecord, time: int) -> None:
+        """Enqueue the task of a hook. No limit refuses it: it replaces the failed task."""
+        if hook not in self.queues:
+            self.queues[hook] = TaskQueue(hook)
+        while (task_id := f"on_task_failed-{self.next_order()}") in self.records:
+            pass
+        task = TaskRecord(0, task_id, hook, msgspec.msgpack.encode(failed), "delayed", time, time, trace=failed.trace)
+        task.label, task.headers = failed.label or failed.name, failed.headers
+        self.become_due(task)
+
     def _evict(self, time: int) -> None:
-        """Forget the oldest result, or if there is none, the oldest failed task."""
+        """Forget ended tasks until they fit into their budgets.
+
+        Results and failed tasks each have their own. The name that uses most of it loses its oldest, so one function can't end the
+        protection of another one's ids.
+        """
         queues = self.queues.values()
-        lists = [queue.results for queue in queues if queue.results] or [queue.failed for queue in queues if queue.failed]
-        oldest = min(self.records[next(iter(ids))] for ids in lists)
-        if oldest.state == "failed":
-            self.queues[oldest.name].totals["dropped"] += 1
-            self.queues[oldest.name].totals["dropped_at"] = time
-        self._remove(oldest.id)
+        while not self.upgraded and self.ended_bytes > MAX_ENDED_BYTES:  # one budget for both, and the oldest results go first
+            lists = [queue.results for queue in queues if queue.results] or [queue.failed for queue in queues if queue.failed]
+            oldest = min(self.records[next(iter(ids))] for ids in lists)
+            self._forget(oldest.id, "dropped" if oldest.state == "failed" else "", time)
+        while self.result_bytes > MAX_ENDED_BYTES:
+            self._forget(next(iter(max(queues, key=attrgetter("result_bytes")).results)), "evicted", time)
+        while self.failed_bytes > MAX_ENDED_BYTES:
+            self._forget(next(iter(max(queues, key=attrgetter("failed_bytes")).failed)), "dropped", time)
+
+    def _forget(self, task_id: str, total: str, time: int) -> None:
+        if total:
+            totals = self.queues[self.records[task_id].name].totals
+            totals[total] += 1
+            totals[f"{total}_at"] = time
+        self.remove(task_id)
 
     # -- time -------------------------------------------------------------------------------------------------------------------
 
     @property
     def advance_at(self) -> float:
         """When the leader must propose `AdvanceTasks`, in milliseconds since the epoch."""
-        times = [
-            self.records[next(iter(queue.results))].ended + queue.keep + max(500, queue.keep * FORGET_SLACK)
-            for queue in self.queues.values()
-            if queue.results
-        ]
-        delayed = self._next_delayed()
-        return min([*times, delayed.due if delayed is not None else math.inf])
+        return task_times.advance_at(self)
 
     def advance(self, command: AdvanceTasks, index: int) -> Result:
-        left, self.wanted = MAX_STEP, True
-        while left and (task := self._next_delayed()) is not None and task.due <= command.time:
-            self._become_due(task)
+        left, time, self.wanted = MAX_STEP, command.time, True
+        if self.upgraded and not time:  # a late request for format 6
+            return NOTHING
+        expired = {}
+        while left and (task := self.next_expiring()) is not None and task.expires <= time:
+            expired[task.name] = self.queues[task.name]
+            expired[task.name].totals["expired"] += 1
+            self._end(task, "cancelled", EXPIRED, time)
             left -= 1
-        for queue in self.queues.values():
-            while left and queue.results and self.records[oldest := next(iter(queue.results))].ended + queue.keep <= command.time:
-                self._remove(oldest)
-                left -= 1
+        for queue in expired.values():
+            self.drop_outdated(queue)
+        if self.upgraded:
+            task_times.set_clock(self, time)
+        left = task_times.forget_results(self, time, task_times.release_delayed(self, time, left))
         return Done(index) if left < MAX_STEP else NOTHING
 
     # -- operators --------------------------------------------------------------------------------------------------------------
 
     def change(self, command: ChangeTasks, index: int) -> Result:
-        action, task_id, name, time, _ = command
-        queues = [queue for queue in self.queues.values() if name in ("", queue.name)]
+        action, task_id, name = command[:3]
         if action in ("pause", "resume"):
+            queues = self._named(name)
             for queue in queues:
                 queue.paused, self.stirred[queue.name] = action == "pause", queue
             return Counted(len(queues))
-        tasks = [self.records.get(task_id)] if task_id else self._targets(action, queues)
-        count = sum(self._change(action, task, time) for task in tasks if task is not None and self._is_current(task))
+        if task_id:
+            task = self.records.get(task_id)
+            if task is None or not self._change(command, task):
+                return Counted(0)
+            self.drop_outdated(self.queues[task.name])
+            return Counted(1, began=action == "cancel" and task.attempt > 0)
+        queues = self._named(name)
+        count = sum(self._change(command, task) for task in self._targets(action, queues) if self.is_current(task))
         for queue in queues:
-            self._drop_outdated(queue)
+            self.drop_outdated(queue)
         return Counted(count)
 
-    def _targets(self, action: str, queues: list[TaskQueue]) -> Iterable[TaskRecord | None]:
+    def _named(self, name: str) -> list[TaskQueue]:
+        return [queue for queue in self.queues.values() if name in ("", queue.name)]
+
+    def _targets(self, action: str, queues: list[TaskQueue]) -> Iterable[TaskRecord]:
         """Return the next tasks for an action on whole queues, the same on all nodes."""
         if action in ("retry", "delete"):
             return [self.records[each] for each in islice((each for queue in queues for each in queue.failed), MAX_STEP)]
+        if self.upgraded:
+            return islice(task_times.delayed_in_order(self, queues) if action == "hasten" else self._waiting(queues), MAX_STEP)
         names, states = {queue.name for queue in queues}, ("delayed",) if action == "hasten" else ("delayed", "waiting")
         found = islice((task for task in self.records.values() if task.state in states and task.name in names), MAX_STEP)
         return sorted(found, key=attrgetter("due", "order"))
 
-    def _change(self, action: str, task: TaskRecord, time: int) -> bool:
-        waits = task.state in ("delayed", "waiting")
+    def _waiting(self, queues: list[TaskQueue]) -> Iterator[TaskRecord]:
+        """Yield the tasks that have not started. The caller must end each one.
+
+        Those behind a key come first. Otherwise each step would let the next task of a key start.
+        """
+        for queue in queues:
+            while queue.held:
+                yield self.records[next(reversed(queue.held))]
+        for queue in queues:
+            while (task := self.next_ready(queue) or self.next_delayed(queue)) is not None:
+                yield task
+            yield from sorted(self.isolating[each] for each in queue.suspects if each in self.isolating)
+
+    def _change(self, command: ChangeTasks, task: TaskRecord) -> bool:
+        action, time, waits = command.action, command.time, task.state in ("delayed", "waiting")
         if action == "retry" and task.state == "failed":
-            self._become_due(replace(task, due=time, failures=0, forgiven=False, ended=0))
+            # A task that has killed processes stays a suspect, so that it harms no new neighbours.
+            self.become_due(replace(task, due=time, failures=0, forgiven=False, ended=0, stops=0, declined=0))
         elif action == "hasten" and task.state == "delayed":
-            self._become_due(replace(task, due=time))
+            self.become_due(replace(task, due=time))
         elif action in ("cancel", "delete") and waits:
             self._end(task, "cancelled", "", time)
         elif action == "cancel" and task.run is not None:
-            # Not `_put`, which would move the item behind younger ones in `Ownership`.
-            self.records[task.id] = self.running[task.id] = replace(task, run=replace(task.run, cancelled=True))
-            self._changed(TaskAssigned(task.run.node, task.run.process, task.id))
+            self.amend(task, cancelled=True, forced=task.run.forced or command.force)
+            self.changed(TaskAssigned(task.run.node, task.run.process, task.id))
             return False
         elif action != "delete" or task.state not in ENDED:
             return False
         if action == "delete" and task.id in self.records:
-            self._remove(task.id)
+            self.remove(task.id)
         return True
-
-    # -- snapshots --------------------------------------------------------------------------------------------------------------
-
-    def rows(self) -> Iterator[tuple[Any, ...]]:
-        """Return the rows for a snapshot as of now. Any thread may read them."""
-        queues = [
-            ("task_queue", each.name, each.limit, each.retries, each.keep, each.paused, list(each.workers.values()), dict(each.totals))
-            for each in self.queues.values()
-        ]
-        queues[:0] = [("task_format", 6)] if self.upgraded else []  # type: ignore[list-item]
-        return _rows([("task_order", self._order), *queues] if queues else [], list(self.records.values()))
-
-    def load(self, kind: str, row: list[Any]) -> None:
-        """Add a row of a snapshot. Call `loaded` after the last one."""
-        if kind == "task_order":
-            self._order = row[0]
-        elif kind == "task_format":
-            self.upgraded = True
-        elif kind == "task_queue":
-            name, limit, retries, keep, paused, workers, totals, *_ = row
-            queue = self.queues[name] = TaskQueue(name, limit, retries, keep, paused, totals=Counter(totals))
-            for worker in (of_row(Worker, values) for values in workers):
-                queue.workers[worker.node, worker.process] = worker
-                self._ownership.add(worker.node, Owned("worker", name, worker.process), worker.ttl, worker.revision)
-        else:
-            for task in decode_tasks(row[0]):
-                task.name = sys.intern(task.name)
-                self.records[task.id] = task
-
-    def loaded(self) -> None:
-        """Build the indexes. `records` keeps its order, on which `_targets` relies."""
-        tasks, self.records = list(self.records.values()), {}
-        for task in sorted((task for task in tasks if task.key and task.turn), key=attrgetter("turn")):
-            self._join_line(task)
-        for task in tasks:
-            self._put(task)
-        for queue in self.queues.values():
-            queue.held = dict.fromkeys(sorted(queue.held, key=lambda each: self.records[each].order))
-            for ids in (queue.results, queue.failed):
-                for task_id in sorted(ids, key=lambda each: self.records[each].order):
-                    ids.move_to_end(task_id)
-        self.stirred = {}
-
-
-def _rows(head: list[tuple[Any, ...]], tasks: list[TaskRecord]) -> Iterator[tuple[Any, ...]]:
-    yield from head
-    start = size = 0
-    for end, task in enumerate(tasks, 1):
-        size += task.size
-        if size >= ROW_BYTES or end == len(tasks):
-            yield "tasks", msgspec.msgpack.encode(tasks[start:end])
-            start, size = end, 0

@@ -1,31 +1,44 @@
 """The attempts of tasks in one process. Pure code: a source of `core.Runner`.
 
-The process registers its slots, and the shared state sends it a task for each free one. An attempt costs it one command, which reports
-the end and so frees the slot.
+The process registers its slots, and the shared state sends it a task for each free one. A short attempt costs it one command, which reports
+the end and so frees the slot. A longer one also records that it has begun.
 """
 
 from __future__ import annotations
 
 import math
-from collections import Counter
 from functools import partial
 from typing import Final, NamedTuple, cast
 
-import attrs
-
-from coterie.actors.errors import describe
-from coterie.actors.service.holder import HolderLease, Item
+from coterie.actors.errors import InvalidRequest, VersionMismatch, describe
+from coterie.actors.runtime import LightFuture
+from coterie.actors.service.holder import HolderLease
 from coterie.actors.service.outbox import Outbox, Outcome
 from coterie.actors.service.runners.core import STOPPED, Call, Ending, Execution, Runner
-from coterie.actors.state.commands import Granted, decode_result
+from coterie.actors.service.runners.slots import RETRY_PAUSE, Registration, Slots
+from coterie.actors.state.commands import NOTHING, decode_result
 from coterie.actors.state.messages import TaskChanges
 from coterie.actors.state.ownership import Owned, node_of
-from coterie.actors.state.task_commands import LEAVING, EndAttempt, TaskRecord, Work, decode_tasks
+from coterie.actors.state.task_commands import (
+    MAX_DECLINED,
+    THREADS,
+    EndAttempt,
+    NoteAttempt,
+    Progress,
+    TaskRecord,
+    declined_pause,
+    decode_tasks,
+)
 from coterie.transport.logs import Log
 
-RETRY_PAUSE: Final = 0.2  # seconds before a command is sent again
-GATHER: Final = 0.002  # seconds after the start of attempts for which the report of one waits for the others
+GATHER: Final = 0.002  # seconds for which the report of an attempt waits for others that may end soon
 MAX_BACKOFF: Final = 600.0  # seconds
+BEGUN_AFTER: Final = 0.1  # seconds after which an attempt records that it has begun. An earlier death of its process is free
+PROGRESS_PAUSE: Final = 0.5  # least seconds between two commands with the progress of one attempt
+RESERVE_PATIENCE: Final = 0.1  # seconds for which a reserved task waits here for a slot
+SLOT_PATIENCE: Final = 0.2  # the same for another task. Without it, the task would circle until the cluster knows the slots
+TICK: Final = 0.02  # least seconds between two searches for attempts that need a note
+MAX_EXPIRED: Final = 4096  # ids of the tasks that were handed back as expired
 
 
 class TaskOptions(NamedTuple):
@@ -57,64 +70,61 @@ class Attempt(Execution):
     """One attempt of a task in this process.
 
     Attributes:
-        bounced: It had no free slot here, so its ending waits a moment.
+        forced: Resolved when it is cancelled with `force`.
+        pool: See `Work`.
+        since: When it came to wait for a slot, and later when its function was called.
+        outstays: It is past its timeout, and ends only when its function does.
+        begun: The cluster knows that it has begun, or will.
+        progress: The latest report, until it is sent. The next may go at `note_at`.
+        waits: How many of its threads wait for another task.
+        lends: While it has given up its slot: whether that includes the slot of its name. See `Slots.lend`.
     """
 
-    def __init__(self, source: TaskRuns, task: TaskRecord, options: TaskOptions) -> None:
-        run = task.run
+    def __init__(self, source: TaskRuns, task: TaskRecord, registration: Registration) -> None:
+        run, options = task.run, registration.options
         assert run is not None
         super().__init__(source, Owned("task", task.id, run.process), run.ttl, source.runner.now, options.grace, run.timeout)
-        self.task, self.options, self.token = task, options, run.token
+        self.task, self.options, self.token, self.registration, self.pool = task, options, run.token, registration, registration.pool
         self.call = Call("task", task.name, task.id, task.due, task.attempt, run.token, task, options)
-        self.bounced = False
-
-
-@attrs.define(eq=False)
-class _Registration:
-    """The registration of this process for one name.
-
-    Attributes:
-        item: Its lease. None while the process is not registered.
-        slots: What the cluster has confirmed.
-        stale: A task has arrived although this process stops, so the state may have an earlier registration.
-    """
-
-    options: TaskOptions
-    item: Item | None = None
-    slots: int | None = None
-    sending: bool = False
-    retry_at: float = -math.inf
-    warned: bool = False
-    stale: bool = False
+        self.reserved, self.confirm = run.reserved, run.confirm
+        self.forced = LightFuture()
+        self.since = self.note_at = -math.inf
+        self.outstays = self.begun = False
+        self.progress: Progress | None = None
+        self.waits = 0
+        self.lends: bool | None = None
 
 
 class TaskRuns:
     """The source of attempts. See `core.Source`."""
 
     def __init__(self, node: str, process: str, runner: Runner, log: Log) -> None:
-        self._node, self._process, self._now = node_of(process, node), process, runner.now
-        self.runner, self.holder, self.log = runner, runner.holder, log
+        self.runner, self.holder, self.log, self._now = runner, runner.holder, log, runner.now
         runner.sources.append(self)
-        # A node that can't apply the log refuses `Work`, so the two kinds stay apart.
-        self._work, self._ends = Outbox(runner.holder_ports), Outbox(runner.holder_ports)
-        self._registrations: dict[str, _Registration] = {}
+        self.slots = Slots(node_of(process, node), process, runner, log)
+        # A node that can't apply the log refuses `Work`, so the reports stay apart from it.
+        self._reports = Outbox(runner.holder_ports)
         self._attempts: dict[tuple[str, int], Attempt] = {}  # by id and token, until the cluster knows their end
-        self._overdue: dict[Execution, None] = {}  # whose function still runs, although the cluster has freed their slot
-        self._working = Counter[str]()  # the functions that run, by name
+        self._queued: dict[Attempt, None] = {}  # that wait for a slot, oldest first
+        self._running: dict[Attempt, None] = {}
+        self._resuming: dict[Attempt, list[LightFuture]] = {}  # that have waited for another task, and need a slot again
+        self._expired: dict[str, None] = {}
         self._newest = 0  # the highest token in the messages so far
-        self._unsent: list[EndAttempt] = []  # to send again
+        self._unsent: list[EndAttempt | NoteAttempt] = []  # to send again
         self._young: set[Execution] = set()  # that began together and still run; short ones can share a report
         self._young_until = -math.inf
-        self._stirred = False  # whether a registration may have to change
+        self._gather_until: float | None = None  # while reports wait to be sent
+        self._freed = False  # whether a slot may have become free
+        self._refused_progress = False
         self._check_at = self._flush_at = math.inf
 
     @property
     def wake_at(self) -> float:
-        return min(self._check_at, self._flush_at)
+        return min(self._check_at, self._flush_at, self.slots.wake_at)
 
     @property
     def settled(self) -> bool:
-        return not (self._attempts or any(each.sending for each in self._registrations.values()))
+        return not self._attempts and self.slots.settled
 
     def _wake(self, when: float) -> None:
         self._check_at = min(self._check_at, when)
@@ -123,108 +133,91 @@ class TaskRuns:
         now = self._now()
         if now < self._check_at:
             return
-        self._check_at, self._stirred = math.inf, True
+        self._check_at = math.inf
         unsent, self._unsent = self._unsent, []
         for command in unsent:
-            self._send_end(command)
-        for attempt in [each for each in self._attempts.values() if not each.reported]:
+            self._send(command)
+        for attempt in [each for each in self._attempts.values() if not (each.reported or each.outstays)]:
             if now >= attempt.limit:
-                self.runner.give_up(attempt, attempt.timed_out)
+                self._time_out(attempt)
             else:
                 self._wake(attempt.limit)
+        self._start_queued()
+        for attempt in tuple(self._queued):
+            self._check_queued(attempt, now)
+        for attempt in self._running:
+            self._note(attempt, now)
 
     def flush(self) -> None:
-        if self._stirred:
-            self._stirred = False
-            for registration in self._registrations.values():
-                self._register(registration)
-        self._work.flush()  # first, so that no task goes to a slot that an overdue function still uses
-        gathers = self._young and self._now() < self._young_until
-        self._flush_at = self._young_until if gathers else self._ends.flush_when_idle()
+        if self._freed:
+            self._start_queued()
+        self.slots.flush()  # first, so that no task goes to a slot that an overdue function still uses
+        until = self._gather_until
+        if until is not None and (self._young or self._queued) and self._now() < until:
+            self._flush_at = until
+        else:
+            self._flush_at = self._reports.flush_when_idle()
+            self._gather_until = None if self._flush_at == math.inf else until
 
     def leave(self) -> None:
-        self._stirred = True
-
-    # -- registrations ----------------------------------------------------------------------------------------------------------
+        self.slots.stirred = True
+        for attempt in tuple(self._queued):
+            self.runner.finish(attempt, STOPPED)
 
     def add(self, options: TaskOptions) -> None:
         """Run the tasks of a name from now on, or change their options."""
-        registration = self._registrations.setdefault(options.name, _Registration(options))
-        registration.options, registration.slots, self._stirred = options, None, True
+        self.slots.add(options)
 
-    def _register(self, registration: _Registration) -> None:
-        """Send `Work`, unless the cluster knows the right number of slots."""
-        options, now = registration.options, self._now()
-        overdue = sum(each.call.name == options.name for each in self._overdue)
-        slots = LEAVING if self.runner.leaving else max(0, options.concurrency - overdue)
-        known = slots == registration.slots or (slots == LEAVING and registration.item is None)
-        if registration.sending or (known and not registration.stale):
-            return
-        if now < registration.retry_at:
-            self._wake(registration.retry_at)
-            return
-        registration.sending = True
-        name, _, limit, retries, _, timeout, keep, _, ttl, *_ = options
-        command = Work(name, self._node, self._process, slots, ttl, timeout, limit, retries, int(keep * 1000), self.runner.milliseconds())
-        item = Item(Owned("worker", name, self._process), ttl, self._now)
-        self._work.add(command, partial(self._registered, registration, options, slots, item))
+    def set_pool(self, pool: str, slots: int) -> None:
+        """Set how many functions of a pool may run at a time. See `Work.pool`."""
+        self.slots.set_pool(pool, slots)
+        self._freed = True
 
-    def _registered(self, registration: _Registration, options: TaskOptions, slots: int, item: Item, outcome: Outcome) -> None:
-        result = decode_result(outcome) if isinstance(outcome, bytes) else outcome
-        registration.sending, self._stirred = False, True
-        if not isinstance(result, Granted):
-            registration.slots, registration.retry_at = None, self._now() + RETRY_PAUSE
-            if not registration.warned and not self.runner.leaving:
-                registration.warned = True
-                reason = describe(result) if isinstance(result, BaseException) else getattr(result, "text", result)
-                self.log.warning("this process can't run the task %r yet: %s; trying again", options.name, reason)
-            return
-        if registration.item is not None:
-            self.holder.drop(registration.item)
-        registration.item, registration.warned, registration.stale = item, False, False
-        registration.slots = slots if options is registration.options else None
-        item.gone.on_done(partial(self._dismissed, registration, item))
-        self.holder.hold(item, result.token, lambda held: None if held else self._dismissed(registration, item))
-
-    def _dismissed(self, registration: _Registration, item: Item) -> None:
-        if registration.item is item:
-            registration.item, registration.slots, self._stirred = None, None, True
-
-    # -- attempts ---------------------------------------------------------------------------------------------------------------
+    # -- getting tasks ----------------------------------------------------------------------------------------------------------
 
     def changed(self, message: TaskChanges) -> None:
         """Process the tasks that this process has got or lost."""
+        self.slots.set_upgraded(message.upgraded)
         running = {(task.id, task.run.token): task for task in decode_tasks(message.tasks) if task.run is not None}
         for kind, name in message.lost:
-            if kind == "worker" and (registration := self._registrations.get(name)) is not None and registration.item is not None:
-                self.holder.lose(registration.item, "its lease has ended")
+            if kind == "worker":
+                self.slots.lose(name)
         if message.lost or message.snapshot:
+            lost = set(message.lost)
             for place, attempt in tuple(self._attempts.items()):
-                if place not in running and ("task", place[0]) in message.lost and not attempt.reported:
+                if place not in running and ("task", place[0]) in lost and not attempt.reported:
                     self.holder.lose(attempt, "its lease has ended")
+                    self._count_overdue(attempt)
                 elif place not in running and message.snapshot:
                     self.holder.verify(attempt)
-        for registration in self._registrations.values() if message.snapshot else ():
-            if registration.item is not None:
-                self.holder.verify(registration.item)
+        if message.snapshot:
+            self.slots.verify()
         for place, task in running.items():
             if place not in self._attempts:
                 self._take(task, message.snapshot or place[1] <= self._newest)
             elif task.run is not None and task.run.cancelled:
-                self._attempts[place].stop()
+                self._cancel(self._attempts[place], task.run.forced)
         self._newest = max([self._newest, *(token for _, token in running)])
 
+    def _cancel(self, attempt: Attempt, force: bool) -> None:
+        attempt.stop()
+        if not attempt.called:
+            self.runner.finish(attempt, STOPPED)
+        elif force and not attempt.forced.done:
+            attempt.forced.set()
+
     def _take(self, task: TaskRecord, doubtful: bool) -> None:
-        """Begin an attempt.
+        """Accept a task.
 
         It is `doubtful` if it may have ended: a snapshot may be older than an answer, and a restarted node repeats its latest commands.
         """
         assert task.run is not None
-        registration = self._registrations.get(task.name)
-        attempt = Attempt(self, task, registration.options if registration is not None else TaskOptions(task.name))
+        registration = self.slots.registrations.get(task.name)
+        attempt = Attempt(self, task, registration or Registration(TaskOptions(task.name)))
         self._attempts[task.id, attempt.token] = attempt
         if registration is not None and self.runner.leaving:  # otherwise the task would come back for ever
-            registration.stale = self._stirred = True
+            registration.recalled = True
+            self.slots.send_again(registration)
         if registration is None or task.run.cancelled or self.runner.leaving:
             self.runner.finish(attempt, STOPPED)
             return
@@ -240,45 +233,228 @@ class TaskRuns:
 
     def begin(self, execution: Execution) -> None:
         attempt = cast(Attempt, execution)
-        if self._working[attempt.options.name] >= attempt.options.concurrency:
-            # The cluster doesn't know yet that an overdue function uses this slot. Until it does, it would send the task back at once.
-            attempt.bounced = True
+        if attempt.task.expires and self._has_expired(attempt.task):
+            self.runner.finish(attempt, STOPPED._replace(cause="expired"))
+        elif attempt.confirm and not attempt.begun:  # a suspect may kill this process before any later command is sent
+            attempt.begun = True
+            self._reports.add(NoteAttempt(attempt.task.id, attempt.token, "begun"), partial(self._confirmed, attempt))
+        elif not (self._queued and attempt.reserved) and not self._resuming and self._may_start(attempt):
+            self._start(attempt)
+        else:
+            attempt.since, self._queued[attempt], self._freed = self._now(), None, True
+            self._wake(attempt.since + RESERVE_PATIENCE)
+
+    def _has_expired(self, task: TaskRecord) -> bool:
+        """Return True once for a late task. If the leader sends it again, this clock is wrong."""
+        if task.attempt > 1 or self.runner.milliseconds() < task.expires or self._expired.pop(task.id, False) is None:
+            return False
+        self._expired[task.id] = None
+        if len(self._expired) > MAX_EXPIRED:
+            del self._expired[next(iter(self._expired))]
+        return True
+
+    def _confirmed(self, attempt: Attempt, outcome: Outcome) -> None:
+        recorded = isinstance(outcome, bytes) and decode_result(outcome) != NOTHING
+        if recorded and attempt.valid and not (attempt.reported or self.runner.leaving):
+            self.begin(attempt)
+        else:
             self.runner.finish(attempt, STOPPED)
-            return
-        if (now := self._now()) >= self._young_until:
+
+    # -- slots ------------------------------------------------------------------------------------------------------------------
+
+    def _may_start(self, attempt: Attempt) -> bool:
+        free, task = self.slots.free(attempt), attempt.task
+        for other in self.slots.overdue:  # the state applies these rules too, but may not know of this thread yet
+            if (task.key and other.task.key == task.key) or (other.task.id == task.id and free < 2):
+                return False
+        return free > 0
+
+    def _start(self, attempt: Attempt) -> None:
+        now = attempt.since = self._now()
+        if now >= self._young_until:
             self._young, self._young_until = set(), now + GATHER
         self._young.add(attempt)
-        self._working[attempt.options.name] += 1
+        self._running[attempt] = None
+        self._wake(now + BEGUN_AFTER)
+        self.slots.occupy(attempt)
         self.runner.start(attempt)
 
+    def _start_queued(self) -> None:
+        self._freed = False
+        for attempt in tuple(self._resuming):
+            if (self.slots.free(attempt) if attempt.lends else self.slots.free_in_pool(attempt.pool)) > 0:
+                self._resume(attempt)
+        full = {each.registration for each in self._resuming if each.lends}
+        for attempt in tuple(self._queued):
+            if attempt.registration in full:
+                continue
+            if not attempt.valid or (attempt.reserved and self._now() >= attempt.since + RESERVE_PATIENCE):
+                self._hand_back(attempt)
+            elif self._may_start(attempt):
+                del self._queued[attempt]
+                self._start(attempt)
+            elif self.slots.free(attempt) <= 0:
+                full.add(attempt.registration)
+
+    def _check_queued(self, attempt: Attempt, now: float) -> None:
+        until = attempt.since + (RESERVE_PATIENCE if attempt.reserved else SLOT_PATIENCE)
+        if now < until:
+            self._wake(until)
+        else:
+            self._hand_back(attempt)
+
+    def _hand_back(self, attempt: Attempt) -> None:
+        """Let another process have a task that has found no slot here, and reserve no more."""
+        registration = attempt.registration
+        registration.ahead, registration.samples, registration.seconds, self.slots.stirred = 0, 0, 0.0, True
+        self.runner.finish(attempt, STOPPED)
+
+    def waits(self, attempt: Attempt, name: str = "") -> None:
+        """Let other tasks use the place of a function that waits for a task. See `resumes`.
+
+        Args:
+            name: The name of that task, if known. Only a task of its own name needs the slot of its name. Otherwise a backlog of
+                parents would all get a thread.
+        """
+        attempt.waits += 1
+        if attempt.pool != THREADS or not attempt.working:
+            return
+        if attempt in self._resuming:  # another of its threads has stopped waiting
+            self._resume(attempt)
+        if attempt.lends is None:
+            attempt.lends = own = name in ("", attempt.task.name)
+            self.slots.lend(attempt, own)
+            self.slots.vacate(attempt, own)
+            self._freed = True
+
+    def resumes(self, attempt: Attempt, reply: LightFuture) -> None:
+        """Resolve `reply` when a function that has waited has its place again."""
+        attempt.waits -= 1
+        if attempt.waits or attempt.lends is None:
+            reply.set(True)
+            return
+        self.slots.lend(attempt, attempt.lends, -1)
+        self._resuming.setdefault(attempt, []).append(reply)
+        self._freed = True
+
+    def _resume(self, attempt: Attempt) -> None:
+        assert attempt.lends is not None
+        replies = self._resuming.pop(attempt, None)
+        if replies is None:
+            self.slots.lend(attempt, attempt.lends, -1)
+        self.slots.vacate(attempt, attempt.lends, -1)
+        attempt.lends = None
+        for reply in replies or ():
+            reply.set(True)
+
+    # -- while a function runs --------------------------------------------------------------------------------------------------
+
+    def progress(self, attempt: Attempt, progress: Progress) -> None:
+        """Store what a function reports. Of frequent reports, only the latest is sent."""
+        if attempt.reported:
+            return
+        if self.slots.upgraded:
+            attempt.progress = progress
+            self._wake(attempt.note_at)
+        elif not self._refused_progress:  # this brings the error that names the old nodes
+            self._refused_progress, alone = True, Outbox(self.runner.holder_ports)
+            alone.add(NoteAttempt(attempt.task.id, attempt.token, "progress", 0, *progress), self._progress_refused)
+            alone.flush()
+
+    def _progress_refused(self, outcome: Outcome) -> None:
+        if isinstance(outcome, (InvalidRequest, VersionMismatch)):
+            self.log.warning("the progress of tasks is not stored: %s", describe(outcome))
+
+    def _note(self, attempt: Attempt, now: float) -> None:
+        """Send the progress of an attempt, or that it has begun, if that is due."""
+        if attempt.reported or not self.slots.upgraded or (attempt.begun and attempt.progress is None):
+            return
+        due = attempt.note_at if attempt.progress is not None else attempt.since + BEGUN_AFTER
+        if now < due:
+            self._wake(max(due, now + TICK))
+        else:
+            self._send_note(attempt)
+
+    def _send_note(self, attempt: Attempt) -> None:
+        progress, attempt.progress, attempt.begun = attempt.progress, None, True
+        if progress is not None:
+            attempt.note_at = math.inf  # until the answer, so that no later report can overtake this one
+        command = NoteAttempt(attempt.task.id, attempt.token, "begun" if progress is None else "progress", 0, *(progress or ()))
+        self._reports.add(command, partial(self._noted, attempt, progress))
+
+    def _noted(self, attempt: Attempt, progress: Progress | None, outcome: Outcome) -> None:
+        if not isinstance(outcome, bytes):
+            attempt.begun, attempt.progress = False, attempt.progress or progress
+        if progress is not None:
+            attempt.note_at = self._now() + PROGRESS_PAUSE
+        if not attempt.reported and (attempt.progress is not None or not attempt.begun):
+            self._wake(self._now() + PROGRESS_PAUSE)
+
+    def _time_out(self, attempt: Attempt) -> None:
+        if not (attempt.working and (attempt.task.key or attempt.options.process)):
+            self.runner.give_up(attempt, attempt.timed_out)
+            return
+        # The next task of its key must not run beside it, and a child is about to be killed. So the attempt ends with the function.
+        attempt.outstays = attempt.begun = True
+        self.log.error("%s failed: %s", str(attempt.call), attempt.timed_out.error)
+        self.holder.lose(attempt, attempt.timed_out.error)
+        if self.slots.upgraded:
+            self._send(NoteAttempt(attempt.task.id, attempt.token, "overdue", self.runner.milliseconds()))
+
     def lost(self, execution: Execution) -> None:
-        if execution.working:
-            self._overdue[execution], self._stirred = None, True
+        attempt = cast(Attempt, execution)
+        if not attempt.called:
+            self.runner.finish(attempt, STOPPED)
+        elif not attempt.outstays:
+            self._count_overdue(attempt)
+
+    def _count_overdue(self, attempt: Attempt) -> None:
+        if attempt.working:
+            self.slots.overdue.setdefault(attempt, self.runner.milliseconds())
+            self.slots.stirred = True
+
+    # -- endings ----------------------------------------------------------------------------------------------------------------
 
     def returned(self, execution: Execution) -> None:
-        self._young.discard(execution)
-        self._working[execution.call.name] -= 1
-        if self._overdue.pop(execution, False) is None:
-            self._stirred = True
+        attempt = cast(Attempt, execution)
+        self._young.discard(attempt)
+        del self._running[attempt]
+        if attempt.lends is not None:
+            self._resume(attempt)
+        self.slots.occupy(attempt, -1)
+        self._freed = bool(self._queued or self._resuming)
+        if self.slots.overdue.pop(attempt, None) is not None or (
+            self.slots.upgraded and attempt.registration.took(self._now() - attempt.since)
+        ):
+            self.slots.stirred = True
 
     def report(self, execution: Execution, ending: Ending) -> None:
         attempt = cast(Attempt, execution)
-        after, now = ending.after, self.runner.milliseconds()
+        task, now = attempt.task, self.runner.milliseconds()
+        self._queued.pop(attempt, None)
+        if attempt.progress is not None:
+            self._send_note(attempt)
+        if attempt.outstays:
+            ending = attempt.timed_out._replace(data=b"" if ending.ending == "succeeded" else ending.data)
+        elif ending.cause == "undecodable" and not self.slots.upgraded:  # format 5 has no rule for this, and counts each try
+            ending = ending._replace(ending="postponed" if task.attempt <= MAX_DECLINED else "rejected")
+            ending = ending._replace(after=declined_pause(task.attempt) / 1000)
+        after = ending.after
         if after is None and ending.ending in ("raised", "postponed"):
-            longest = min(attempt.options.backoff * 2 ** min(attempt.task.failures, 32), max(MAX_BACKOFF, attempt.options.backoff))
+            longest = min(attempt.options.backoff * 2 ** min(task.failures, 32), max(MAX_BACKOFF, attempt.options.backoff))
             after = longest * (1 + self.runner.ports.random()) / 2  # so that tasks that failed together don't return together
-        send = self._send_end_later if attempt.bounced else self._send_end
-        send(EndAttempt(attempt.task.id, attempt.token, *ending[:3], now + int((after or 0) * 1000), now, ending.cause))
+        if self._gather_until is None:
+            self._gather_until = self._now() + GATHER if self._queued else self._young_until
+        self._send(EndAttempt(task.id, attempt.token, *ending[:3], now + int((after or 0) * 1000), now, ending.cause))
 
-    def _send_end(self, command: EndAttempt) -> None:
-        self._ends.add(command, partial(self._reported, command))
+    def _send(self, command: EndAttempt | NoteAttempt) -> None:
+        """Send a command until the cluster has it, or the attempt's end."""
+        if (command.id, command.token) in self._attempts and (isinstance(command, EndAttempt) or self.slots.upgraded):
+            self._reports.add(command, partial(self._answered, command))
 
-    def _send_end_later(self, command: EndAttempt) -> None:
-        self._unsent.append(command)
-        self._wake(self._now() + RETRY_PAUSE)
-
-    def _reported(self, command: EndAttempt, outcome: Outcome) -> None:
-        if isinstance(outcome, bytes):
+    def _answered(self, command: EndAttempt | NoteAttempt, outcome: Outcome) -> None:
+        if not isinstance(outcome, bytes):
+            self._unsent.append(command)
+            self._wake(self._now() + RETRY_PAUSE)
+        elif isinstance(command, EndAttempt):
             del self._attempts[command.id, command.token]
-        else:
-            self._send_end_later(command)

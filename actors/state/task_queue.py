@@ -1,0 +1,153 @@
+"""The tasks and workers of one name, and the slots that names share in a process."""
+
+from __future__ import annotations
+
+from collections import Counter, OrderedDict, deque
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+import attrs
+
+from coterie.actors.state.task_commands import LEAVING, TaskRecord
+
+FORGET_SLACK: Final = 0.1  # of `keep`, and at least half a second: how late the leader forgets results, so that one command serves many
+
+Place = tuple[str, str]  # a node and one of its processes
+
+
+class Worker(NamedTuple):
+    """A process that runs the tasks of a name. See `Work`.
+
+    Attributes:
+        since: The revision since which it has had its `limit`, `retries` and `keep`. In format 5, this and all later fields are unset.
+    """
+
+    node: str
+    process: str
+    slots: int
+    ttl: float
+    timeout: float
+    revision: int
+    since: int = 0
+    limit: int = 0
+    retries: int = 0
+    keep: int = 0
+    function: str = ""
+    queue: str = ""
+    pool: str = ""
+    hooks: Sequence[str] = ()
+    overdue: Sequence[tuple[str, int]] = ()
+    ahead: int = 0
+
+
+class Stamp(NamedTuple):
+    """The results up to `order` had ended at `time`, on the leader's clock.
+
+    Attributes:
+        opened: The earliest time for which this stamp stands. Close ones are merged.
+    """
+
+    order: int
+    time: int
+    opened: int
+
+
+@attrs.define(eq=False)
+class Pool:
+    """The slots that some names share in one process.
+
+    Attributes:
+        busy: The tasks that it runs. `reserved` of them were assigned without a free slot.
+        queues: The names whose workers belong to it.
+    """
+
+    slots: int = 0
+    busy: int = 0
+    reserved: int = 0
+    queues: dict[str, TaskQueue] = attrs.field(factory=dict)
+
+    def free(self, place: Place) -> int:
+        if not self.reserved:
+            return self.slots - self.busy
+        # The tasks beyond the slots of their name wait in the process, and use no thread.
+        waiting = sum(max(0, each.busy.get(place, 0) - max(0, each.workers[place].slots)) for each in self.queues.values())
+        return self.slots - self.busy + min(waiting, self.reserved)
+
+
+@attrs.define(eq=False)
+class TaskQueue:
+    """The tasks of one name.
+
+    Attributes:
+        limit, retries, keep, hooks: See `Work` and `adopt_options`.
+        workers: The one that has waited longest for a task comes first.
+        totals: Since the first task: attempts `started`, `retried`, tasks by their last state, `dropped` failed tasks, and the
+            milliseconds that attempts have `waited` and `ran`. Also `dropped_at`, the time of the latest drop.
+            Format 6 adds results `evicted` before their time with `evicted_at`, attempts `interrupted` by the end of their process,
+            `cut_off` by a stop, `returned` without a call and among those `undecodable`, tasks that have `expired` or were
+            `prioritized`, and `active_at`, the time of the latest start or ending.
+        counts: Its tasks, by state.
+        busy: The running tasks of each process.
+        ready: {priority: a heap of the waiting tasks that no key holds back}. The heaps may also have outdated records.
+        delayed: A heap by due time. It may also have outdated records.
+        held: The ids of the tasks that wait behind their key, oldest first.
+        results, failed: The ids of ended tasks, oldest first. `result_bytes` and `failed_bytes` are their sizes.
+        stamps: When the results have ended, oldest first. The latest results may have none yet.
+        suspects, cut_off, declined: The ids of the open tasks with repeated `deaths`, repeated `stops`, or `declined`, in no fixed order.
+    """
+
+    name: str
+    limit: int = 0
+    retries: int = 3
+    keep: int = 3_600_000
+    paused: bool = False
+    hooks: Sequence[str] = ()
+    workers: dict[Place, Worker] = attrs.field(factory=dict)
+    totals: Counter[str] = attrs.field(factory=Counter)
+    counts: Counter[str] = attrs.field(factory=Counter)
+    busy: dict[Place, int] = attrs.field(factory=dict)
+    ready: dict[int, list[TaskRecord]] = attrs.field(factory=dict)
+    delayed: list[tuple[int, TaskRecord]] = attrs.field(factory=list)
+    # A plain dict finds its first key slowly after many deletions.
+    held: OrderedDict[str, None] = attrs.field(factory=OrderedDict)
+    results: OrderedDict[str, None] = attrs.field(factory=OrderedDict)
+    failed: OrderedDict[str, None] = attrs.field(factory=OrderedDict)
+    result_bytes: int = 0
+    failed_bytes: int = 0
+    stamps: deque[Stamp] = attrs.field(factory=deque)
+    suspects: dict[str, None] = attrs.field(factory=dict)
+    cut_off: dict[str, None] = attrs.field(factory=dict)
+    declined: dict[str, None] = attrs.field(factory=dict)
+
+    @property
+    def may_start(self) -> bool:
+        """Whether neither a pause nor the limit keeps a further task from starting."""
+        return not (self.paused or 0 < self.limit <= self.counts["running"])
+
+    @property
+    def living(self) -> list[Worker]:
+        """The workers that don't stop."""
+        return [worker for worker in self.workers.values() if worker.slots != LEAVING]
+
+    @property
+    def slack(self) -> float:
+        """The milliseconds by which a result may outlast `keep`."""
+        return max(500, self.keep * FORGET_SLACK)
+
+    def adopt_options(self) -> None:
+        """Use the options of the newest living worker, and the hooks of all.
+
+        Without a worker, the last ones stay: a task that has killed the only process still has its retries and hooks.
+        """
+        if living := self.living:
+            newest = max(living, key=lambda worker: worker.since)
+            self.limit, self.retries, self.keep = newest.limit, newest.retries, newest.keep
+            self.hooks = sorted({hook for worker in living for hook in worker.hooks})
+
+    def stamp(self, order: int, time: int) -> None:
+        """Record that the results up to `order` had ended at `time`."""
+        stamps = self.stamps
+        if stamps and time < stamps[-1].opened + self.slack / 2:
+            stamps[-1] = Stamp(order, max(time, stamps[-1].time), stamps[-1].opened)
+        else:
+            stamps.append(Stamp(order, time, time))

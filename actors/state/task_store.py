@@ -1,0 +1,384 @@
+"""Stores the tasks and workers of the shared state, with their indexes and snapshots.
+
+It decides nothing: `tasks` and `task_scheduler` do. A state from a snapshot must continue like the original. So no decision may depend on
+the order of an index, unless `loaded` restores that order.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+import sys
+from collections import Counter, OrderedDict, deque
+from collections.abc import Callable, Iterator
+from operator import attrgetter
+from typing import Any, Final, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from coterie.actors.state.commands import of_row
+from coterie.actors.state.ownership import Lost, Owned, Ownership
+from coterie.actors.state.task_commands import ENDED, Assignment, TaskRecord, decode_tasks
+from coterie.actors.state.task_queue import Place, Pool, Stamp, TaskQueue, Worker
+
+SPARE: Final = 1000  # outdated entries that a heap may have, beyond one for each current entry
+SHORT_LINE: Final = 64  # tasks of one key that a list holds; an OrderedDict needs ten times the memory of a short list
+ROW_BYTES: Final = 1 << 19  # of the tasks in one row of a snapshot
+MAX_SEARCH: Final = 256  # records that the search for a queue's oldest task looks at, for each priority
+ALONE_AFTER: Final = 2  # deaths after which a task runs alone. After one, a lost host is the likelier cause
+
+
+class TaskAssigned(NamedTuple):
+    """A process has got a task, or should stop it. Without an `id`: format 6 has begun."""
+
+    node: str
+    process: str
+    id: str
+
+
+class TaskEnded(NamedTuple):
+    """A task has succeeded, has failed for good, or was cancelled or deleted."""
+
+    task: TaskRecord
+
+
+class TaskTrouble(NamedTuple):
+    """Something has happened to a task that its own process can't log. The leader does."""
+
+    task: TaskRecord
+    text: str
+
+
+TaskChange = TaskAssigned | TaskEnded | TaskTrouble | Lost
+
+
+class TaskStore:
+    """All tasks and workers.
+
+    Attributes:
+        records: By id. The other containers are indexes of these, and `put` and `remove` keep them so.
+        running: The running tasks, by id.
+        occupied: The ids of the running tasks of each process.
+        pools: By node, process and name of the pool.
+        isolating: The suspects that wait to run alone, by id. They are in no heap of `TaskQueue.ready`.
+        alone: The ids of the running tasks whose process gets no other one.
+        unchecked: The ids of the tasks with a time that the leader must still set. See `TaskRecord.pause` and `Assignment.alone`.
+        open_bytes, result_bytes, failed_bytes: As `MAX_OPEN_BYTES` and `MAX_ENDED_BYTES` limit them.
+        upgraded: Whether format 6 has begun. Until then, the state must be that of version 0.2.0.
+        clock: The leader's time in the latest `AdvanceTasks` of format 6.
+        stirred: The queues in which a task may be able to start. In all others, none can.
+        any_closed: Whether the last assignment may have left a process out for a suspect.
+    """
+
+    def __init__(self, ownership: Ownership, changed: Callable[[TaskChange], object]) -> None:
+        self.ownership, self.changed = ownership, changed
+        self.records: dict[str, TaskRecord] = {}
+        self.queues: dict[str, TaskQueue] = {}
+        self.running: dict[str, TaskRecord] = {}
+        self.occupied: dict[Place, dict[str, None]] = {}
+        self.pools: dict[tuple[str, str, str], Pool] = {}
+        self.isolating: dict[str, TaskRecord] = {}
+        self.alone: dict[str, None] = {}
+        self.unchecked: dict[str, None] = {}
+        self.open_bytes = self.result_bytes = self.failed_bytes = self.clock = self._order = 0
+        self.upgraded = self.any_closed = False
+        self.stirred: dict[str, TaskQueue] = {}
+        self._lines: dict[str, list[str] | OrderedDict[str, None]] = {}  # {key: the ids of its due tasks}; only the first may run
+        self._expiring: dict[str, int] = {}  # {id: `expires`} of the tasks that have not started
+        self._expiries: list[tuple[int, str]] = []  # a heap of those; it may also have outdated entries
+
+    @property
+    def used(self) -> bool:
+        """Whether the log has had any command for tasks."""
+        return self.upgraded or bool(self.queues)
+
+    @property
+    def ended_bytes(self) -> int:
+        return self.result_bytes + self.failed_bytes
+
+    def next_order(self) -> int:
+        self._order += 1
+        return self._order
+
+    def is_current(self, task: TaskRecord) -> bool:
+        return self.records.get(task.id) is task
+
+    # -- tasks ------------------------------------------------------------------------------------------------------------------
+
+    def put(self, task: TaskRecord) -> None:
+        """Store a task, in place of its earlier record."""
+        if (before := self.records.get(task.id)) is not None:
+            self._unindex(before)
+        self.records[task.id] = task
+        queue, state = self.queues[task.name], task.state
+        queue.counts[state] += 1
+        if state in ENDED:
+            self._count_ended(queue, task, task.size)
+            (queue.failed if state == "failed" else queue.results)[task.id] = None
+            return
+        self.open_bytes += task.size
+        if task.deaths or task.stops or task.declined or task.pause or task.expires:
+            self._index_rare(queue, task)
+        if state == "delayed":
+            heapq.heappush(queue.delayed, (task.due, task))
+        elif state == "waiting" and (not task.key or next(iter(self._lines[task.key])) == task.id):
+            self._make_ready(task)
+        elif state == "waiting":
+            queue.held[task.id] = None
+        elif task.run is not None:
+            self._index_run(queue, task, task.run)
+
+    def amend(self, task: TaskRecord, **changes: Any) -> TaskRecord:
+        """Store a running task with changes to its `Assignment` that no index depends on.
+
+        `put` would move the item behind younger ones in `Ownership`.
+        """
+        assert task.run is not None
+        task = self.records[task.id] = self.running[task.id] = replace(task, run=replace(task.run, **changes))
+        return task
+
+    def remove(self, task_id: str) -> None:
+        self._unindex(self.records.pop(task_id))
+
+    def _count_ended(self, queue: TaskQueue, task: TaskRecord, size: int) -> None:
+        if task.state == "failed":
+            self.failed_bytes += size
+            queue.failed_bytes += size
+        else:
+            self.result_bytes += size
+            queue.result_bytes += size
+
+    def _index_rare(self, queue: TaskQueue, task: TaskRecord) -> None:
+        for ids, belongs in (
+            (queue.suspects, task.deaths >= ALONE_AFTER),
+            (queue.cut_off, task.stops > 1),
+            (queue.declined, task.declined),
+            (self.unchecked, task.pause),
+        ):
+            if belongs:
+                ids[task.id] = None
+        if task.expires and not task.attempt:
+            self._expiring[task.id] = task.expires
+            heapq.heappush(self._expiries, (task.expires, task.id))
+            if len(self._expiries) > 2 * len(self._expiring) + SPARE:
+                self._expiries = sorted((expires, task_id) for task_id, expires in self._expiring.items())
+
+    def _index_run(self, queue: TaskQueue, task: TaskRecord, run: Assignment) -> None:
+        place = run.node, run.process
+        self.running[task.id] = task
+        queue.busy[place] = queue.busy.get(place, 0) + 1
+        self.occupied.setdefault(place, {})[task.id] = None
+        if run.pool:
+            pool = self._pool(place, run.pool)
+            pool.busy += 1
+            pool.reserved += run.reserved
+        if run.alone:
+            self.alone[task.id] = None
+            if not run.alone_until:
+                self.unchecked[task.id] = None
+        self.ownership.add(run.node, Owned("task", task.id, run.process), run.ttl, run.token)
+
+    def _unindex(self, task: TaskRecord) -> None:
+        queue = self.queues[task.name]
+        queue.counts[task.state] -= 1
+        if task.state in ENDED:
+            self._count_ended(queue, task, -task.size)
+            del (queue.failed if task.state == "failed" else queue.results)[task.id]
+            return
+        self.open_bytes -= task.size
+        if task.key:
+            queue.held.pop(task.id, None)
+        if task.deaths or task.stops or task.declined or task.pause or task.expires:
+            for ids in (queue.suspects, queue.cut_off, queue.declined, self.unchecked, self.alone):
+                ids.pop(task.id, None)
+            self._expiring.pop(task.id, None)
+            if self.isolating.pop(task.id, None) is not None:
+                self.stirred[queue.name] = queue
+        if task.run is not None:
+            self._unindex_run(queue, task, task.run)
+
+    def _unindex_run(self, queue: TaskQueue, task: TaskRecord, run: Assignment) -> None:
+        place = run.node, run.process
+        del self.running[task.id], self.occupied[place][task.id]
+        if not self.occupied[place]:
+            del self.occupied[place]
+        queue.busy[place] -= 1
+        if not queue.busy[place]:
+            del queue.busy[place]
+        if run.pool:
+            pool = self._pool(place, run.pool)
+            pool.busy -= 1
+            pool.reserved -= run.reserved
+            self._pool_changed(place, run.pool)
+        self.ownership.remove(run.node, Owned("task", task.id, run.process), run.ttl)
+        self.stirred[queue.name] = queue
+
+    def _make_ready(self, task: TaskRecord) -> None:
+        queue = self.stirred[task.name] = self.queues[task.name]
+        if task.deaths >= ALONE_AFTER:
+            self.isolating[task.id] = task
+        else:
+            heapq.heappush(queue.ready.setdefault(task.priority, []), task)
+        if task.key:
+            queue.held.pop(task.id, None)
+
+    def become_due(self, task: TaskRecord) -> None:
+        """Let a task wait for a slot, behind the earlier tasks of its key."""
+        order = self.next_order()
+        if task.key and not task.turn:
+            self.join_line(task)
+        self.put(replace(task, order=order, state="waiting", turn=task.turn or order, pause=0, awaits=0))
+
+    def join_line(self, task: TaskRecord) -> None:
+        line = self._lines.setdefault(task.key, [])
+        if not isinstance(line, list):
+            line[task.id] = None
+            return
+        line.append(task.id)
+        if len(line) == SHORT_LINE:
+            self._lines[task.key] = OrderedDict.fromkeys(line)
+
+    def leave_line(self, task: TaskRecord) -> None:
+        line = self._lines[task.key]
+        first = next(iter(line)) == task.id
+        if isinstance(line, list):
+            line.remove(task.id)
+        else:
+            del line[task.id]
+        if not line:
+            del self._lines[task.key]
+        elif first:
+            self._make_ready(self.records[next(iter(line))])
+
+    def drop_outdated(self, queue: TaskQueue) -> None:
+        """Shrink the heaps after cancellations: outdated records keep their arguments."""
+        if sum(map(len, queue.ready.values())) > 2 * queue.counts["waiting"] + SPARE:
+            queue.ready = {priority: sorted(filter(self.is_current, heap)) for priority, heap in queue.ready.items()}
+        if len(queue.delayed) > 2 * queue.counts["delayed"] + SPARE:
+            queue.delayed = sorted(each for each in queue.delayed if self.is_current(each[1]))
+
+    def next_ready(self, queue: TaskQueue) -> TaskRecord | None:
+        """Return the task of a queue that starts next. It is the top of its heap."""
+        while queue.ready:
+            heap = queue.ready[priority := max(queue.ready)]
+            while heap:
+                if self.records.get(heap[0].id) is heap[0]:
+                    return heap[0]
+                heapq.heappop(heap)
+            del queue.ready[priority]
+        return None
+
+    def next_delayed(self, queue: TaskQueue) -> TaskRecord | None:
+        while queue.delayed and not self.is_current(queue.delayed[0][1]):
+            heapq.heappop(queue.delayed)
+        return queue.delayed[0][1] if queue.delayed else None
+
+    def next_expiring(self) -> TaskRecord | None:
+        heap = self._expiries
+        while heap and self._expiring.get(heap[0][1]) != heap[0][0]:
+            heapq.heappop(heap)
+        return self.records[heap[0][1]] if heap else None
+
+    def oldest_due(self, queue: TaskQueue) -> float:
+        """Return since when the oldest waiting task of a queue has waited, or infinity."""
+        oldest: float = self.records[next(iter(queue.held))].due if queue.held else math.inf
+        oldest = min([oldest, *(self.isolating[each].due for each in queue.suspects if each in self.isolating)])
+        for heap in queue.ready.values():
+            while heap and not self.is_current(heap[0]):
+                heapq.heappop(heap)
+            places = [0] if heap else []
+            for place in places:  # the list grows
+                task = heap[place]
+                if current := self.is_current(task):
+                    oldest = min(oldest, task.due)
+                # An interrupted task starts first, but its wait has begun again. So older ones may be below it in the heap.
+                if (task.attempt or not current) and len(places) < MAX_SEARCH:
+                    places += range(2 * place + 1, min(2 * place + 3, len(heap)))
+        return oldest
+
+    # -- workers ----------------------------------------------------------------------------------------------------------------
+
+    def add_worker(self, queue: TaskQueue, worker: Worker, pool_slots: int) -> None:
+        place = worker.node, worker.process
+        queue.workers[place] = worker
+        self.ownership.add(worker.node, Owned("worker", queue.name, worker.process), worker.ttl, worker.revision)
+        self.stirred[queue.name] = queue
+        if worker.pool:
+            pool = self._pool(place, worker.pool)
+            pool.slots, pool.queues[queue.name] = pool_slots, queue
+            self._pool_changed(place, worker.pool)
+
+    def remove_worker(self, queue: TaskQueue, place: Place) -> Worker | None:
+        worker = queue.workers.pop(place, None)
+        if worker is not None:
+            self.ownership.remove(worker.node, Owned("worker", queue.name, worker.process), worker.ttl)
+            if worker.pool:
+                del self._pool(place, worker.pool).queues[queue.name]
+                self._pool_changed(place, worker.pool)
+        return worker
+
+    def _pool(self, place: Place, name: str) -> Pool:
+        key = place[0], place[1], name
+        return self.pools.get(key) or self.pools.setdefault(key, Pool())
+
+    def _pool_changed(self, place: Place, name: str) -> None:
+        pool = self._pool(place, name)
+        self.stirred.update(pool.queues)
+        if not pool.queues and not pool.busy:
+            del self.pools[place[0], place[1], name]
+
+    # -- snapshots --------------------------------------------------------------------------------------------------------------
+
+    def rows(self) -> Iterator[tuple[Any, ...]]:
+        """Return the rows for a snapshot as of now. Any thread may read them."""
+        head: list[tuple[Any, ...]] = [("task_order", self._order)] if self.queues else []
+        if self.upgraded:  # version 0.2.0 refuses this row
+            head.append(("task_format", 6, self.clock, sorted((*key, pool.slots) for key, pool in self.pools.items() if pool.queues)))
+        for each in self.queues.values():
+            workers = [worker if self.upgraded else worker[:6] for worker in each.workers.values()]
+            more = (each.hooks, list(each.stamps)) if self.upgraded else ()
+            head.append(("task_queue", each.name, each.limit, each.retries, each.keep, each.paused, workers, dict(each.totals), *more))
+        return _rows(head, list(self.records.values()))
+
+    def load(self, kind: str, row: list[Any]) -> None:
+        """Add a row of a snapshot. Call `loaded` after the last one."""
+        if kind == "task_order":
+            self._order = row[0]
+        elif kind == "task_format":
+            self.upgraded, self.clock = True, row[1]
+            self.pools = {(node, process, name): Pool(slots) for node, process, name, slots in row[2]}
+        elif kind == "task_queue":
+            name, limit, retries, keep, paused, workers, totals, *more = row
+            queue = self.queues[name] = TaskQueue(name, limit, retries, keep, paused, totals=Counter(totals))
+            if more:
+                queue.hooks, queue.stamps = more[0], deque(of_row(Stamp, values) for values in more[1])
+            for worker in (of_row(Worker, values) for values in workers):
+                self.add_worker(queue, worker, self.pools[worker.node, worker.process, worker.pool].slots if worker.pool else 0)
+        else:
+            for task in decode_tasks(row[0]):
+                task.name = sys.intern(task.name)
+                self.records[task.id] = task
+
+    def loaded(self) -> None:
+        """Build the indexes. `records` keeps its order, on which format 5 relies."""
+        tasks, self.records = list(self.records.values()), {}
+        for task in sorted((task for task in tasks if task.key and task.turn), key=attrgetter("turn")):
+            self.join_line(task)
+        for task in tasks:
+            self.put(task)
+        for queue in self.queues.values():
+            for ids in (queue.held, queue.results, queue.failed):
+                for task_id in sorted(ids, key=lambda each: self.records[each].order):
+                    ids.move_to_end(task_id)
+        self.stirred, self.any_closed = {}, self.upgraded
+
+
+def _rows(head: list[tuple[Any, ...]], tasks: list[TaskRecord]) -> Iterator[tuple[Any, ...]]:
+    yield from head
+    start = size = 0
+    for end, task in enumerate(tasks, 1):
+        size += task.size
+        if size >= ROW_BYTES or end == len(tasks):
+            yield "tasks", msgspec.msgpack.encode(tasks[start:end])
+            start, size = end, 0

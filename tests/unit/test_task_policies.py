@@ -1,0 +1,453 @@
+"""The rules for tasks from format 6 on, in the state machine."""
+
+from __future__ import annotations
+
+import random
+import sys
+
+import pytest
+
+from coterie.actors.errors import InvalidRequest
+from coterie.actors.state import tasks
+from coterie.actors.state.commands import NOTHING, BeginTerm, Counted, EndProcess, ExpireLeases, Refused, encode
+from coterie.actors.state.task_commands import (
+    FROZEN_TIME,
+    HOOK_PREFIX,
+    LEAVING,
+    MAX_DECLINED,
+    MAX_STEP,
+    TASK_OVERHEAD,
+    AdvanceTasks,
+    ChangeTasks,
+    EndAttempt,
+    Enqueue,
+    NoteAttempt,
+    UpgradeTasks,
+    Work,
+    decode_task,
+)
+from coterie.actors.state.task_scheduler import ALONE_TIME, DRAIN_TIME
+from coterie.actors.state.tasks import TaskTrouble
+from tests.unit.test_state_tasks import HOUR, NOW, State
+
+
+class Upgraded(State):
+    time = NOW
+
+    def work(self, process="p", slots=1, name="mail", function="shop.mail", **more):
+        return self.do(Work(name, "n1", process, slots, 10.0, time=self.time, function=function, **more))
+
+    def add(self, *ids, name="mail", **more):
+        return [self.do(Enqueue(each, name, b"arguments", time=self.time, **more)) for each in ids][-1]
+
+    def task(self, task_id):
+        return self.tasks.records[task_id]
+
+    def end(self, task_id, ending="succeeded", cause="", error="", pause=0, time=None):
+        time = time or self.time
+        return self.do(EndAttempt(task_id, self.task(task_id).run.token, ending, b"", error, time + pause, time, cause))
+
+    def note(self, *ids, event="begun"):
+        for task_id in ids:
+            self.do(NoteAttempt(task_id, self.task(task_id).run.token, event, self.time))
+
+    def die(self, process="p"):
+        self.do(EndProcess("n1", process, self.time))
+
+    def wait(self, milliseconds):
+        """Let time pass, after the leader has timed what has just begun."""
+        self.do(AdvanceTasks(self.time))
+        self.time += milliseconds
+        self.do(AdvanceTasks(self.time))
+
+
+@pytest.fixture
+def state():
+    state = Upgraded()
+    state.do(UpgradeTasks())
+    state.do(BeginTerm(1))
+    return state
+
+
+# -- the format ---------------------------------------------------------------------------------------------------------------------
+
+
+def test_format_5_ignores_what_is_optional_and_refuses_the_rest():
+    state, plain = Upgraded(), State()
+    state.work(pool="threads", pool_slots=0)
+    state.add("a", label="shop.mail", headers={"baggage": "a=b"})
+    plain.work()
+    plain.enqueue("a")
+    assert list(state.snapshot()) == list(plain.snapshot())
+    for option in ({"priority": 1}, {"headers": {"tenant": "a"}}, {"expires": NOW}, {"timeout": 1.0}, {"queue": "ocr"}):
+        assert isinstance(state.add("b", **option), Refused)
+
+
+@pytest.mark.parametrize(
+    "option",
+    [
+        {"priority": 101},
+        {"label": "x" * 256},
+        {"headers": {"a": 1}},
+        {"headers": {"a": "x" * 20_000}},
+        {"headers": dict.fromkeys(map(str, range(33)), "")},
+    ],
+)
+def test_options_beyond_their_limits_are_refused(option):
+    with pytest.raises(InvalidRequest, match=next(iter(option)).rstrip("s")):
+        encode(Enqueue("a", "mail", b"", **option))
+
+
+def test_results_of_format_5_keep_their_time():
+    state = Upgraded()
+    state.work(keep=HOUR)
+    state.add("a")
+    state.end("a")
+    state.time += HOUR - 1
+    state.do(UpgradeTasks())
+    state.wait(1)
+    assert "a" not in state.tasks.records
+
+
+# -- deaths -------------------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("silent", [False, True])
+def test_a_task_that_never_began_survives_any_number_of_deaths(state, silent):
+    state.add("a")
+    for _ in range(5):
+        state.work(retries=0)
+        state.do(ExpireLeases(1, state.revision, {"n1": 10.0}, NOW)) if silent else state.die()
+        assert (state.state("a"), state.task("a").failures) == ("waiting", 0)
+
+
+def test_a_death_during_the_only_attempt_of_a_process_uses_a_retry_and_is_logged(state):
+    state.work(retries=0)
+    state.add("a")
+    state.note("a")
+    state.die()
+    assert (state.state("a"), state.task("a").error) == ("failed", "its process on n1 died during the attempt")
+    assert [each.task.id for each in state.changes if isinstance(each, TaskTrouble)] == ["a"]
+
+
+@pytest.mark.parametrize("function", ["shop.mail", ""], ids=["new worker", "worker of 0.2.0"])
+def test_only_the_task_that_kills_its_process_fails(state, function):
+    state.add("a", "poison", "b")
+    deaths = 0
+    while any(state.state(each) not in ("failed", "succeeded") for each in ("a", "poison", "b")):
+        state.work(slots=4, retries=0, function=function)
+        state.note(*(each for each in state.running if state.task(each).run.confirm))
+        if "poison" in state.running:
+            state.die()
+            deaths += 1
+        elif state.running:
+            state.end(next(iter(state.running)))
+        state.wait(1000)
+    assert ([state.state(each) for each in ("a", "poison", "b")], deaths) == (["succeeded", "failed", "succeeded"], 3)
+
+
+def make_suspect(state, task_id):
+    state.add(task_id)
+    for _ in range(2):
+        state.work("gone")
+        state.note(task_id)
+        state.die("gone")
+
+
+def test_a_suspect_holds_up_other_tasks_only_for_a_while(state):
+    make_suspect(state, "suspect")
+    state.work(slots=4)
+    state.add("long")
+    state.wait(1000)
+    state.add("next")
+    assert set(state.running) == {"long"}
+    state.wait(DRAIN_TIME)
+    assert set(state.running) == {"long", "suspect"}
+    state.wait(ALONE_TIME)
+    assert set(state.running) == {"long", "suspect", "next"}
+
+
+def test_suspects_leave_half_of_the_processes_to_other_tasks(state):
+    make_suspect(state, "s")
+    make_suspect(state, "t")
+    state.wait(1000)
+    state.work("p", 4)
+    state.work("q", 4)
+    state.add("a", "b")
+    assert state.running == {"s": "p", "a": "q", "b": "q"}
+
+
+def test_a_task_that_stops_cut_off_is_counted_and_never_fails(state):
+    state.add("a")
+    for process in "pq":
+        state.work(process, retries=0)
+        state.work(process, LEAVING)
+        state.end("a", "stopped", "cut_off")
+    assert (state.state("a"), state.task("a").stops, list(state.tasks.queues["mail"].cut_off)) == ("waiting", 2, ["a"])
+
+
+# -- timeouts -----------------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("then", ["answers", "dies", "is abandoned"])
+def test_no_retry_starts_while_a_process_is_frozen(state, then):
+    state.work(timeout=1.0)
+    state.work(name="other")
+    state.add("a")
+    state.work("q")
+    state.end("a", "hung", "frozen")
+    state.add("b", name="other")
+    assert state.running == {"a": "p"}
+    state.die() if then == "dies" else state.end("a", "raised") if then == "answers" else state.end("a", "hung", "abandoned")
+    assert (state.running, state.task("a").failures) == ({"a": "q"}, 1)
+
+
+def test_a_task_that_a_frozen_process_never_began_moves_at_no_cost(state):
+    state.work(timeout=1.0, retries=0)
+    state.add("a")
+    state.work("q", retries=0)
+    state.end("a", "hung")
+    assert (state.running, state.task("a").failures) == ({"a": "q"}, 0)
+
+
+def test_a_task_that_freezes_a_second_client_waits_for_it(state):
+    state.add("a")
+    for client in ("1@host", "2@host"):
+        state.do(Work("mail", f"client:{client}", client, 1, 10.0, 1.0, time=state.time, function="shop.mail"))
+        state.note("a")
+        token, state.time = state.task("a").run.token, state.time + 10_000
+        state.do(ExpireLeases(1, state.revision, {f"client:{client}": 10.0}, state.time))
+    state.work()
+    state.wait(FROZEN_TIME - 1)
+    assert not state.running
+    state.do(EndAttempt("a", token, "raised", time=state.time))
+    assert state.running == {"a": "p"}
+
+
+def test_an_overdue_task_holds_its_key_until_its_thread_returns(state):
+    state.work(slots=4, timeout=1.0, retries=0)
+    state.add("a", "b", order_key="k")
+    state.note("a", event="overdue")
+    assert state.end("a", "hung", "frozen") == NOTHING and set(state.running) == {"a"}
+    state.end("a", "raised")
+    assert (state.state("a"), set(state.running)) == ("failed", {"b"})
+
+
+def test_a_retry_avoids_its_old_thread_and_never_takes_the_last_slot_beside_it(state):
+    state.work("p", 1, overdue=[("a", NOW)])
+    state.add("a", "b")
+    assert state.running == {"b": "p"}
+    state.work("p", 3, overdue=[("a", NOW)])
+    assert state.running == {"b": "p", "a": "p"}
+    state.work("q", 1)
+    state.end("a", "raised")
+    assert state.running["a"] == "q"
+
+
+# -- deploys ------------------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("function", ["shop.mail", ""], ids=["new worker", "worker of 0.2.0"])
+def test_a_task_that_an_old_worker_cannot_decode_goes_to_another_at_no_cost(state, function):
+    state.work("old", 4, retries=0, function=function)
+    state.work("new", 1, retries=0)
+    state.add("a")
+    error = "UndecodablePayload: this version of the function has no parameter 'language'"
+    state.end("a", *(("postponed", "undecodable") if function else ("raised", "")), error)
+    state.wait(1000)
+    assert (state.running, state.task("a").attempt, state.task("a").failures) == ({"a": "new"}, 1, 0)
+
+
+def test_a_task_that_nobody_can_decode_fails_after_ten_minutes(state):
+    state.work()
+    state.add("a")
+    for _ in range(MAX_DECLINED + 1):
+        state.wait(max(0, state.task("a").due - state.time))
+        state.end("a", "postponed", "undecodable", "no such parameter")
+    assert state.state("a") == "failed" and "no such parameter" in state.task("a").error
+    assert 590_000 < state.time - NOW < 610_000
+
+
+def test_options_are_those_of_the_newest_living_worker(state):
+    queue = lambda: state.tasks.queues["mail"]  # noqa: E731
+    state.work("old", limit=1, retries=3)
+    state.work("canary", retries=0)
+    state.work("old", 2, limit=1, retries=3)
+    assert (queue().limit, queue().retries) == (0, 0)
+    state.work("canary", LEAVING, retries=0)
+    assert (queue().limit, queue().retries) == (1, 3)
+
+
+# -- answers ------------------------------------------------------------------------------------------------------------------------
+
+
+def test_cancel_says_whether_an_attempt_may_have_begun(state):
+    state.work(slots=2)
+    state.add("returned", "retried")
+    state.do(ChangeTasks("pause"))
+    state.end("returned", "stopped", "unstarted")
+    state.end("retried", "raised")
+    assert [state.do(ChangeTasks("cancel", each)) for each in ("returned", "retried")] == [Counted(1), Counted(1, began=True)]
+
+
+@pytest.mark.parametrize("skew", [HOUR, -HOUR])
+def test_keep_and_backoff_follow_the_clock_of_the_leader(state, skew):
+    state.work(slots=2, keep=1000)
+    state.add("a", "b")
+    state.end("a", time=NOW + skew)
+    state.end("b", "raised", pause=1000, time=NOW + skew)
+    state.wait(999)
+    assert (state.state("a"), state.state("b")) == ("succeeded", "delayed")
+    state.wait(1)
+    assert ("a" in state.tasks.records, state.state("b")) == (False, "running")
+
+
+def test_keep_recovers_when_the_clock_of_the_leader_is_set_back(state):
+    state.work(keep=1000)
+    state.add("a")
+    state.end("a")
+    state.do(AdvanceTasks(NOW + HOUR))
+    state.wait(1000)
+    assert not state.tasks.records
+
+
+def test_results_and_failed_tasks_have_their_own_budgets_and_the_largest_user_pays(state, monkeypatch):
+    monkeypatch.setattr(tasks, "MAX_ENDED_BYTES", 3 * (TASK_OVERHEAD + 11))
+    for name, ids, ending in (("upload", "abcd", "rejected"), ("charge", "e", "succeeded"), ("mail", "fgh", "succeeded")):
+        state.work(name=name)
+        for task_id in ids:
+            state.add(task_id, name=name)
+            state.end(task_id, ending)
+    assert "".join(state.tasks.records) == "bcdegh"
+    assert (state.tasks.queues["upload"].totals["dropped"], state.tasks.queues["mail"].totals["evicted"]) == (1, 1)
+
+
+def test_a_hook_gets_a_task_that_has_killed_its_only_process(state):
+    hook = HOOK_PREFIX + "alert"
+    state.work(retries=0, hooks=[hook])
+    state.add("a", headers={"tenant": "t"})
+    state.note("a")
+    state.die()
+    state.work("q", name=hook)
+    (call,) = state.tasks.running.values()
+    assert (call.name, call.headers, decode_task(call.arguments)) == (hook, {"tenant": "t"}, state.task("a"))
+
+
+# -- shared slots, priorities, expiry and reserves -----------------------------------------------------------------------------------
+
+
+def test_names_share_the_slots_of_a_pool_by_priority_and_a_key_still_wins(state):
+    for name in "xy":
+        state.work(slots=4, name=name, pool="threads", pool_slots=1)
+    state.add("first", "low", name="x")
+    state.add("line", name="x", order_key="k", priority=-1)
+    state.add("behind", name="y", order_key="k", priority=9)
+    state.add("high", name="y", priority=5)
+    order = []
+    while state.running:
+        (running,) = state.running
+        order.append(running)
+        state.end(running)
+    assert order == ["first", "high", "low", "line", "behind"]
+
+
+def test_the_backlog_of_one_name_does_not_hold_up_the_others_of_its_pool(state):
+    for name in "xy":
+        state.work(slots=4, name=name, pool="threads", pool_slots=2)
+    state.add(*"abcd", name="x")
+    state.add("other", name="y")
+    state.end("a")
+    assert set(state.running) == {"b", "other"}
+
+
+def test_a_task_expires_only_before_its_start(state):
+    state.work()
+    state.add("started", "waiting", expires=NOW + 1000)
+    state.add("delayed", expires=NOW + 1000, due=NOW + 2000)
+    state.end("started", "raised", pause=2000)
+    state.end("waiting", "stopped", "expired")
+    state.do(ChangeTasks("pause"))
+    state.wait(2000)
+    assert [state.state(each) for each in ("started", "waiting", "delayed")] == ["waiting", "cancelled", "cancelled"]
+    assert "expired" in state.task("waiting").error
+
+
+@pytest.mark.parametrize(
+    ("worker", "task", "reserved"), [({}, {}, 3), ({"limit": 5}, {}, 0), ({}, {"priority": 1}, 0), ({}, {"expires": NOW + HOUR}, 0)]
+)
+def test_only_plain_tasks_of_a_backlog_are_reserved(state, worker, task, reserved):
+    state.add(*"abcdefgh", **task)
+    state.work(ahead=3, **worker)
+    assert [each.run.reserved for each in state.tasks.running.values()] == [False] + [True] * reserved
+
+
+# -- all together -------------------------------------------------------------------------------------------------------------------
+
+
+def random_command(rng, state):
+    time, name, process, task_id = NOW + state.revision * 1500, rng.choice("xyz"), rng.choice("pqr"), str(rng.randrange(60))
+    time += rng.choice((0,) * 20 + (HOUR, -HOUR))
+    kind = rng.choices(("enqueue", "end", "note", "work", "die", "advance", "change"), (8, 5, 4, 5, 2, 2, 1))[0]
+    if kind in ("end", "note") and state.tasks.running:
+        task = state.tasks.running[rng.choice(sorted(state.tasks.running))]
+        if kind == "note":
+            return NoteAttempt(task.id, task.run.token, rng.choice(("begun", "begun", "progress", "overdue")), time, 1, 2, "text")
+        endings = "succeeded: raised: rejected: postponed:undecodable stopped:unstarted stopped:expired stopped:cut_off hung: hung:frozen hung:abandoned"
+        ending, cause = rng.choice(endings.split()).split(":")
+        return EndAttempt(task.id, task.run.token, ending, b"", "", time + rng.choice((0, 500)), time, cause)
+    if kind == "work":
+        options = rng.choice((0, 0, 3)), 1, rng.choice((0, 20_000)), time, rng.choice(("f", "f", "")), "", rng.choice(("", "threads"))
+        more = rng.randint(1, 4), rng.choice(((), (HOOK_PREFIX,))), rng.choice(((), (), [(task_id, time)])), rng.choice((0, 2))
+        return Work(name, "n1", process, rng.choice((1, 2, 3, 3, LEAVING)), 10.0, 0.0, *options, *more)
+    if kind == "change":
+        action = rng.choice(("cancel", "retry", "delete", "hasten", "pause", "resume", "resume"))
+        return ChangeTasks(action, rng.choice(("", task_id, task_id)), rng.choice(("", name)), time)
+    if kind in ("die", "advance"):
+        return EndProcess("n1", process, time) if kind == "die" else AdvanceTasks(time)
+    more = rng.choice((0, 0, 0, 1)) * (name == "z"), rng.choice((0, 0, time + 9000))
+    return Enqueue(task_id, name, b"", rng.choice(("", "", "k", "l")), time + rng.choice((0, 0, 900)), time, "", "", None, *more)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_a_state_from_a_snapshot_continues_like_the_original(seed):
+    rng, state, copy = random.Random(seed), State(), State()
+    for step in range(500):
+        if step % 5 == 0:
+            copy = State.restored(state.snapshot())
+        command = UpgradeTasks() if step == 50 else random_command(rng, state)
+        assert state.do(command) == copy.do(command)
+        assert list(state.snapshot()) == list(copy.snapshot())
+        assert state.tasks.advance_at == copy.tasks.advance_at
+        keys = [task.key for task in state.tasks.running.values() if task.key]
+        assert len(keys) == len(set(keys))
+    assert sum(queue.totals["started"] for queue in state.tasks.queues.values()) > 20
+
+
+def lines_run(work):
+    """Return how many lines of Python a call runs. Unlike time, this doesn't depend on the machine."""
+    count, before = 0, sys.gettrace()
+
+    def trace(*_):
+        nonlocal count
+        count += 1
+        return trace
+
+    sys.settrace(trace)
+    try:
+        work()
+    finally:
+        sys.settrace(before)
+    return count
+
+
+@pytest.mark.parametrize(("action", "option"), [("cancel", {"order_key": "k"}), ("cancel", {}), ("hasten", {"due": NOW + HOUR})])
+def test_a_step_of_an_operator_costs_the_same_behind_any_backlog(action, option):
+    costs = []
+    for backlog in (10, MAX_STEP):
+        state = Upgraded()
+        state.do(UpgradeTasks())
+        state.add(*(f"front-{n}" for n in range(backlog)), name="front", **option)
+        state.add(*map(str, range(20)), **option)
+        costs.append(lines_run(lambda state=state: state.do(ChangeTasks(action, name="mail", time=NOW))))
+        assert state.tasks.queues["mail"].counts["waiting" if action == "hasten" else "cancelled"] == 20
+    assert costs[1] < 1.2 * costs[0]
