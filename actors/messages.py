@@ -793,6 +793,7 @@ class ClusterStatus:
         syncs: Time of the synced transactions of the Raft log, on the disk of `answered_by`.
         jobs: All jobs, as the node that received the request knows them.
         tasks: The queue of each task, sorted by name.
+        notices: Past events that leave nothing to wait for, such as the restart of a killed node. Each stays for 15 minutes.
     """
 
     healthy: bool
@@ -819,6 +820,7 @@ class ClusterStatus:
     syncs: Durations = attrs.field(factory=Durations)
     jobs: tuple[JobStatus, ...] = ()
     tasks: tuple[TaskQueueStatus, ...] = ()
+    notices: tuple[str, ...] = ()
 
 
 NO_LEADER: Final = "no leader is known"  # the reason why a node without a leader is not ready

@@ -115,6 +115,7 @@ OURS: dict[str, Shape] = {
     "coterie_job_runs_total": ("counter", ("job_name", "outcome")),
     "coterie_lock_oldest_seconds": ("gauge", ()),
     "coterie_problem": ("gauge", ("kind",)),
+    "coterie_clock_offset_seconds": ("gauge", ("member",)),
     "coterie_incomplete_statuses_total": ("counter", ()),
     "coterie_inbox_depth": ("gauge", ("concern",)),
     "coterie_inbox_age_seconds": ("gauge", ("concern",)),
@@ -181,6 +182,7 @@ def leading() -> Metrics:
     for node, seq in (("n1", 10), ("n2", 8), ("n3", 4)):
         metrics.acked(node, "a/b", seq, seq)
         metrics.lag(node, "a/b", 10 - seq, slow=node == "n3")
+    metrics.clocks({"n1": 0.0})
     return metrics
 
 

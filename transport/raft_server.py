@@ -62,6 +62,7 @@ class RaftServer:
             ends early. May block, which delays only that connection. Without this callback, the data is dropped.
         on_closed(header): Called when a connection has ended. `header` is the header of its last request, or None if there was none.
         on_stream(greeting, send): Accepts a direct stream, or raises WireError. Any thread may call `send`, which never blocks.
+        admit(sock): Returns False for a connection of another local user, if those are refused.
 
     Raises:
         AddressError, BindError.
@@ -84,8 +85,9 @@ class RaftServer:
         backlog_bytes: int = BACKLOG_BYTES,
         tls: Tls | None = None,
         handshake_timeout: float = HANDSHAKE_TIMEOUT,
+        admit: Callable[[socket.socket], bool] | None = None,
     ) -> None:
-        self.tls = tls
+        self.tls, self._admit = tls, admit
         self.handshake_timeout = handshake_timeout
         self.bind = parse_address(bind) if isinstance(bind, str) else bind
         self.on_request = on_request
@@ -154,6 +156,10 @@ class RaftServer:
             self._connections.pop(connection, None)
 
     def _adopt(self, sock: socket.socket, peer: str) -> None:
+        if self._admit is not None and not self._admit(sock):
+            self.complain("calls of other users", peer, "a node for development serves only the user who runs it")
+            sock.close()
+            return
         connection = _Connection(self, sock, peer, next(self._numbers), self._name)
         with self._lock:
             # Threads of evicted connections take a moment to end, so limit their number too.

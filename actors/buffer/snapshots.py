@@ -18,11 +18,14 @@ from itertools import chain, repeat
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple, cast
 
+import attrs
+
 from coterie.actors.buffer.contract import (
     Anew,
     BufferState,
     BufferWrite,
     Frozen,
+    Gap,
     IdBlock,
     KnownMessageId,
     NewState,
@@ -39,7 +42,7 @@ from coterie.actors.errors import CoterieError, InvalidRequest, Overloaded, Stor
 from coterie.actors.raft.messages import Committed, InstallRoster, InstallSnapshot, RaftSnapshot
 from coterie.actors.runtime import LightFuture, Ref
 from coterie.proto import snapshot
-from coterie.proto.command import CHANNELS
+from coterie.proto.command import CHANNELS, STATE_TOPIC
 from coterie.proto.errors import WireError
 from coterie.proto.frames import encode_frame, encode_frames
 from coterie.proto.roster import decode_document, encode_document
@@ -63,11 +66,12 @@ STATE_BYTES: Final = 64 << 20
 STEP_BYTES: Final = 4 << 20  # bytes of batches in one transaction while a snapshot arrives
 
 
-def dump(buffer: ReplicationBuffer, out: IO[bytes], room: int | None = None) -> tuple[int, int]:
+def dump(buffer: ReplicationBuffer, out: IO[bytes], room: int | None = None, backup: bool = False) -> tuple[int, int]:
     """Write a snapshot of `buffer` to `out`. Any thread may call this.
 
     Args:
         room: The maximum size of the snapshot in bytes, since the log needs the disk too. None: no limit.
+        backup: Whether to leave out the commands that the stored shared state contains. They have the data of deleted tasks and keys.
 
     Returns:
         The (index, term) of the last entry that the snapshot contains.
@@ -77,14 +81,34 @@ def dump(buffer: ReplicationBuffer, out: IO[bytes], room: int | None = None) -> 
         Overloaded: The buffer must grow, or has newer records than the log.
         StorageError: The buffer is closed.
     """
+    first = _first_needed(buffer) if backup else 0
     with buffer.frozen() as frozen:
         state = frozen.state
         size = sum(stored.size for stored in state.topics.values()) + sum(head.size for head in state.states.values())
         if room is not None and size > room:
             raise OSError(errno.ENOSPC, f"a snapshot needs {size} bytes, but only {room} are available for it")
-        for piece in _pieces(frozen):
+        for piece in _pieces(_from_command(frozen, first)):
             out.write(piece)
         return state.applied
+
+
+def _first_needed(buffer: ReplicationBuffer) -> int:
+    """Return the first command of the batch that follows the stored shared state."""
+    if (head := buffer.state_head(STATE_TOPIC)) is None:
+        return 0
+    try:
+        found = buffer.read(STATE_TOPIC, head.index + 1, 1, 1)
+    except Gap:  # a newer state has just replaced it, and the buffer has dropped those commands itself
+        return 0
+    return found[0].first_seq if found else head.index + 1
+
+
+def _from_command(frozen: Frozen, first: int) -> Frozen:
+    """Return a view without the commands of the shared state before `first`."""
+    stored = frozen.state.topics.get(STATE_TOPIC)
+    if not first or stored is None:
+        return frozen
+    return frozen._replace(state=attrs.evolve(frozen.state, deleting={**frozen.state.deleting, STATE_TOPIC: min(first, stored.next_seq)}))
 
 
 class Streamed(io.RawIOBase):
@@ -95,6 +119,7 @@ class Streamed(io.RawIOBase):
 
     Args:
         lacks_room: Returns whether the free space on the buffer's disk is below the reserve.
+        backup: See `dump`.
 
     Attributes:
         applied: The (index, term) of the last entry that it contains.
@@ -105,15 +130,16 @@ class Streamed(io.RawIOBase):
         StorageError: The buffer is closed.
     """
 
-    def __init__(self, buffer: ReplicationBuffer, lacks_room: Callable[[], bool] = lambda: False) -> None:
+    def __init__(self, buffer: ReplicationBuffer, lacks_room: Callable[[], bool] = lambda: False, backup: bool = False) -> None:
         super().__init__()
+        first = _first_needed(buffer) if backup else 0
         self._lacks_room, self._lacked_room = lacks_room, lacks_room()
         self._lock = threading.RLock()
         self._reading = ExitStack()
         self._refusal: CoterieError | None = None
         with self._lock:
             try:
-                frozen = self._reading.enter_context(buffer.frozen(self._end))
+                frozen = _from_command(self._reading.enter_context(buffer.frozen(self._end)), first)
                 self.applied = frozen.state.applied
                 self.size = sum(map(len, _pieces(frozen)))  # the receiver needs the size before the content
             except BaseException:
@@ -510,24 +536,27 @@ class StateTransfer:
         self.held: list[Committed] = []
         self._content: IO[bytes] | None = None  # of the snapshot that is being installed
 
-    def take(self, foreign: bool, reply: LightFuture) -> None:
-        """Answer with a `RaftSnapshot`. A `foreign` node gets only the roster."""
-        threading.Thread(target=self._take, args=(foreign, reply), name=f"{self._node}/snapshot", daemon=True).start()
+    def take(self, foreign: bool, reply: LightFuture, backup: bool = False) -> None:
+        """Answer with a `RaftSnapshot`. Any thread may call this.
 
-    def _take(self, foreign: bool, reply: LightFuture) -> None:
+        A `foreign` node gets only the roster. See `dump` for `backup`.
+        """
+        threading.Thread(target=self._take, args=(foreign, backup, reply), name=f"{self._node}/snapshot", daemon=True).start()
+
+    def _take(self, foreign: bool, backup: bool, reply: LightFuture) -> None:
         try:
-            reply.set(self._taken(foreign))
+            reply.set(self._taken(foreign, backup))
         except Exception as error:  # noqa: BLE001 - any failure is the answer
             reply.fail(error)
 
-    def _taken(self, foreign: bool) -> RaftSnapshot:
+    def _taken(self, foreign: bool, backup: bool) -> RaftSnapshot:
         """Create a snapshot file, so that a slow receiver does not pin old buffer pages.
 
         If the disk has no room for the file, the receiver reads from the buffer directly.
         """
         content = tempfile.TemporaryFile(dir=self._directory, prefix="snapshot-")  # noqa: SIM115 - the receiver closes it
         try:
-            index, term = document(self._buffer, content) if foreign else dump(self._buffer, content, room_in(self._directory))
+            index, term = document(self._buffer, content) if foreign else dump(self._buffer, content, room_in(self._directory), backup)
             size = content.tell()
             content.seek(0)
         except BaseException as error:
@@ -536,7 +565,7 @@ class StateTransfer:
                 raise
         else:
             return RaftSnapshot(index, term, content, size, foreign)
-        streamed = Streamed(self._buffer, self._lacks_room)
+        streamed = Streamed(self._buffer, self._lacks_room, backup)
         return RaftSnapshot(*streamed.applied, cast(IO[bytes], streamed), streamed.size, foreign)
 
     def make_durable(self, reply: LightFuture) -> None:

@@ -16,9 +16,11 @@ import attrs
 from coterie.actors.errors import AccessDenied, CoterieError, HandlerFailed
 from coterie.actors.management.failures import KIND, TRAILER, to_failure
 from coterie.actors.messages import ClusterStatus, DeadLettered, Event
+from coterie.transport.addresses import parse_address
 from coterie.transport.certificate_ids import node_ids
 from coterie.transport.grpc_server import Call, CallRefused, Method
 from coterie.transport.limits import Complaints, Counters
+from coterie.transport.local_users import is_other_user
 from coterie.transport.tokens import Role, TokenFile, bearer
 
 if TYPE_CHECKING:
@@ -29,6 +31,8 @@ MAX_ON_BEHALF_OF: Final = 200  # bytes
 HIDDEN: Final = "shown to callers with the role operate, and in the log of the node"
 # Matches warnings about the handler, which end with the text of its exception.
 _RAISED: Final = re.compile(r"(the handler (?:fails|takes no commands)|handle_\w+ fails)(.*?): .*", re.DOTALL)
+# Matches warnings about an actor or a thread that has ended, which quote its exception.
+_CRASHED: Final = re.compile(r"( crashed| ended) \((\w+): .*\)", re.DOTALL)
 
 
 class NoToken(AccessDenied):
@@ -41,11 +45,20 @@ class Access:
     Args:
         tokens: The valid tokens. If None, every caller may do everything.
         is_node: Returns whether a client certificate (in DER) belongs to a node.
+        owner_only: Whether to refuse the other users of this machine.
+
+    Attributes:
+        grpc_port: The port of the gRPC server, for `owner_only`.
     """
 
     def __init__(
-        self, tokens: TokenFile | None = None, is_node: Callable[[bytes], bool] = lambda certificate: False, name: str = ""
+        self,
+        tokens: TokenFile | None = None,
+        is_node: Callable[[bytes], bool] = lambda certificate: False,
+        name: str = "",
+        owner_only: bool = False,
     ) -> None:
+        self.owner_only, self.grpc_port = owner_only, 0
         self._tokens, self._is_node = tokens, is_node
         self.counters = Counters()
         self._complain = Complaints(f"{name} management", self.counters)
@@ -76,6 +89,12 @@ class Access:
             remedy = "only nodes may call it" if needed is Role.NODE else f"send a token with the role {needed.name.lower()}"
             raise AccessDenied(f"the role {role.name.lower()} does not allow this call: {remedy}")
         return role
+
+    def check_user(self, needed: Role, ip: str, port: int, called: int) -> None:
+        """Raise AccessDenied if another local user calls from `ip` and `port`. May block."""
+        if needed is not Role.PROBE and is_other_user(ip, port, called):
+            self._complain("calls of other users", ip, "a node for development serves only the user who runs it")
+            raise AccessDenied("this node for development serves only the user who runs it; call it as that user, or use `coterie ui`")
 
     def _role(self, authorization: Sequence[str], certificate: Callable[[], bytes]) -> Role | None:
         assert self._tokens is not None
@@ -125,6 +144,9 @@ def _guarded(access: Access, name: str, method: Method) -> Method:
     def checked(request: Any, call: Call) -> Any:
         authorization = call.metadata.get("authorization")
         try:
+            if access.owner_only:
+                peer = parse_address(urllib.parse.unquote(call.peer).partition(":")[2])
+                access.check_user(needed, peer.host, peer.port, access.grpc_port)
             call.role = access.check(needed, [] if authorization is None else [str(authorization)], call.peer, lambda: call.certificate)
         except AccessDenied as error:
             failure = to_failure(error)
@@ -151,6 +173,7 @@ def shown_status(status: ClusterStatus, role: Role) -> ClusterStatus:
         return status
     failing = tuple(attrs.evolve(one, error=HIDDEN) for one in status.failing)
     warnings = tuple(_RAISED.sub(rf"\1\2: {HIDDEN}", warning) for warning in status.warnings)
+    warnings = tuple(_CRASHED.sub(rf"\1 (\2: {HIDDEN})", warning) for warning in warnings)
     jobs = tuple(
         attrs.evolve(job, runs=tuple(attrs.evolve(run, text=HIDDEN) if run.text else run for run in job.runs)) for job in status.jobs
     )

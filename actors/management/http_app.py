@@ -120,6 +120,8 @@ def _guarded(access: Access, role: Role, endpoint: Endpoint) -> Endpoint:
         request.state.role = Role.PROBE
         try:
             peer = request.client.host if request.client is not None else ""
+            if access.owner_only and request.client is not None:
+                await asyncio.to_thread(access.check_user, role, peer, request.client.port, request.scope["server"][1])
             request.state.role = access.check(role, request.headers.getlist("authorization"), peer)
             return await endpoint(request)
         except NoToken as error:

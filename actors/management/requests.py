@@ -400,6 +400,7 @@ def parse_status(document: Document) -> ClusterStatus:
         rows = {
             "Members": tuple(_parse(MemberStatus, {**row, "Meta": row.get("Meta") or {}}) for row in document["Members"] or ()),
             "Warnings": tuple(document["Warnings"] or ()),
+            "Notices": tuple(document.get("Notices") or ()),
             "Topics": tuple(map(_parse_topic, document.get("Topics") or ())),
             "Roster": tuple(_parse(RosterMember, row) for row in document.get("Roster") or ()),
             "Failing": tuple(_parse(Failing, row) for row in document.get("Failing") or ()),

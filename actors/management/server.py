@@ -64,6 +64,7 @@ class ManagementSettings:
 
     Attributes:
         hosts: The value of `Config.management_hosts`.
+        owner_only: Whether to refuse the other users of this machine.
     """
 
     mgmt_addr: str
@@ -71,6 +72,7 @@ class ManagementSettings:
     http_addr: str = ""
     grpc_addr: str = ""
     hosts: frozenset[str] = frozenset()
+    owner_only: bool = False
 
 
 def bind_addresses(settings: ManagementSettings) -> tuple[str, str]:
@@ -149,7 +151,7 @@ class ManagementServer(Actor[OpenServers]):
         self._tls = tls
         self._tokens = tokens
         # Don't use `tls.refusal` here. If `tls_verify_ids` is off, it also accepts certificates of operators, which contain no node id.
-        self._access = Access(tokens, lambda certificate: bool(node_ids(certificate)), self.node)
+        self._access = Access(tokens, lambda certificate: bool(node_ids(certificate)), self.node, settings.owner_only)
         self._feed: EventFeed | None = None
         self._http: HttpServer | None = None
         self._grpc: GrpcServer | None = None
@@ -224,3 +226,4 @@ class ManagementServer(Actor[OpenServers]):
         services = grpc_services(self._service, self._ports, self._replication, self._board, self._tls)
         guarded = guarded_services(self._access, traced_services(self.node, services))
         self._grpc = GrpcServer(grpc_bind, guarded, self.node, grpc_setting, stream_limits=self._stream_limits, tls=self._tls)
+        self._access.grpc_port = self._grpc.port

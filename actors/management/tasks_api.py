@@ -76,8 +76,10 @@ def task_document(answer: bytes, role: Role) -> Document:
     task = decode_task(answer)
     if task is None:
         raise InvalidRequest("there is no task with this id; it was deleted, its result is no longer kept, or it was never enqueued")
+    if role < Role.OPERATE:
+        return _summary(task, role) | {"arguments": None, "result": None, "hidden": True}
     arguments = list(_arguments(task.arguments)) if task.arguments else None  # a task that has succeeded no longer has them
-    return _summary(task, role) | {"arguments": arguments, "result": _value(task.result) if task.result else None}
+    return _summary(task, role) | {"arguments": arguments, "result": _value(task.result) if task.result else None, "hidden": False}
 
 
 def _summary(task: TaskRecord, role: Role) -> Document:

@@ -36,6 +36,7 @@ PROBLEMS: Final = (
     "handler_ended",
     "settings_refused",
     "leader_unreachable",
+    "clock_skew",
 )  # the kinds of `coterie_problem`
 
 
@@ -93,6 +94,8 @@ class Metrics(ReplicationSeries):
         self._problems = gauge("problem", "1 while the status of this node warns of this kind of problem", "kind")
         for kind in PROBLEMS:
             self._problems.labels(kind)
+        self._clocks = gauge("clock_offset_seconds", "Time by which the clock of a member is ahead of the others", "member")
+        self._compared: set[str] = set()
         self._maps_bytes = gauge("maps_bytes", "Size of all shared maps, as their limit counts it")
         self._maps_limit = gauge("maps_limit_bytes", "Limit for all shared maps together")
         self.incomplete_statuses = Counter(
@@ -158,6 +161,14 @@ class Metrics(ReplicationSeries):
     def problem(self, kind: str, present: bool) -> None:
         """Set whether this node has one of the `PROBLEMS`."""
         self._problems.labels(kind).set(present)
+
+    def clocks(self, offsets: Mapping[str, float]) -> None:
+        """Set the offsets of the members' clocks, and forget those of other members."""
+        for member in self._compared - offsets.keys():
+            self._clocks.remove(member)
+        for member, offset in offsets.items():
+            self._clocks.labels(member).set(offset)
+        self._compared = set(offsets)
 
     def maps(self, size: int, limit: int) -> None:
         """Set the bytes in all shared maps, and their limit."""

@@ -370,6 +370,12 @@ class Replication:
         """Return the handlers' stored positions, up to 1 s old. Raises StorageError."""
         return BackupPositions.of(self._cursors, self._buffer)
 
+    def snapshot_for_backup(self) -> LightFuture:
+        """Return the future of a RaftSnapshot without outdated commands."""
+        transfer = StateTransfer(self._node, self._buffer, self.writer, self._settings.delivery.directory, self._lacks_room)
+        transfer.take(False, snapshot := LightFuture(), backup=True)
+        return snapshot
+
     def maps_bytes(self) -> int:
         """Return the size of all maps, as their limit counts it."""
         actor: Any = self.state.actor

@@ -55,11 +55,11 @@ from coterie.actors.raft.messages import (
     RaftSnapshot,
     ReadIndex,
     ReadPoint,
-    TakeSnapshot,
 )
 from coterie.actors.replication.messages import GetReplicationView, ReplicationView, Topology
 from coterie.actors.replication.publish_queue import check_timeout
 from coterie.actors.runtime import LightFuture, Ref, WhenDone, gather, run_in_thread
+from coterie.actors.state.messages import StoreState
 from coterie.actors.tracing import current_context
 from coterie.proto.backup import BackupHeader
 from coterie.proto.raft_messages import NONVOTER, STAGING, VOTER, Configuration, Server
@@ -378,10 +378,11 @@ class Requests:
             raise InvalidRequest(f"{me} has not caught up, so its records may be incomplete; back up another server, or try again later")
         publisher = components.publisher
         steps: list[Callable[[], LightFuture]] = [
+            lambda: components.replication.state.ask(StoreState(), block=False),  # so that the backup lacks what was deleted
             lambda: publisher.ask(MakeDurable(), block=False),
             lambda: publisher.ask(GetReplicationView(), block=False),
             lambda: components.raft.ask(GetRaftReport(), block=False),
-            lambda: publisher.ask(TakeSnapshot(me), block=False),
+            components.replication.snapshot_for_backup,
             lambda: run_in_thread(f"{me}/backup", components.replication.handlers),
         ]
         answers: list[Any] = []
@@ -399,7 +400,7 @@ class Requests:
             if len(answers) < len(steps):
                 take_step()
             else:
-                reply.set(_backup(me, *answers[1:]))
+                reply.set(_backup(me, *answers[2:]))
 
         take_step()
 

@@ -8,6 +8,7 @@ within a time limit.
 from __future__ import annotations
 
 import contextlib
+import os
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -59,6 +60,7 @@ from coterie.actors.tracing import Traced
 from coterie.commit import commit
 from coterie.proto.gossip_security import Security
 from coterie.proto.raft_messages import FULL
+from coterie.transport import local_users
 from coterie.transport.addresses import host_of, is_loopback, leaves_machine, local_ipv4, parse_address
 from coterie.transport.errors import AddressError, BindError
 from coterie.transport.gossip import check_bind
@@ -102,6 +104,7 @@ class Components:
     def __init__(self, config: Config, supervisor: ClusterRef, on_crash: Callable[[Crash], None]) -> None:
         self.config, self._supervisor, self.on_crash = config, supervisor, on_crash
         self._log = Log(f"coterie.{config.node_id}.supervisor", config.node_id, "supervisor")
+        self._owner_only = config.development and not config.auth_file and not config.seeds()  # those let others in on purpose
         self.addresses: dict[str, str] = {}
         self.directory: DataDir | None = None
         self.quorum_file = QuorumFile(None)
@@ -234,7 +237,9 @@ class Components:
         )
         server = self._others["management"] = self._start(
             ManagementServer,
-            ManagementSettings(config.mgmt_addr, config.mgmt_proto, config.http_addr, config.grpc_addr, config.management_hosts()),
+            ManagementSettings(
+                config.mgmt_addr, config.mgmt_proto, config.http_addr, config.grpc_addr, config.management_hosts(), self._owner_only
+            ),
             service,
             self.peers.node_ports(log, buffer),
             pool,
@@ -295,6 +300,7 @@ class Components:
             observe=lambda view, events: self._supervisor.send(RaftChanged(view, events)),
             on_stored=self.metrics.fsync_seconds.observe if self.stores else None,
             on_stream=self.peers.direct.accept,
+            admit=local_users.is_of_owner if self._owner_only else None,
             room=self.reserve.look,
             foreign_snapshots=self.interop.snapshots(),
             on_crash=self.on_crash,
@@ -313,6 +319,11 @@ class Components:
             self._closing.append(secret.close)
         self._gossip_security = gossip_security(config, secret)
         self.tokens = open_tokens(config)
+        if self._owner_only:
+            if self._gossip_security is None or not self._gossip_security.encrypts:  # UDP doesn't tell who has sent a packet
+                self._gossip_security = Security(config.cluster_name.encode(), (os.urandom(32),))
+            if local_users.lookup() is None:
+                self._log.warning("the other users of this machine can use this node for development; install lsof to keep them out")
 
     def _open_membership(self) -> None:
         config = self.config

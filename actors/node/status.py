@@ -17,9 +17,10 @@ import attrs
 from coterie.actors.event_bus import MISSED, GetMissed
 from coterie.actors.membership.messages import GetMembership, Member, MembershipView
 from coterie.actors.messages import ClusterStatus, JobStatus, MemberStatus, Status
+from coterie.actors.node import clocks
 from coterie.actors.node.leader_probe import LeaderProbe, cut_off_members
 from coterie.actors.node.start import Components
-from coterie.actors.node.warnings import REPEAT, Problems, RecentWarnings, WarningSender, prefix_of
+from coterie.actors.node.warnings import REPEAT, Problems, RecentWarnings, WarningSender, prefix_of, with_notices
 from coterie.actors.quorum.manager import TWO_CLUSTERS, wanted_voters
 from coterie.actors.quorum.topology import LIVE, META_RAFT, META_WANTS, Observed
 from coterie.actors.raft.messages import GetRaftView, RaftView, ServerView
@@ -274,6 +275,7 @@ class StatusReporter:
         self.problems = Problems(self._log, components.metrics.problem)
         self._sender = WarningSender(partial(components.client.report_warnings, timeout=REPORT_TIMEOUT))
         self.probe = LeaderProbe(observed.me, partial(components.client.ping, timeout=LEADER_PATIENCE), when_done, self._probed)
+        self._clocks = clocks.ClockCheck(observed.me, partial(components.client.clock, timeout=LEADER_PATIENCE), when_done, self._compared)
         self._update_meta = update_meta
         self._repeats = Repeats(FAILURES_EVERY)
         self._replication = ReplicationView()  # from the latest check, without topics
@@ -292,12 +294,17 @@ class StatusReporter:
             self._check_at = now + REPEAT
             if not self._failed:
                 self.probe.check(self._observed.topology)
+                self._clocks.check(self._observed.topology, self._observed.membership.members, now)
             self._collect({_HANDLERS: self._ask_publisher(0)}, self._report)
 
     def _probed(self) -> None:
         self.problems.set("leader_unreachable", self.probe.warning())
         self._update_meta()
         self._check_at = min(self._check_at, time.monotonic() + RECHECK)
+
+    def _compared(self, offsets: Mapping[str, float]) -> None:
+        self._components.metrics.clocks(offsets)
+        self.problems.set("clock_skew", clocks.warning(offsets))
 
     def report_soon(self) -> None:
         """Check this node's warnings now, because they or the leader have changed."""
@@ -353,10 +360,10 @@ class StatusReporter:
         def answer(views: Mapping[str, Any], late: list[str]) -> None:
             own, jobs = views.get(_HANDLERS, ReplicationView()), views.get(_JOBS, ())
             # The leader's copy of this node's warnings is older.
-            others = (text for text in status.warnings if not text.startswith(prefix_of(self._observed.me)))
+            others = (text for text in (*status.warnings, *status.notices) if not text.startswith(prefix_of(self._observed.me)))
             warnings = tuple(dict.fromkeys((*others, *self._incomplete(late), *self._for_leader(own), *job_warnings(jobs))))
             seeds = self._observed.membership.seeds
-            reply.set(attrs.evolve(status, seeds=seeds, failing=status.failing + own.failing, warnings=warnings, jobs=jobs))
+            reply.set(with_notices(attrs.evolve(status, seeds=seeds, failing=status.failing + own.failing, warnings=warnings, jobs=jobs)))
 
         self._collect({_HANDLERS: self._ask_publisher(0), _JOBS: self._components.replication.state.ask(GetJobs(), block=False)}, answer)
 
@@ -470,6 +477,6 @@ class StatusReporter:
             commits, syncs = components.metrics.commits(), components.metrics.syncs()
             tasks: TaskReport = views.get(_TASKS, TaskReport())
             warnings, queues = (*status.warnings, *reported, *tasks.warnings), tuple(sorted(tasks.queues, key=lambda queue: queue.name))
-            reply.set(attrs.evolve(status, warnings=warnings, commits=commits, syncs=syncs, tasks=queues))
+            reply.set(with_notices(attrs.evolve(status, warnings=warnings, commits=commits, syncs=syncs, tasks=queues)))
 
         self._collect(asks, answer)

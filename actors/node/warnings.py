@@ -7,10 +7,14 @@ So a healthy member sends one empty report to each new leader and nothing else, 
 from __future__ import annotations
 
 import math
+import re
 import threading
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final, NamedTuple
 
+import attrs
+
+from coterie.actors.messages import ClusterStatus
 from coterie.actors.runtime import LightFuture
 from coterie.transport.logs import Log
 
@@ -20,6 +24,8 @@ VALID: Final = 3 * REPEAT  # seconds for which the leader shows a report
 MOST_WARNINGS: Final = 10  # of one member in the leader's status
 MOST_CHARACTERS: Final = 1000  # of one such warning
 MOST_REPORTS: Final = 1000  # members whose reports a node keeps
+# Notices travel between nodes as warnings, as version 0.2.0 sends and shows them. So their text tells them apart.
+_NOTICE: Final = re.compile(r"(?:\S+ reports: )?the node .+ has restarted because its process ")
 
 
 class Problems:
@@ -72,6 +78,12 @@ class RecentWarnings:
     def warnings(self, now: float) -> list[str]:
         self._warnings = {subject: warning for subject, warning in self._warnings.items() if now - warning[0] < RECENT}
         return [text for _, text in self._warnings.values()]
+
+
+def with_notices(status: ClusterStatus) -> ClusterStatus:
+    """Return the status with its notices moved from `warnings` to `notices`."""
+    notices = tuple(filter(_NOTICE.match, status.warnings))
+    return attrs.evolve(status, warnings=tuple(text for text in status.warnings if text not in notices), notices=notices)
 
 
 def prefix_of(member: str) -> str:

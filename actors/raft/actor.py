@@ -8,6 +8,7 @@ and one message to each follower, so batches grow with the load.
 from __future__ import annotations
 
 import random
+import socket
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -124,12 +125,13 @@ class RaftActor(Actor[_Message]):
         snapshots: Path | None = None,
         foreign_snapshots: Callable[..., ForeignSnapshots] = ForeignSnapshots,
         on_stream: AcceptStream | None = None,
+        admit: Callable[[socket.socket], bool] | None = None,
         room: Callable[[], tuple[int, int]] = lambda: (0, 1 << 60),
         seed: int | None = None,
     ) -> None:
         super().__init__(node_id, on_crash)
         self.started = LightFuture()
-        self._tls, self._on_stream = tls, on_stream
+        self._tls, self._on_stream, self._admit = tls, on_stream, admit
         self._id, self._bind, self._raft_log, self._settings = node_id, bind, log, settings
         self._applied, self._bootstrap, self._observe = applied, bootstrap, observe
         self._on_stored = on_stored
@@ -170,6 +172,7 @@ class RaftActor(Actor[_Message]):
                 tls=self._tls,
                 on_snapshot_data=self._snapshots.data,
                 on_stream=self._on_stream,
+                admit=self._admit,
             )
         except (BindError, AddressError) as error:
             raise BindFailed(str(error)) from error

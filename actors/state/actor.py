@@ -27,7 +27,7 @@ from coterie.actors.errors import CoterieError, StorageError, describe
 from coterie.actors.handler import AwaitCommands, StateFile
 from coterie.actors.replication.messages import NewBatches, ProposeCommands, Restored
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref, clock, presence, run_in_thread
-from coterie.actors.state.messages import ProcessEnded, RenewLease
+from coterie.actors.state.messages import ProcessEnded, RenewLease, StoreState
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.replica import Replica, ReplicaMessage
 from coterie.actors.state.state import SharedState
@@ -40,8 +40,11 @@ FEW: Final = 16  # commands that the publisher's thread may apply itself, since 
 MAX_HELD: Final = 16 << 20  # bytes of committed commands in memory; the buffer has the others
 BATCH_BYTES: Final = 512  # the memory of a batch besides its records
 REPORT_PAUSE: Final = 0.1  # seconds between reports of the position
+# A backup of a stopped node has the commands since the last snapshot, and with them the data of deleted tasks. These bound their age.
+SNAPSHOT_AGE: Final = 3600.0  # seconds after a command
+FIRST_SNAPSHOT: Final = 60.0  # seconds after a start that finds such commands
 
-StateMessage = ReplicaMessage | NewBatches | Stored | Restored | AwaitCommands | Traced
+StateMessage = ReplicaMessage | NewBatches | Stored | Restored | AwaitCommands | StoreState | Traced
 
 
 @attrs.frozen(kw_only=True)
@@ -122,6 +125,8 @@ class StateActor(Actor[StateMessage]):
         self._busy = False  # loading or fetching a snapshot
         self._missing = 0  # the last command that the buffer has removed too early
         self._awaited: list[tuple[int, LightFuture]] = []  # (command, reply) of each `AwaitCommands`
+        self._to_store: list[tuple[int, LightFuture]] = []  # the same of each `StoreState`
+        self._snapshot_at = clock.now() + FIRST_SNAPSHOT if stored > self._snapshots.index else math.inf
         self._fetch_at = math.inf
         self._report_at = clock.now() if stored else math.inf
         self._reported = 0
@@ -153,6 +158,10 @@ class StateActor(Actor[StateMessage]):
             self._use_snapshot()
         elif isinstance(message, AwaitCommands):
             self._awaited.append((message.commands, self.reply_to or LightFuture()))
+            return LATER
+        elif isinstance(message, StoreState):
+            self._to_store.append((self._progress.stored, self.reply_to or LightFuture()))
+            self._report_at = -math.inf
             return LATER
         elif isinstance(message, Traced):
             return self.on_receive(message.message)
@@ -189,7 +198,7 @@ class StateActor(Actor[StateMessage]):
             self._answer_awaited()
         if self._can_apply and not self.may_block:
             self.finish_later()
-        when = -math.inf if self._can_apply else min(self.replica.wake_at, self._report_at, self._fetch_at)
+        when = -math.inf if self._can_apply else min(self.replica.wake_at, self._report_at, self._fetch_at, self._snapshot_at)
         self.wake_at(clock.for_timer(when))
 
     def on_wake(self, now: float) -> None:
@@ -197,6 +206,9 @@ class StateActor(Actor[StateMessage]):
         if self._fetch_at <= clock.now():
             self._fetch_at = math.inf
             self._replace_missing(self._missing)
+        if self._snapshot_at <= clock.now():
+            self._to_store.append((self._progress.stored, LightFuture()))
+            self._snapshot_at, self._report_at = math.inf, -math.inf
         if self._report_at <= clock.now():
             self._report()
 
@@ -206,6 +218,8 @@ class StateActor(Actor[StateMessage]):
         for batch in batches:
             if batch.last_seq > self._progress.stored:
                 self._progress.stored = batch.last_seq
+                if self._snapshot_at == math.inf:
+                    self._snapshot_at = clock.now() + SNAPSHOT_AGE
                 if self._held < MAX_HELD:
                     self._batches.append(batch)
                     self._held += batch.size + BATCH_BYTES
@@ -278,10 +292,21 @@ class StateActor(Actor[StateMessage]):
             self._others.writer.send(CommandsDone(STATE_TOPIC, applied + 1, kept[1], {}, False))
         warnings = tuple(filter(None, (str(progress.error or ""), self._snapshots.error)))
         self._others.report(applied, applied if progress.error is None else progress.stored, warnings, dict(self.replica.counters))
-        if not self._busy and progress.error is None and not self.actor_stopped.happened and self._snapshots.due(applied):
+        able = progress.error is None and not self.actor_stopped.happened
+        self._answer_to_store(failed=not able or bool(self._missing))
+        wanted = not self._snapshots.storing and any(command <= applied for command, _ in self._to_store)
+        if not self._busy and able and (self._snapshots.due(applied) or wanted):
             self._take_snapshot()
 
     # -- snapshots --------------------------------------------------------------------------------------------------------------
+
+    def _answer_to_store(self, failed: bool) -> None:
+        waiting, self._to_store = self._to_store, []
+        for command, reply in waiting:
+            if failed or command <= self._snapshots.index:
+                reply.set(command <= self._snapshots.index)
+            else:
+                self._to_store.append((command, reply))
 
     def _take_snapshot(self) -> None:
         self._snapshots.storing = True
@@ -296,6 +321,7 @@ class StateActor(Actor[StateMessage]):
             return
         self._snapshots.storing = False
         self.log.error("%s", self._snapshots.failed("the snapshot of maps, locks and jobs", written.error))
+        self._answer_to_store(failed=True)
         self._report_soon()
 
     def _store(self, head: StateHead, file: StateFile) -> None:
@@ -307,6 +333,7 @@ class StateActor(Actor[StateMessage]):
     def _snapshot_stored(self, stored: LightFuture) -> None:
         self._snapshots.stored(stored.error)
         self._snapshots.refresh()
+        self._answer_to_store(failed=stored.error is not None)
         self._use_snapshot()
         self._report_soon()
 

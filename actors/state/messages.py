@@ -317,6 +317,11 @@ class GetTasks:
 
 
 @attrs.define(frozen=True)
+class StoreState:
+    """Store a snapshot with all commands so far. Returns whether that was possible."""
+
+
+@attrs.define(frozen=True)
 class ReleaseEnded:
     """Release everything that ended processes own, because the node is stopping.
 

@@ -63,7 +63,9 @@ WATCH: Final = combine(
 @command("status", "--addr 10.0.0.1:17946,10.0.0.2:17946", "--output json | jq .LeaderID", "--watch=1s", "--wait 60s")
 @target_options("3s", late=True)
 @combine(OUTPUT, WATCH)
-@flag("wait", "Wait up to this long for a healthy cluster.", variable=False, metavar="DURATION")
+@flag(
+    "wait", "Wait up to this long for healthy nodes. Warnings about tasks, jobs and maps don't count.", variable=False, metavar="DURATION"
+)
 def status(choice: Choice, output: str | None, watch: str | None, count: int | None, wait: str | None) -> None:
     """Show the leader, members, topics and warnings of a cluster.
 
@@ -74,9 +76,9 @@ def status(choice: Choice, output: str | None, watch: str | None, count: int | N
         return
     if watch is not None or count is not None:
         raise CommandError("--wait can't be used together with --watch or --count; give one of them")
-    code, document = _wait_for(wait, lambda: _fetch(choice.target(), "status"), lambda answer: answer[0] == OK)
+    document = _wait_for(wait, lambda: fetch_status(choice.target()), lambda answer: status_code(answer, work=False) == OK)
     print_answer(document, "status_view", output)
-    exit_with(code)
+    exit_with(status_code(document, work=False))
 
 
 def _wait_for(wait: str, ask: Callable[[], T], is_good: Callable[[T], bool]) -> T:

@@ -25,6 +25,12 @@ OK: Final = 0
 REFUSED: Final = 1  # the request was refused, or the cluster is degraded
 FAILED: Final = 2  # no quorum, no answer, wrong usage or configuration
 
+# Warnings about the application's work and data. Replacing a node neither mends nor worsens those. Nodes of all versions begin them so.
+_ABOUT_WORK: Final = re.compile(
+    r"(?:\S+ reports: )?(?:task ['\"]|tasks(?::| (?!is a learner|reports:|can't reach))|jobs: "
+    r"|the (?:task queue|maps are|job) |(?:no process runs|the last .{3,20} of) the job )"
+)
+
 
 class CommandError(click.ClickException):
     """Ends a command with a message on standard error, and the exit code `code`."""
@@ -126,16 +132,21 @@ def output_closed() -> bool:
         return False
 
 
-def status_code(document: Document) -> int:
-    """Return the exit code for a status."""
+def status_code(document: Document, work: bool = True) -> int:
+    """Return the exit code for a status.
+
+    Args:
+        work: Whether warnings about tasks, jobs and maps count.
+    """
     if not document.get("LeaderID"):
         return FAILED
     voters = [m for m in document.get("Members") or () if m.get("Suffrage") == "voter"]
     alive = [m for m in voters if m.get("State", "alive") in ("alive", "suspect")]
     if voters and len(alive) < len(voters) // 2 + 1:
         return FAILED
-    # The warning about a kill outlasts the restart by 15 minutes, and scripts wait for code 0 before they restart the next node.
+    # A node of 0.2.0 has the notice of a restart among its warnings.
     present = [text for text in document.get("Warnings") or () if " has restarted because its process " not in text]
+    present = [text for text in present if work or not _ABOUT_WORK.match(text)]
     return OK if document["Healthy"] and not present and len(alive) == len(voters) else REFUSED
 
 

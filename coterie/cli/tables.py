@@ -191,7 +191,10 @@ def _heading(document: Document) -> Text:
 
 
 def _warnings(document: Document) -> list[RenderableType]:
-    return [Text(f"warning: {named(str(warning))}", "yellow") for warning in document.get("Warnings") or ()]
+    return [
+        *(Text(f"warning: {named(str(warning))}", "yellow") for warning in document.get("Warnings") or ()),
+        *(Text(f"notice: {named(str(notice))}", "dim") for notice in document.get("Notices") or ()),
+    ]
 
 
 def _members(document: Document) -> RenderableType:
@@ -432,6 +435,7 @@ def task_view(task: Document) -> RenderableType:
         *(("argument", f"{each['name']} = {format_value(each)}") for each in task["arguments"] or ()),
         ("result", task["result"] and format_value(task["result"])),
         ("error", task["error"]),
+        ("note", task.get("hidden") and "arguments and results need a token with the role operate"),
     ]
     facts = Table.grid(Column(style="dim"), Column(overflow="fold"), padding=(0, 2))  # unlike `_facts`, it never cuts a value
     for name, text in rows:

@@ -136,6 +136,16 @@ groups:
           description: "Its disk or one of its actors failed. It neither votes nor serves requests. Its status shows the reason."
           runbook: docs/monitoring.md#coterienodefailed
 
+      - alert: CoterieClockSkew
+        expr: max by (job, member) (abs(coterie_clock_offset_seconds)) >= 2
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The clock of {{ $labels.member }} is off by {{ $value | humanizeDuration }}"
+          description: "Delayed tasks and jobs start at the wrong time. Locks and the order of writes don't depend on this clock."
+          runbook: docs/monitoring.md#coterieclockskew
+
       - alert: CoteriePeerBehind
         expr: coterie_raft_peer_lag > 10000
         for: 10m
@@ -278,6 +288,16 @@ groups:
           description: "No process handles its records. The log of the node names the handler."
           runbook: docs/monitoring.md#coteriehandlerended
 
+      - alert: CoterieTopicStandsStill
+        expr: max by (job, node, topic) (coterie_slow_member) > 0
+        for: 15m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.topic }} stands still on {{ $labels.node }}"
+          description: "For 15 minutes the handler has processed no record of this topic."
+          runbook: docs/monitoring.md#coterietopicstandsstill
+
       - alert: CoterieTopicBlocked
         expr: max by (job, node, topic) (coterie_slow_member) > 0
         for: 30s
@@ -372,6 +392,18 @@ groups:
           description: "Failed tasks have filled their space. Each further failure drops the oldest one, with its arguments."
           runbook: docs/monitoring.md#coterietasksdropped
 
+      - alert: CoterieTasksStandStill
+        expr: >-
+          max by (job, task) (coterie_task_oldest_seconds >= 900 and on (job, instance) go_cluster_is_leader == 1
+          unless on (job, instance, task) coterie_task_paused == 1
+          unless on (job, instance, task) increase(coterie_task_outcomes_total{outcome="succeeded"}[15m]) > 0)
+        labels:
+          severity: critical
+        annotations:
+          summary: "The tasks of {{ $labels.task }} stand still"
+          description: "A task has waited for {{ $value | humanizeDuration }}, and none has succeeded for 15 minutes."
+          runbook: docs/monitoring.md#coterietasksstandstill
+
       - alert: CoterieTasksWithoutWorker
         expr: >-
           max by (job, task) (coterie_tasks{state="waiting"} > 0 and on (job, instance) go_cluster_is_leader == 1
@@ -429,6 +461,18 @@ groups:
 
   - name: coterie-jobs
     rules:
+      - alert: CoterieJobStandsStill
+        expr: >-
+          group by (job, job_name) ((coterie_job_overdue == 1 or coterie_job_processes == 0) and on (job, instance) go_cluster_is_leader == 1
+          unless on (job, instance, job_name) coterie_job_paused == 1)
+        for: 15m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The job {{ $labels.job_name }} stands still"
+          description: "For 15 minutes its run has been overdue, or no process has run it."
+          runbook: docs/monitoring.md#coteriejobstandsstill
+
       - alert: CoterieJobFails
         expr: >-
           max by (job, job_name) (coterie_job_failures > 0 and on (job, instance) go_cluster_is_leader == 1

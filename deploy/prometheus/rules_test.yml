@@ -1262,3 +1262,76 @@ tests:
               summary: 8B left on the disk of n2:17946 (raft)
               description: "If a quorum has less space than disk_reserve, the cluster refuses publishes. The nodes keep running."
               runbook: docs/monitoring.md#coteriedisknearlyfull
+
+  - name: a clock is off
+    interval: 15s
+    input_series:
+      - series: 'go_cluster_is_leader{job="orders", instance="n1:17946"}'
+        values: "1x99"
+      - series: 'coterie_clock_offset_seconds{job="orders", instance="n1:17946", member="n1"}'
+        values: "0x99"
+      - series: 'coterie_clock_offset_seconds{job="orders", instance="n1:17946", member="n2"}'
+        values: "1.5x99"
+      - series: 'coterie_clock_offset_seconds{job="orders", instance="n1:17946", member="n3"}'
+        values: "0x7 -600x20 0x70"
+    promql_expr_test:
+      - expr: count by (alertname, member) (ALERTS{alertstate="firing", alertname=~"CoterieClock.*"})
+        eval_time: 2m
+        exp_samples: []
+      - expr: count by (alertname, member) (ALERTS{alertstate="firing", alertname=~"CoterieClock.*"})
+        eval_time: 4m
+        exp_samples:
+          - labels: '{alertname="CoterieClockSkew", member="n3"}'
+            value: 1
+      - expr: count by (alertname, member) (ALERTS{alertstate="firing", alertname=~"CoterieClock.*"})
+        eval_time: 9m
+        exp_samples: []
+
+  - name: work stands still for a quarter of an hour
+    interval: 15s
+    input_series:
+      - series: 'go_cluster_is_leader{job="orders", instance="n1:17946"}'
+        values: "1x99"
+      - series: 'coterie_task_oldest_seconds{job="orders", instance="n1:17946", task="stuck"}'
+        values: "0+15x99"
+      - series: 'coterie_task_paused{job="orders", instance="n1:17946", task="stuck"}'
+        values: "0x99"
+      - series: 'coterie_task_outcomes_total{job="orders", instance="n1:17946", task="stuck", outcome="succeeded"}'
+        values: "7x99"
+      - series: 'coterie_task_oldest_seconds{job="orders", instance="n1:17946", task="busy"}'
+        values: "0+15x99"
+      - series: 'coterie_task_paused{job="orders", instance="n1:17946", task="busy"}'
+        values: "0x99"
+      - series: 'coterie_task_outcomes_total{job="orders", instance="n1:17946", task="busy", outcome="succeeded"}'
+        values: "0+1x99"
+      - series: 'coterie_task_oldest_seconds{job="orders", instance="n1:17946", task="paused"}'
+        values: "0+15x99"
+      - series: 'coterie_task_paused{job="orders", instance="n1:17946", task="paused"}'
+        values: "1x99"
+      - series: 'coterie_task_outcomes_total{job="orders", instance="n1:17946", task="paused", outcome="succeeded"}'
+        values: "7x99"
+      - series: 'coterie_job_overdue{job="orders", instance="n1:17946", job_name="hangs"}'
+        values: "1x99"
+      - series: 'coterie_job_processes{job="orders", instance="n1:17946", job_name="gone"}'
+        values: "0x99"
+      - series: 'coterie_job_processes{job="orders", instance="n1:17946", job_name="paused"}'
+        values: "0x99"
+      - series: 'coterie_job_paused{job="orders", instance="n1:17946", job_name="paused"}'
+        values: "1x99"
+      - series: 'coterie_slow_member{job="orders", instance="n1:17946", node="n2", topic="paid"}'
+        values: "1x99"
+    promql_expr_test:
+      - expr: count by (alertname, severity, task, job_name, topic) (ALERTS{alertstate="firing", alertname=~"Coterie.*Still"})
+        eval_time: 14m
+        exp_samples: []
+      - expr: count by (alertname, severity, task, job_name, topic) (ALERTS{alertstate="firing", alertname=~"Coterie.*Still"})
+        eval_time: 16m
+        exp_samples:
+          - labels: '{alertname="CoterieTasksStandStill", severity="critical", task="stuck"}'
+            value: 1
+          - labels: '{alertname="CoterieJobStandsStill", severity="critical", job_name="hangs"}'
+            value: 1
+          - labels: '{alertname="CoterieJobStandsStill", severity="critical", job_name="gone"}'
+            value: 1
+          - labels: '{alertname="CoterieTopicStandsStill", severity="critical", topic="paid"}'
+            value: 1

@@ -370,7 +370,9 @@ def clusterctl(watched: Watched, *arguments: str) -> None:
     subprocess.run([CLUSTERCTL, *arguments, "--addr", watched.settings["mgmt_addr"]], check=True, capture_output=True)
 
 
-@fires("service", "CoterieTasksWithoutWorker", "CoterieTasksWaitLong", "CoterieTasksPaused", "CoterieLockHeldLong")
+@fires(
+    "service", "CoterieTasksWithoutWorker", "CoterieTasksWaitLong", "CoterieTasksPaused", "CoterieTasksStandStill", "CoterieLockHeldLong"
+)
 def test_alerts_for_stuck_tasks_and_an_old_lock(watched: Watched) -> Iterator[None]:
     worker, release = watched.worker, threading.Event()
     worker.task(name="hangs", concurrency=1)(lambda: release.wait(300)).enqueue()
@@ -388,7 +390,7 @@ def test_alerts_for_stuck_tasks_and_an_old_lock(watched: Watched) -> Iterator[No
         watched.prometheus.wait_quiet("service", alert)
 
 
-@fires("service", "CoterieJobFails", "CoterieJobHangs", "CoterieJobWithoutProcess")
+@fires("service", "CoterieJobStandsStill", "CoterieJobFails", "CoterieJobHangs", "CoterieJobWithoutProcess")
 def test_alerts_for_jobs_in_trouble(watched: Watched) -> Iterator[None]:
     worker, release = watched.worker, threading.Event()
     worker.job(every="1s", name="fails")(lambda: release.is_set() or 1 / 0)
@@ -444,7 +446,7 @@ def test_alert_for_a_deleted_data_directory(watched: Watched) -> Iterator[None]:
     yield
 
 
-@fires("orders", "CoterieHandlerStalled", "CoterieTopicBlocked", "CoterieDeliveryLag", "GoClusterReplicationLag")
+@fires("orders", "CoterieHandlerStalled", "CoterieTopicBlocked", "CoterieTopicStandsStill", "CoterieDeliveryLag", "GoClusterReplicationLag")
 def test_alerts_for_a_handler_that_blocks(watched: Watched) -> Iterator[None]:
     node = watched.cluster.followers()[0]
     node.ask("stall", on=True)
@@ -458,6 +460,15 @@ def test_alerts_for_a_handler_that_blocks(watched: Watched) -> Iterator[None]:
     yield
     node.ask("stall", on=False)
     watched.prometheus.wait_quiet("orders", "CoterieHandlerStalled")
+
+
+@fires("orders", "CoterieClockSkew")
+def test_alert_for_a_clock_that_is_off(watched: Watched) -> Iterator[None]:
+    node = watched.cluster.followers()[0]
+    node.ask("clock", ahead=600)
+    yield
+    node.ask("clock", ahead=0)
+    watched.prometheus.wait_quiet("orders", "CoterieClockSkew")
 
 
 @fires("orders", "CoterieHandlerFails", "CoterieDeadLetters")

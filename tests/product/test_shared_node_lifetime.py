@@ -95,7 +95,7 @@ def test_a_failed_node_is_replaced(directory: Path, services: Callable[..., Serv
     eventually(lambda: node_of(directory) not in (0, node))
     assert worker("cluster.publish('t', b'2', timeout=60).topic") == "t"
     assert worker("any('this node has failed' in record.getMessage() for record in records)")
-    assert worker("cluster.status().warnings") == ("the node n1 has restarted because its process had failed; its log has the reason",)
+    assert worker("cluster.status().notices") == ("the node n1 has restarted because its process had failed; its log has the reason",)
 
 
 def test_the_node_starts_again_after_the_application_has_changed_its_working_directory(

@@ -108,6 +108,8 @@ def test_failed_tasks_are_shown_and_retried_and_deleted(cluster, ctl, caplog):
     tasks = [mail.using(id=name).enqueue(HOSTILE, "b", raw=b"NaN") for name in (HOSTILE, "m2", "m3", "m4")]
     eventually(lambda: queue(cluster, "mail").failed == 4, "all have failed")
     assert "4 failed for good" in warnings(cluster, "mail")[0]
+    assert "4 failed for good" in ctl("status", code=1)
+    assert "4 failed for good" in " ".join(ctl("status", "--wait", "60s")["Warnings"])
     shown = ctl("tasks", "show", HOSTILE)
     assert (shown["state"], shown["attempts"], HOSTILE in shown["error"]) == ("failed", 1, True)
     assert shown["arguments"] == [{"name": "to", "value": HOSTILE}, {"name": "copies[0]", "value": "b"}, {"name": "raw", "data": "TmFO"}]

@@ -17,11 +17,11 @@ import pytest
 from coterie import Cluster, HandlerActor, StorageError
 from coterie.actors.node import status as status_module
 from coterie.cli.cluster import topics_document
-from coterie.cli.output import OK, status_code
+from coterie.cli.output import OK, REFUSED, status_code
 from coterie.cli.tables import topics_view
 from coterie.testing import LocalCluster
 from tests.http import fetch
-from tests.product.nodes import node_of
+from tests.product.nodes import node_of, process_cluster
 from tests.product.services import ALONE, Service, delete_in_one_step, kill_node, running_node
 from tests.waiting import eventually
 
@@ -52,7 +52,9 @@ def test_the_node_after_a_killed_one_names_the_signal(directory: Path, caplog: p
         assert problem(cluster, "killed") == 0
         pid = kill_node(directory)
         assert cluster.publish("t", b"2", message_id="a", timeout=60).seq == 2
-        assert len(warned(cluster, f"n1 has restarted because its process {pid} was killed by SIGKILL")) == 1
+        (notice,) = cluster.status().notices
+        assert f"n1 has restarted because its process {pid} was killed by SIGKILL" in notice
+        assert warned(cluster, "has restarted") == []
         assert problem(cluster, "killed") == 1
         assert status_code(json.loads(fetch(f"http://{cluster.ref.addresses()['http']}/status")[1])) == OK, "the node is back"
         eventually(lambda: logged(caplog, f"{pid} was killed by SIGKILL"))
@@ -68,9 +70,9 @@ def test_a_crash_is_reported_although_the_whole_service_ended_and_a_stop_is_not(
     eventually(lambda: not node_of(directory))
     assert "Fatal Python error: Aborted" in (directory / "node.log").read_text()
     worker = services()
-    assert any(f"process {pid} ended without stopping" in text for text in worker("cluster.status().warnings"))
+    assert any(f"process {pid} ended without stopping" in text for text in worker("cluster.status().notices"))
     worker("cluster.stop()")
-    assert worker("cluster.start().publish('t', b'1') and cluster.status().warnings") == ()
+    assert worker("cluster.start().publish('t', b'1') and cluster.status().warnings + cluster.status().notices") == ()
 
 
 # -- a lost data directory ---------------------------------------------------------------------------------------------------------
@@ -290,3 +292,38 @@ def test_a_worker_starts_the_node_with_the_old_settings_if_its_own_fail(director
     assert [text for text in new("cluster.status().warnings") if "n1 keeps its old settings" in text and "photo.jpg" in text]
     kill_node(directory)
     assert new("cluster.publish('t', b'3', message_id='a', timeout=60).seq") == 3
+
+
+# -- clocks, and what a deploy waits for -------------------------------------------------------------------------------------------
+
+
+def test_the_status_and_a_metric_name_the_leader_whose_clock_is_off(tmp_path: Path) -> None:
+    with process_cluster(tmp_path) as cluster:
+        leader = cluster.leader()
+        leader.ask("clock", ahead=600)
+
+        def warnings() -> str:
+            return " ".join(json.loads(fetch(f"http://{leader.mgmt_addr}/status")[1])["Warnings"] or ())
+
+        eventually(lambda: re.search(rf"the clock of {leader.name} is (599|600|601) s ahead, compared", warnings()), within=90)
+        assert 598 < metric(cluster.leader().mgmt_addr, f'coterie_clock_offset_seconds{{member="{leader.name}"}}') < 602
+
+
+@pytest.mark.parametrize(
+    ("warning", "blocks"),
+    [
+        ("task 'mail': 1 failed for good", False),
+        ("tasks: 252 more warnings", False),
+        ("the task queue is 80 % full", False),
+        ("the last 3 runs of the job 'report' failed", False),
+        ("the last run of the job 'report' failed", False),
+        ("no process runs the job 'report'", False),
+        ("n2 reports: the maps are 90 % full", False),
+        ("tasks is a learner: it has no vote until it has caught up and joined", True),
+        ("tasks reports: the disk of the Raft log is nearly full", True),
+        ("voters that do not answer: n3", True),
+    ],
+)
+def test_a_deploy_waits_for_the_nodes_but_not_for_their_work(warning: str, blocks: bool) -> None:
+    status = {"LeaderID": "n1", "Healthy": True, "Warnings": [warning]}
+    assert (status_code(status), status_code(status, work=False)) == (REFUSED, REFUSED if blocks else OK)

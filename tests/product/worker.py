@@ -15,6 +15,7 @@ import os
 import signal
 import sys
 import threading
+import time
 from typing import Any
 
 import attrs
@@ -186,6 +187,11 @@ class Worker:
     def do_tell_too_much(self) -> Any:
         """Send a publish that is refused, without waiting for the result."""
         self.cluster.tell(Publish("t", bytes(self.config.max_payload + 1)))
+        return True
+
+    def do_clock(self, ahead: float) -> Any:
+        """Let the wall clock of this process be off by some seconds."""
+        time.time = lambda: time.time_ns() / 1e9 + ahead
         return True
 
     def do_crash(self) -> Any:

@@ -100,13 +100,15 @@ def test_another_thread_lists_a_long_queue_from_a_copy():
     assert [(task.id, task.arguments) for task in decode_tasks(page())] == [("0", b""), ("1", b"")]
 
 
-def test_the_role_read_sees_arguments_but_no_errors():
+def test_the_role_read_sees_no_arguments_results_or_errors():
     state = State()
     state.work()
     state.do(Enqueue("a", "mail", pack({"to": b'"Alice"'}), time=NOW))
-    state.do(EndAttempt("a", state.tasks.running["a"].run.token, "rejected", error="password refused", time=NOW))
+    state.do(EndAttempt("a", state.tasks.running["a"].run.token, "rejected", b'"notes"', error="password refused", time=NOW))
     one, page = queries.answer(queries.Sources(state, None, None, 0.0), "task", pack(("a",))), listing(state.tasks, "", "", 0, 9)()
-    assert task_document(one, Role.READ)["arguments"] == [{"name": "to", "value": "Alice"}]
+    assert task_document(one, Role.OPERATE)["arguments"] == [{"name": "to", "value": "Alice"}]
+    assert task_document(one, Role.OPERATE)["result"] == {"value": "notes"}
+    assert [task_document(one, Role.READ)[field] for field in ("arguments", "result", "hidden")] == [None, None, True]
     for role, error in ((Role.READ, HIDDEN), (Role.OPERATE, "password refused")):
         assert task_document(one, role)["error"] == tasks_document(page, 9, role)["tasks"][0]["error"] == error
 

@@ -1,0 +1,115 @@
+"""The data of tasks stays away from later backups and from other users of the machine."""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+
+import grpc
+import pytest
+from click.testing import CliRunner
+
+from coterie import Cluster
+from coterie.actors.state import actor as state_actor
+from coterie.cli import commands
+from coterie.transport import local_users
+from coterie.transport.addresses import parse_address
+from tests.http import fetch
+from tests.product.services import ALONE
+from tests.waiting import eventually
+
+NOBODY = 65534
+
+
+def ctl(*arguments):
+    result = CliRunner().invoke(commands, list(map(str, arguments)))
+    assert result.exit_code == 0, result.output
+
+
+def use_and_delete(cluster):
+    reset = cluster.task(name="reset", keep=0)(lambda password: None)
+    kept = reset.using(id="kept", delay="1h").enqueue("STILL-NEEDED")
+    reset.using(id="deleted", delay="1h").enqueue("GONE-DELETED")
+    reset.enqueue("GONE-SUCCEEDED")
+    cluster.map("m").put("k", "GONE-KEY")
+    cluster.map("m").delete("k")
+    eventually(lambda: cluster.status().tasks[0].succeeded == 1)
+    ctl("tasks", "delete", "deleted", "--addr", cluster.ref.addresses()["http"])
+    return kept
+
+
+def test_a_backup_lacks_what_was_deleted_and_restores_the_rest(tmp_path, forked_nodes):
+    with Cluster(data_dir=tmp_path / "a", **ALONE) as cluster:
+        use_and_delete(cluster)
+        ctl("backup", tmp_path / "backup", "--addr", cluster.ref.addresses()["http"])
+    content = (tmp_path / "backup").read_bytes()
+    assert b"STILL-NEEDED" in content and b"GONE-" not in content
+    ctl("restore", tmp_path / "backup", tmp_path / "b", "--id", "n1", "--raft-addr", "127.0.0.1:1")
+    with Cluster(data_dir=tmp_path / "b", **ALONE) as cluster:
+        assert cluster.task_result("kept").status() == "delayed"
+        cluster.map("m").put("k", "new")
+        assert cluster.map("m").get("k") == "new"
+
+
+def test_a_backup_of_a_stopped_node_lacks_what_was_deleted_long_before(tmp_path, monkeypatch):
+    monkeypatch.setattr(state_actor, "SNAPSHOT_AGE", 0.05)
+    with Cluster(data_dir=tmp_path / "a", isolation="thread", **ALONE) as cluster:
+        use_and_delete(cluster)
+        state = cluster.ref.state.actor
+        eventually(lambda: state._snapshots.index == state.replica.progress.applied, "the time for a snapshot has passed")
+    ctl("backup", tmp_path / "a", tmp_path / "backup")
+    content = (tmp_path / "backup").read_bytes()
+    assert b"STILL-NEEDED" in content and b"GONE-" not in content
+
+
+def connect_as(user, address):
+    """Return a connection whose socket belongs to `user`."""
+    os.seteuid(user)
+    try:
+        sock = socket.socket()
+    finally:
+        os.seteuid(0)
+    sock.settimeout(30)
+    sock.connect(parse_address(address))
+    return sock
+
+
+GRPC_STATUS = """
+import grpc, os, sys
+channel = grpc.insecure_channel(sys.argv[1], [("grpc.enable_http_proxy", 0)])
+os.setuid(int(sys.argv[2]))
+print(channel.unary_unary("/cluster.v1.Management/GetStatus").future(b"", timeout=30).code())
+"""
+
+
+@pytest.mark.skipif(os.geteuid() != 0 or sys.platform != "linux", reason="only root can call as another user")
+def test_the_node_for_development_serves_only_its_user(tmp_path, monkeypatch, forked_nodes):
+    monkeypatch.chdir(tmp_path)
+    with Cluster.from_env(request_timeout=60) as cluster:
+        addresses = cluster.ref.addresses()
+        for path, allowed in (("/backup", False), ("/task?id=a", False), ("/status", False), ("/readyz", True)):
+            with connect_as(NOBODY, addresses["http"]) as sock:
+                sock.sendall(f"GET {path} HTTP/1.0\r\n\r\n".encode())
+                assert (b" 403 " not in sock.recv(100)) is allowed, path
+        assert fetch(f"http://{addresses['http']}/status")[0] == 200
+        for user, code in ((NOBODY, grpc.StatusCode.PERMISSION_DENIED), (0, grpc.StatusCode.OK)):
+            output = subprocess.check_output([sys.executable, "-c", GRPC_STATUS, addresses["grpc"], str(user)], text=True)
+            assert output.strip() == str(code)
+        with connect_as(NOBODY, addresses["raft"]) as sock:
+            assert sock.recv(1) == b""
+        eventually(lambda: cluster.status().dropped.get("raft: server: calls of other users") == 1)
+
+
+@pytest.mark.parametrize("find", [local_users.users_in_proc, local_users.users_by_lsof])
+def test_a_caller_has_a_user_only_while_its_socket_is_open(find):
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        with socket.create_connection(server.getsockname()) as client:
+            call = (*client.getsockname(), server.getsockname()[1])
+            try:
+                users = set(find(*call))
+            except FileNotFoundError:
+                pytest.skip("lsof is missing")
+            assert users == {os.geteuid()} and not local_users.is_other_user(*call)
+        assert local_users.is_other_user(*call)
