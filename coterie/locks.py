@@ -7,12 +7,16 @@ The node renews the lease for all its processes. A lock belongs to the `held` ob
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import inspect
 import math
 import threading
 from collections.abc import Callable
+from functools import partial
 from types import TracebackType
-from typing import Any, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
+
+import pykka
 
 from coterie.actors.errors import (
     InvalidRequest,
@@ -22,17 +26,20 @@ from coterie.actors.runtime import LightFuture, Ref, forks
 from coterie.actors.runtime.arguments import plain, warn_once
 from coterie.actors.runtime.durations import LONGEST, seconds
 from coterie.actors.service.futures import resolved
+from coterie.actors.service.holder import LostFlag
 from coterie.actors.service.keeper import Confirm, LeaveLock, Locks, Take, TaskLock, taken_here
 from coterie.actors.state.commands import Acquire, check
 
 __all__ = ["AsyncHeld", "AsyncLock", "Held", "Lock", "Locks"]
+
+CONFIRM_PATIENCE: Final = 5.0  # seconds; the keeper itself waits a second for the node
 
 
 class _Held:
     """The base class of `Held` and `AsyncHeld`."""
 
     def __init__(self, item: TaskLock) -> None:
-        self._item = item
+        self._item, self._lost = item, LostFlag(item, partial(_confirm, item.keeper))
 
     @property
     def name(self) -> str:
@@ -51,10 +58,10 @@ class _Held:
     def lost(self) -> threading.Event:
         """An event that is set when this process may have lost the lock.
 
-        It is set before another process can get the lock.
+        It is set before another process can get the lock. After a long pause of this process, reading it asks the node, like `check`.
         """
         forks.notice()
-        return self._item.lost
+        return self._lost
 
     def on_loss(self, call: Callable[[], object]) -> None:
         """Call `call()` when the lock is lost.
@@ -66,7 +73,7 @@ class _Held:
         self._item.gone.on_done(call)
 
     def __repr__(self) -> str:
-        return f"{type(self).__name__}({self.name!r}, token={self.token}{', lost' if self.lost.is_set() else ''})"
+        return f"{type(self).__name__}({self.name!r}, token={self.token}{', lost' if self._item.lost.is_set() else ''})"
 
 
 class Held(_Held):
@@ -78,9 +85,8 @@ class Held(_Held):
         Costs no I/O, unless this process was paused for a long time.
         """
         forks.notice()
-        item = self._item
-        if not item.valid and (item.lost.is_set() or not _ask(item.keeper, Confirm(item))):
-            raise item.error()
+        if self._lost.verify():
+            raise self._item.error()
 
 
 class AsyncHeld(_Held):
@@ -94,12 +100,19 @@ class AsyncHeld(_Held):
         """Raise LockLost if this process may have lost the lock. See `Held.check`."""
         forks.notice()
         item = self._item
-        if not item.valid and (item.lost.is_set() or not await resolved(item.keeper.ask(Confirm(item), block=False))):
+        if self._lost.seen or (not item.valid and (item.lost.is_set() or not await resolved(item.keeper.ask(Confirm(item), block=False)))):
+            self._lost.seen = True
             raise item.error()
 
 
 def _ask(keeper: Ref[Any], message: Any) -> Any:
     return keeper.ask(message, block=False).get()
+
+
+def _confirm(keeper: Ref[Any], item: Any) -> bool:
+    with contextlib.suppress(pykka.Timeout, pykka.ActorDeadError):  # a callback of `on_loss` would wait for its own thread
+        return bool(keeper.ask(Confirm(item), timeout=CONFIRM_PATIENCE))
+    return False
 
 
 H = TypeVar("H", bound=_Held)
@@ -131,7 +144,7 @@ class _Lock(Generic[H]):
         """
         here = taken_here.get()
         found = next((held for held in self._inside if held._item in here), None)
-        found = found or min(self._inside, key=lambda held: not held.lost.is_set())
+        found = found or min(self._inside, key=lambda held: not held._item.lost.is_set())
         self._inside.remove(found)
         return found
 
@@ -165,9 +178,9 @@ class Lock(_Lock[Held]):
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         """Release the lock. Raises LockLost if it was lost during the block."""
-        item = self._left()._item
-        left = _leave(item)
-        if item.lost.is_set() or not left.get():
+        held = self._left()
+        item, left = held._item, _leave(held._item)
+        if item.lost.is_set() or not left.get() or held._lost.seen:
             _raise_lost(item, error)
 
 
@@ -223,7 +236,7 @@ class AsyncLock(_Lock[AsyncHeld]):
         held = self._left()
         item, left = held._item, _leave(held._item)
         only_ours = await held._canceller.end(error)
-        if not item.lost.is_set() and await resolved(left):
+        if not item.lost.is_set() and await resolved(left) and not held._lost.seen:
             return
         if only_ours and isinstance(error, asyncio.CancelledError):
             raise item.error() from error

@@ -6,12 +6,10 @@ They become active in each process that starts the cluster. Topic functions also
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import functools
 import inspect
 import sys
-import threading
 import weakref
 from collections.abc import Callable, Coroutine, Iterable
 from datetime import timedelta, tzinfo
@@ -26,7 +24,7 @@ from coterie.actors.errors import InvalidRequest, describe
 from coterie.actors.messages import Each, GetFailure, RegisterHandler, StartAt
 from coterie.actors.runtime import LightFuture, Ref, forks, gather, run_in_thread
 from coterie.actors.runtime.imports import IMPORTING
-from coterie.actors.service import reminders
+from coterie.actors.service import reminders, shutdown
 from coterie.actors.service.runners.loop import EventLoop
 from coterie.actors.service.signatures import is_redefinition
 from coterie.actors.service.worker_settings import DEFAULT_QUEUE, WorkerSettings
@@ -72,41 +70,6 @@ forks.reset_after_fork(_after_fork)
 forks.start_after_fork(_start_in_child)
 
 
-@functools.cache
-def _stop_at_exit() -> None:
-    """Arrange to stop this process's in-thread nodes when the program exits.
-
-    The application may not have stopped them. `atexit` is too late: Python first joins gRPC's threads, which only end with the node.
-    """
-    getattr(threading, "_register_atexit", atexit.register)(_stop_nodes)
-
-
-def _stop_nodes() -> None:
-    forks.notice()
-    for functions in tuple(_begun):
-        functions.stop_node()
-
-
-@functools.cache
-def _leave_at_exit() -> None:
-    """Arrange to hand over runs and attempts when a process exits without `stop`.
-
-    A gunicorn worker does that, for example. A client also gives up its locks.
-    """
-    atexit.register(_leave)
-
-
-def _leave() -> None:
-    forks.notice()
-    for functions in tuple(_begun):
-        ref = functions._ref
-        if functions._runner is not None or functions._turns:
-            functions.end()
-        # The reference of a client. Other exit handlers may still use it, unless a late release could take their locks.
-        if hasattr(ref, "release") and not ref.release():
-            ref.stop()
-
-
 class Functions:
     """The functions of one cluster object.
 
@@ -122,6 +85,7 @@ class Functions:
     """
 
     def __init__(self, blocking: bool = True, unstarted: Callable[[], object] = lambda: None) -> None:
+        shutdown.prepare()
         self._blocking, self._unstarted = blocking, unstarted
         self.loop = EventLoop()
         self.registering: list[LightFuture] = []
@@ -135,6 +99,8 @@ class Functions:
         self._node = ""
         self._ref: Any = None  # of the node, while it runs
         self._runner: Ref[RunnerMessage] | None = None  # runs the jobs and tasks of this process
+        self._client: Any = None  # the same reference, if this process is a client; it outlasts `end`
+        self._drained = False
         self._given: list[Any] = []  # the handlers in the application's configuration
         self._configured: list[TopicFunction] = []  # the node starts with them
         self._handlers: list[Any] = []  # actors of functions that were registered after the start
@@ -182,7 +148,6 @@ class Functions:
         ref = self._ref
         self._locks = self._locks or Locks(lambda: ref, self._node)
         handler = self._turns[function.handler_name] = TurnHandler.start(function, self._ref, self._locks)
-        _leave_at_exit()
         return handler
 
     def take_turns_in_child(self) -> None:
@@ -298,10 +263,10 @@ class Functions:
             self.close()
             self._node, self._ref = node or ref.node, ref
             _begun.add(self)
+            self._client = ref if hasattr(ref, "release") else None
+            shutdown.watch(self)
             if isinstance(ref, Ref):
-                _stop_at_exit()
-            elif hasattr(ref, "release"):
-                _leave_at_exit()
+                shutdown.stop_nodes_at_exit()
             self._register_others()
         elif self._given or self.topics:  # the child sends no request before the node has registered its handlers
             self._await_registrations(ref.ask(GetFailure(), block=False))
@@ -340,12 +305,13 @@ class Functions:
 
     def _run(self, functions: list[Any]) -> None:
         """Give jobs or tasks to the runner, which starts with the first of them."""
+        if shutdown.has_ended():
+            return
         with IMPORTING:
             from coterie.actors.service.runners.actor import Add, RunnerActor
 
             if self._runner is None:
                 self._runner = RunnerActor.start(self._node, self._ref, self.loop)
-                _leave_at_exit()
         self._runner.tell(Add(functions))
 
     def forget(self) -> None:
@@ -355,30 +321,55 @@ class Functions:
         """
         if isinstance(self._ref, Ref):  # only the reference of a shared node works in a child
             self._ref = None
-        self.forked, self._runner = True, None
+        self.forked, self._runner, self._drained = True, None, False
         self._handlers, self.registering, self._turns, self._locks = [], [], {}, None
 
-    def end(self, gracefully: bool = True) -> None:
-        """Give this process's handlers and job runs time to finish.
+    @property
+    def busy(self) -> bool:
+        """Whether this process runs functions that another process would take over."""
+        return self._runner is not None or bool(self._ref is not None and self._turns)
 
-        Unfinished runs go to other processes. Call this before the node stops.
+    def leave(self) -> None:
+        """Stop taking runs and attempts, and begin their grace periods."""
+        if (runner := self._runner) is not None and (actor := runner.actor) is not None:
+            actor.leave()
+
+    def drain(self) -> None:
+        """Give this process's runs, attempts and handlers time to finish."""
+        self._drain(self._runner, self._ref)
+
+    def _drain(self, runner: Ref[RunnerMessage] | None, ref: Any) -> None:
+        drained, self._drained = self._drained, True
+        if runner is not None and (actor := runner.actor) is not None:
+            actor.drain()
+        if ref is not None and not drained:  # after the grace periods, since functions may wait for the handlers
+            from coterie.actors.handler import finish_records
+
+            finish_records((*ref.handlers(), *self._handlers), HANDLER_PATIENCE)
+            finish_records(tuple(self._turns.values()), TURN_PATIENCE - HANDLER_PATIENCE)
+
+    def end(self, gracefully: bool = True) -> None:
+        """Drain, and hand the unfinished work to other processes.
+
+        Call this before the node stops.
         """
         forks.notice()
         runner, ref, self._runner, self._ref = self._runner, self._ref, None, None
-        if not gracefully:
-            if runner is not None:
+        try:
+            if gracefully:
+                self._drain(runner, ref)
+        finally:
+            self._drained = False
+            if runner is not None and gracefully and (actor := runner.actor) is not None:
+                actor.hand_over()
+            elif runner is not None:
                 runner.stop()
-            return
-        with contextlib.ExitStack() as stack:
-            if runner is not None:
-                from coterie.actors.service.runners.actor import leaving
 
-                stack.enter_context(leaving(runner))
-            if ref is not None:  # after the grace periods, since functions may wait for the handlers
-                from coterie.actors.handler import finish_records
-
-                finish_records((*ref.handlers(), *self._handlers), HANDLER_PATIENCE)
-                finish_records(tuple(self._turns.values()), TURN_PATIENCE - HANDLER_PATIENCE)
+    def release(self) -> None:
+        """Give up the locks of a client whose process ends."""
+        # Other exit handlers may still use the reference, unless a late release could take their locks.
+        if self._client is not None and not self._client.release():
+            self._client.stop()
 
     def stop_node(self) -> None:
         """Stop the node if it runs in a thread of this process.

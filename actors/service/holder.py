@@ -130,6 +130,7 @@ class Item:
         limit: When it ends at the latest, whatever the lease says.
         lost: Set when the application may have lost it, for the reason `why`.
         gone: Resolved at the same moment, for callbacks.
+        over: The application has finished with it, so it can no longer be lost.
         starting: While the grant waits for a lease that lasts long enough: gets True to begin the work, or False if the item is lost.
     """
 
@@ -138,6 +139,7 @@ class Item:
         self.lease = HolderLease(ttl, now())
         self.token, self.limit = 0, math.inf
         self.lost, self.gone, self.why = lost if lost is not None else threading.Event(), LightFuture(), ""
+        self.over = False
         self.starting: Callable[[bool], object] | None = None
         self.question: LightFuture | None = None  # the latest one to the node, until its answer arrives
         self.confirming: list[LightFuture] = []
@@ -164,6 +166,10 @@ class LostFlag(Flag):
         self._item, self._confirm, self.seen = item, confirm, False
 
     def is_set(self) -> bool:
+        return (self.seen or self._item.lost.is_set()) if self._item.over else self.verify()
+
+    def verify(self) -> bool:
+        """Return whether the application must not rely on the item."""
         item = self._item
         self.seen = self.seen or (not item.valid and (item.lost.is_set() or not self._confirm(item)))
         return self.seen

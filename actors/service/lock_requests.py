@@ -41,13 +41,11 @@ class LockItem(Item):
 
     Attributes:
         wait: Seconds that the caller waits. None: without a limit.
-        over: The block has ended, or was never entered.
     """
 
     def __init__(self, name: str, process: str, number: int, wait: float | None, ttl: float, now: Callable[[], float]) -> None:
         super().__init__(Owned("lock", name, process, number), ttl, now)
         self.name, self.number, self.wait, self.began = name, number, wait, now()
-        self.over = False
         # Only for `LockRequests`:
         self.entered: LightFuture | None = None  # the caller's future, until it has the lock
         self.asking = False  # whether an `Acquire` is under way

@@ -74,7 +74,7 @@ class Run:
 
         Call this before each step that must not happen twice.
         """
-        if self._lost:
+        if self._lost.verify():
             why = self._item.why or "its lease has ended"
             raise RunLost(f"{self.id} is lost: {why}. Another process may repeat the run, so return from the function now")
 

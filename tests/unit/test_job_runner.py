@@ -324,3 +324,23 @@ def test_a_run_without_repeat_begins_if_it_is_granted_while_its_process_stops(no
     finally:
         runner.stop()
     assert (len(runs), [each.outcome for each in node.applied if isinstance(each, Finish)]) == (1, ["succeeded"])
+
+
+@pytest.mark.parametrize("held", [False, 60.0])
+def test_lost_agrees_with_check_before_the_runner_notices_a_pause(
+    node: Node, start: Callable[..., None], monkeypatch: pytest.MonkeyPatch, held: object
+) -> None:
+    seen, suspended, now = list[bool](), [0.0], clock.now
+    monkeypatch.setattr(clock, "now", lambda: now() + suspended[0])
+
+    def work(run: Run) -> None:
+        if not suspended[0]:
+            node.slow, suspended[0] = {"held"}, 60
+            seen.append(run.lost.is_set())
+
+    start(work, "1s", 60.0)
+    ((question, _),) = eventually(lambda: node.late["held"])
+    node.slow = set()
+    question.set(msgpack.packb(held))
+    ends = eventually(lambda: [each.outcome for each in node.applied if isinstance(each, Finish)])
+    assert (seen, ends[0]) == (([False], "succeeded") if held else ([True], "stopped"))

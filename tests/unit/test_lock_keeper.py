@@ -71,3 +71,24 @@ def test_a_waiter_is_idle_while_its_node_does_not_confirm_the_lease(node: Node, 
     assert clock.reads - before < 20 and not entered.done
     lease.set(msgpack.packb(600.0))
     entered.get(timeout=20).check()
+
+
+@pytest.mark.parametrize("left", [False, 600.0])
+def test_lost_agrees_with_check_before_the_keeper_notices_a_pause(node: Node, locks: Locks, clock: Clock, left: object) -> None:
+    node.slow = {"held"}
+    held = Lock(locks, "l", None, 600).__enter__()
+    lost = held.lost
+    clock.ahead = 1000
+    read = run_in_thread("read", lost.is_set)
+    ((question, _),) = eventually(lambda: node.late["held"])
+    question.set(msgpack.packb(left))
+    assert read.get(timeout=20) is (left is False)
+    with pytest.raises(LockLost) if left is False else contextlib.nullcontext():
+        held.check()
+
+
+def test_a_released_lock_is_not_lost_when_its_lease_would_have_ended(locks: Locks, clock: Clock) -> None:
+    with Lock(locks, "l", None, 600) as held:
+        pass
+    clock.ahead = 1000
+    assert not held.lost.is_set()

@@ -5,13 +5,14 @@ from __future__ import annotations
 import contextlib
 import random
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
 import pykka
 
-from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, clock
+from coterie.actors.runtime import LATER, Actor, LightFuture, clock
+from coterie.actors.service import shutdown
 from coterie.actors.service.holder import HolderPorts, Item
 from coterie.actors.service.job import Job
 from coterie.actors.service.runners.calls import Definition, Invocation
@@ -77,12 +78,6 @@ class RunnerActor(Actor[RunnerMessage]):
             "async": OnEventLoop(f"{node}/async", loop),
         }
 
-    @property
-    def longest_grace(self) -> float:
-        """The seconds that a stop may wait for functions. Any thread may read it."""
-        definitions = tuple(self._definitions.values())
-        return max((each.grace if isinstance(each, Job) else each.options.grace for each in definitions), default=0.0)
-
     def on_restart(self) -> None:
         """Continue with the same executions."""
 
@@ -137,6 +132,7 @@ class RunnerActor(Actor[RunnerMessage]):
         return self.node, process, self._runner, Log(f"coterie.{self.node}.{kind}s", self.node, f"{kind}s")
 
     def _start(self, execution: Execution) -> None:
+        shutdown.watch_server()  # the application may have imported it after the start
         call = execution.call
         invocation = Invocation(self._definitions[call.kind, call.name], call, execution, self._confirm, execution.source.log)
         execution.stopping.on_done(invocation.run.stopping.set)
@@ -159,16 +155,21 @@ class RunnerActor(Actor[RunnerMessage]):
             return bool(self.ref.ask(_Confirm(item)))
         return False
 
+    # -- in the thread that stops the process -----------------------------------------------------------------------------------
 
-@contextlib.contextmanager
-def leaving(runner: Ref[RunnerMessage]) -> Iterator[None]:
-    """Wait for the grace periods, run the block, hand over the rest, and stop the runner."""
-    actor = runner.actor
-    try:
+    def leave(self) -> LightFuture:
+        """Begin the grace periods. Returns the future of their end."""
+        left: LightFuture = self.ref.ask(Leave(), block=False)
+        return left
+
+    def drain(self) -> None:
+        """Wait until no function is within its grace period."""
+        graces = (each.grace if isinstance(each, Job) else each.options.grace for each in tuple(self._definitions.values()))
         with contextlib.suppress(pykka.Timeout, pykka.ActorDeadError):
-            runner.ask(Leave(), timeout=(actor.longest_grace if actor is not None else 0.0) + LEAVE_TIMEOUT)
-        yield
-    finally:
+            self.leave().get(timeout=max(graces, default=0.0) + LEAVE_TIMEOUT)
+
+    def hand_over(self) -> None:
+        """Give up the functions that still run, and stop this actor."""
         with contextlib.suppress(pykka.Timeout, pykka.ActorDeadError):  # without a quorum, the cluster repeats them after their `ttl`
-            runner.ask(HandOver(), timeout=LEAVE_TIMEOUT)
-        runner.stop(block=False)
+            self.ref.ask(HandOver(), timeout=LEAVE_TIMEOUT)
+        self.ref.stop(block=False)

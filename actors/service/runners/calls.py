@@ -12,7 +12,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from functools import partial
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
 from coterie.actors.errors import CoterieError, RejectRecord, Retry, UndecodablePayload, describe
 from coterie.actors.runtime.databases import FreshConnections, like_a_request
@@ -21,13 +21,15 @@ from coterie.actors.service.holder import Item
 from coterie.actors.service.job import Job
 from coterie.actors.service.run import CURRENT, Run
 from coterie.actors.service.runners.core import Call, Ending
-from coterie.actors.service.runners.loop import EventLoop
+from coterie.actors.service.runners.loop import EventLoop, LoopEnded
 from coterie.actors.service.runners.scopes import Scope
 from coterie.actors.state.commands import MAX_TEXT
 from coterie.transport.logs import Log
 
 if TYPE_CHECKING:
     from coterie.actors.service.task import Task
+
+MAX_MEMBERS: Final = 5  # of an exception group, in the text of an error
 
 Definition: TypeAlias = "Job | Task[..., Any, Any]"
 
@@ -69,7 +71,7 @@ class Invocation:
         try:
             loop.wait_until_open()
             if self.is_async:
-                ending: Ending = loop.coroutines().run(self.perform_async(), run._began_async)
+                ending: Ending = loop.coroutines().run(self.perform_async(loop), run._began_async)
                 return ending
             with FreshConnections(last=self.call.kind == "job", shared=True), self._scope.entered():
                 value = loop.resolve(self._bound()(), run._began_async)  # a plain wrapper may return a coroutine
@@ -77,13 +79,13 @@ class Invocation:
             return self.failed(error)
         return self._succeeded(value)
 
-    async def perform_async(self) -> Ending:
+    async def perform_async(self, loop: EventLoop) -> Ending:
         """Call an `async` function in this asyncio task, which has a context of its own."""
         CURRENT.set(self.run)
         try:
             value = await like_a_request(self._await())
         except BaseException as error:  # noqa: BLE001 - this is application code; a cancellation ends the task anyway
-            return self.failed(error)
+            return self.failed(error if isinstance(error, Exception) or not loop.coroutines().is_closing() else LoopEnded())
         return self._succeeded(value)
 
     async def _await(self) -> Any:
@@ -119,7 +121,12 @@ class Invocation:
         return Ending("raised", self.run._notes, f"{type(error).__name__}: (no text, because describing it raises an error)")
 
     def _failed(self, error: BaseException) -> Ending:
-        call, text, expected = self.call, _storable(describe(error)), self.run.stopping.is_set()
+        error = _decisive(error)
+        call, text, expected = self.call, _storable(explain(error)), self.run.stopping.is_set()
+        if isinstance(error, LoopEnded):
+            if not expected:
+                self._log.warning("%s is cut off: %s. Stop the cluster first, to give it its grace period", str(call), str(error))
+            return Ending("stopped", cause="cut_off")
         if call.task is None or call.options is None:
             if not expected:
                 self._log.error("%s failed: %s", call.id, text, exc_info=error)
@@ -140,6 +147,32 @@ class Invocation:
             log = self._log.error if last else self._log.warning
             log("%s failed in attempt %d, and %s: %s", str(call), call.attempt, then, text, exc_info=error)
         return Ending("rejected" if isinstance(error, RejectRecord) else "raised", error=text)
+
+
+def _decisive(error: BaseException) -> BaseException:
+    """Return the `Retry` or `RejectRecord` in a group that contains nothing else.
+
+    A `TaskGroup` wraps even a single exception.
+    """
+    for kind in (Retry, RejectRecord) if isinstance(error, BaseExceptionGroup) else ():
+        found: Any = error
+        if found.split(kind)[1] is None:
+            while isinstance(found, BaseExceptionGroup):
+                found = found.exceptions[0]
+            return cast(BaseException, found)
+    return error
+
+
+def explain(error: BaseException, depth: int = 4) -> str:
+    """Describe an exception with the members of its group, and with its cause."""
+    text = describe(error)
+    if depth and isinstance(error, BaseExceptionGroup):
+        text += f" [{'; '.join(explain(each, depth - 1) for each in error.exceptions[:MAX_MEMBERS])}]"
+    if depth and (cause := error.__cause__) is not None:
+        more = explain(cause, depth - 1)
+        if (more.partition(": ")[2] or more) not in text:  # many wrappers quote their cause
+            text += f" (caused by {more})"
+    return text
 
 
 def _storable(text: str) -> str:

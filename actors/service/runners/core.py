@@ -219,7 +219,7 @@ class Runner:
 
     def ended(self, execution: Execution, ending: Ending) -> None:
         """Process the end of a function."""
-        execution.working = False
+        execution.working, execution.over = False, True
         execution.source.returned(execution)
         if ending.ending == "succeeded" and ending.warned and (execution.interrupted.done or not execution.valid):
             ending = STOPPED  # it has obeyed, and may have left work undone

@@ -7,40 +7,101 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
+import inspect
 import os
 import threading
 import time
 import weakref
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Coroutine, Generator
 from concurrent.futures import CancelledError, Future, InvalidStateError
 from functools import partial
 from typing import Any, Final
 
+from coterie.actors.errors import describe
 from coterie.actors.runtime import forks
-from coterie.actors.service.runners.loop import Began
+from coterie.actors.service.runners.loop import Began, LoopEnded
 
 LOOP_CHECK: Final = 1.0  # seconds between checks that a call's event loop still runs; a loop that is stopped this long has ended
 LOOP_POLL: Final = 0.02  # seconds between checks of a stopped event loop
 
 
+_OURS: Final = contextvars.ContextVar("coterie_function", default=False)  # inherited by the asyncio tasks that a function creates
+
+
+class _Contained(Coroutine[Any, Any, Any]):
+    """The coroutine of an asyncio task that a function has created.
+
+    asyncio raises a SystemExit or KeyboardInterrupt of a task out of the loop, which ends the server. So they become ordinary errors.
+    """
+
+    def __init__(self, inner: Coroutine[Any, Any, Any]) -> None:
+        self._inner = inner
+
+    def __getattr__(self, name: str) -> Any:  # debuggers and anyio read `cr_frame` and the like
+        return getattr(self._inner, name)
+
+    def __await__(self) -> Generator[Any, Any, Any]:
+        return self._inner.__await__()
+
+    def send(self, value: Any) -> Any:
+        return self._step(self._inner.send, value)
+
+    def throw(self, *error: Any) -> Any:
+        return self._step(self._inner.throw, *error)
+
+    def close(self) -> None:
+        self._inner.close()
+
+    def _step(self, step: Any, *args: Any) -> Any:
+        try:
+            return step(*args)
+        except (SystemExit, KeyboardInterrupt) as error:
+            raise RuntimeError(f"an asyncio task raised {describe(error)}") from error
+
+
+class _TaskFactory:
+    """Contains the tasks of our functions, and leaves those of the application alone."""
+
+    def __init__(self, earlier: Any) -> None:
+        self._earlier = earlier
+
+    def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> Any:
+        if _OURS.get() and inspect.iscoroutine(coroutine):
+            coroutine = _Contained(coroutine)
+        return asyncio.Task(coroutine, loop=loop, **options) if self._earlier is None else self._earlier(loop, coroutine, **options)
+
+    @classmethod
+    def install(cls, loop: asyncio.AbstractEventLoop) -> None:
+        earlier = loop.get_task_factory()
+        # anyio must recognize asyncio's eager factory.
+        if not isinstance(earlier, cls) and getattr(earlier, "__module__", "") != "asyncio.tasks":
+            loop.set_task_factory(cls(earlier))
+
+
 class Running:
     """An awaitable on an event loop.
+
+    Args:
+        borrowed: The loop belongs to the application, which may end it.
 
     Attributes:
         ended: Its result or its error. It stays open if the loop ends first, until somebody calls `abandon`.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, awaitable: Awaitable[Any], began: Began) -> None:
-        self.loop, self.ended = loop, Future[Any]()
+    def __init__(self, loop: asyncio.AbstractEventLoop, borrowed: bool, awaitable: Awaitable[Any], began: Began) -> None:
+        self.loop, self._borrowed, self.ended = loop, borrowed, Future[Any]()
         self._task: asyncio.Future[Any] | None = None
         self._beginning = loop.call_soon_threadsafe(self._begin, awaitable, began)
 
     def _begin(self, awaitable: Awaitable[Any], began: Began) -> None:
+        _TaskFactory.install(self.loop)
         task = self._task = self.loop.create_task(self._await(awaitable))
         task.add_done_callback(partial(self._cancelled, awaitable))
         began(partial(self.loop.call_soon_threadsafe, task.cancel))
 
     async def _await(self, awaitable: Awaitable[Any]) -> None:
+        _OURS.set(True)
         with contextlib.suppress(InvalidStateError):  # it was abandoned
             try:
                 result = await awaitable
@@ -67,7 +128,7 @@ class Running:
             with contextlib.suppress(RuntimeError):  # the loop is closed
                 self.loop.call_soon_threadsafe(self._task.cancel)
         with contextlib.suppress(InvalidStateError):
-            self.ended.set_exception(RuntimeError("the application ended its event loop before the function ended"))
+            self.ended.set_exception(LoopEnded() if self._borrowed else RuntimeError("a function has stopped the event loop"))
 
 
 class CoroutineRunner:
@@ -90,7 +151,15 @@ class CoroutineRunner:
 
         See `loop.EventLoop.call` for `began`.
         """
-        return Running(self._current(), awaitable, began)
+        loop = self._current()
+        return Running(loop, loop is self._given, awaitable, began)
+
+    def is_closing(self) -> bool:
+        """Return whether the application cancels all tasks of the running loop.
+
+        `asyncio.run` does that at its end.
+        """
+        return asyncio.get_running_loop() is self._given and all(task.cancelling() for task in asyncio.all_tasks())
 
     def run(self, awaitable: Awaitable[Any], began: Began) -> Any:
         """Wait until `awaitable` has finished, and return its result."""
@@ -100,6 +169,8 @@ class CoroutineRunner:
                 running.ended.exception(LOOP_CHECK)
             if not running.ended.done() and has_ended(running.loop):
                 running.abandon()
+        if (error := running.ended.exception()) is not None:  # `result` overlooks an exception that counts as false
+            raise error
         return running.ended.result()
 
     def _current(self) -> asyncio.AbstractEventLoop:
@@ -129,10 +200,10 @@ def has_ended(loop: asyncio.AbstractEventLoop) -> bool:
 
 
 def _run(loop: asyncio.AbstractEventLoop) -> None:
-    try:
-        loop.run_forever()
-    finally:  # also after a SystemExit in a function
-        loop.close()
+    with contextlib.closing(loop):
+        while True:
+            with contextlib.suppress(SystemExit, KeyboardInterrupt):  # from a function's callback; the other functions go on
+                return loop.run_forever()
 
 
 def _end(loop: asyncio.AbstractEventLoop) -> None:

@@ -19,6 +19,13 @@ if TYPE_CHECKING:
 Began = Callable[[Callable[[], object]], object]  # receives a function that cancels an awaitable, which any thread may call
 
 
+class LoopEnded(RuntimeError):
+    """The fault is not the function's, so its attempt is free."""
+
+    def __init__(self) -> None:
+        super().__init__("the application ended its event loop before the function ended")
+
+
 class EventLoop:
     """Calls the application's functions, and runs `async` ones on an event loop."""
 

@@ -127,7 +127,7 @@ class OnEventLoop:
     def _begin(self, invocation: Invocation, ended: Ended) -> None:
         try:
             self._loop.wait_until_open()
-            running = self._loop.coroutines().start(invocation.perform_async(), invocation.run._began_async)
+            running = self._loop.coroutines().start(invocation.perform_async(self._loop), invocation.run._began_async)
         except Exception as error:  # noqa: BLE001 - the loop has just closed, or the system refused a thread for a new one
             ended(invocation.failed(error))
         else:
