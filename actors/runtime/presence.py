@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import zlib
 from collections.abc import Container
 from pathlib import Path
 from typing import Final
@@ -50,6 +51,27 @@ def has_ended(directory: Path | None, process: str) -> bool:
     except (OSError, ValueError):
         return False
     return True
+
+
+def _mark(task_id: str, token: int) -> bytes:
+    return b"%020d %08x\n" % (token, zlib.crc32(task_id.encode()))
+
+
+def note_begun(process: str, task_id: str, token: int) -> None:
+    """Leave proof that this process begins an attempt, in place of the previous one."""
+    if (descriptor := _held.get(process)) is not None:
+        with contextlib.suppress(OSError):  # without the proof, a death costs the task nothing
+            os.pwrite(descriptor, _mark(task_id, token), 0)
+
+
+def has_begun(directory: Path | None, process: str, task_id: str, token: int) -> bool:
+    """Return True if this is the last attempt that a process has noted."""
+    if directory is None or Path(process).name != process:
+        return False
+    try:
+        return (directory / FOLDER / process).read_bytes() == _mark(task_id, token)
+    except (OSError, ValueError):
+        return False
 
 
 def tidy(directory: Path | None, keep: Container[str]) -> None:

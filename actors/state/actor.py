@@ -113,6 +113,7 @@ class StateActor(Actor[StateMessage]):
             all_read=others.all_read,
             can_store=others.can_store,
             has_ended=partial(presence.has_ended, settings.directory),
+            has_begun=partial(presence.has_begun, settings.directory),
         )
         self.replica = Replica(node, os.urandom(ORIGIN_BYTES), settings.timeout, ports)
         self._progress = self.replica.progress

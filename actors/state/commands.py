@@ -35,6 +35,8 @@ from coterie.actors.state.task_commands import (
     MAX_PRIORITY,
     MAX_SHORT,
     TASK_OPS,
+    EndAttempt,
+    Enqueue,
     NoteAttempt,
     TaskCommand,
     needs_upgrade,
@@ -445,6 +447,8 @@ def encode(command: Command) -> tuple[str, bytes]:
 
     Raises InvalidRequest if the command exceeds a limit.
     """
+    if (type(command) is Enqueue or type(command) is EndAttempt) and (usual := _encode_usual(command)) is not None:
+        return usual
     check(command)
     try:
         if type(command) is PutKey:
@@ -469,6 +473,8 @@ def decode(op: str, data: bytes, upgraded: bool = True) -> Command:
     """
     if op == "put" and (put := _decode_usual(data)) is not None:
         return put
+    if op in _USUAL_FOR_TASKS and (usual := _decode_for_tasks(op, data)) is not None:
+        return usual
     kind = OPS.get(op)
     if kind is None:
         raise UnknownCommand(f"shared state: command {op!r}; this version does not know it")
@@ -634,6 +640,37 @@ def _decode_usual(data: bytes) -> PutKey | None:
         return tuple.__new__(PutKey, _USUAL.decode(data)[1:])
     except (msgspec.DecodeError, ValueError):
         return None
+
+
+_Data = Annotated[bytes, msgspec.Meta(max_length=MAX_ARGUMENTS)]
+_OrderKey = Annotated[str, msgspec.Meta(max_length=MAX_KEY // 4)]
+_USUAL_FOR_TASKS: Final[dict[str, msgspec.msgpack.Decoder[Any]]] = {
+    "enqueue": msgspec.msgpack.Decoder(tuple[Literal[1], _Name, _Name, _Data, _OrderKey, int, int, str]),
+    "end_attempt": msgspec.msgpack.Decoder(tuple[Literal[1], _Name, int, Literal["succeeded"], _Data, str, int, int]),
+}
+
+
+def _decode_for_tasks(op: str, data: bytes) -> Command | None:
+    """Like `_decode_usual`, for the two commands that each task costs."""
+    try:
+        values = _USUAL_FOR_TASKS[op].decode(data)
+    except (msgspec.DecodeError, ValueError):
+        return None
+    command: Command = tuple.__new__(kind := OPS[op], values[1:] + _APPENDED[kind])
+    return command
+
+
+def _encode_usual(command: Enqueue | EndAttempt) -> tuple[str, bytes] | None:
+    """Encode and check such a command, or return None. Decoding is the fastest check."""
+    kind = type(command)
+    if command[FIELDS_IN_5[kind] :] != _APPENDED[kind]:
+        return None
+    try:
+        data = pack((FORMAT, *command[: FIELDS_IN_5[kind]]))
+        _USUAL_FOR_TASKS[op := _NAMES[kind]].decode(data)
+    except (msgspec.DecodeError, ValueError, TypeError, OverflowError):
+        return None
+    return op, data
 
 
 def utf8(name: str, value: str) -> bytes:

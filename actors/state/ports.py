@@ -1,6 +1,6 @@
 """The functions through which the pure shared state reaches everything else.
 
-The actor connects them to the node, and the simulator to its virtual cluster. None of them blocks, except `has_ended`.
+The actor connects them to the node, and the simulator to its virtual cluster. None of them blocks, except `has_ended` and `has_begun`.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ class Ports(ChannelPorts):
         all_read: Returns whether all members read this format of the log. Only a leader knows.
         can_store: Returns False while this node's disk is too full for the log.
         has_ended: Returns True if an absent process is proven dead. It reads the disk.
+        has_begun(process, id, token): Returns True if an ended process has left proof that it began this attempt. It reads the disk.
     """
 
     log: Log
@@ -40,3 +41,4 @@ class Ports(ChannelPorts):
     all_read: Callable[[int], bool]
     can_store: Callable[[], bool]
     has_ended: Callable[[str], bool]
+    has_begun: Callable[[str, str, int], bool] = lambda process, task_id, token: False

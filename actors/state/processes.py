@@ -17,6 +17,7 @@ from coterie.actors.state.leases import NodeLease
 from coterie.actors.state.ownership import ASK_BEFORE, RENEWALS, Owned
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.state import SharedState
+from coterie.actors.state.task_commands import NoteAttempt
 
 RENEWAL_TIMEOUT: Final = 2.0  # seconds to wait for the leader's answer
 PAUSE: Final = 0.1  # seconds before the next attempt after a renewal or a command has failed
@@ -182,6 +183,12 @@ class Processes:
 
     def _end(self, process: str, session: str) -> None:
         """Propose an `EndProcess` until it is applied. It takes effect only once."""
+        tasks = self.state.tasks
+        running = tasks.occupied.get((self._node, process), ())
+        if tasks.upgraded and len(running) == 1:  # it may have killed the process before that could record its start
+            (task_id,) = running
+            if (run := tasks.running[task_id].run) is not None and not run.begun and self._ports.has_begun(process, task_id, run.token):
+                self._propose(NoteAttempt(task_id, run.token, "begun"), None)
         proposed = self._propose(EndProcess(self._node, process, int(self._ports.wall() * 1000)), session)
         self._ports.when_done(proposed, partial(self._end_answered, process, session))
 

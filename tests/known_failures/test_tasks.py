@@ -45,6 +45,7 @@ def timed() -> int:
     note("timed")
     if os.path.getsize(sys.argv[1] + ".started") < 20:  # the first start
         signal.pthread_kill(threading.get_ident(), signal.SIGSTOP)
+        current_run().stopping.wait(600)
     return os.getpid()
 
 cluster.start()
@@ -113,13 +114,15 @@ def test_a_planned_stop_is_no_attempt(directory, services):
     assert client("cluster.task_result('a').result(60)") == last.process.pid, "it has only one retry"
 
 
-def test_a_timeout_also_ends_the_attempt_of_a_paused_worker(directory, services):
+def test_a_timeout_of_a_paused_worker_is_retried_only_when_that_answers(directory, services):
     paused = start(services)
     paused.post("timed.using(id='t').enqueue().id")
     eventually(lambda: started(directory))
     other = start(services)
-    assert other("cluster.task_result('t').result(60)") == other.process.pid
+    eventually(lambda: other("{each.name: each.workers for each in cluster.status().tasks}")["work"] == 1)
+    assert (other("cluster.task_result('t').status()"), len(started(directory))) == ("running", 1)
     os.kill(paused.process.pid, signal.SIGCONT)
+    assert other("cluster.task_result('t').result(60)") == other.process.pid
     other("cluster.stop()")
     assert (paused.answer(), paused("timed.get_result('t').result(60)")) == ("t", other.process.pid)
 

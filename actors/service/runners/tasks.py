@@ -11,7 +11,7 @@ from functools import partial
 from typing import Final, NamedTuple, cast
 
 from coterie.actors.errors import InvalidRequest, VersionMismatch, describe
-from coterie.actors.runtime import LightFuture
+from coterie.actors.runtime import LightFuture, presence
 from coterie.actors.service.holder import HolderLease
 from coterie.actors.service.outbox import Outbox, Outcome
 from coterie.actors.service.runners.core import STOPPED, Call, Ending, Execution, Runner
@@ -33,7 +33,7 @@ from coterie.transport.logs import Log
 
 GATHER: Final = 0.002  # seconds for which the report of an attempt waits for others that may end soon
 MAX_BACKOFF: Final = 600.0  # seconds
-BEGUN_AFTER: Final = 0.1  # seconds after which an attempt records that it has begun. An earlier death of its process is free
+BEGUN_AFTER: Final = 0.1  # seconds after which an attempt records that it has begun. Short ones save that command
 PROGRESS_PAUSE: Final = 0.5  # least seconds between two commands with the progress of one attempt
 RESERVE_PATIENCE: Final = 0.1  # seconds for which a reserved task waits here for a slot
 SLOT_PATIENCE: Final = 0.2  # the same for another task. Without it, the task would circle until the cluster knows the slots
@@ -277,6 +277,8 @@ class TaskRuns:
         self._running[attempt] = None
         self._wake(now + BEGUN_AFTER)
         self.slots.occupy(attempt)
+        if len(self._attempts) == 1:  # a death is never charged to one of several, so they can save the system call
+            presence.note_begun(attempt.owned.process, attempt.task.id, attempt.token)
         self.runner.start(attempt)
 
     def _start_queued(self) -> None:

@@ -1,0 +1,131 @@
+"""What tasks can rely on when processes die, hang or differ. Each worker is a real process."""
+
+from __future__ import annotations
+
+import os
+import signal
+
+import pytest
+
+from tests.waiting import eventually
+
+pytestmark = pytest.mark.usefixtures("forked_nodes")
+
+COMMON = """
+def note(what):
+    with open(sys.argv[1] + ".notes", "a") as file:
+        file.write(f"{what}\\n")
+
+def workers(name):
+    return sum(each.workers for each in cluster.status().tasks if each.name == name)
+
+release = threading.Event()
+"""
+
+
+def start(services, code, **settings):
+    process = services(**settings)
+    assert process(f"exec({COMMON + code + 'cluster.start()'!r}, globals())") is None
+    return process
+
+
+def notes(directory):
+    file = directory.with_name(directory.name + ".notes")
+    return file.read_text().split() if file.exists() else []
+
+
+def test_tasks_that_went_to_a_process_which_never_called_them_run_after_its_death(directory, services):
+    code = "@cluster.task(retries=0, ttl=3600)\ndef mail(number: int) -> int:\n    return number\n"
+    client, stopped = start(services, code, worker=False), start(services, code)
+    eventually(lambda: client("workers('mail')") == 1)
+    os.kill(stopped.process.pid, signal.SIGSTOP)
+    os.waitid(os.P_PID, stopped.process.pid, os.WSTOPPED)
+    assert client("mail.using(id='a').enqueue(7).status()") == "running"
+    stopped.kill()
+    start(services, code)
+    assert client("cluster.task_result('a').result(60)") == 7
+
+
+def test_a_task_that_kills_its_process_fails_alone(directory, services):
+    code = """
+@cluster.task(retries=0, ttl=3600)
+def invoice() -> str:
+    if current_run().attempt < 3:
+        note("invoice")
+        time.sleep(600)
+    return "sent"
+
+@cluster.task(retries=0, ttl=3600)
+def thumbnail() -> None:
+    while open(sys.argv[1] + ".notes").read().count("invoice") < min(2, current_run().attempt):
+        time.sleep(0.01)
+    os.kill(os.getpid(), signal.SIGKILL)
+"""
+    client = start(services, code, worker=False)
+    client("note('') or invoice.using(id='innocent').enqueue().id and thumbnail.using(id='poison').enqueue().id")
+    for _ in range(3):
+        worker = services()
+        worker.post(f"exec({COMMON + code + 'cluster.start()'!r}, globals())")
+        worker.process.wait(60)
+    start(services, code)
+    assert client("cluster.task_result('innocent').result(60), outcome(cluster.task_result('poison').result, 60)") == ("sent", "TaskFailed")
+
+
+def test_a_thread_past_its_timeout_holds_its_key(directory, services):
+    code = """
+@cluster.task(timeout=600, retries=0)
+def rewrite(name: str) -> None:
+    note(name)
+    if name == "slow":
+        current_run().stopping.wait(600)
+        note("overdue")
+        release.wait(600)
+        note("returned")
+"""
+    worker = start(services, code)
+    worker("rewrite.using(id='slow', key='k', timeout=0.5).enqueue('slow').id and rewrite.using(id='next', key='k').enqueue('next').id")
+    eventually(lambda: "overdue" in notes(directory))
+    worker("rewrite.enqueue('other').result(60)")
+    worker("release.set()")
+    assert worker("cluster.task_result('next').result(60), outcome(cluster.task_result('slow').result, 60)") == (None, "TaskFailed")
+    assert notes(directory) == ["slow", "overdue", "other", "returned", "next"]
+
+
+def test_an_old_worker_leaves_a_task_to_a_new_one(services):
+    old = "@cluster.task(retries=0)\ndef receipt(order: int) -> int:\n    return current_run().attempt\n"
+    new = old.replace("order: int", "order: int, language: str = 'en'")
+    start(services, old)
+    client = start(services, new, worker=False)
+    client("receipt.using(id='a').enqueue(1, language='de').id")
+    eventually(lambda: client("cluster.task_result('a').status()") == "delayed")
+    start(services, new)
+    assert client("cluster.task_result('a').result(60)") == 1
+
+
+def test_functions_share_their_threads_by_priority(directory, services):
+    code = """
+@cluster.task
+def block() -> None:
+    note("block")
+    release.wait(600)
+
+@cluster.task
+def mail(name: str) -> None:
+    note(name)
+"""
+    worker = start(services, code, task_threads=1)
+    worker("block.enqueue().id")
+    eventually(lambda: notes(directory))
+    worker("[mail.using(id=name, priority=priority).enqueue(name).id for name, priority in (('low', -1), ('usual', 0), ('high', 5))]")
+    assert worker("outcome(mail.using(expires=0.05).enqueue('late').result, 60)") == "TaskCancelled"
+    worker("release.set() or cluster.task_result('low').result(60)")
+    assert notes(directory) == ["block", "high", "usual", "low"]
+
+
+def test_parents_that_wait_for_tasks_do_not_deadlock(services):
+    code = """
+@cluster.task
+def count(depth: int) -> int:
+    return 1 + count.enqueue(depth - 1).result(60) if depth else 0
+"""
+    assert start(services, code, task_threads=1)("count.enqueue(6).result(60)") == 6
