@@ -61,13 +61,19 @@ def apart_from_tests(config: Config) -> Config:
 
     On the project's node, a running server would get the tests' tasks, and run them without their mocks.
     """
-    if not config.development or not frames.in_test_runner():
-        return config
-    temporary = getattr(getattr(frames.pytest_config(), "_tmp_path_factory", None), "_basetemp", None)
-    if temporary is not None and Path(config.data_dir).resolve().is_relative_to(temporary):  # the test has made this project
+    if not config.development or not frames.in_test_runner() or _is_made_by_a_test(Path(config.data_dir).resolve()):
         return config
     free: dict[str, Any] = dict.fromkeys(_PURPOSES, "127.0.0.1:0") | {"http_addr": "", "grpc_addr": "", "client_addr": ""}
     return attrs.evolve(config, data_dir=_directory_of_tests(config.data_dir), repl_buffer_dir="", **free)
+
+
+@functools.cache  # the directory is empty only at the first start
+def _is_made_by_a_test(directory: Path) -> bool:
+    """Return whether a directory is in `tmp_path`, or fresh from `mkdtemp`."""
+    of_pytest = getattr(getattr(frames.pytest_config(), "_tmp_path_factory", None), "_basetemp", None)
+    if of_pytest is not None and directory.is_relative_to(of_pytest):
+        return True
+    return directory.parent == Path(tempfile.gettempdir()).resolve() and directory.is_dir() and not any(directory.iterdir())
 
 
 @functools.cache

@@ -119,7 +119,7 @@ def _close_caches() -> None:
 
 
 def _set_script_prefix() -> None:
-    """Let `reverse` respect FORCE_SCRIPT_NAME, which `django.setup` does for one thread."""
+    """Let `reverse` respect FORCE_SCRIPT_NAME outside the main thread too."""
     settings = getattr(sys.modules["django.conf"], "settings", None)
     set_prefix = getattr(sys.modules.get("django.urls"), "set_script_prefix", None)
     if set_prefix is not None and settings is not None and settings.configured and settings.FORCE_SCRIPT_NAME:

@@ -51,7 +51,7 @@ def encode(value: Any) -> bytes:
 
 
 def encode_for(value: Any, readers: Sequence[Any]) -> bytes:
-    """Encode a value that `encode` refuses, if its known readers take other types and get all of it.
+    """Encode a value that `encode` refuses, if its readers get all of it.
 
     Args:
         readers: The types of the readers.

@@ -56,7 +56,7 @@ def refuse_masked(value: Any, path: str) -> None:
 
 
 def covers(got: Any, sent: Any) -> bool:
-    """Return whether plain JSON has all of other JSON. Its objects may have more keys."""
+    """Return whether plain JSON has all of other JSON, and possibly more keys."""
     if isinstance(got, dict) and isinstance(sent, dict):
         return all(key in got and covers(got[key], part) for key, part in sent.items())
     if isinstance(got, list) and isinstance(sent, list):
@@ -354,7 +354,7 @@ def _lacks_fields(written: Any, sent: Any) -> bool:
 
 
 def _loses_only_its_type(sent: Any, back: Any, shape: Shape) -> bool:
-    """Return whether `back` is the whole JSON of a value that its annotation doesn't describe."""
+    """Return whether `back` is the whole JSON of a value, without its type."""
     if back is _ABSENT or not (shape.cls is object or (has_fields(type(sent)) and type(back) is dict)):
         return False
     writers = [write, getattr(sys.modules.get("pydantic_core"), "to_json", write)]  # they differ in bytes and durations
