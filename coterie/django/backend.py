@@ -1,6 +1,6 @@
 """A backend for `django.tasks`, and for its backport `django_tasks`.
 
-Each queue is one task of coterie, whose argument names the function. So `concurrency` limits a queue, and its tasks start in order.
+Each queue is one task of coterie, whose argument names the function. So `concurrency` limits a queue, and its tasks start by priority and then in order.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from coterie.actors.errors import InvalidRequest, RejectRecord, Retry, UnknownTask
 from coterie.actors.runtime.forks import ProcessLock
+from coterie.actors.service.hooks import Arguments
 from coterie.actors.service.run import Run, current_run
 from coterie.actors.service.runners.tasks import TaskOptions
 from coterie.actors.service.task import Task, options_of
@@ -60,6 +61,15 @@ _only: Final[set[str]] = set()  # the queues that this process runs; empty: all
 _adding: Final = ProcessLock()
 
 
+class _Queue(Task[..., Any, Any]):
+    """The task of coterie that stands for a queue."""
+
+    def _arguments(self, data: bytes) -> Arguments:
+        """Return the arguments of the Django task, for `TaskFailure`."""
+        call = reports.decode_call(data)
+        return tuple(call["args"]), call["kwargs"]
+
+
 class TaskBackend(_BaseBackend):
     """Runs the tasks of `django.tasks` in the project's cluster.
 
@@ -69,7 +79,7 @@ class TaskBackend(_BaseBackend):
     supports_defer = True
     supports_async_task = True
     supports_get_result = True
-    supports_priority = False
+    supports_priority = True
 
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)
@@ -94,7 +104,7 @@ class TaskBackend(_BaseBackend):
         with _adding():
             queue = _queues.get((self.alias, name))
             if queue is None or (queue._given, queue._on_commit) != (options, self._on_commit):  # tests may override the settings
-                queue = _queues[self.alias, name] = Task(_run, options, cluster._task_node, {}, self._on_commit)
+                queue = _queues[self.alias, name] = _Queue(_run, options, cluster._task_node, {}, self._on_commit)
                 if not _only or name in _only:
                     cluster._functions.add_task(queue)
                 cluster._functions.adopt(queue)  # its hooks also apply in a process that only enqueues
@@ -104,13 +114,10 @@ class TaskBackend(_BaseBackend):
         given = self._options | {"queue": queue_of(queue)}
         if isinstance(given["process"], _LISTS):
             given["process"] = queue in given["process"]
-        if given["concurrency"] is None:
-            del given["concurrency"]
         try:
-            options = options_of(_name_of(self.alias, queue), **given)
+            return options_of(_name_of(self.alias, queue), **given)
         except InvalidRequest as error:
             raise ImproperlyConfigured(f"settings.TASKS[{self.alias!r}]: {error}") from None
-        return options._replace(shared="concurrency" not in given and not options.process)
 
     def validate_task(self, task: Any) -> None:
         """Raise InvalidTask for a task that can't run. Django calls this for each one."""
@@ -138,11 +145,12 @@ class TaskBackend(_BaseBackend):
             "kwargs": self._package.normalize(kwargs),
             "backend": self.alias,
             "queue": task.queue_name,
+            "priority": int(task.priority),
             "run_after": None if run_after is None else run_after.isoformat(),
         }
         data = reports.to_json(call, f"the arguments of {task.module_path} have", reports.MAX_CALL)
         queue, now = self._queue(task.queue_name), int(time.time() * 1000)
-        handle = queue.using(run_after=run_after).enqueue(data)
+        handle = queue._labelled(task.module_path).using(run_after=run_after, priority=call["priority"]).enqueue(data)
         result = _result(task, json.loads(data), TaskRecord(0, handle.id, queue.name, b"", "waiting", now, now), Report())
         enqueued = self._package.signals.task_enqueued
         if handle._deferred is None:
@@ -234,7 +242,9 @@ def _package_of(task: Any) -> packages.Package:
 
 def _as_enqueued(task: Any, call: dict[str, Any]) -> Any:
     run_after = call["run_after"] and _local(datetime.fromisoformat(call["run_after"]))
-    return dataclasses.replace(task, backend=call["backend"], queue_name=call["queue"], run_after=run_after, priority=0)
+    return dataclasses.replace(
+        task, backend=call["backend"], queue_name=call["queue"], run_after=run_after, priority=call.get("priority", 0)
+    )
 
 
 def _local(moment: datetime) -> datetime:

@@ -103,7 +103,13 @@ def report_of(record: TaskRecord) -> Report:
 
 def call_of(record: TaskRecord, report: Report) -> dict[str, Any] | None:
     """Return a task's function, arguments and options. None if it was cancelled."""
-    call: dict[str, Any] | None = json.loads(msgpack.unpackb(record.arguments)["call"]) if record.arguments else report.call
+    call: dict[str, Any] | None = decode_call(record.arguments) if record.arguments else report.call
+    return call
+
+
+def decode_call(arguments: bytes) -> dict[str, Any]:
+    """Return the call in `TaskRecord.arguments`."""
+    call: dict[str, Any] = json.loads(msgpack.unpackb(arguments)["call"])
     return call
 
 

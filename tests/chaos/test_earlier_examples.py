@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import io
+import os
 import signal
 import subprocess
 import sys
@@ -45,13 +46,22 @@ def started(folder: Path, *arguments: str) -> Iterator[Program]:
 
 
 def output_of(folder: Path, *arguments: str) -> list[str]:
-    with started(folder, *arguments) as program:
-        assert program.process.wait(TIMEOUT) == 0, program.text
-    return program.lines
+    with (folder / "output").open("w+") as output:  # buffered, because the first demo fails if the lines of two threads mix
+        process = subprocess.Popen([sys.executable, "-m", *arguments], cwd=folder, stdout=output, stderr=output, start_new_session=True)
+        try:
+            assert process.wait(TIMEOUT) == 0, (folder / "output").read_text()
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            process.wait()
+    return (folder / "output").read_text().splitlines()
 
 
 def hello(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert output_of(folder, "examples.hello") == ["hello world", "greetings: hello, cluster", "published as number 1 of greetings"]
+    lines = output_of(folder, "examples.hello")
+    assert [line for line in lines if line.startswith(("hello", "published"))] == ["hello world", "published as number 1 of greetings"]
+    # The first version stops without waiting for its handler, so it may miss the record, with its own release too.
+    assert "greetings: hello, cluster" in lines or 'acks="all"' not in (folder / "examples" / "hello.py").read_text()
 
 
 def demo(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -134,4 +144,5 @@ def test_an_earlier_example_runs(commit: str, names: tuple[str, ...], tmp_path: 
         (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / path).write_bytes(source)
     monkeypatch.setenv("PYTHONPATH", f"{tmp_path}:{ROOT}")  # the earlier examples, with the current package
+    monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
     CHECKS[names](tmp_path, monkeypatch)

@@ -7,12 +7,14 @@ from datetime import timedelta
 
 from django.contrib.auth.models import Group
 from django.core.exceptions import ImproperlyConfigured
+from django.db import transaction
 from django.test import TransactionTestCase, override_settings
 from django.utils import timezone
 
 from coterie import PayloadTooLarge, RejectRecord
 from coterie.django import TaskBackend, cluster
 from coterie.testing import run_delayed_tasks, wait_for_tasks
+from coterie.transport import logs
 
 from . import tasks
 from .compat import PACKAGE, InvalidTask, api, exceptions, signals
@@ -29,6 +31,10 @@ def finished(result):
 
 
 class Backend(TransactionTestCase):
+    def setUp(self):
+        tasks.entered.clear()
+        tasks.release.clear()
+
     def record_signals(self):
         seen = []
         for name in ("enqueued", "started", "finished"):
@@ -95,6 +101,37 @@ class Backend(TransactionTestCase):
                 assert run_delayed_tasks(cluster) == 1
                 assert finished(result).finished_at < later
 
+    @with_options(CONCURRENCY=1)
+    def test_a_higher_priority_starts_first(self):
+        started = []
+
+        def note(task_result, **_):
+            started.append(task_result.task.priority)
+
+        signals.task_started.connect(note)
+        self.addCleanup(signals.task_started.disconnect, note)
+        with cluster.batch():
+            tasks.block.using(priority=100).enqueue()
+            results = [tasks.echo.using(priority=priority).enqueue() for priority in (0, -100, 50, 1)]
+        assert tasks.entered.wait(60)
+        tasks.release.set()
+        assert finished(results[0]).status == "SUCCESSFUL" and started == [100, 50, 1, 0, -100]
+        assert tasks.echo.get_result(results[2].id).task.priority == 50
+
+    def test_hooks_and_logs_see_the_function_and_its_arguments(self):
+        with self.assertLogs("coterie", "ERROR") as logged, self.assertLogs(PACKAGE, "ERROR"):
+            tasks.tenant.set("acme")
+            self.addCleanup(tasks.tenant.set, "")
+            with transaction.atomic():
+                good, bad = tasks.whose.enqueue(), tasks.succeed_in.enqueue(2, padding=1)
+                tasks.tenant.set("too late")
+            assert finished(good).return_value == ["acme", "shop.tasks.whose"]
+            logs.backlog.drain(60)
+        failure = next(each for each in tasks.failures if each.id == bad.id)
+        assert (failure.name, failure.headers["tenant"]) == ("shop.tasks.succeed_in", "acme")
+        assert failure.arguments() == ((2,), {"padding": 1})
+        assert f"shop.tasks.succeed_in ({bad.id})" in logged.output[0] and "in succeed_in\n" in logged.output[0]
+
     def test_a_running_task_says_so(self):
         self.addCleanup(tasks.release.set)
         running = tasks.block.enqueue()
@@ -105,7 +142,7 @@ class Backend(TransactionTestCase):
     @with_options(RETRIES=3)
     def test_bad_input_is_refused(self):
         with self.assertRaisesRegex(InvalidTask, "priority"):
-            tasks.echo.using(priority=1)
+            tasks.echo.using(priority=101)
         with self.assertRaisesRegex(InvalidTask, "Queue"):
             tasks.echo.using(queue_name="typo")
         with self.assertRaises(TypeError):

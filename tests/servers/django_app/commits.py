@@ -170,7 +170,7 @@ class Commits(Observing, TransactionTestCase):
         with self.assertLogs("coterie.django", "ERROR") as logged, broken, transaction.atomic():
             results = tasks.echo.enqueue(), tasks.patient.enqueue("a")
             transaction.on_commit(lambda: later.append("ran"))
-        for line, name, result in zip(logged.output, ("django:default:default", "patient"), results, strict=True):
+        for line, name, result in zip(logged.output, ("shop.tasks.echo", "patient"), results, strict=True):
             assert f"{name} ({result.id}) is lost" in line and "no leader" in line, line
         assert (later, self.sent) == (["ran"], [])
         self.assertRaises(NoQuorum, results[1].result, 60)

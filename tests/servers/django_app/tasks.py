@@ -1,14 +1,17 @@
 """Functions that write down which process has run them."""
 
+import contextlib
 import os
+import sys
 import threading
 import time
+from contextvars import ContextVar
 from pathlib import Path
 
 from django.conf import settings
 from django.contrib.auth.models import Group
 
-from coterie import Retry
+from coterie import Retry, current_run
 from coterie.django import cluster
 
 from .compat import task
@@ -17,6 +20,7 @@ flags = cluster.map("flags")
 view = flags.view
 billing = cluster.lock("billing", wait=0)
 entered, release = threading.Event(), threading.Event()
+tenant, failures = ContextVar("tenant", default=""), []
 
 
 def note(what):
@@ -111,3 +115,26 @@ def hasty(label: str) -> str:
 @cluster.task(queue="ocr")
 def scan(label: str) -> None:
     note(label)
+
+
+@task
+def whose():
+    return [tenant.get(), current_run().name]
+
+
+if "shop.backend" in sys.argv:  # the other tests count this project's tasks
+
+    @cluster.on_task_failed
+    def alert(failure):
+        failures.append(failure)
+
+    @cluster.before_enqueue
+    def stamp(headers):
+        if tenant.get():
+            headers["tenant"] = tenant.get()
+
+    @cluster.around_task
+    @contextlib.contextmanager
+    def scope(run):
+        tenant.set(run.headers.get("tenant", ""))
+        yield
