@@ -52,6 +52,7 @@ nav:
       - Celery: setups/celery.md
   - Develop:
       - Tasks: tasks.md
+      - Workers: workers.md
       - From Celery: from-celery.md
       - Jobs: jobs.md
       - Typed topics: topics.md

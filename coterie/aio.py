@@ -50,6 +50,7 @@ from coterie.actors.service.base import ClusterBase
 from coterie.actors.service.functions import REGISTER_PATIENCE
 from coterie.actors.service.futures import AsyncStream, resolved
 from coterie.actors.service.isolation import ClusterSupervisor
+from coterie.actors.service.runners.children import role
 from coterie.cluster import all_to_bytes, to_bytes
 from coterie.deprecated import renamed
 from coterie.locks import AsyncLock, Locks
@@ -109,6 +110,8 @@ class AsyncCluster(ClusterBase):
 
         Raises RuntimeError before `start`.
         """
+        if self._ref is None and role.is_child():  # the worker has started it, in code that no child runs
+            self._ref = ClusterSupervisor.start(self._functions.configure(self._node_config()))
         if self._ref is None:
             raise RuntimeError("this AsyncCluster has not been started: use `async with AsyncCluster(config)` or `await cluster.start()`")
         return self._ref

@@ -136,6 +136,10 @@ class _OnAllNodes(Functions):
         for node in self._nodes.values():
             node._functions.add_job(job)
 
+    def update_children(self) -> None:
+        for node in self._nodes.values():
+            node._functions.update_children()
+
     def add_task(self, task: Any) -> None:
         super().add_task(task)
         for node in self._nodes.values():

@@ -119,7 +119,7 @@ def connect_or_start(config: Config, may_start: bool = True) -> socket.socket:
     return sock
 
 
-def _interpreter() -> str:
+def interpreter() -> str:
     """Return the path of Python. Inside uWSGI, `sys.executable` is uWSGI itself."""
     if Path(sys.executable or "").name.startswith("uwsgi"):
         return str(Path(sys.exec_prefix, "bin", f"python{sys.version_info.major}.{sys.version_info.minor}"))
@@ -138,13 +138,13 @@ def _start(config: Config, lock: int) -> None:
     if green.only_in_main_thread("subprocess"):
         remedy = "gevent has patched subprocess but not threads, so no thread can start the node; patch both, or run the node with `clusterctl run`"
         raise ConfigError("isolation", config.isolation, remedy)
-    answer, interpreter = b"", _interpreter()
+    answer, python = b"", interpreter()
     with _memory_file() as output:
         reading, writing = os.pipe()
         main = _MAIN.format(name=f"coterie node {config.node_id}", path=list(map(str, sys.path)), answer=writing)
         try:
             process = subprocess.Popen(
-                [interpreter, "-c", main, str(lock)],
+                [python, "-c", main, str(lock)],
                 stdin=subprocess.PIPE,
                 stdout=output,
                 stderr=output,
@@ -154,7 +154,7 @@ def _start(config: Config, lock: int) -> None:
             )
         except OSError as problem:
             os.close(reading)
-            text = f"data_dir={config.data_dir!r}: {interpreter!r} can't start a process for the node: {problem.strerror}"
+            text = f"data_dir={config.data_dir!r}: {python!r} can't start a process for the node: {problem.strerror}"
             raise StorageError(f"{text}; set sys.executable to the Python interpreter, or run the node with `clusterctl run`") from None
         finally:
             os.close(writing)

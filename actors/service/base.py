@@ -14,6 +14,7 @@ from coterie.actors.config import Config, check_names
 from coterie.actors.config_keywords import ConfigKeywords
 from coterie.actors.service import reminders
 from coterie.actors.service.functions import Decorators, Functions
+from coterie.actors.service.runners.children import role
 
 
 class ClusterBase(Decorators):
@@ -25,8 +26,9 @@ class ClusterBase(Decorators):
     def __init__(self, config: Config | None, handler: Any, fields: Mapping[str, Any], blocking: bool) -> None:
         self.__given, self.__handler = configured(config, handler, dict(fields)), handler
         remind = functools.partial(reminders.expect_start, self.__given.node_id, _called_from_main())
-        self._functions = Functions(blocking, remind)
-        if self.__given.app_handlers not in (None, [], ()):
+        self._functions = Functions(blocking, (lambda: None) if role.is_child() else remind)
+        role.created(self)
+        if self.__given.app_handlers not in (None, [], ()) and not role.is_child():
             remind()
 
     @classmethod

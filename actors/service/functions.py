@@ -25,6 +25,8 @@ from coterie.actors.messages import Each, GetFailure, RegisterHandler, StartAt
 from coterie.actors.runtime import LightFuture, Ref, forks, gather, run_in_thread
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service import reminders, shutdown
+from coterie.actors.service.runners.children import role
+from coterie.actors.service.runners.children.origins import Origins
 from coterie.actors.service.runners.loop import EventLoop
 from coterie.actors.service.signatures import is_redefinition
 from coterie.actors.service.worker_settings import DEFAULT_QUEUE, WorkerSettings
@@ -36,6 +38,8 @@ if TYPE_CHECKING:
     from coterie.actors.service.keeper import Locks
     from coterie.actors.service.run import Run
     from coterie.actors.service.runners.actor import RunnerMessage
+    from coterie.actors.service.runners.children.application import Application
+    from coterie.actors.service.runners.children.children import Children
     from coterie.actors.service.task import Task, TaskDecorator
     from coterie.actors.service.task_results import TaskResult
     from coterie.actors.service.topics import TopicFunction
@@ -84,6 +88,8 @@ class Functions:
         forked: The jobs and tasks were started in the parent process, but not in this one.
     """
 
+    uses_children = True  # if not, `process=True` has no effect
+
     def __init__(self, blocking: bool = True, unstarted: Callable[[], object] = lambda: None) -> None:
         shutdown.prepare()
         self._blocking, self._unstarted = blocking, unstarted
@@ -95,6 +101,9 @@ class Functions:
         self.tasks: dict[str, Task[..., Any, Any]] = {}
         self.works = True
         self.settings = WorkerSettings()
+        self.origins = Origins()
+        self._config: Config | None = None  # of the latest start
+        self._children: Children | None = None
         self._insists = False  # see `insist_on_work`
         self._node = ""
         self._ref: Any = None  # of the node, while it runs
@@ -187,6 +196,7 @@ class Functions:
     def add_job(self, job: Any) -> None:
         forks.notice()
         _check_name(self.jobs.get(job.name), job)
+        self._admit(job, job.process)
         self.jobs[job.name] = job
         if self._ref is None:
             self._unstarted()
@@ -196,10 +206,53 @@ class Functions:
     def add_task(self, task: Task[..., Any, Any]) -> None:
         forks.notice()
         _check_name(self.tasks.get(task.name), task)
+        self._admit(task, task.options.process and self.settings.serves(task.options.queue))
         self.tasks[task.name] = task
         self.adopt(task)
         if self._ref is not None and not self.forked and self.works and self._serves(task):
             self._run([task])
+
+    def _admit(self, definition: Any, in_child: bool) -> None:
+        """Note where a function is defined. Raises InvalidRequest if it can't run now."""
+        self.origins.note(definition.defined)
+        if in_child and self._ref is not None:
+            self._application([definition])
+
+    def _application(self, definitions: list[Any] | None = None) -> Application | None:
+        """Return what a child imports, or None if this process needs no children.
+
+        Raises InvalidRequest if a child can't import a function.
+        """
+        if definitions is None:
+            definitions = [job for job in self.jobs.values() if job.process] + [
+                task for task in self.served_tasks() if task.options.process
+            ]
+        if not (definitions and self.works and self.uses_children):
+            return None
+        with IMPORTING:
+            from coterie.actors.service.runners.children.application import describe as describe_application
+
+        return describe_application(self, definitions)
+
+    def update_children(self) -> None:
+        """Let the children of this process know its functions and hooks."""
+        if self._ref is not None and not self.forked and (application := self._application()) is not None:
+            with IMPORTING:
+                from coterie.actors.service.runners.children.children import Children
+
+                assert self._config is not None
+                self._children = self._children or Children(self, self._node, self._config, self._ref)
+            self._children.update(application)
+
+    def add_hook(self, kind: str, hook: Callable[..., Any]) -> None:
+        """Add a `before_enqueue` or `around_task` hook. Raises InvalidRequest."""
+        before = list(getattr(self.hooks, kind))
+        self.hooks.add(kind, hook)
+        try:
+            self.update_children()
+        except InvalidRequest:
+            getattr(self.hooks, kind)[:] = before
+            raise
 
     def served_tasks(self) -> list[Task[..., Any, Any]]:
         """Return the tasks of the queues that this process runs."""
@@ -233,6 +286,9 @@ class Functions:
         """Return the configuration with a handler for each topic function."""
         reminders.cancel(config.node_id)
         self.loop.use_running()
+        if role.is_child():
+            self.works = False
+            return role.config_in_child(self.origins.identity, config)
         callbacks = {name: getattr(config, name) for name in ("on_leader_change", "on_election_start", "on_election_end")}
         awaited: dict[str, Any] = {
             name: partial(self.loop.call, call) for name, call in callbacks.items() if inspect.iscoroutinefunction(call)
@@ -246,6 +302,8 @@ class Functions:
         self._configured = self._on_each_host() if self.works else []
         for function in self.topics.values() if self.works else ():
             function.prepare()
+        self._config = config
+        self._application()
         if not self._configured:
             return config
         return attrs.evolve(config, app_handlers=[*self._given, *self._configured])
@@ -275,6 +333,8 @@ class Functions:
 
     def insist_on_work(self) -> None:
         """Run the functions whatever `Config.worker` says, also if the node has started."""
+        if role.is_child():
+            return
         idle = self._ref is not None and not self.works
         self._insists = self.works = True
         if idle:
@@ -307,12 +367,13 @@ class Functions:
         """Give jobs or tasks to the runner, which starts with the first of them."""
         if shutdown.has_ended():
             return
+        self.update_children()
         with IMPORTING:
             from coterie.actors.service.runners.actor import Add, RunnerActor
 
             if self._runner is None:
                 self._runner = RunnerActor.start(self._node, self._ref, self.loop)
-        self._runner.tell(Add(functions))
+        self._runner.tell(Add(functions, self._children))
 
     def forget(self) -> None:
         """Forget the actors of the parent process after a fork.
@@ -321,7 +382,7 @@ class Functions:
         """
         if isinstance(self._ref, Ref):  # only the reference of a shared node works in a child
             self._ref = None
-        self.forked, self._runner, self._drained = True, None, False
+        self.forked, self._runner, self._drained, self._children = True, None, False, None
         self._handlers, self.registering, self._turns, self._locks = [], [], {}, None
 
     @property
@@ -355,6 +416,7 @@ class Functions:
         """
         forks.notice()
         runner, ref, self._runner, self._ref = self._runner, self._ref, None, None
+        children, self._children = self._children, None
         try:
             if gracefully:
                 self._drain(runner, ref)
@@ -364,6 +426,8 @@ class Functions:
                 actor.hand_over()
             elif runner is not None:
                 runner.stop()
+            if children is not None:
+                children.close()
 
     def release(self) -> None:
         """Give up the locks of a client whose process ends."""
@@ -473,6 +537,7 @@ class Decorators:
         tz: str | tzinfo = "UTC",
         name: str | None = None,
         repeat: bool = True,
+        process: bool = False,
         grace: str | float | timedelta = 10.0,
         ttl: str | float | timedelta = 10.0,
     ) -> Callable[[F], F]:
@@ -495,6 +560,7 @@ class Decorators:
             tz: The time zone of `cron`, as a name or a `ZoneInfo`.
             name: The name of the job in the cluster. By default, the name of the function.
             repeat: Whether another process repeats a run whose process has stopped or died. After a death, this happens only once.
+            process: Whether the function runs in a child process, which is killed if it outlasts its lease or its `grace`.
             grace: Time for a run to finish when its process stops gracefully.
             ttl: Time after which another process may repeat a run if its host has died or is cut off.
         """
@@ -505,7 +571,7 @@ class Decorators:
 
         def register(function: F) -> F:
             add = self._functions.add_job if name else self._functions.add_schedule
-            add(Job.of(function, every, cron, tz, name, repeat, grace, ttl))
+            add(Job.of(function, every, cron, tz, name, repeat, grace, ttl, process))
             return function
 
         return register
@@ -616,7 +682,7 @@ class Decorators:
         The attempts find them in `Run.headers`. A task has up to 32 headers of 16 KiB together.
         If the hook raises, `enqueue` raises HookFailed.
         """
-        self._functions.hooks.add("before_enqueue", hook)
+        self._functions.add_hook("before_enqueue", hook)
         return hook
 
     def around_task(self, hook: AroundTask, /) -> AroundTask:
@@ -632,7 +698,7 @@ class Decorators:
 
         The first hook is the outermost. It sees the function's exception, but can't suppress it. If the hook raises, the attempt fails.
         """
-        self._functions.hooks.add("around_task", hook)
+        self._functions.add_hook("around_task", hook)
         return hook
 
     def on_task_failed(self, hook: OnTaskFailed, /) -> OnTaskFailed:

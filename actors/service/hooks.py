@@ -15,6 +15,7 @@ from coterie.actors.errors import HookFailed, InvalidRequest, PayloadTooLarge, R
 from coterie.actors.runtime.arguments import plain
 from coterie.actors.service import wrappers
 from coterie.actors.service.run import Run
+from coterie.actors.service.runners.children.origins import Origin
 from coterie.actors.service.signatures import is_redefinition, name_of, signature_of
 from coterie.actors.state.task_commands import MAX_HEADER_BYTES, MAX_HEADERS, TaskRecord, decode_task
 
@@ -105,6 +106,7 @@ class Hooks:
     def __init__(self) -> None:
         self.before_enqueue: list[BeforeEnqueue] = []
         self.around_task: list[Callable[[Run], Any]] = []
+        self.origins: dict[int, Origin] = {}  # of those, by their id
         self.on_task_failed: dict[str, Callable[[TaskFailure], object]] = {}
 
     @property
@@ -117,6 +119,7 @@ class Hooks:
         if inspect.iscoroutinefunction(inner) or inspect.isasyncgenfunction(inner):
             raise InvalidRequest(f"the {kind} hook {name_of(hook)} must not be `async`, since it also serves plain code; remove `async`")
         check_hook(kind, _as_context(hook) if kind == "around_task" else hook)
+        self.origins[id(hook)] = Origin.here()
         hooks: list[Any] = getattr(self, kind)
         hooks[:] = [*(each for each in hooks if not replaces(hook, each)), hook]
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
+import time
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import attrs
 import pykka
@@ -13,10 +15,13 @@ from coterie.actors import development
 from coterie.actors.config import Config
 from coterie.actors.disk.node_id import with_node_id
 from coterie.actors.disk.os_errors import storage_errors
-from coterie.actors.errors import ConfigError
+from coterie.actors.errors import ConfigError, Unreachable
 from coterie.actors.messages import Status
 from coterie.actors.runtime import forks, green
 from coterie.actors.runtime.imports import IMPORTING
+from coterie.actors.service.runners.children import role
+
+RETRY_PAUSE: Final = 0.1  # seconds
 
 
 class ClusterSupervisor(pykka.ThreadingActor):
@@ -38,6 +43,8 @@ class ClusterSupervisor(pykka.ThreadingActor):
             raise TypeError("ClusterSupervisor.start takes one argument, a Config")
         config = development.apart_from_tests(args[0])
         in_thread = config.runs_in_thread and not config.is_client
+        if role.is_child() and not config.is_client:
+            return _connect_child(config)
         if in_thread and (library := green.patcher()):
             raise ConfigError(
                 "isolation",
@@ -68,6 +75,31 @@ class ClusterSupervisor(pykka.ThreadingActor):
         if config.development:
             development.announce(config, ref.addresses())
         return ref
+
+
+def _connect_child(config: Config) -> Any:
+    """Connect a child process to a running node. It never starts one."""
+    if not config.data_dir:
+        raise ConfigError(
+            "data_dir", "", "a child process can't start a node; use the cluster object of its function, or one with a data_dir"
+        )
+    with IMPORTING:
+        from coterie.actors.service.reference import SharedRef
+    until = time.monotonic() + config.request_timeout
+    while True:
+        try:
+            return SharedRef(attrs.evolve(config, node_id=config.node_id or _running_node(config)), guest=True)
+        except Unreachable:  # the worker may be starting the next node
+            if time.monotonic() >= until:
+                raise
+        time.sleep(RETRY_PAUSE)
+
+
+def socket_for_children(config: Config, node: Any) -> contextlib.AbstractContextManager[str]:
+    """Let other processes use a node in a thread. The block gets their `data_dir`."""
+    with IMPORTING:
+        from coterie.actors.process.serving import private_socket
+    return private_socket(config, node)
 
 
 def _running_node(config: Config) -> str:

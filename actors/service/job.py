@@ -33,6 +33,7 @@ class Job:
     ttl: float
     wants_run: bool
     defined: Callable[..., Any]
+    process: bool = False
 
     @classmethod
     def of(
@@ -45,6 +46,7 @@ class Job:
         repeat: bool,
         grace: Any,
         ttl: Any,
+        process: Any = False,
     ) -> Job:
         """Create a job from the arguments of the decorator. Raises InvalidRequest."""
         name = plain(name) or getattr(function, "__name__", type(function).__name__)
@@ -61,12 +63,16 @@ class Job:
             repeat = switch(repeat)
         except ValueError as error:
             raise InvalidRequest(f"job {name!r}: repeat={repeat!r} {error}") from None
+        try:
+            process = switch(process)
+        except ValueError as error:
+            raise InvalidRequest(f"job {name!r}: process={process!r} {error}") from None
         commands.check(RegisterJob(name, "node", "process", schedule, ttl, repeat))
         try:
             call, wants_run = job_caller(function)
         except InvalidRequest as error:
             raise InvalidRequest(f"job {name!r}: {error}") from None
-        return cls(call, name, schedule, schedules.zone(schedules.zone_name(tz)), repeat, grace, ttl, wants_run, function)
+        return cls(call, name, schedule, schedules.zone(schedules.zone_name(tz)), repeat, grace, ttl, wants_run, function, process)
 
     def named_by_schedule(self) -> Job:
         """Return this job as a further schedule of its function: `sync (every 1h)`."""

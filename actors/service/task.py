@@ -92,7 +92,6 @@ def options_of(name: Any, **given: Any) -> TaskOptions:
         except ValueError as error:
             raise InvalidRequest(f"task {name!r}: {option}={value!r}: {error}") from None
     options = TaskOptions(plain(name), **values)
-    options = options._replace(shared=options.shared and not options.process)
     commands.check(Work(options.name, "node", "process", options.concurrency, options.ttl))
     return options
 
@@ -120,7 +119,7 @@ class Task(Generic[P, R, T]):
         if on_commit is not None and not isinstance(on_commit, bool):
             raise InvalidRequest(f"task {options.name!r}: on_commit={on_commit!r:.80}: give True, False or None")
         functools.update_wrapper(self, function, updated=())
-        shared = options.shared and not any(map(inspect.iscoroutinefunction, wrappers.layers(function)))
+        shared = options.shared and (options.process or not any(map(inspect.iscoroutinefunction, wrappers.layers(function))))
         self.options = options._replace(shared=shared, function=fingerprint(function)[:MAX_SHORT])
         self.defined, self.function, self.name = function, body_runs(function), options.name
         self._given = options  # without what this class and the hooks add

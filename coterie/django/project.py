@@ -116,6 +116,7 @@ class ProjectCluster(Cluster):
             self._in_tests = True
             self.reset()
             self._functions.wanted, self._functions.runs_jobs = True, False
+            self._functions.uses_children = False  # a child would see neither the test's transaction nor its settings
             around_each_test(self.reset)
         return self._in_tests
 

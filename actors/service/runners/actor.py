@@ -7,7 +7,7 @@ import random
 import time
 from collections.abc import Sequence
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import pykka
 
@@ -20,9 +20,13 @@ from coterie.actors.service.runners.core import Ending, Execution, Runner, Runne
 from coterie.actors.service.runners.jobs import JobRuns
 from coterie.actors.service.runners.loop import EventLoop
 from coterie.actors.service.runners.places import OnEventLoop, OwnThreads, Place, ThreadPool
-from coterie.actors.service.runners.tasks import TaskRuns
+from coterie.actors.service.runners.tasks import TaskOptions, TaskRuns
 from coterie.actors.state.messages import OwnedChanges, TaskChanges, WatchOwned
+from coterie.actors.state.task_commands import CHILDREN
 from coterie.transport.logs import Log
+
+if TYPE_CHECKING:
+    from coterie.actors.service.runners.children.children import Children
 
 LEAVE_TIMEOUT: Final = 3.0  # seconds to report the endings when the process stops, in addition to the grace periods
 
@@ -31,6 +35,7 @@ class Add(NamedTuple):
     """Run these jobs and tasks from now on. They replace those with the same names."""
 
     definitions: Sequence[Definition]
+    children: Children | None = None  # for those with `process=True`
 
 
 class Leave:
@@ -46,13 +51,19 @@ class _Ended(NamedTuple):
     ending: Ending
 
 
+class _Resized(NamedTuple):
+    """This many children are ready for tasks, or busy with one."""
+
+    slots: int
+
+
 class _Confirm(NamedTuple):
     """Ask the node whether this process still has an execution. Returns a bool."""
 
     item: Item
 
 
-RunnerMessage = Add | Leave | HandOver | TaskChanges | OwnedChanges | _Ended | _Confirm
+RunnerMessage = Add | Leave | HandOver | TaskChanges | OwnedChanges | _Ended | _Resized | _Confirm
 
 
 class RunnerActor(Actor[RunnerMessage]):
@@ -95,7 +106,10 @@ class RunnerActor(Actor[RunnerMessage]):
             self._jobs.changed(message)
         elif isinstance(message, Add):
             for definition in message.definitions:
-                self._add(definition)
+                self._add(definition, message.children)
+                self._add_pool(definition, message.children)
+        elif isinstance(message, _Resized) and self._tasks is not None:
+            self._tasks.set_pool(CHILDREN, message.slots)
         elif isinstance(message, _Confirm):
             self._runner.holder.confirm(message.item, self.reply_to or LightFuture())
             return LATER
@@ -115,7 +129,7 @@ class RunnerActor(Actor[RunnerMessage]):
         self._runner.flush()
         self.wake_at(clock.for_timer(self._runner.wake_at))
 
-    def _add(self, definition: Definition) -> None:
+    def _add(self, definition: Definition, children: Children | None) -> None:
         if isinstance(definition, Job):
             self._jobs = self._jobs or JobRuns(*self._source("job"))
             self._definitions["job", definition.name] = definition
@@ -123,7 +137,12 @@ class RunnerActor(Actor[RunnerMessage]):
         else:
             self._tasks = self._tasks or TaskRuns(*self._source("task"))
             self._definitions["task", definition.name] = definition
-            self._tasks.add(definition.options)
+            self._tasks.add(_in_this_process(definition.options, children))
+
+    def _add_pool(self, definition: Definition, children: Children | None) -> None:
+        kind = "job" if isinstance(definition, Job) else "task"
+        if children is not None and _wants_child(definition):
+            self._places[f"child {kind}"] = children.pool(kind, lambda slots: self.ref.send(_Resized(slots)))
 
     def _source(self, kind: str) -> tuple[str, str, Runner, Log]:
         """Watch the executions of a kind. Returns the arguments for their source."""
@@ -143,6 +162,8 @@ class RunnerActor(Actor[RunnerMessage]):
             self._ended(execution, invocation.failed(error))
 
     def _place_of(self, invocation: Invocation) -> Place:
+        if _wants_child(invocation.definition) and (pool := self._places.get(f"child {invocation.call.kind}")) is not None:
+            return pool
         return self._places["async" if invocation.is_async else invocation.call.kind]
 
     # -- in the place of a function ---------------------------------------------------------------------------------------------
@@ -173,3 +194,15 @@ class RunnerActor(Actor[RunnerMessage]):
         with contextlib.suppress(pykka.Timeout, pykka.ActorDeadError):  # without a quorum, the cluster repeats them after their `ttl`
             self.ref.ask(HandOver(), timeout=LEAVE_TIMEOUT)
         self.ref.stop(block=False)
+
+
+def _in_this_process(options: TaskOptions, children: Children | None) -> TaskOptions:
+    if options.process and children is None:
+        return options._replace(process=False, shared=False)
+    if options.process and options.shared and children is not None:  # without a `concurrency` of its own, it may use all children
+        return options._replace(concurrency=max(options.concurrency, children.settings.processes))
+    return options
+
+
+def _wants_child(definition: Definition) -> bool:
+    return definition.process if isinstance(definition, Job) else definition.options.process

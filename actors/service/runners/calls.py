@@ -113,6 +113,17 @@ class Invocation:
             self._log.warning("%s has succeeded, but its result is not stored: %s", str(self.call), text)
             return Ending("succeeded", error=text, warned=warned)
 
+    def crashed(self, error: Exception) -> Ending:
+        """Like `failed`, for a call whose child process has died. Spans and Sentry learn of it here."""
+
+        def report() -> Ending:
+            self._scope = Scope(self.call, self.run, ())  # the hooks have run in the child
+            with contextlib.suppress(Exception), self._scope.entered():
+                raise error
+            return self.failed(error)
+
+        return contextvars.Context().run(report)
+
     def failed(self, error: BaseException) -> Ending:
         """Log an error of the call, and return its ending. Never raises."""
         with contextlib.suppress(BaseException):  # the methods of the error are application code too

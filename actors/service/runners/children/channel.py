@@ -1,0 +1,100 @@
+"""The socket between a worker and one child.
+
+No two children share one, so a kill in the middle of a message harms no other child. Both ends are the same program, so messages are pickled.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import pickle
+import selectors
+import socket
+import threading
+from typing import Any, Final
+
+from coterie.actors.runtime import forks
+
+SMALL: Final = 2048  # bytes of a message that fits into the socket's buffer, even on macOS and behind a few others
+QUIETLY: Final = getattr(socket, "MSG_NOSIGNAL", 0)  # a server that embeds Python may not ignore SIGPIPE
+
+
+class Channel:
+    """Any thread may send, and one receives. A message to an ended process is dropped."""
+
+    def __init__(self, sock: socket.socket) -> None:
+        sock.settimeout(None)  # the application may have called `socket.setdefaulttimeout`
+        self._sock = sock
+        self._lock = threading.RLock()  # a signal handler may log
+        self._unsent: collections.deque[bytes] = collections.deque()  # the first one is being sent
+        self._unread = bytearray()
+
+    def send(self, message: object) -> None:
+        """Send a message, and wait while the other end doesn't read."""
+        data = _framed(message)
+        with self._lock:
+            self._unsent.append(data)
+            if len(self._unsent) == 1:  # otherwise this call has interrupted another one
+                self._write_all()
+
+    def send_soon(self, message: object) -> None:
+        """Send a message without waiting. Don't mix this with `send`."""
+        data = _framed(message)
+        with self._lock:
+            self._unsent.append(data)
+            if len(self._unsent) > 1:
+                return
+            if len(data) <= SMALL:
+                self._write_all()
+                return
+        try:
+            forks.own_thread("coterie/child-writer", self._write_all).start()
+        except RuntimeError:  # the system refused to create a thread
+            self._write_all()
+
+    def _write_all(self) -> None:
+        while True:
+            with contextlib.suppress(OSError):
+                self._sock.sendall(self._unsent[0], QUIETLY)
+            with self._lock:
+                self._unsent.popleft()
+                if not self._unsent:
+                    return
+
+    def receive(self) -> Any:
+        """Return the next message, or None when the other end has ended."""
+        unread = self._unread
+        while len(unread) < (end := 4 + int.from_bytes(unread[:4])):
+            try:
+                data = self._sock.recv(1 << 16)
+            except OSError:
+                return None
+            if not data:
+                return None
+            unread += data
+        message = pickle.loads(unread[4:end])
+        del unread[:end]
+        return message
+
+    def is_silent(self, seconds: float) -> bool:
+        """Wait until `receive` has something to read. Returns True if it hasn't."""
+        if self._unread:
+            return False
+        with selectors.DefaultSelector() as selector:
+            selector.register(self._sock, selectors.EVENT_READ)
+            return not selector.select(seconds)
+
+    def adapt(self) -> None:
+        """Cooperate with greenlets, if the process was patched since this was created."""
+        with self._lock:
+            if type(self._sock) is not socket.socket:
+                self._sock, self._lock = socket.socket(fileno=self._sock.detach()), threading.RLock()
+                self._sock.settimeout(None)
+
+    def close(self) -> None:
+        self._sock.close()
+
+
+def _framed(message: object) -> bytes:
+    data = pickle.dumps(message, pickle.HIGHEST_PROTOCOL)
+    return len(data).to_bytes(4) + data

@@ -1,0 +1,79 @@
+"""The child processes of one cluster object: a pool for its tasks, and one for its jobs."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+import threading
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from coterie.actors.config import Config
+from coterie.actors.process.launch import with_absolute_paths
+from coterie.actors.runtime import Ref
+from coterie.actors.service import isolation
+from coterie.actors.service.runners.children import role, telemetry
+from coterie.actors.service.runners.children.application import Application
+from coterie.actors.service.runners.children.messages import Setup
+from coterie.actors.service.runners.children.pool import Pool
+from coterie.transport.logs import Log
+
+if TYPE_CHECKING:
+    from coterie.actors.service.functions import Functions
+
+
+class Children:
+    """Starts nothing until a pool is asked for. See `pool.Blueprint`.
+
+    Args:
+        config: The settings with which `ref` was started.
+    """
+
+    def __init__(self, functions: Functions, node: str, config: Config, ref: Any) -> None:
+        self.settings, self.log = functions.settings, Log(f"coterie.{node}.children", node, "children")
+        self._functions, self._node, self._config, self._ref = functions, node, with_absolute_paths(config), ref
+        self._application = Application((), (), (), None)
+        self._pools: dict[str, Pool] = {}
+        self._lock = threading.Lock()
+        self._way: Config | None = None
+        self._resources = contextlib.ExitStack()
+
+    def update(self, application: Application) -> None:
+        """Let each child import a changed application before its next call."""
+        if application != self._application:
+            self._application = application
+
+    def application(self) -> Application:
+        return self._application
+
+    def setup(self) -> Setup:
+        return Setup(self._way_to_node(), self._functions.origins.identity, self._application, telemetry.observers(), list(sys.argv))
+
+    def _way_to_node(self) -> Config:
+        with self._lock:
+            if self._way is None and self._config.is_client:
+                self._way = role.without_work(self._config)
+            elif self._way is None:
+                directory = self._config.data_dir
+                if isinstance(self._ref, Ref):
+                    directory = self._resources.enter_context(
+                        isolation.socket_for_children(self._config.replace(node_id=self._node), self._ref)
+                    )
+                limits: dict[str, Any] = {"request_timeout": self._config.request_timeout, "max_payload": self._config.max_payload}
+                self._way = Config(node_id=self._node, data_dir=directory, worker=False, **limits)
+            return self._way
+
+    def pool(self, kind: str, resized: Callable[[int], object]) -> Pool:
+        """Return the pool for jobs or for tasks. Only the runner's thread calls this."""
+        if kind not in self._pools:
+            self._pools[kind] = Pool(self, 0) if kind == "job" else Pool(self, self.settings.processes, resized)
+        return self._pools[kind]
+
+    def close(self) -> None:
+        """End all children, and wait for that."""
+        pools = tuple(self._pools.values())
+        for pool in pools:
+            pool.close()
+        for pool in pools:
+            pool.join()
+        self._resources.close()
