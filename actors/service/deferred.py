@@ -56,7 +56,8 @@ class Deferred:
     """
 
     def __init__(self, command: Enqueue, node: Callable[[], Any], stamp: Callable[[Enqueue], Enqueue], own_id: bool) -> None:
-        commands.check(command)
+        if own_id or command.order_key or command.headers or command.label:  # the task has checked all other fields
+            commands.check(command)
         self.id, self.name = command.id, command.label or command.task
         self.wanted: Callable[[], bool] = _always
         self.error: BaseException | None = None

@@ -130,19 +130,18 @@ class Hooks:
         """
         headers: dict[str, str] = {}
         for hook in self.before_enqueue:
-            what = f"the before_enqueue hook {name_of(hook)}"
             try:
                 hook(headers)
             except Exception as error:
-                raise HookFailed(f"{what} raised {describe(error)}; the task was not enqueued") from error
+                raise HookFailed(f"the before_enqueue hook {name_of(hook)} raised {describe(error)}; the task was not enqueued") from error
             for name, value in headers.items():
                 if not isinstance(name, str) or not isinstance(value, str):
                     raise HookFailed(
-                        f"{what} has set the header {name!r:.80} to a {type(value).__name__}; use strings for names and values"
+                        f"the before_enqueue hook {name_of(hook)} has set the header {name!r:.80} to a {type(value).__name__}; use strings for names and values"
                     )
             if not fits(headers):
                 raise PayloadTooLarge(
-                    f"{what} has left {len(headers)} headers of {_size(headers)} bytes, "
+                    f"the before_enqueue hook {name_of(hook)} has left {len(headers)} headers of {_size(headers)} bytes, "
                     f"and the limits are {MAX_HEADERS} and {MAX_HEADER_BYTES}; pass larger data as arguments"
                 )
         return {plain(name): plain(value) for name, value in headers.items()}

@@ -271,8 +271,11 @@ class Task(Generic[P, R, T]):
             NoQuorum, Overloaded, DiskFull: The task was not enqueued.
             Indeterminate: The task may or may not run. With `using(id=…)`, you can safely enqueue it again.
         """
-        with self._command(args, kwargs) as command, explain_old_node(self._node):
-            return self._deferred(command) or self._enqueued(command, self._combiners[needs_upgrade(command)].apply(command))
+        with self._command(args, kwargs) as command:
+            if (held := self._deferred(command)) is not None:
+                return held
+            with explain_old_node(self._node):
+                return self._enqueued(command, self._combiners[needs_upgrade(command)].apply(command))
 
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskResult[T]:
         """Let the cluster run the function, from asyncio. See `enqueue`."""
@@ -298,32 +301,36 @@ class Task(Generic[P, R, T]):
 
     def _stamped(self, command: Enqueue) -> Enqueue:
         """Return the command with the times for sending it now."""
+        return self._created(command.id, command.arguments, command.trace, command.headers)
+
+    def _created(self, task_id: str, arguments: bytes, trace: str, headers: dict[str, str] | None) -> Enqueue:
         now, using = int(time.time() * 1000), self._using
         due = max(now + math.ceil(using.delay * 1000), math.ceil(using.run_after * 1000))
         expires = now + math.ceil(using.expires * 1000) if using.expires else math.ceil(using.expires_at * 1000)
-        return command._replace(time=now, due=due, expires=expires)
+        later = using.label, headers, using.priority, expires, using.timeout, self._queue
+        return Enqueue(task_id, self.name, arguments, using.key, due, now, trace, *later)
 
     def _command(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> contextlib.AbstractContextManager[Enqueue]:
         """Create the command, and trace the block that sends it."""
         using = self._using
         arguments, task_id = self.codec().encode(using.first + args, kwargs), using.id or random_id()
-        command = Enqueue(
-            task_id, self.name, arguments, using.key, 0, 0, "", using.label, None, using.priority, 0, using.timeout, self._queue
-        )
-        return self._traced(command) if TRACING.refresh() else contextlib.nullcontext(self._completed(command))
+        if TRACING.refresh():
+            return self._traced(task_id, arguments)
+        return contextlib.nullcontext(self._created(task_id, arguments, "", self._headers()))
 
     @contextlib.contextmanager
-    def _traced(self, command: Enqueue) -> Iterator[Enqueue]:
-        with task_spans.enqueuing(self.name, command.label, command.id) as context:
-            yield self._completed(command._replace(trace=context))
+    def _traced(self, task_id: str, arguments: bytes) -> Iterator[Enqueue]:
+        with task_spans.enqueuing(self.name, self._using.label, task_id) as context:
+            yield self._created(task_id, arguments, context, self._headers())
 
-    def _completed(self, command: Enqueue) -> Enqueue:
-        """Add the headers and the times. The application's headers go before those for tracing."""
-        headers = (self._origin.hooks or _NO_HOOKS).headers()
-        for optional in (task_spans.baggage_headers(), *(each.headers() for each in INTEGRATIONS)):
-            if optional and fits(both := {**optional, **headers}):
+    def _headers(self) -> dict[str, str] | None:
+        """Return the application's headers, and those for tracing that fit beside them."""
+        hooks = self._origin.hooks
+        headers = hooks.headers() if hooks is not None and hooks.before_enqueue else {}
+        for source in (task_spans, *INTEGRATIONS):
+            if (optional := source.headers()) and fits(both := {**optional, **headers}):
                 headers = both
-        return self._stamped(command._replace(headers=headers) if headers else command)
+        return headers or None
 
     def _enqueued(self, command: Enqueue, outcome: bytes | BaseException) -> TaskResult[T]:
         if (error := refusal(self.name, command.id, outcome)) is not None:

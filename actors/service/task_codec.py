@@ -88,6 +88,7 @@ class TaskCodec:
         self._parameters = self._signature.parameters
         self._positional = [name for name, each in self._parameters.items() if each.kind in _POSITIONAL]
         self._variable = {each.kind: name for name, each in self._parameters.items()}
+        self._counts = {count for count in range(len(self._positional) + 1) if _accepts(self._signature, count)}
         self._wrapped = bool(wrappers.wrappers(function))
         self._own = signature_of(function, own=True) if type(function) is FunctionType else None
         self._trusted = functools.cache(lambda: wrappers.passing(function) == "same")  # whether the parameters say what a caller passes
@@ -134,8 +135,8 @@ class TaskCodec:
 
     def _named(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bytes | None:
         """Return the named form, or None if it can't express the call."""
-        if not kwargs and len(args) == len(self._positional) == len(self._parameters):  # `bind` takes longer than all the rest
-            given: Mapping[str, Any] = dict(zip(self._positional, args, strict=True))
+        if not kwargs and len(args) in self._counts:  # `bind` takes longer than all the rest
+            given: Mapping[str, Any] = dict(zip(self._positional, args, strict=False))
         else:
             given = self._signature.bind(*args, **kwargs).arguments
         encoded = {}
@@ -237,8 +238,8 @@ class TaskCodec:
         given = {name: self._argument(name, value) for name, value in dict(pairs).items()}
         if len(pairs) > len(given):
             return self._as_called(given, *pairs[0][1])
-        if len(given) == len(self._positional) == len(self._parameters):
-            return tuple(given[name] for name in self._positional), {}
+        if len(given) in self._counts and list(given) == self._positional[: len(given)]:
+            return tuple(given.values()), {}
         return self._by_name(given)
 
     def _argument(self, name: str, encoded: Any) -> Any:
@@ -330,6 +331,15 @@ class TaskCodec:
                 f"task {self._name!r}: the {what} {len(data)} bytes, and the limit is {MAX_ARGUMENTS}; store the data elsewhere, and pass its id"
             )
         return data
+
+
+def _accepts(signature: inspect.Signature, count: int) -> bool:
+    """Return whether a call may consist of so many positional arguments."""
+    try:
+        signature.bind(*range(count))
+    except TypeError:
+        return False
+    return True
 
 
 def _each(parameter: Parameter, convert: Callable[[Any], Any], value: Any) -> Any:

@@ -28,12 +28,12 @@ def _attributes(operation: str, kind: str, name: str, label: str, task_id: str) 
     }
 
 
-def baggage_headers() -> Mapping[str, str]:
+def headers() -> Mapping[str, str]:
     """Return the header with the caller's baggage, if it has any."""
-    headers: dict[str, str] = {}
-    if baggage.get_all():
-        _BAGGAGE.inject(headers)
-    return headers
+    found: dict[str, str] = {}
+    if context.get_current() and baggage.get_all():
+        _BAGGAGE.inject(found)
+    return found
 
 
 @contextlib.contextmanager

@@ -9,6 +9,7 @@ from __future__ import annotations
 import ast
 import functools
 import inspect
+import sys
 import textwrap
 from collections.abc import Callable, Iterator
 from types import FunctionType, MethodType
@@ -55,20 +56,31 @@ def passing(function: Callable[..., Any]) -> Passing:
 
 
 def _passing(wrapper: Any) -> Passing:
-    if type(wrapper) is not FunctionType:  # a proxy passes `isinstance`
+    proxy = type(wrapper) is not FunctionType  # it passes `isinstance`
+    if proxy:
+        wrapper = getattr(wrapper, "_self_wrapper", None)  # that of wrapt takes `(wrapped, instance, args, kwargs)`
+    if type(wrapper) is not FunctionType:
         return "unknown"
+    if any(
+        getattr(each, "new", None) is getattr(sys.modules.get("unittest.mock"), "DEFAULT", ...)
+        for each in vars(wrapper).get("patchings", ())
+    ):
+        return "more"  # `mock.patch` passes the mock that it creates
     try:
         definition = ast.parse(textwrap.dedent(inspect.getsource(wrapper.__code__))).body[0]
         cells = zip(wrapper.__code__.co_freevars, wrapper.__closure__ or (), strict=True)
-        inner = {name for name, cell in cells if cell.cell_contents is wrapper.__wrapped__}  # type: ignore[attr-defined]
+        inner = {name for name, cell in cells if cell.cell_contents is vars(wrapper).get("__wrapped__")}
     except (OSError, SyntaxError, ValueError, IndexError):  # it has no source, or is a lambda within a longer statement
         return "unknown"
     if not isinstance(definition, (ast.FunctionDef, ast.AsyncFunctionDef)):
         return "unknown"
     own, nodes = definition.args, [node for statement in definition.body for node in ast.walk(statement)]
-    if own.vararg is None or own.kwarg is None or own.posonlyargs or own.args or own.kwonlyargs:
+    if proxy and len(own.args) == 4:
+        inner, args, kwargs = {own.args[0].arg}, own.args[2].arg, own.args[3].arg
+    elif own.vararg is None or own.kwarg is None or own.posonlyargs or own.args or own.kwonlyargs:
         return "unknown"
-    args, kwargs = own.vararg.arg, own.kwarg.arg
+    else:
+        args, kwargs = own.vararg.arg, own.kwarg.arg
     calls = [node for node in nodes if isinstance(node, ast.Call) and ast.unparse(node.func) in inner]
     passed = [[ast.unparse(each) for each in (*call.args, *call.keywords)] for call in calls]
     stores = [ast.unparse(node.value) for node in nodes if isinstance(node, ast.Subscript) and isinstance(node.ctx, ast.Store)]

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from coterie import AsyncCluster, Cluster, HandlerActor
+from coterie import AsyncCluster, Cluster, CoterieError, HandlerActor, TaskResult
 from coterie.actors.errors import AccessDenied, Indeterminate, InvalidRequest, LockTimeout, Unreachable, VersionMismatch
 from coterie.actors.process import client_port
 from coterie.actors.process.messages import Restart
@@ -110,6 +110,27 @@ def test_an_async_client(nodes):
             assert await (await triple.aenqueue(2)).aresult(timeout=WAIT) == 6
 
     asyncio.run(main())
+
+
+def test_the_wait_for_a_result_outlasts_the_loss_of_all_nodes(nodes, monkeypatch):
+    roaming, finish, failed_reads = Roaming(nodes, secret=SECRET, worker=False), threading.Event(), queue.Queue()
+    pause_after = TaskResult._pause_after
+    monkeypatch.setattr(TaskResult, "_pause_after", lambda *given: failed_reads.put(given[1]) or pause_after(*given))
+    patient = nodes["n3"].task(name="patient")(lambda: finish.wait(WAIT))
+    try:
+        with ThreadPoolExecutor(1) as pool:
+            task = roaming.client.task_result(patient.enqueue().id)
+            assert task.status() in ("waiting", "running")
+            waiting = pool.submit(task.result, WAIT * 2)
+            roaming.allow("none")
+            roaming.cut()
+            assert isinstance(failed_reads.get(timeout=WAIT), CoterieError)
+            finish.set()
+            roaming.allow("n2")
+            assert waiting.result(WAIT) is True
+    finally:
+        finish.set()
+        roaming.close()
 
 
 def test_a_watch_continues_on_another_node_without_a_gap_or_a_repeat(nodes, roaming):
