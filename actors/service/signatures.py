@@ -163,7 +163,13 @@ def _supplied(function: Callable[..., Any], parameters: list[Parameter]) -> bool
         return False
     if not any(each.kind in _VARIABLE for each in signature_of(function, own=True).parameters.values()) and type(function) is FunctionType:
         return False  # the wrapper says what it takes
-    return passing == "more" or len(required) > 1 or any(map(_asks_for_run, parameters)) or _is_resource(required[0])
+    # With a further parameter, the decorator may supply that one, and the first takes the `Run` under another name.
+    return (
+        (passing == "more" and len(parameters) == 1)
+        or len(required) > 1
+        or any(map(_asks_for_run, parameters))
+        or _is_resource(required[0])
+    )
 
 
 def _is_resource(parameter: Parameter) -> bool:

@@ -327,8 +327,8 @@ class Task(Generic[P, R, T]):
         """Return the application's headers, and those for tracing that fit beside them."""
         hooks = self._origin.hooks
         headers = hooks.headers() if hooks is not None and hooks.before_enqueue else {}
-        for source in (task_spans, *INTEGRATIONS):
-            if (optional := source.headers()) and fits(both := {**optional, **headers}):
+        for optional in (task_spans.headers(), *[each.headers() for each in INTEGRATIONS]):
+            if optional and fits(both := {**optional, **headers}):
                 headers = both
         return headers or None
 

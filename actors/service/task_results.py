@@ -50,6 +50,9 @@ class _Unanswered(TaskTimeout, NoQuorum):
     """The time for a result has passed while the cluster did not answer."""
 
 
+_Unanswered.__name__ = "TaskTimeout"  # for logs, which should show a name that the manual has
+
+
 @contextlib.contextmanager
 def explain_old_node(node: Callable[[], Any]) -> Iterator[None]:
     """Replace the errors that a node of version 0.1.0 gives for tasks."""

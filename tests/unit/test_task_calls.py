@@ -247,6 +247,21 @@ def test_libraries_take_a_task_for_its_function():
         pickle.dumps(cached)
 
 
+def test_a_job_gets_its_run_unless_a_decorator_fills_the_parameter():
+    own = Cluster(node_id="n1")
+    for name, function in {
+        "injected": session_first(lambda db: db),
+        "patched": mock.patch("os.getcwd")(lambda getcwd: None),
+        "forwarded": forwarding(lambda context: context),
+        "both": session_first(lambda db, run: (db, run)),
+    }.items():
+        own.job(every="1h", name=name)(function)
+    jobs = own._functions.jobs
+    assert [name for name, job in jobs.items() if job.wants_run] == ["forwarded", "both"]
+    assert jobs["both"].function("the run") == ("session", "the run")
+    own.stop()
+
+
 def test_a_task_in_a_class_is_called_like_a_method():
     class Mailer:
         @cluster.task
