@@ -455,7 +455,7 @@ def encode(command: Command) -> tuple[str, bytes]:
             return "put", pack((FORMAT, *command))
         values, first = (*command,), FIELDS_IN_5.get(type(command))
         if first is not None and values[first:] == _APPENDED[type(command)]:
-            return _NAMES[type(command)], pack((FORMAT, *values[:first]))
+            values = values[:first]
         return _NAMES[type(command)], pack((UPGRADED if needs_upgrade(command) else FORMAT, *values))
     except OverflowError:
         raise InvalidRequest(f"{_NAMES[type(command)]}: a number has more than 64 bits") from None

@@ -184,7 +184,7 @@ def test_one_key_written_often_keeps_the_size(state: Numbered) -> None:
         (PutKey("flags", "a", b"", ttl=0), "ttl must be more than 0"),
         (PutKey("flags", "a", b"", ttl=float("nan")), "ttl must be more than 0"),
         (PutKey("m" * 256, "a", b""), "map must have 1 to 255 bytes"),
-        (PutKey("flags", "a", "text"), "value='text' has the type str"),  # type: ignore[arg-type]
+        (PutKey("flags", "a", "text"), "value has the type str"),  # type: ignore[arg-type]
         (Finish("report", 0, 1, "fine"), "outcome must be one of succeeded, failed, stopped"),
     ],
 )

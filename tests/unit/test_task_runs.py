@@ -9,7 +9,7 @@ from coterie.actors.service.runners.core import Ending, Runner, RunnerPorts
 from coterie.actors.service.runners.tasks import TaskOptions, TaskRuns
 from coterie.actors.state.commands import Done, Granted, decode, encode_result
 from coterie.actors.state.messages import AppliedBatch, StateRead, TaskChanges
-from coterie.actors.state.task_commands import LEAVING, Assignment, EndAttempt, TaskRecord, Work
+from coterie.actors.state.task_commands import CHILDREN, LEAVING, THREADS, Assignment, EndAttempt, NoteAttempt, Progress, TaskRecord, Work
 from coterie.transport.logs import Log
 
 
@@ -113,3 +113,113 @@ def test_a_stopping_process_that_still_gets_tasks_withdraws_again():
     process.assign("late", 5)
     assert process.slots == [1, LEAVING, LEAVING]
     assert not process.begun
+
+
+class Upgraded(Process):
+    """A process in a cluster of format 6, whose node answers every command."""
+
+    def __init__(self, *options, pools=()):
+        self.works = []
+        super().__init__()
+        self.answers = 1000
+        for pool, size in pools:
+            self.runs.set_pool(pool, size)
+        for each in options:
+            self.runs.add(each)
+        self.runs.changed(TaskChanges(msgspec.msgpack.encode([]), (), False, True))
+        self.run(0.0)
+
+    def _ask(self, message):
+        if (
+            not isinstance(message, StateRead)
+            and (commands := [decode(*each) for each in msgpack.unpackb(message.data)])[0].__class__ is Work
+        ):
+            self.works += commands
+            answer = LightFuture()
+            answer.set(AppliedBatch(1, [encode_result(Granted(1))] * len(commands)))
+            return answer
+        return super()._ask(message)
+
+    def give(self, task_id, name="task", expires=0, **run):
+        self.token = getattr(self, "token", 10) + 1
+        assignment = Assignment("n1", "p", self.token, 10.0, 0.0, 0, **run)
+        task = TaskRecord(self.token, task_id, name, b"", "running", 0, 0, attempt=1, run=assignment, expires=expires)
+        self.runs.changed(TaskChanges(msgspec.msgpack.encode([task]), (), False, True))
+        self.run(0.0)
+
+    def finish(self, attempt):
+        self.runner.ended(attempt, Ending("succeeded"))
+        self.run(0.0)
+
+    @property
+    def called(self):
+        return [each.task.id for each in self.begun]
+
+    @property
+    def causes(self):
+        return [(each.id, each.cause) for each in self.ends if isinstance(each, EndAttempt) and each.cause]
+
+
+def test_a_suspect_is_called_only_after_the_log_has_its_start():
+    process = Upgraded()
+    process.runner.ports = process.runner.ports._replace(start=lambda attempt: process.begun.append(list(process.ends)))
+    process.give("suspect", confirm=True)
+    assert process.begun == [[NoteAttempt("suspect", 11, "begun")]]
+
+
+def test_a_tight_loop_of_reports_costs_few_commands_and_the_last_one_arrives():
+    process = Upgraded()
+    process.give("a")
+    for done in range(1, 1001):
+        process.runs.progress(process.begun[0], Progress(done, 1000))
+        process.run(0.001)
+    process.finish(process.begun[0])
+    process.run(0.01)
+    reports = [each.done for each in process.ends if isinstance(each, NoteAttempt)]
+    assert len(reports) <= 4 and reports[-1] == 1000 and isinstance(process.ends[-1], EndAttempt)
+
+
+def test_a_reserve_exists_only_while_attempts_are_short_and_goes_back_behind_a_slow_one():
+    process = Upgraded()
+    for number in range(32):
+        process.give(str(number))
+        process.run(0.001)
+        process.finish(process.begun[-1])
+    assert process.works[-1].ahead > 10
+    for task_id in ("short", "slow", "behind"):
+        process.give(task_id, reserved=task_id != "short")
+    process.finish(process.begun[-1])
+    process.run(0.1)
+    process.run(0.01)
+    assert (process.called[32:], process.causes, process.works[-1].ahead) == (["short", "slow"], [("behind", "unstarted")], 0)
+
+
+def test_a_waiting_parent_lends_its_place_and_continues_only_when_it_has_one_again():
+    process = Upgraded(TaskOptions("parent", shared=True), TaskOptions("child", shared=True), pools=[(THREADS, 1)])
+    process.give("parent", "parent")
+    process.runs.waits(process.begun[0], "child")
+    process.give("child", "child")
+    assert (process.called, process.works[-1].pool_slots) == (["parent", "child"], 2)
+    process.runs.resumes(process.begun[0], resumed := LightFuture())
+    process.run(0.0)
+    assert (resumed.done, process.works[-1].pool_slots) == (False, 1)
+    process.finish(process.begun[1])
+    assert resumed.done
+
+
+def test_a_function_for_child_processes_has_slots_only_while_children_are_ready():
+    process = Upgraded(TaskOptions("ocr", process=True))
+    assert (process.works[-1].pool, process.works[-1].pool_slots) == (CHILDREN, 0)
+    process.give("early", "ocr")
+    assert not process.called
+    process.runs.set_pool(CHILDREN, 1)
+    process.run(0.0)
+    assert (process.called, process.works[-1].pool_slots) == (["early"], 1)
+
+
+def test_a_task_that_seems_expired_is_called_only_if_the_leader_sends_it_again():
+    process = Upgraded()
+    process.give("late", expires=1)
+    assert (process.called, process.causes) == ([], [("late", "expired")])
+    process.give("late", expires=1)
+    assert process.called == ["late"]

@@ -29,6 +29,7 @@ SHORT: Final = 0.01  # seconds: a function is short if its attempts take less on
 RESERVE: Final = 0.03  # seconds of work that a process takes beyond its slots for a short function
 MAX_AHEAD: Final = 128  # tasks of one name in that reserve
 SAMPLE: Final = 32  # attempts after which the reserve is set again
+SAMPLE_TIME: Final = 1.0  # seconds within which they must end. A function that runs less often needs no reserve
 
 
 @attrs.define(eq=False)
@@ -39,7 +40,7 @@ class Registration:
         pool: See `Work`.
         working: The functions that use a slot.
         lent: The functions that have given up their slot while they wait.
-        ahead: See `Work`. It follows from the `seconds` that the last `samples` attempts took.
+        ahead: See `Work`. It follows from the `seconds` that the last `samples` attempts took, since `sampled_at`.
         item: Its lease. None while the process is not registered.
         known: What the cluster has confirmed, without the time and the slots of the pool. None: it must be sent again.
         version: Rises when the cluster may have lost what was sent before.
@@ -53,6 +54,7 @@ class Registration:
     ahead: int = 0
     samples: int = 0
     seconds: float = 0.0
+    sampled_at: float = -math.inf
     item: Item | None = None
     known: Work | None = None
     version: int = 0
@@ -61,13 +63,15 @@ class Registration:
     warned: bool = False
     recalled: bool = False
 
-    def took(self, seconds: float) -> bool:
+    def took(self, seconds: float, now: float) -> bool:
         """Note the duration of an attempt. Returns whether the reserve has changed."""
+        if now > self.sampled_at + SAMPLE_TIME:
+            self.samples, self.seconds, self.sampled_at = 0, 0.0, now
         self.samples += 1
         self.seconds += seconds
         if self.samples < SAMPLE:
             return False
-        mean, self.samples, self.seconds = self.seconds / self.samples, 0, 0.0
+        mean, self.samples, self.seconds, self.sampled_at = self.seconds / self.samples, 0, 0.0, now
         fits = min(MAX_AHEAD, int(self.options.concurrency * RESERVE / max(mean, 1e-6))) if mean < SHORT else 0
         if self.options.limit or self.options.timeout or self.ahead / 2 <= fits < 2 * self.ahead or fits == self.ahead:
             return False  # each change costs a command
@@ -164,6 +168,10 @@ class Slots:
         resized = {pool for pool, size in sizes.items() if self._known_sizes.get(pool) != size}
         for registration in self.registrations.values():
             leaving, pool = self._runner.leaving, registration.pool
+            if registration.ahead and now >= registration.sampled_at + SAMPLE_TIME:
+                registration.ahead = 0
+            elif registration.ahead:
+                self.wake_at = min(self.wake_at, registration.sampled_at + SAMPLE_TIME)
             if registration.sending or (pool in busy and pool in resized and not leaving):
                 continue
             work = self._work(registration)

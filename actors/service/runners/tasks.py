@@ -426,7 +426,7 @@ class TaskRuns:
         self.slots.occupy(attempt, -1)
         self._freed = bool(self._queued or self._resuming)
         if self.slots.overdue.pop(attempt, None) is not None or (
-            self.slots.upgraded and attempt.registration.took(self._now() - attempt.since)
+            self.slots.upgraded and attempt.registration.took((now := self._now()) - attempt.since, now)
         ):
             self.slots.stirred = True
 

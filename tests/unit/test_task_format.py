@@ -1,0 +1,77 @@
+"""How a node begins format 6, and what it does with tasks before that."""
+
+from __future__ import annotations
+
+import pytest
+
+from coterie.actors.errors import DiskFull, InvalidRequest, NoQuorum
+from coterie.actors.replication.messages import Topology
+from coterie.actors.state.commands import Granted, decode_result
+from coterie.actors.state.messages import NewTaskBatch, TaskBatch, request
+from coterie.actors.state.task_commands import HOOK_PREFIX, LEAVING, ChangeTasks, Enqueue, UpgradeTasks, Work
+from tests.unit.replicas import Driven
+
+SERVERS = frozenset({"n1", "n2", "n3"})
+NEW = [
+    Enqueue("a", "mail", b"", priority=1),
+    Enqueue("a", "mail", b"", headers={"tenant": "a"}),
+    ChangeTasks("cancel", "a", force=True),
+    Work(HOOK_PREFIX + "alert", "n1", "p", 1, 10.0),
+]
+
+
+def leader(known=SERVERS, behind=()):
+    node = Driven("n1")
+    set_members(node, known, behind)
+    return node
+
+
+def set_members(node, known=SERVERS, behind=()):
+    node.ask(Topology(term=1, leader_id="n1", leads=True, servers=SERVERS, makes=dict.fromkeys(known, True), behind=frozenset(behind)))
+
+
+def send(node, command):
+    return node.ask(request(command))
+
+
+def test_a_new_cluster_begins_the_format_with_its_first_task_and_not_before():
+    node = leader()
+    node.run(60)
+    assert not node.proposed
+    send(node, Enqueue("a", "mail", b"", label="shop.mail")).get(timeout=0)
+    assert node.state.tasks.records["a"].label == "shop.mail"
+
+
+@pytest.mark.parametrize("command", NEW)
+def test_a_new_option_names_the_old_nodes_until_the_last_is_upgraded(command):
+    node = leader(behind=("n2", "n3"))
+    assert type(request(command)) is NewTaskBatch, "a node of version 0.2.0 must refuse it too"
+    with pytest.raises(InvalidRequest, match=r"\(n2, n3\); nothing was changed"):
+        send(node, command).get(timeout=0)
+    assert not node.proposed
+    set_members(node)
+    send(node, command).get(timeout=0)
+    assert command in node.proposed
+
+
+def test_tasks_go_on_in_format_5_while_a_server_may_be_old():
+    node, command = leader(behind=("n3",)), Enqueue("a", "mail", b"", label="shop.mail", headers={"sentry-trace": "1"})
+    assert type(request(command)) is TaskBatch
+    send(node, command).get(timeout=0)
+    set_members(node, known=("n1", "n2"))
+    waiting = send(node, NEW[0]._replace(id="b"))
+    node.run(60)
+    with pytest.raises(NoQuorum, match="the version of n3 is unknown"):
+        waiting.get(timeout=0)
+    assert UpgradeTasks not in map(type, node.proposed) and list(node.state.tasks.records) == ["a"]
+    set_members(node)
+    assert node.state.tasks.upgraded
+
+
+def test_a_process_can_leave_although_the_disk_is_full():
+    node = leader()
+    send(node, Work("mail", "n1", "p", 1, 10.0)).get(timeout=0)
+    node.can_store = False
+    with pytest.raises(DiskFull):
+        send(node, Work("mail", "n1", "p", 2, 10.0))
+    assert isinstance(decode_result(send(node, Work("mail", "n1", "p", LEAVING, 10.0)).get(timeout=0).outcomes[0]), Granted)
