@@ -65,6 +65,7 @@ class Config:
         http_addr: Address to bind for HTTP when `mgmt_proto` is `grpc`. Empty: the next port after `mgmt_addr`.
         grpc_addr: Address to bind for gRPC when `mgmt_proto` is `http`. Empty: the next port after `mgmt_addr`.
         client_addr: Address to bind for clients on other machines. Empty: no such port, unless `hosts` implies it.
+        probe_addr: Address to bind for `/livez` and `/readyz` without TLS or a token, which then say only yes or no. Empty: no such port.
         mgmt_hosts: Host names under which clients reach the management API over plain HTTP, separated by commas. IP addresses, names
             without a dot and the hosts of the node's own addresses are always accepted. Requests for other names get status 421, which
             protects against DNS rebinding.
@@ -187,6 +188,7 @@ class Config:
     http_addr: str = attrs.field(default="", validator=fields.optional_address, converter=fields.to_address)
     grpc_addr: str = attrs.field(default="", validator=fields.optional_address, converter=fields.to_address)
     client_addr: str = attrs.field(default="", validator=fields.optional_address, converter=fields.to_address)
+    probe_addr: str = attrs.field(default="", validator=fields.optional_address, converter=fields.to_address)
     mgmt_hosts: str = attrs.field(default="", validator=fields.host_list, converter=fields.to_csv)
 
     discovery_kind: str = attrs.field(default="static", validator=fields.one_of("static", "dns", "file"), converter=fields.to_choice)

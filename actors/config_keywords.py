@@ -26,6 +26,7 @@ class ConfigKeywords(TypedDict, total=False):
     http_addr: object
     grpc_addr: object
     client_addr: object
+    probe_addr: object
     mgmt_hosts: object
     discovery_kind: object
     seeds_csv: object

@@ -5,6 +5,8 @@ COPY . .
 RUN python -m venv /opt/coterie && /opt/coterie/bin/pip install --no-cache-dir --disable-pip-version-check '.[gocluster]'
 
 FROM python:3.12-slim
+# The base image has no bytecode of the standard library, so each start would compile it.
+RUN python -c "import compileall, sysconfig; compileall.compile_dir(sysconfig.get_path('stdlib'), quiet=2)"
 RUN groupadd --gid 10001 coterie \
  && useradd --uid 10001 --gid coterie --no-create-home --shell /usr/sbin/nologin coterie \
  && install -d -o coterie -g coterie -m 0700 /data /certs
@@ -17,7 +19,8 @@ USER 10001:10001
 VOLUME /data
 # Raft, gossip, HTTP, gRPC.
 EXPOSE 9520/tcp 7946/tcp 7946/udp 17946/tcp 17947/tcp
-HEALTHCHECK --interval=10s --timeout=5s --start-period=30s CMD ["clusterctl", "probe", "live"]
+# This check starts Python. compose.yaml has one that is nearly free, and needs a further port.
+HEALTHCHECK --interval=30s --timeout=5s --start-period=30s CMD ["clusterctl", "probe", "live"]
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["clusterctl"]
 CMD ["run"]

@@ -11,7 +11,7 @@ x-logging: &logging
 x-node: &node
   image: coterie
   logging: *logging
-  # A node whose publishes wait for a quorum uses up to 512 MiB. The rest is for your handler.
+  # A node whose publishes wait for a quorum needs 768 MiB. The rest is for your handler.
   mem_limit: 1g
   pids_limit: 1000
   pull_policy: never
@@ -22,7 +22,8 @@ x-node: &node
   depends_on:
     certs: {condition: service_completed_successfully}
   healthcheck:
-    test: [CMD, clusterctl, probe, ready]
+    # The image has no curl, and `coterie probe` would start Python each time.
+    test: [CMD, bash, -c, 'exec 3<>/dev/tcp/127.0.0.1/17949 && printf "GET /readyz HTTP/1.0\r\n\r\n" >&3 && grep -q "^HTTP/1.1 200" <&3']
     interval: 5s
     timeout: 5s
     retries: 12
@@ -31,6 +32,7 @@ x-node: &node
 x-listen: &listen
   COTERIE_MEM_BIND: ":7946"
   COTERIE_MGMT_ADDR: ":17946"
+  COTERIE_PROBE_ADDR: 127.0.0.1:17949
   COTERIE_TLS_ENABLE: "true"
   COTERIE_TLS_CA: /certs/ca.pem
   # The certificates don't contain the containers' addresses. clusterctl expects this name instead, and nodes expect each other's ids.

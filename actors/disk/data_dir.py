@@ -28,6 +28,7 @@ from coterie.actors.disk.flush import flush
 from coterie.actors.disk.lmdb_env import Identity, sync_directory
 from coterie.actors.disk.node_id import HARMLESS
 from coterie.actors.disk.os_errors import storage_errors
+from coterie.actors.disk.platform_files import names_in, paths_below
 from coterie.actors.errors import StorageError
 from coterie.actors.runtime.forks import reset_after_fork
 from coterie.transport.logs import Log
@@ -164,7 +165,7 @@ def _user(uid: int) -> str:
 
 
 def _refuse_foreign(directory: Path) -> None:
-    present = {entry.name for entry in directory.iterdir()}
+    present = names_in(directory)
     if NODE_FILE not in present and present - HARMLESS:
         raise StorageError(
             f"data_dir={str(directory)!r}: contains other files ({min(present - HARMLESS)}) but no {NODE_FILE}, so it is not a node's directory; nothing was "
@@ -278,14 +279,13 @@ def new_node_directory(path: str | os.PathLike[str], node_id: str) -> Iterator[I
             _write_node(directory, identity)
             keep_owner(directory)
         except BaseException:
-            for left in directory.iterdir():
-                if left.is_dir() and left.name not in HARMLESS:
-                    shutil.rmtree(left, ignore_errors=True)
+            for left in names_in(directory, HARMLESS):
+                shutil.rmtree(directory / left, ignore_errors=True)
             raise
 
 
 def _refuse_full(directory: Path) -> None:
-    present = {entry.name for entry in directory.iterdir()} - HARMLESS
+    present = names_in(directory, HARMLESS)
     if present:
         raise StorageError(
             f"data_dir={str(directory)!r}: is not empty ({min(present)}); nothing was changed. Name a new or an empty directory, or move its contents away"
@@ -305,7 +305,7 @@ def make_directory(directory: Path) -> None:
 
 def keep_owner(directory: Path) -> None:
     """If running as root, give all files to the directory's owner. Raises OSError."""
-    _own_as(directory, *directory.rglob("*"))
+    _own_as(directory, *paths_below(directory))
 
 
 def _own_as(model: Path, *paths: Path) -> None:

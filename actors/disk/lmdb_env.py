@@ -25,6 +25,7 @@ import lmdb
 
 from coterie.actors.disk import lmdb_meta
 from coterie.actors.disk.flush import flush, flush_drive
+from coterie.actors.disk.platform_files import names_in
 from coterie.actors.errors import DiskFull, Overloaded, StorageError
 from coterie.proto.errors import WireError
 
@@ -39,7 +40,7 @@ DEFAULT_MAP_BYTES: Final = 1 << 30
 META: Final = "meta"  # the database with the format and the owner
 CLOSE_PATIENCE: Final = 3.0  # seconds
 FULL_BYTES: Final = 256 << 10  # if a write fails with less free space than this, we treat the disk as full
-HARMLESS: Final = frozenset({"lost+found", "lock.mdb"})  # names that a new environment may find in its directory
+HARMLESS: Final = frozenset({"lock.mdb"})  # names that a new environment may find in its directory
 
 READ_ONLY: Final = {"readonly": True, "lock": False, "create": False}  # arguments of `lmdb.open`
 
@@ -599,7 +600,7 @@ def _prepare(path: Path, layout: Layout) -> bool:
     """
     try:
         path.mkdir(mode=0o700, exist_ok=True)
-        present = {entry.name for entry in path.iterdir()}
+        present = names_in(path)
     except OSError as error:
         raise StorageError(f"{layout.kind} in {path}: {error.strerror}. Name a directory that this user can create and write") from error
     if DATA_FILE in present:

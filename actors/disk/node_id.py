@@ -20,11 +20,12 @@ import attrs
 
 from coterie.actors.config import Config
 from coterie.actors.disk.os_errors import storage_errors
+from coterie.actors.disk.platform_files import names_in
 from coterie.actors.runtime import presence
 
 ID_FILE: Final = "node-id"
 # Names that a new node may find in its directory.
-HARMLESS: Final = frozenset({"lost+found", ".gitignore", "LOCK", ID_FILE, "node.json.tmp", presence.FOLDER})
+HARMLESS: Final = frozenset({"LOCK", ID_FILE, "node.json.tmp", presence.FOLDER})
 HOST_PART: Final = 40  # characters of the machine's name in an id
 
 _CHOSEN: Final = re.compile(r"[a-z0-9][a-z0-9-]*-[0-9a-f]{8}\n")
@@ -64,7 +65,7 @@ def _stored_id(directory: Path) -> str:
 
 def _choose(directory: Path) -> str:
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    present = {entry.name for entry in directory.iterdir()}
+    present = names_in(directory)
     if ID_FILE not in present and present - HARMLESS:
         return _stored_id(directory) or _new_id()  # the node refuses such a directory, and promises that nothing was changed
     file = os.open(directory / ID_FILE, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)

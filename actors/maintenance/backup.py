@@ -25,6 +25,7 @@ from coterie.actors.buffer.snapshot_check import Content
 from coterie.actors.delivery.positions import KeptPositions
 from coterie.actors.disk.data_dir import HANDLERS_FILE, keep_owner, make_directory, new_node_directory
 from coterie.actors.disk.lmdb_env import HARMLESS
+from coterie.actors.disk.platform_files import names_in
 from coterie.actors.errors import StorageError
 from coterie.actors.maintenance.backup_header import BackupPositions
 from coterie.actors.maintenance.configuration import forced_entries, forced_state
@@ -177,7 +178,7 @@ def restore(
     mark = SnapshotMark(*header.applied, header.applied[0], configuration)
     with new_node_directory(directory, node_id) as identity, ExitStack() as undo:
         where = buffer_path or directory / "buffer"
-        if where.exists() and {entry.name for entry in where.iterdir()} - HARMLESS:
+        if where.exists() and names_in(where, HARMLESS):
             raise StorageError(f"repl_buffer_dir={str(where)!r}: is not empty; name a new or an empty directory")
         undo.callback(_empty, where)
         try:

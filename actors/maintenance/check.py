@@ -23,6 +23,7 @@ from coterie.actors.buffer import lmdb_buffer
 from coterie.actors.disk.data_dir import DAMAGE_FILE, HANDLERS_FILE, LOCK_FILE, NODE_FILE, POSITIONS_FILE, locked_for_reading, read_node
 from coterie.actors.disk.lmdb_env import DATA_FILE, KEY_FORMAT, KEY_INCARNATION, KEY_NODE, META, Damaged, Identity, Layout, unpack_format
 from coterie.actors.disk.lmdb_view import LmdbView
+from coterie.actors.disk.platform_files import is_of_platform
 from coterie.actors.errors import StorageError
 from coterie.actors.maintenance.buffer_check import BufferCheck, BufferSummary
 from coterie.actors.maintenance.configuration import peers_document
@@ -143,14 +144,13 @@ def _check_files(directory: Path, buffer_path: Path | None, result: Inspection, 
         "node.sock",
         "node.log",
         HANDLERS_FILE,
-        "lost+found",
     }
     for path in sorted(directory.iterdir()):
         if ".damaged-" in path.name:
             report.note("moved aside", f"{path.name} is damaged, and was replaced when the node started; you can delete it")
         elif ".second-cluster-" in path.name:
             report.note("moved aside", f"{path.name} belongs to a cluster that this node formed alone and left; you can delete it")
-        elif path.name not in known and path != buffer_path:
+        elif path.name not in known and not is_of_platform(path.name) and path != buffer_path:
             report.note("other files", f"{path.name} does not belong to a node")
 
 

@@ -15,6 +15,7 @@ from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.delivery.positions import KeptPositions
 from coterie.actors.disk.data_dir import HANDLERS_FILE, POSITIONS_FILE, RESERVE, DataDir
 from coterie.actors.disk.flush import flush
+from coterie.actors.disk.platform_files import paths_below
 from coterie.actors.errors import StorageError
 from coterie.actors.maintenance.configuration import check_among, forced_entries, forced_state
 from coterie.actors.maintenance.findings import Tell
@@ -122,10 +123,7 @@ def _copy(directory: Path, buffer_path: Path | None, target: Path, tell: Tell) -
     remedy = "nothing was changed; name another place with --copy-to"
     parts = [(directory, target), *([(buffer_path, target / "buffer-elsewhere")] if buffer_path is not None else [])]
     files = [
-        (file, to / file.relative_to(part))
-        for part, to in parts
-        for file in sorted(part.rglob("*"))
-        if file.is_file() and not file.is_symlink()
+        (file, to / file.relative_to(part)) for part, to in parts for file in paths_below(part) if file.is_file() and not file.is_symlink()
     ]
     total, done = sum(file.stat().st_size for file, _ in files), 0
     try:

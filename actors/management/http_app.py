@@ -81,7 +81,7 @@ def http_app(
         access: Checks the roles of callers. If None, every caller may call everything.
         records: Serves GET /records.
     """
-    endpoints, feed, access = _Endpoints(service), feed or EventFeed(service), access or Access()
+    endpoints, feed, access = Endpoints(service), feed or EventFeed(service), access or Access()
     records = records or RecordFeed(service.node_id, ReplicationPorts().tail)
 
     def route(path: str, role: Role, endpoint: Endpoint, method: str = "GET") -> Route:
@@ -135,7 +135,7 @@ def _guarded(access: Access, role: Role, endpoint: Endpoint) -> Endpoint:
     return serve
 
 
-class _Endpoints:
+class Endpoints:
     def __init__(self, service: ClusterService) -> None:
         self._service, self._backups = service, Backups(service)
         self._bodies = Bodies((service.max_payload * 4 + 2) // 3 + HEADROOM)

@@ -18,6 +18,7 @@ from coterie.actors.management.grpc_api import client_service, management_servic
 from coterie.actors.management.http_app import http_app
 from coterie.actors.management.http_streams import EventFeed, RecordFeed
 from coterie.actors.management.node_api import NodePorts, node_service
+from coterie.actors.management.probes import serve_probes
 from coterie.actors.management.service import ClusterService
 from coterie.actors.management.spans import traced_services
 from coterie.actors.management.standard_services import HealthBoard, health_service, reflection_service
@@ -73,6 +74,7 @@ class ManagementSettings:
     grpc_addr: str = ""
     hosts: frozenset[str] = frozenset()
     owner_only: bool = False
+    probe_addr: str = ""
 
 
 def bind_addresses(settings: ManagementSettings) -> tuple[str, str]:
@@ -154,6 +156,7 @@ class ManagementServer(Actor[OpenServers]):
         self._access = Access(tokens, lambda certificate: bool(node_ids(certificate)), self.node, settings.owner_only)
         self._feed: EventFeed | None = None
         self._http: HttpServer | None = None
+        self._probes: HttpServer | None = None
         self._grpc: GrpcServer | None = None
 
     def on_receive(self, message: OpenServers) -> Any:
@@ -198,6 +201,9 @@ class ManagementServer(Actor[OpenServers]):
             http.close()
         if grpc is not None:
             grpc.stop()
+        probes, self._probes = self._probes, None
+        if probes is not None:
+            probes.close()
 
     def _open(self) -> ManagementAddresses:
         if self._http is None or self._grpc is None:
@@ -223,6 +229,8 @@ class ManagementServer(Actor[OpenServers]):
         records = RecordFeed(self.node, self._replication.tail)
         app = http_app(self._service, self._feed, self._settings.hosts, self._access, records)
         self._http = HttpServer(http_bind, app, self.node, http_setting, tls=self._tls)
+        if self._settings.probe_addr:
+            self._probes = serve_probes(self._service, self._settings.probe_addr, self.node)
         services = grpc_services(self._service, self._ports, self._replication, self._board, self._tls)
         guarded = guarded_services(self._access, traced_services(self.node, services))
         self._grpc = GrpcServer(grpc_bind, guarded, self.node, grpc_setting, stream_limits=self._stream_limits, tls=self._tls)

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import ipaddress
 import socket
+import threading
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -28,6 +30,8 @@ FOUNDERS: Final = 3
 REMOVE_DEAD_AFTER: Final = 10.0  # seconds; short, because the next replica may be replaced soon, and a removed node joins again by itself
 LOOKUP_PATIENCE: Final = 3.0  # seconds to wait for the first DNS answer, since a platform may register a replica after its start
 LOOKUP_PAUSE: Final = 0.25
+LONGEST_PAUSE: Final = 10.0  # seconds between lookups of a running node that DNS does not show yet
+IPV6_ELSEWHERE: Final = "2001:db8::1"  # reserved for documentation, so only a default route leads there
 PLACE_FILE: Final = "address"
 
 
@@ -100,10 +104,39 @@ def implied(config: Config, place: Place) -> Config:
         raise ConfigError("hosts", config.hosts, remedy) from error
 
 
+def wait_for_own_name(given: Config, running: Config, stopped: threading.Event) -> BindFailed | None:
+    """Look up `hosts` until they show this machine. Blocks.
+
+    A node that starts before that must guess its address, for example between IPv4 and IPv6.
+
+    Args:
+        given, running: The settings before and after `as_replica`.
+
+    Returns:
+        Why the node must start again at another address. None if it is at the right one, or has stopped.
+    """
+    hosts, ip, pause = parse_hosts(given.hosts), parse_address(running.mem_bind).host, LOOKUP_PAUSE
+    while not stopped.is_set():
+        found, complete = _look_up(hosts, 0.0)
+        if any(place.ip == ip for place in found):
+            return None
+        with contextlib.suppress(BindFailed):
+            # Without a route, `_places_among` would only guess again.
+            if any(_source(place.ip) for place in found) and ip not in (ips := [each.ip for each in _places_among(found, complete, given)]):
+                return BindFailed(
+                    f"hosts={given.hosts!r} now resolves, and needs this node at {ips[0]} instead of {ip}; start the node again"
+                )
+        stopped.wait(pause := min(1.5 * pause, LONGEST_PAUSE))
+    return None
+
+
 def _own_places(config: Config) -> list[Place]:
     """Return where this node may listen, best first. Raises BindFailed, ConfigError."""
+    return _places_among(*_look_up(parse_hosts(config.hosts), LOOKUP_PATIENCE), config)
+
+
+def _places_among(found: Sequence[Place], complete: bool, config: Config) -> list[Place]:
     hosts = parse_hosts(config.hosts)
-    found, complete = _look_up(hosts)
     remote = [place.ip for place in found if not is_loopback(place.ip)]
     own = [place for place in found if _is_local(place.ip)]
     if remote or not complete:
@@ -125,9 +158,9 @@ def _own_places(config: Config) -> list[Place]:
     return own
 
 
-def _look_up(hosts: Sequence[Host]) -> tuple[list[Place], bool]:
+def _look_up(hosts: Sequence[Host], patience: float) -> tuple[list[Place], bool]:
     """Return the places of all entries that resolve, and whether all of them do."""
-    until = time.monotonic() + LOOKUP_PATIENCE
+    until = time.monotonic() + patience
     while True:
         found, complete = [], True
         for host in hosts:
@@ -155,7 +188,23 @@ def _source(ip: str) -> str:
 
 
 def _source_towards(ips: Sequence[str]) -> str:
-    return next(filter(None, map(_source, ips)), "") or local_ipv4()
+    return next(filter(None, map(_source, ips)), "") or _guess()
+
+
+def _guess() -> str:
+    """Return the address at which others probably reach this machine."""
+    ip = local_ipv4()
+    if is_loopback(ip) or ipaddress.ip_address(ip).is_link_local:  # pods of IPv6 clusters have such an address for outgoing traffic
+        return _local_ipv6() or ip
+    return ip
+
+
+def _local_ipv6() -> str:
+    """Return an IPv6 address that others can reach, or ""."""
+    ips = [_source(IPV6_ELSEWHERE)]
+    with contextlib.suppress(OSError):  # without a default route; only Linux has this list
+        ips += [str(ipaddress.IPv6Address(int(line.split()[0], 16))) for line in Path("/proc/net/if_inet6").read_text().splitlines()]
+    return next((ip for ip in ips if ip and not is_loopback(ip) and not ipaddress.ip_address(ip).is_link_local and _is_local(ip)), "")
 
 
 def _is_local(ip: str) -> bool:

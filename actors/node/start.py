@@ -238,7 +238,13 @@ class Components:
         server = self._others["management"] = self._start(
             ManagementServer,
             ManagementSettings(
-                config.mgmt_addr, config.mgmt_proto, config.http_addr, config.grpc_addr, config.management_hosts(), self._owner_only
+                config.mgmt_addr,
+                config.mgmt_proto,
+                config.http_addr,
+                config.grpc_addr,
+                config.management_hosts(),
+                self._owner_only,
+                config.probe_addr,
             ),
             service,
             self.peers.node_ports(log, buffer),

@@ -9,16 +9,35 @@ import contextlib
 import shutil
 import tempfile
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 from coterie.actors.config import Config
-from coterie.actors.runtime import forks
+from coterie.actors.node.replica import wait_for_own_name
+from coterie.actors.runtime import LightFuture, forks, run_in_thread
+from coterie.actors.runtime.actor import Crash
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.supervisor import Supervisor
 
 
 class ServingSupervisor(Supervisor):
     """A `Supervisor` that opens `Config.client_addr`. All nodes use this class."""
+
+    @classmethod
+    def start(cls, *args: Any, **kwargs: Any) -> Any:
+        ref = super().start(*args, **kwargs)
+        if args[0].hosts and not args[0].is_explicit("mem_bind"):
+            ref.actor._watch_address(args[0])
+        return ref
+
+    def _watch_address(self, given: Config) -> None:
+        """Fail if the node turns out to listen at the wrong address, so that it restarts."""
+
+        def looked_up(outcome: LightFuture) -> None:
+            if (error := outcome.get()) is not None:
+                self._fail_closed(Crash("address", error, fatal=True))
+
+        self.when_done(run_in_thread(f"{self.node}/address", partial(wait_for_own_name, given, self.config, self.actor_stopped)), looked_up)
 
     def _open_client_port(self) -> None:
         with IMPORTING:

@@ -17,7 +17,7 @@ from coterie.transport.addresses import Address, leaves_machine, parse_address
 from coterie.transport.errors import AddressError, BindError
 from coterie.transport.listener import bind_socket
 
-_BOUND: Final = ("raft_addr", "mem_bind", "mgmt_addr", "http_addr", "grpc_addr")
+_BOUND: Final = ("raft_addr", "mem_bind", "mgmt_addr", "http_addr", "grpc_addr", "probe_addr")
 
 
 def start_problem(running: Config, addresses: Mapping[str, str], settings: Mapping[str, Any]) -> str:

@@ -221,6 +221,7 @@ SETTINGS: Final = combine(
     flag("join", "Gossip addresses of other nodes: host:port,host:port.", metavar="ADDRESSES"),
     flag("mgmt-addr", "Address to bind for the management API.", show_default="127.0.0.1:17946", metavar="HOST:PORT"),
     flag("client-addr", "Address to bind for clients on other machines. Default: none, unless --hosts implies it.", metavar="HOST:PORT"),
+    flag("probe-addr", "Address to bind for /livez and /readyz without TLS. Default: none.", metavar="HOST:PORT"),
     flag("mgmt-hosts", "Additional host names that clients may use for the management API over plain HTTP.", metavar="NAMES"),
     flag("mgmt-proto", "Protocol at the management address.", show_default="http", type=click.Choice(["http", "grpc"])),
     flag("auth-file", "File with the tokens that the management API accepts. Requires --tls-ca.", metavar="FILE"),

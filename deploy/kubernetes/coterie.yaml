@@ -11,12 +11,13 @@ spec:
   clusterIP: None
   publishNotReadyAddresses: true
   selector: {app: coterie}
+  # A mesh such as Istio would guess plain HTTP from a port's name. These ports have TLS of their own.
   ports:
-    - {name: raft, port: 9520, protocol: TCP}
-    - {name: gossip, port: 7946, protocol: TCP}
+    - {name: raft, port: 9520, protocol: TCP, appProtocol: tcp}
+    - {name: gossip, port: 7946, protocol: TCP, appProtocol: tcp}
     - {name: gossip-udp, port: 7946, protocol: UDP}
-    - {name: http, port: 17946, protocol: TCP}
-    - {name: grpc, port: 17947, protocol: TCP}
+    - {name: http, port: 17946, protocol: TCP, appProtocol: tcp}
+    - {name: tcp-grpc, port: 17947, protocol: TCP, appProtocol: tcp}
 ---
 apiVersion: v1
 kind: Service
@@ -27,8 +28,8 @@ spec:
   # For clients of the management API. Routes to ready pods only.
   selector: {app: coterie}
   ports:
-    - {name: http, port: 17946, protocol: TCP}
-    - {name: grpc, port: 17947, protocol: TCP}
+    - {name: http, port: 17946, protocol: TCP, appProtocol: tcp}
+    - {name: tcp-grpc, port: 17947, protocol: TCP, appProtocol: tcp}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -100,6 +101,7 @@ spec:
             - {name: COTERIE_ID, value: $(POD_NAME)}
             - {name: COTERIE_MEM_BIND, value: ":7946"}
             - {name: COTERIE_MGMT_ADDR, value: ":17946"}
+            - {name: COTERIE_PROBE_ADDR, value: ":17949"}
             - {name: COTERIE_TLS_ENABLE, value: "true"}
             - {name: COTERIE_TLS_CA, value: /certs/ca.pem}
             - {name: COTERIE_TLS_CERT, value: /certs/$(POD_NAME).pem}
@@ -120,20 +122,21 @@ spec:
             - {name: gossip, containerPort: 7946, protocol: TCP}
             - {name: gossip-udp, containerPort: 7946, protocol: UDP}
             - {name: http, containerPort: 17946, protocol: TCP}
-            - {name: grpc, containerPort: 17947, protocol: TCP}
-          # The probes are commands, because the kubelet has no client certificate for HTTP.
+            - {name: tcp-grpc, containerPort: 17947, protocol: TCP}
+            - {name: probes, containerPort: 17949, protocol: TCP}
+          # The kubelet has no certificate for the node's other ports.
           startupProbe:
-            exec: {command: [clusterctl, probe, live]}
+            httpGet: {path: /livez, port: probes}
             periodSeconds: 2
             timeoutSeconds: 5
             failureThreshold: 150
           livenessProbe:
-            exec: {command: [clusterctl, probe, live]}
+            httpGet: {path: /livez, port: probes}
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 3
           readinessProbe:
-            exec: {command: [clusterctl, probe, ready]}
+            httpGet: {path: /readyz, port: probes}
             periodSeconds: 5
             timeoutSeconds: 5
           lifecycle:
@@ -141,8 +144,8 @@ spec:
               # Wait until the services no longer send requests here. On SIGTERM, the node then hands over leadership.
               exec: {command: [sleep, "5"]}
           resources:
-            # A node whose publishes wait for a quorum uses up to 512 MiB. The rest is for the handler and the page cache.
-            requests: {cpu: 250m, memory: 512Mi}
+            # A node whose publishes wait for a quorum needs 768 MiB. The rest is for the handler and the page cache.
+            requests: {cpu: 250m, memory: 768Mi}
             limits: {memory: 1Gi}
           securityContext: &locked
             allowPrivilegeEscalation: false

@@ -21,13 +21,15 @@ x-replica: &replica
   environment:
     <<: *variables
     COTERIE_DATA: /data
+    COTERIE_PROBE_ADDR: 127.0.0.1:17949
   networks:
     default:
       aliases: [shop] # this name has the addresses of all replicas
-  # A node whose publishes wait for a quorum uses up to 512 MiB. The rest is for the shop.
-  mem_limit: 1g
+  # A node whose publishes wait for a quorum needs 768 MiB. The rest is for the shop.
+  mem_limit: 1280m
   healthcheck:
-    test: [CMD, coterie, probe, ready]
+    # The image has no curl, and `coterie probe` would start Python each time.
+    test: [CMD, bash, -c, 'exec 3<>/dev/tcp/127.0.0.1/17949 && printf "GET /readyz HTTP/1.0\r\n\r\n" >&3 && grep -q "^HTTP/1.1 200" <&3']
     interval: 5s
     timeout: 5s
     retries: 12

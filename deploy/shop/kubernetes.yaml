@@ -10,13 +10,14 @@ spec:
   clusterIP: None
   publishNotReadyAddresses: true
   selector: {app: shop, role: replica}
+  # A mesh such as Istio would guess plain HTTP from a port's name. These ports have TLS of their own.
   ports:
-    - {name: raft, port: 9520, protocol: TCP}
-    - {name: gossip, port: 7946, protocol: TCP}
+    - {name: raft, port: 9520, protocol: TCP, appProtocol: tcp}
+    - {name: gossip, port: 7946, protocol: TCP, appProtocol: tcp}
     - {name: gossip-udp, port: 7946, protocol: UDP}
-    - {name: management, port: 17946, protocol: TCP}
-    - {name: grpc, port: 17947, protocol: TCP}
-    - {name: clients, port: 17948, protocol: TCP}
+    - {name: management, port: 17946, protocol: TCP, appProtocol: tcp}
+    - {name: tcp-grpc, port: 17947, protocol: TCP, appProtocol: tcp}
+    - {name: clients, port: 17948, protocol: TCP, appProtocol: tcp}
 ---
 apiVersion: v1
 kind: Service
@@ -81,20 +82,22 @@ spec:
             - {name: COTERIE_HOSTS, value: shop-replicas}
             - {name: COTERIE_SECRET_FILE, value: /secret/secret}
             - {name: COTERIE_DATA, value: /data}
+            - {name: COTERIE_PROBE_ADDR, value: ":17949"}
           ports:
             - {name: http, containerPort: 8000, protocol: TCP}
+            - {name: probes, containerPort: 17949, protocol: TCP}
           startupProbe:
             tcpSocket: {port: http}
             periodSeconds: 2
             failureThreshold: 150
-          # These probes are commands, because the kubelet has no certificate for the node's port.
+          # The kubelet has no certificate for the node's other ports.
           livenessProbe:
-            exec: {command: [coterie, probe, live]}
+            httpGet: {path: /livez, port: probes}
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 3
           readinessProbe:
-            exec: {command: [coterie, probe, ready]}
+            httpGet: {path: /readyz, port: probes}
             periodSeconds: 5
             timeoutSeconds: 5
           lifecycle:
@@ -102,9 +105,9 @@ spec:
               # Wait until the service no longer sends requests here.
               exec: {command: [sleep, "5"]}
           resources:
-            # A node whose publishes wait for a quorum uses up to 512 MiB. The rest is for the shop and the page cache.
-            requests: {cpu: 250m, memory: 512Mi}
-            limits: {memory: 1Gi}
+            # A node whose publishes wait for a quorum needs 768 MiB. The rest is for the shop and the page cache.
+            requests: {cpu: 250m, memory: 1Gi}
+            limits: {memory: 1280Mi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

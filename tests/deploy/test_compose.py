@@ -26,6 +26,7 @@ from tests.waiting import eventually
 
 NODES = ("n1", "n2", "n3")
 JOINS = ("join-n2", "join-n3")
+HEALTH_CHECK = compose()["services"]["n1"]["healthcheck"]["test"]
 WAIT = 60.0
 
 
@@ -40,7 +41,7 @@ def test_every_service_runs_a_valid_clusterctl_command() -> None:
         words = called(command_of(service))
         if words[0] != "tls":
             check_command(words, service["environment"])
-        assert service["healthcheck"].get("disable") or service["healthcheck"]["test"][:2] == ["CMD", "clusterctl"]
+        assert service["healthcheck"].get("disable") or service["healthcheck"]["test"] == HEALTH_CHECK
 
 
 def test_the_nodes_differ_only_in_their_names_and_one_forms_the_cluster() -> None:
@@ -140,7 +141,7 @@ class Topology:
 
     def healthy(self, name: str) -> bool:
         test = self.services[name]["healthcheck"]["test"]
-        return self.ctl(name, *test[2:]).returncode == 0
+        return subprocess.run(self.machines.at(name, *test[1:]), capture_output=True, timeout=WAIT, check=False).returncode == 0
 
 
 @pytest.fixture

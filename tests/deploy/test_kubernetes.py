@@ -57,9 +57,9 @@ def test_all_objects_use_the_default_ports() -> None:
         "gossip": (gossip, "TCP"),
         "gossip-udp": (gossip, "UDP"),
         "http": (http, "TCP"),
-        "grpc": (http + 1, "TCP"),
+        "tcp-grpc": (http + 1, "TCP"),
     }
-    assert ports(NODE["ports"], "containerPort") == wanted
+    assert ports(NODE["ports"], "containerPort") == wanted | {"probes": (17949, "TCP")}
     assert ports(OBJECTS["Service", "coterie"]["spec"]["ports"], "port") == wanted
     assert ports(OBJECTS["Service", "coterie-api"]["spec"]["ports"], "port").items() <= wanted.items()
 
@@ -94,13 +94,16 @@ def test_the_nodes_variables_are_valid_options_and_dns_names() -> None:
     assert POD["enableServiceLinks"] is False
 
 
-def test_probes_run_valid_clusterctl_commands() -> None:
-    """The kubelet has no client certificate, so it cannot probe over HTTP."""
-    probes = {probe: NODE[probe]["exec"]["command"] for probe in ("startupProbe", "livenessProbe", "readinessProbe")}
-    live, ready = ["clusterctl", "probe", "live"], ["clusterctl", "probe", "ready"]
+def test_a_mesh_takes_no_port_with_tls_for_http() -> None:
+    for name in ("coterie", "coterie-api"):
+        assert {port.get("appProtocol") for port in OBJECTS["Service", name]["spec"]["ports"] if port["protocol"] == "TCP"} == {"tcp"}
+
+
+def test_probes_use_the_port_that_needs_no_certificate() -> None:
+    probes = {probe: NODE[probe]["httpGet"] for probe in ("startupProbe", "livenessProbe", "readinessProbe")}
+    live, ready = ({"path": path, "port": "probes"} for path in ("/livez", "/readyz"))
     assert probes == {"startupProbe": live, "livenessProbe": live, "readinessProbe": ready}
-    for command in probes.values():
-        check_command(command[1:], {})
+    assert environment(NODE)["COTERIE_PROBE_ADDR"] == f":{ports(NODE['ports'], 'containerPort')['probes'][0]}"
     pause = int(NODE["lifecycle"]["preStop"]["exec"]["command"][1])
     assert pause < POD["terminationGracePeriodSeconds"] / 2, "the node needs the rest to transfer its leadership and stop"
 

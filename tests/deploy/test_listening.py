@@ -50,18 +50,20 @@ def listening(machines: Machines) -> set[tuple[str, int, bool]]:
     for line in printed.splitlines():
         protocol, _, _, _, local = line.split()[:5]
         host, _, port = local.rpartition(":")
-        found.add((protocol, int(port), not is_loopback(plain_ip(host.partition("%")[0].strip("[]")))))
+        found.add((protocol, int(port), host == "*" or not is_loopback(plain_ip(host.partition("%")[0].strip("[]")))))
     return found
 
 
-def wait_ports(machines: Machines, program: Program, beyond: bool) -> None:
+def wait_ports(machines: Machines, program: Program, beyond: bool, *more: tuple[str, int, bool]) -> None:
     """Wait until the program listens on exactly the default ports.
 
     DNS look-ups also open a socket for a moment.
     """
     ports = {("tcp", 9520), ("tcp", 7946), ("udp", 7946), ("tcp", 17946), ("tcp", 17947)}
     try:
-        eventually(lambda: listening(machines) == {(*port, beyond) for port in ports}, "it listens on the default ports", within=WAIT)
+        eventually(
+            lambda: listening(machines) == {*((*port, beyond) for port in ports), *more}, "it listens on the default ports", within=WAIT
+        )
     except AssertionError as error:
         raise AssertionError(f"{error}: {listening(machines)}\n{program.text}") from None
 
@@ -147,7 +149,7 @@ def test_a_compose_node_refuses_clients_without_a_certificate(machine: Machines,
         made.kill()
     program = start("n1")
     try:
-        wait_ports(machine, program, beyond=True)
+        wait_ports(machine, program, True, ("tcp", 17949, False))
         check_secured(machine, tmp_path / "certs/ca.pem")
     finally:
         program.kill()
@@ -164,7 +166,7 @@ def test_a_kubernetes_pod_refuses_clients_without_a_certificate(machine: Machine
     given |= {"COTERIE_DATA": str(tmp_path / "data"), "COTERIE_GOSSIP_KEY": (tmp_path / "pods/gossip.key").read_text()}
     program = Program(*machine.at(POD, CLUSTERCTL, "run", **given))
     try:
-        wait_ports(machine, program, beyond=True)
+        wait_ports(machine, program, True, ("tcp", 17949, True))
         check_secured(machine, tmp_path / "pods/ca.pem")
         probe = subprocess.run(machine.at(POD, CLUSTERCTL, "probe", "live", **given), capture_output=True, text=True, check=False)
         assert probe.returncode == 0, probe

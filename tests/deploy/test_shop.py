@@ -22,7 +22,6 @@ import yaml
 from coterie import Config
 from coterie.actors.hosts import parse_hosts
 from coterie.transport.secret import new_secret
-from tests.deploy.manifests import check_command
 from tests.deploy.networks import HOSTS, Machines, missing_requirement
 from tests.product.commands import CLUSTERCTL, ROOT, Program
 from tests.waiting import eventually
@@ -56,7 +55,35 @@ def test_the_replicas_of_the_compose_file_differ_only_in_volume_and_port(monkeyp
     assert (replica.data_dir, worker.is_client) == ("/data", True)
     assert [replica.hosts] == [worker.hosts] == a["networks"]["default"]["aliases"]
     assert "networks" not in SERVICES["worker"], "the name must have only replicas"
-    check_command(a["healthcheck"]["test"][2:], {})
+    assert f"/dev/tcp/{replica.probe_addr.replace(':', '/')} " in a["healthcheck"]["test"][-1]
+
+
+DOCKER = """#!/bin/sh
+echo "$*" >> "$CALLS"
+case "$*" in
+  *"$FAILS"*) exit 1 ;;
+  "compose ps"*) printf 'w1\\nw2\\nw3\\nw4\\nw5\\n' ;;
+esac
+"""
+
+
+@pytest.mark.parametrize(
+    ("fails", "replaced"),
+    [
+        ("nothing", ["a", "b", "c", "--scale worker=5 worker"]),
+        ("--no-deps a", ["a"]),
+        ("--no-deps b", ["a", "b"]),
+        ("exec -T c", []),
+    ],
+)
+def test_a_rollout_stops_at_a_failure_and_keeps_the_number_of_workers(tmp_path: Path, fails: str, replaced: list[str]) -> None:
+    """A script stands in for `docker`, and fails the command that contains `fails`."""
+    (tmp_path / "docker").write_text(DOCKER)
+    (tmp_path / "docker").chmod(0o755)
+    variables = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "CALLS": str(tmp_path / "calls"), "FAILS": fails}
+    ran = subprocess.run([SHOP / "rollout.sh"], env=variables, capture_output=True, text=True, check=False)
+    assert re.findall(r"^compose up --detach --wait --no-deps (.*)$", (tmp_path / "calls").read_text(), re.M) == replaced
+    assert (ran.returncode, bool(ran.stderr)) == ((0, False) if fails == "nothing" else (1, True))
 
 
 @pytest.mark.skipif(shutil.which("docker-compose") is None, reason="docker-compose is not installed")
@@ -86,6 +113,7 @@ def test_the_headless_service_has_all_replicas_and_no_client() -> None:
         assert selects(selector, REPLICA) and not selects(selector, CLIENT)
     ports = parse_hosts("shop-replicas")[0].ports
     assert {port["port"] for port in headless["ports"]} == set(ports)
+    assert {port.get("appProtocol") for port in headless["ports"] if port["protocol"] == "TCP"} == {"tcp"}, "or a mesh guesses HTTP"
 
 
 def test_only_clients_are_autoscaled(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -96,8 +124,9 @@ def test_only_clients_are_autoscaled(monkeypatch: pytest.MonkeyPatch) -> None:
     assert (replica.data_dir, replica.secret_file, client.secret_file) == (mounts["data"], *[f"{mounts['secret']}/secret"] * 2)
     target = OBJECTS["HorizontalPodAutoscaler", "shop-clients"]["spec"]["scaleTargetRef"]
     assert OBJECTS[target["kind"], target["name"]]["spec"]["template"] is CLIENT
-    for probe in ("livenessProbe", "readinessProbe"):
-        check_command(containers[0][probe]["exec"]["command"][1:], {})
+    for probe, path in (("livenessProbe", "/livez"), ("readinessProbe", "/readyz")):
+        assert containers[0][probe]["httpGet"] == {"path": path, "port": "probes"}
+    assert [f":{port['containerPort']}" for port in containers[0]["ports"] if port["name"] == "probes"] == [replica.probe_addr]
 
 
 @pytest.mark.long
@@ -134,6 +163,7 @@ def test_the_services_of_the_compose_file_form_a_cluster_and_survive_a_deploy(tm
 
         replicas = {name: start(name, *server) for name in REPLICAS}
         wait_healthy("a")
+        eventually(lambda: run("a", "curl", "-fsg", "--noproxy", "*", "[::1]:8000/price").stdout == "100", "IPv6 works", within=WAIT)
         start("worker", *SERVICES["worker"]["command"])
         start("worker", *server)  # like the clients on Kubernetes
         assert run("worker", "coterie", "map", "put", "flags", "sale", "true").returncode == 0

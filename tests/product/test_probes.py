@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+
 import httpx
 import pytest
 
@@ -9,6 +11,9 @@ from coterie import Cluster, Config, Indeterminate, StorageError
 from coterie.actors.disk.lmdb_env import LmdbEnvironment
 from coterie.actors.node.start import Components
 from coterie.actors.raft.messages import RaftView
+from coterie.transport.secret import new_secret
+from tests.deploy.manifests import compose
+from tests.ports import free_address
 from tests.waiting import eventually
 
 FREE = {"raft_addr": "127.0.0.1:0", "mem_bind": "127.0.0.1:0", "mgmt_addr": "127.0.0.1:0"}
@@ -67,3 +72,15 @@ def test_a_failed_node_is_neither_alive_nor_ready_and_says_why(tmp_path, monkeyp
         assert answers["livez"][0] == answers["readyz"][0] == 503
         assert "no space left on device" in answers["livez"][1]
         assert "no space left on device" in answers["readyz"][1]
+
+
+@pytest.mark.parametrize("leads", [True, False])
+def test_the_port_for_probes_needs_no_certificate_and_tells_nothing_else(leads: bool) -> None:
+    addr = free_address()
+    check = [word.replace("17949", addr.rpartition(":")[2]) for word in compose()["services"]["n1"]["healthcheck"]["test"][1:]]
+    with Cluster(Config(node_id="n1", bootstrap=leads, secret=new_secret(), probe_addr=addr, **FREE)):
+        ready = OK if leads else (503, "not ready; `coterie probe ready` says why")
+        eventually(lambda: probes(addr) == {"healthz": (404, "Not Found"), "livez": OK, "readyz": ready})
+        assert httpx.get(f"http://{addr}/status", trust_env=False, timeout=20).status_code == 404
+        assert (subprocess.run(check, check=False).returncode == 0) is leads
+    assert subprocess.run(check, capture_output=True, check=False).returncode != 0

@@ -13,7 +13,7 @@ import pytest
 
 from coterie.actors.buffer.contract import BufferWrite
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
-from coterie.actors.disk.data_dir import DataDir
+from coterie.actors.disk.data_dir import DataDir, new_node_directory
 from coterie.actors.errors import StorageError
 
 
@@ -89,6 +89,19 @@ def test_directory_with_other_files_is_refused_and_not_changed(tmp_path: Path) -
     with pytest.raises(StorageError, match=r"data_dir=.*holiday.jpg.*nothing was changed\. Name an empty or a new directory"):
         DataDir.open(tmp_path, "n1")
     assert [path.name for path in tmp_path.iterdir()] == ["holiday.jpg"]
+
+
+def test_a_failed_restore_leaves_the_files_of_the_platform(tmp_path: Path) -> None:
+    (tmp_path / ".snapshot" / "hourly").mkdir(parents=True)
+
+    def restore() -> None:
+        with new_node_directory(tmp_path, "n1"):
+            (tmp_path / "raft").mkdir()
+            raise KeyError
+
+    with pytest.raises(KeyError):
+        restore()
+    assert (tmp_path / ".snapshot" / "hourly").is_dir() and not (tmp_path / "raft").exists()
 
 
 def test_new_file_system_and_interrupted_creation_count_as_empty(tmp_path: Path) -> None:

@@ -2,6 +2,7 @@
 
 import json
 import socket
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -103,6 +104,28 @@ def complete(directory, **settings):
 def test_a_node_listens_where_it_reaches_the_others(names, tmp_path, hosts, table, gossip):
     names.update(table)
     assert complete(tmp_path, hosts=hosts).mem_bind == gossip
+
+
+@pytest.mark.parametrize("ipv4", ["127.0.0.1", "169.254.172.2"])
+def test_a_machine_without_a_useful_ipv4_address_guesses_its_ipv6_address(names, tmp_path, monkeypatch, ipv4):
+    monkeypatch.setattr(replica, "local_ipv4", lambda: ipv4)
+    monkeypatch.setattr(replica, "_source", lambda ip: "fd00::2" if ":" in ip else "")
+    monkeypatch.setattr(replica, "_is_local", lambda ip: ip in ("fd00::2", ipv4))
+    assert complete(tmp_path, hosts="shop").mem_bind == "[fd00::2]:7946"
+
+
+@pytest.mark.parametrize(
+    ("later", "moves"), [(["172.17.0.2"], False), (["10.0.0.2"], True), (["10.0.0.1"], True), (["192.168.0.1"], False), ([], False)]
+)
+def test_a_node_that_has_guessed_its_address_moves_only_if_the_name_shows_a_better_one(names, tmp_path, later, moves):
+    class Once(threading.Event):
+        def wait(self, timeout=None):
+            self.set()
+
+    running = complete(tmp_path, hosts="shop")
+    names.update({"shop": later} if later else {})
+    error = replica.wait_for_own_name(Config(hosts="shop", data_dir=tmp_path, secret=new_secret()), running, Once())
+    assert "at 10.0.0.2 instead of 172.17.0.2" in str(error) if moves else error is None
 
 
 def test_explicit_settings_override_what_hosts_implies(names, tmp_path):

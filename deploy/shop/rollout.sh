@@ -1,0 +1,24 @@
+#!/bin/sh
+# Deploys the image `shop`: one replica at a time, and then the workers. It stops at the first failure.
+set -eu
+cd "$(dirname "$0")"
+replicas="a b c"
+
+for name in $replicas; do
+  for other in $replicas; do
+    if [ "$other" != "$name" ] && ! docker compose exec -T "$other" coterie probe ready --wait 60s >/dev/null; then
+      echo "$name was not replaced, because $other is not ready. Mend that first: docker compose up --detach --wait --no-deps $other" >&2
+      exit 1
+    fi
+  done
+  if ! docker compose up --detach --wait --no-deps "$name"; then
+    echo "$name is not ready with the new image, so the rollout stops. See: docker compose logs $name" >&2
+    exit 1
+  fi
+done
+
+# Without --scale, Compose would return to the number in compose.yaml.
+workers=$(docker compose ps --all --quiet worker)
+# shellcheck disable=SC2086 # one argument for each container
+set -- $workers
+docker compose up --detach --wait --no-deps --scale "worker=$#" worker
