@@ -120,12 +120,11 @@ def wait_for_own_name(given: Config, running: Config, stopped: threading.Event) 
         found, complete = _look_up(hosts, 0.0)
         if any(place.ip == ip for place in found):
             return None
-        with contextlib.suppress(BindFailed):
-            # Without a route, `_places_among` would only guess again.
-            if any(_source(place.ip) for place in found) and ip not in (ips := [each.ip for each in _places_among(found, complete, given)]):
-                return BindFailed(
-                    f"hosts={given.hosts!r} now resolves, and needs this node at {ips[0]} instead of {ip}; start the node again"
-                )
+        # Without a route to another replica, as while DNS is down, `_places_among` would only guess again.
+        if any(_source(place.ip) for place in found if complete or not is_loopback(place.ip)):
+            with contextlib.suppress(BindFailed):
+                if ip not in (ips := [place.ip for place in _places_among(found, complete, given)]):
+                    return BindFailed(f"hosts={given.hosts!r} now needs this node at {ips[0]} instead of {ip}; start the node again")
         stopped.wait(pause := min(1.5 * pause, LONGEST_PAUSE))
     return None
 

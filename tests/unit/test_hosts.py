@@ -114,14 +114,25 @@ def test_a_machine_without_a_useful_ipv4_address_guesses_its_ipv6_address(names,
     assert complete(tmp_path, hosts="shop").mem_bind == "[fd00::2]:7946"
 
 
+class Once(threading.Event):
+    """Is set by the first wait."""
+
+    def wait(self, timeout=None):
+        self.set()
+
+
+def test_a_node_stays_at_its_address_while_only_its_own_name_resolves(names, tmp_path, monkeypatch):
+    monkeypatch.setattr(replica, "_source", lambda ip: "10.0.0.2" if ip.startswith("10.") else "127.0.0.1")
+    names.update({"a": ["10.0.0.1"], "b": ["127.0.1.1"]})
+    running = complete(tmp_path, hosts="a,b")
+    del names["a"]
+    assert replica.wait_for_own_name(Config(hosts="a,b", data_dir=tmp_path, secret=new_secret()), running, Once()) is None
+
+
 @pytest.mark.parametrize(
     ("later", "moves"), [(["172.17.0.2"], False), (["10.0.0.2"], True), (["10.0.0.1"], True), (["192.168.0.1"], False), ([], False)]
 )
 def test_a_node_that_has_guessed_its_address_moves_only_if_the_name_shows_a_better_one(names, tmp_path, later, moves):
-    class Once(threading.Event):
-        def wait(self, timeout=None):
-            self.set()
-
     running = complete(tmp_path, hosts="shop")
     names.update({"shop": later} if later else {})
     error = replica.wait_for_own_name(Config(hosts="shop", data_dir=tmp_path, secret=new_secret()), running, Once())
