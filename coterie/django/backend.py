@@ -25,6 +25,7 @@ from coterie.actors.errors import InvalidRequest, RejectRecord, Retry, UnknownTa
 from coterie.actors.runtime.forks import ProcessLock
 from coterie.actors.service.hooks import Arguments
 from coterie.actors.service.run import Run, current_run
+from coterie.actors.service.runners.calls import HandBack
 from coterie.actors.service.runners.tasks import TaskOptions
 from coterie.actors.service.task import Task, options_of
 from coterie.actors.service.worker_settings import DEFAULT_QUEUE, MAX_QUEUE
@@ -49,8 +50,6 @@ DEFAULTS: Final[dict[str, Any]] = {
     "process": False,
     "on_commit": True,
 }
-DEPLOY_PATIENCE: Final = 600.0  # seconds after it was due for which a task waits for a worker that has its function
-DEPLOY_PAUSE: Final = 5.0  # seconds between these tries
 _LISTS: Final = (list, tuple, set, frozenset)
 _STATUS: Final = {"delayed": "READY", "waiting": "READY", "running": "RUNNING", "succeeded": "SUCCESSFUL", "failed": "FAILED"}
 
@@ -285,7 +284,7 @@ def _run(call: bytes) -> bytes:
     assert run._call is not None and run._call.task is not None and run._call.options is not None
     record, options = run._call.task, run._call.options
     report = reports.report_of(record)
-    task = _task_to_run(given, run, record, report)
+    task = _task_to_run(given, run, report)
     sender, package = type(task.get_backend()), _package_of(task)
     result = _result(task, given, record, report)
     package.signals.task_started.send_robust(sender, task_result=result)
@@ -309,7 +308,8 @@ def _run(call: bytes) -> bytes:
         if returned:  # the work is done, and a retry would repeat it
             raise RejectRecord(f"the result of {task.module_path} can't be stored: {error}") from error
         raise
-    finished("succeeded")
+    if not (run._warned and run.stopping):  # otherwise it may have left work undone, and is repeated
+        finished("succeeded")
     report.call = given
     return report.encode()
 
@@ -318,19 +318,18 @@ def _is_last(error: BaseException, record: TaskRecord, options: TaskOptions) -> 
     return isinstance(error, RejectRecord) or (record.failures >= options.retries and not isinstance(error, Retry))
 
 
-def _task_to_run(call: dict[str, Any], run: Run, record: TaskRecord, report: Report) -> Any:
+def _task_to_run(call: dict[str, Any], run: Run, report: Report) -> Any:
     """Return the task that a call names.
 
     Raises:
-        Retry: This process doesn't have the function, but another one may during a deploy.
+        HandBack: This process doesn't have the function, but another one may during a deploy.
         RejectRecord: It is no task.
     """
     path = call["function"]
     try:
         if packages.of_task(found := _find(path)) is not None:
             return _as_enqueued(found, call)
-        due = max(record.enqueued / 1000, datetime.fromisoformat(call["run_after"]).timestamp() if call["run_after"] else 0)
-        if found is not None or time.time() >= due + DEPLOY_PATIENCE:
+        if found is not None:
             raise RejectRecord(f"{path!r} is not declared as a task in this process; deploy it with @task, or delete this task")
     except Exception as error:
         report.fail(error)
@@ -338,4 +337,4 @@ def _task_to_run(call: dict[str, Any], run: Run, record: TaskRecord, report: Rep
         raise
     report.withdraw()
     run._notes = report.encode()
-    raise Retry(f"this process has no task {path!r}; waiting for one that has", after=DEPLOY_PAUSE)
+    raise HandBack(f"this process has no task {path!r}; deploy a version that has it")

@@ -26,6 +26,8 @@ MAX_ATTEMPTS: Final = 100  # with details; a task that raises `Retry` may have a
 
 UNKNOWN_WORKER: Final = "unknown"
 LOST: Final = "coterie.actors.errors.RunLost"
+HOOK_FAILED: Final = "coterie.actors.errors.HookFailed"
+UNDECODABLE: Final = "coterie.actors.errors.UndecodablePayload"
 
 
 class Attempt(msgspec.Struct, frozen=True):
@@ -42,12 +44,14 @@ class Report(msgspec.Struct):
 
     Attributes:
         seen: `TaskRecord.attempt` when this was written.
+        handed_back: The attempt after `seen` has not called the function.
         omitted: The number of attempts before `attempts`.
         started: When the first known attempt began.
         call, value: The call and the return value, after a success.
     """
 
     seen: int = 0
+    handed_back: bool = False
     omitted: int = 0
     started: int = 0
     attempts: list[Attempt] = []
@@ -66,6 +70,7 @@ class Report(msgspec.Struct):
 
     def withdraw(self) -> None:
         """Remove the latest attempt, because it has not called the function."""
+        self.seen, self.handed_back = self.seen - 1, True
         if self.attempts.pop().started == self.started and not any(each.started for each in self.attempts):
             self.started = 0
 
@@ -92,13 +97,23 @@ def report_of(record: TaskRecord) -> Report:
     """Return the history of a task, with lost attempts and the one that runs."""
     report, run = msgspec.convert(json.loads(record.result or b"{}"), Report), record.run
     lost = record.attempt - report.seen - (run is not None)
+    if report.handed_back and not record.declined:  # format 5 counts such an attempt
+        lost -= 1
     for left in range(lost, 0, -1):
         reason = record.error if left == 1 and record.state == "failed" else "its process has stopped, died or run out of time"
-        report.add(Attempt(UNKNOWN_WORKER, 0, LOST, f"The attempt was lost: {reason}\n"))
+        report.add(_unreported(reason))
+    if record.state == "failed" and report.handed_back and lost <= 0:  # Django's users expect an error in each failed task
+        report.add(Attempt(UNKNOWN_WORKER, 0, UNDECODABLE, f"{record.error}\n"))
     if run is not None:  # the id of a client contains its process
         report.add(Attempt(run.node if run.node.endswith(run.process) else f"{run.node}/{run.process}", run.started))
-    report.seen = record.attempt
+    report.seen, report.handed_back = record.attempt, False
     return report
+
+
+def _unreported(reason: str) -> Attempt:
+    if reason.startswith("HookFailed"):  # a hook runs outside the function that writes the report
+        return Attempt(UNKNOWN_WORKER, 0, HOOK_FAILED, f"{reason}\n")
+    return Attempt(UNKNOWN_WORKER, 0, LOST, f"The attempt was lost: {reason}\n")
 
 
 def call_of(record: TaskRecord, report: Report) -> dict[str, Any] | None:

@@ -34,6 +34,10 @@ MAX_MEMBERS: Final = 5  # of an exception group, in the text of an error
 Definition: TypeAlias = "Job | Task[..., Any, Any]"
 
 
+class HandBack(Retry):
+    """This process lacks the code for a task, but another one may have it."""
+
+
 class Invocation:
     """One call of a function.
 
@@ -142,8 +146,8 @@ class Invocation:
             if not expected:
                 self._log.error("%s failed: %s", call.id, text, exc_info=error)
             return Ending("raised", error=text)
-        if self._undecodable is not None:
-            text = _storable(describe(self._undecodable))
+        if self._undecodable is not None or isinstance(error, HandBack):
+            text = _storable(describe(self._undecodable) if self._undecodable else str(error))
             if not call.task.declined:
                 self._log.warning("%s is handed back, because this process can't decode it: %s", str(call), text)
             return Ending("postponed", error=text, cause="undecodable")

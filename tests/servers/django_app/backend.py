@@ -4,6 +4,7 @@ import json
 import math
 import sys
 from datetime import timedelta
+from unittest import mock
 
 from django.contrib.auth.models import Group
 from django.core.exceptions import ImproperlyConfigured
@@ -11,7 +12,7 @@ from django.db import transaction
 from django.test import TransactionTestCase, override_settings
 from django.utils import timezone
 
-from coterie import PayloadTooLarge, RejectRecord
+from coterie import HookFailed, PayloadTooLarge, RejectRecord
 from coterie.django import TaskBackend, cluster
 from coterie.testing import run_delayed_tasks, wait_for_tasks
 from coterie.transport import logs
@@ -174,3 +175,21 @@ class Backend(TransactionTestCase):
         wait_for_tasks(cluster, 60)
         assert api.default_task_backend.get_result(late.id).return_value == "found"
         assert "this" not in sys.modules and foreign.status() in ("delayed", "waiting", "running"), "it waits for a newer worker"
+
+    def test_a_task_waits_for_its_function_at_no_cost(self):
+        call = {"function": "shop.tasks.deployed", "args": [], "kwargs": {}, "backend": "default", "queue": "default", "run_after": None}
+        with self.assertLogs("coterie", "WARNING") as logged:
+            waiting = api.default_task_backend._queue("default").enqueue(json.dumps(call).encode())
+            wait_for_tasks(cluster, 60)
+            logs.backlog.drain(60)
+        assert "has no task 'shop.tasks.deployed'" in logged.output[0]
+        with mock.patch.object(tasks, "deployed", tasks.echo, create=True):
+            wait_for_tasks(cluster, 60, delayed=True)
+            result = api.default_task_backend.get_result(waiting.id)
+        assert (result.status, result.attempts, result.errors) == ("SUCCESSFUL", 1, [])
+
+    def test_a_failed_hook_is_the_error_of_its_task(self):
+        tasks.tenant.set("unknown")
+        self.addCleanup(tasks.tenant.set, "")
+        result = finished(tasks.whose.enqueue())
+        assert (result.status, [error.exception_class for error in result.errors]) == ("FAILED", [HookFailed])

@@ -137,4 +137,5 @@ if "shop.backend" in sys.argv:  # the other tests count this project's tasks
     @contextlib.contextmanager
     def scope(run):
         tenant.set(run.headers.get("tenant", ""))
+        assert tenant.get() != "unknown"
         yield
