@@ -70,7 +70,7 @@ class Pool:
         if not self.reserved:
             return self.slots - self.busy
         # The tasks beyond the slots of their name wait in the process, and use no thread.
-        waiting = sum(max(0, each.busy.get(place, 0) - max(0, each.workers[place].slots)) for each in self.queues.values())
+        waiting = sum(max(0, each.busy[place] - max(0, each.workers[place].slots)) for each in self.queues.values() if place in each.busy)
         return self.slots - self.busy + min(waiting, self.reserved)
 
 

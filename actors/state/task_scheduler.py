@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Collection, Iterable
+from operator import attrgetter
 from typing import Final
 
 from msgspec.structs import replace
@@ -36,7 +37,7 @@ class Scheduler:
         store.any_closed = bool(self._closed)
         if queues:
             self._fill(queues)
-            for queue in sorted(queues, key=lambda each: each.name):
+            for queue in sorted(queues, key=attrgetter("name")):
                 self._reserve(queue)
         store.stirred = {}
 
@@ -74,12 +75,7 @@ class Scheduler:
         while turns:
             task = heapq.heappop(turns)[-1]
             queue = store.queues[task.name]
-            free = [
-                (slots, each)
-                for place, each in queue.workers.items()
-                if place not in self._closed and (slots := self.free_slots(queue, each)) > 0
-            ]
-            if not free:
+            if not (free := self._free_workers(queue)):
                 continue
             heapq.heappop(queue.ready[task.priority])
             if (worker := choose_worker(task, free)) is not None:
@@ -90,6 +86,13 @@ class Scheduler:
                 heapq.heappush(turns, turn)
         for task in skipped:
             heapq.heappush(store.queues[task.name].ready.setdefault(task.priority, []), task)
+
+    def _free_workers(self, queue: TaskQueue) -> list[tuple[int, Worker]]:
+        busy, free = queue.busy, []
+        for place, worker in queue.workers.items():
+            if worker.slots > busy.get(place, 0) and place not in self._closed and (slots := self.free_slots(queue, worker)) > 0:
+                free.append((slots, worker))
+        return free
 
     def _turn(self, queue: TaskQueue) -> tuple[int, int, TaskRecord] | None:
         task = self._store.next_ready(queue) if queue.may_start else None
@@ -102,23 +105,28 @@ class Scheduler:
 
         A reserved task begins without a further decision here. So nothing is reserved where a later command could change who is next.
         """
-        if queue.paused or queue.limit or not queue.ready:
+        if queue.paused or queue.limit:
             return
-        takers = [
-            each for place, each in queue.workers.items() if each.ahead and place not in self._closed and self._may_reserve(queue, each)
-        ]
-        while takers and (task := self._store.next_ready(queue)) is not None and _is_plain(task):
-            room, worker = max((each.slots + each.ahead - queue.busy[each.node, each.process], each) for each in takers)
-            if room <= 0 or queue.counts["waiting"] <= worker.slots:  # without a backlog, it would save nothing
-                return
-            heapq.heappop(queue.ready[task.priority])
-            self._start(queue, task, worker, reserved=True)
+        busy, rooms = queue.busy, []
+        for place, worker in queue.workers.items():
+            if 0 < worker.slots <= busy.get(place, 0) < worker.slots + worker.ahead and self._may_reserve(queue, worker):
+                rooms.append((busy[place] - worker.slots - worker.ahead, worker))
+        heapq.heapify(rooms)  # the process with most room is first
+        while rooms and (task := self._store.next_ready(queue)) is not None and _is_plain(task):
+            used, worker = heapq.heappop(rooms)
+            if queue.counts["waiting"] > worker.slots:  # without a backlog, it would save nothing
+                heapq.heappop(queue.ready[task.priority])
+                self._start(queue, task, worker, reserved=True)
+                if used < -1:
+                    heapq.heappush(rooms, (used + 1, worker))
 
     def _may_reserve(self, queue: TaskQueue, worker: Worker) -> bool:
-        if worker.timeout or worker.overdue or not 0 < worker.slots <= queue.busy.get((worker.node, worker.process), 0):
+        if worker.timeout or worker.overdue or (worker.node, worker.process) in self._closed:
             return False
-        rivals = self._store.pools[worker.node, worker.process, worker.pool].queues.values() if worker.pool else (queue,)
-        return not any(each.totals["prioritized"] or (each is not queue and self._lacks_pool(each, worker)) for each in rivals)
+        for each in self._store.pools[worker.node, worker.process, worker.pool].queues.values() if worker.pool else (queue,):
+            if "prioritized" in each.totals or (each.ready and each is not queue and self._lacks_pool(each, worker)):
+                return False
+        return True
 
     def _lacks_pool(self, queue: TaskQueue, worker: Worker) -> bool:
         """Return whether a task of another name waits for a slot of this worker's pool."""

@@ -68,7 +68,7 @@ class TaskStore:
         upgraded: Whether format 6 has begun. Until then, the state must be that of version 0.2.0.
         clock: The leader's time in the latest `AdvanceTasks` of format 6.
         stirred: The queues in which a task may be able to start. In all others, none can.
-        any_closed: Whether the last assignment may have left a process out for a suspect.
+        any_closed: Whether the last assignment has left a process out for a suspect. The next one then looks at all queues.
     """
 
     def __init__(self, ownership: Ownership, changed: Callable[[TaskChange], object]) -> None:
@@ -334,7 +334,8 @@ class TaskStore:
         """Return the rows for a snapshot as of now. Any thread may read them."""
         head: list[tuple[Any, ...]] = [("task_order", self._order)] if self.queues else []
         if self.upgraded:  # version 0.2.0 refuses this row
-            head.append(("task_format", 6, self.clock, sorted((*key, pool.slots) for key, pool in self.pools.items() if pool.queues)))
+            pools = sorted((*key, pool.slots) for key, pool in self.pools.items() if pool.queues)
+            head.append(("task_format", 6, self.clock, pools, self.any_closed))
         for each in self.queues.values():
             workers = [worker if self.upgraded else worker[:6] for worker in each.workers.values()]
             more = (each.hooks, list(each.stamps)) if self.upgraded else ()
@@ -346,7 +347,7 @@ class TaskStore:
         if kind == "task_order":
             self._order = row[0]
         elif kind == "task_format":
-            self.upgraded, self.clock = True, row[1]
+            self.upgraded, self.clock, self.any_closed = True, row[1], row[3]
             self.pools = {(node, process, name): Pool(slots) for node, process, name, slots in row[2]}
         elif kind == "task_queue":
             name, limit, retries, keep, paused, workers, totals, *more = row
@@ -371,7 +372,7 @@ class TaskStore:
             for ids in (queue.held, queue.results, queue.failed):
                 for task_id in sorted(ids, key=lambda each: self.records[each].order):
                     ids.move_to_end(task_id)
-        self.stirred, self.any_closed = {}, self.upgraded
+        self.stirred = {}
 
 
 def _rows(head: list[tuple[Any, ...]], tasks: list[TaskRecord]) -> Iterator[tuple[Any, ...]]:

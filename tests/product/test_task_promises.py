@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import os
-import signal
-
 import pytest
 
+from tests.product.nodes import pause_process
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.usefixtures("forked_nodes")
@@ -38,8 +36,7 @@ def test_tasks_that_went_to_a_process_which_never_called_them_run_after_its_deat
     code = "@cluster.task(retries=0, ttl=3600)\ndef mail(number: int) -> int:\n    return number\n"
     client, stopped = start(services, code, worker=False), start(services, code)
     eventually(lambda: client("workers('mail')") == 1)
-    os.kill(stopped.process.pid, signal.SIGSTOP)
-    os.waitid(os.P_PID, stopped.process.pid, os.WSTOPPED)
+    pause_process(stopped.process.pid)
     assert client("mail.using(id='a').enqueue(7).status()") == "running"
     stopped.kill()
     start(services, code)
