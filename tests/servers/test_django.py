@@ -65,6 +65,10 @@ class Project:
         path = self.directory / "ran"
         return [(line.rsplit(" ", 1)[0], int(line.split()[-1])) for line in path.read_text().splitlines()] if path.exists() else []
 
+    def served(self) -> set[str]:
+        """Return the tasks that a worker has named at its start."""
+        return set((self.directory / "output").read_text().partition("(tasks: ")[2].partition(";")[0].split(", "))
+
     def await_runs(self, *labels: str) -> None:
         eventually(lambda: set(labels) <= set(dict(self.ran())), f"the runs of {labels}", within=PATIENCE)
 
@@ -191,7 +195,7 @@ def test_a_dedicated_worker_runs_its_queues(project: Project) -> None:
         project.await_runs("mail", "job")
         worker.terminate()
         assert worker.wait(PATIENCE) == 0
-    assert "tasks: native, patient, hasty, django:default:mail;" in (project.directory / "output").read_text()
+    assert project.served() == {"native", "patient", "hasty", "django:default:mail"}
     assert project.shell(f"print(label.get_result({waiting!r}).status)") == "READY"
 
 
@@ -213,7 +217,7 @@ def test_queues_of_django_and_of_coterie_are_the_same(project: Project, flags: s
         project.await_runs(*expected, "job")
         worker.terminate()
         assert worker.wait(PATIENCE) == 0
-    assert f"tasks: {served};" in (project.directory / "output").read_text()
+    assert project.served() == set(served.split(", "))
     assert set(dict(project.ran())) == expected | {"job"}
 
 
