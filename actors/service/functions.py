@@ -372,7 +372,7 @@ class Functions:
             from coterie.actors.service.runners.actor import Add, RunnerActor
 
             if self._runner is None:
-                self._runner = RunnerActor.start(self._node, self._ref, self.loop)
+                self._runner = RunnerActor.start(self._node, self._ref, self.loop, self.settings.task_threads, not self._insists)
         self._runner.tell(Add(functions, self._children))
 
     def forget(self) -> None:

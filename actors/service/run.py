@@ -11,11 +11,16 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Final
 
 from coterie.actors.errors import InvalidRequest, RunLost
+from coterie.actors.runtime import LightFuture
 from coterie.actors.service.holder import Flag, Item, LostFlag
 from coterie.actors.state.task_commands import MAX_SHORT, Progress
 
 if TYPE_CHECKING:
     from coterie.actors.service.runners.core import Call
+
+
+# Gives up a function's place while it waits for a task of the given name. Returns a function that asks for the place again.
+OnWait = Callable[[str], Callable[[], LightFuture]]
 
 
 class _Stopping(Flag):
@@ -62,6 +67,7 @@ class Run:
         self._item = item
         self._call: Call | None = None  # None in a plain call of a task
         self._on_progress: Callable[[Progress], object] = lambda progress: None
+        self._on_wait: OnWait | None = None  # None: the function has no place to give up
         self._cancelled = False
         self._cancel_function: Callable[[], object] | None = None  # of an `async` function
         self._notes = b""  # stored with the task if this attempt raises; the backend for Django keeps tracebacks there

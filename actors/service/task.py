@@ -26,7 +26,7 @@ from coterie.actors.service.deferred import Deferred, adefer, defer, refusal
 from coterie.actors.service.holder import Flag, Item
 from coterie.actors.service.hooks import INTEGRATIONS, Arguments, FailureCodec, Hooks, check_hook, fits, replaces
 from coterie.actors.service.run import CURRENT, Run
-from coterie.actors.service.runners.tasks import TaskOptions
+from coterie.actors.service.runners.options import TaskOptions
 from coterie.actors.service.signatures import body_runs, fingerprint, name_of, signature_of
 from coterie.actors.service.task_codec import TaskCodec
 from coterie.actors.service.task_results import TaskResult, explain_old_node

@@ -27,11 +27,13 @@ from coterie.actors.errors import (
     VersionMismatch,
     describe,
 )
+from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.durations import seconds
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service import deferred
 from coterie.actors.service.deferred import Deferred
+from coterie.actors.service.run import CURRENT
 from coterie.actors.state.commands import Counted, check, decode_result
 from coterie.actors.state.messages import AppliedBatch, StateCommand, StateRead, request
 from coterie.actors.state.task_commands import ENDED, ChangeTasks, Enqueue, Progress, TaskRecord, TaskState, decode_task
@@ -73,6 +75,27 @@ async def ask_async(node: Any, message: Any) -> Any:
     return answer
 
 
+class _Absence:
+    """Lets a task give up its place while it waits for another one, which may need it."""
+
+    def __init__(self) -> None:
+        run = CURRENT.get(None)
+        self._leave = None if run is None else run._on_wait
+        self._return: Callable[[], LightFuture] | None = None
+
+    def limit(self, until: float) -> float:
+        """Return until when the caller may wait now. A task first looks whether it must wait."""
+        return until if self._leave is None else -math.inf
+
+    def begin(self, name: str) -> None:
+        if self._leave is not None:
+            self._return, self._leave = self._leave(name), None
+
+    def end(self) -> LightFuture | None:
+        """Return a future that is resolved when the task has its place again."""
+        return None if self._return is None else self._return()
+
+
 class TaskResult(Generic[R]):
     """A task in the cluster. `enqueue` and `cluster.task_result(id)` return one.
 
@@ -106,14 +129,20 @@ class TaskResult(Generic[R]):
         """
         until = _deadline(timeout)
         self._send()
-        while True:
-            try:
-                task = self._found(self._ask(self._wait(until)))
-            except _PASSING as error:
-                time.sleep(self._pause_after(error, until))
-            else:
-                if task.state in ENDED or time.monotonic() >= until:
-                    return self._value(task)
+        absence = _Absence()
+        try:
+            while True:
+                try:
+                    task = self._found(self._ask(self._wait(absence.limit(until))))
+                except _PASSING as error:
+                    time.sleep(self._pause_after(error, until))
+                else:
+                    if task.state in ENDED or time.monotonic() >= until:
+                        return self._value(task)
+                    absence.begin(task.name)
+        finally:
+            if (returned := absence.end()) is not None:
+                returned.get()
 
     async def aresult(self, timeout: str | float | timedelta | None = None) -> R:
         """Wait until the task has ended, and return its result. See `result`."""
@@ -121,14 +150,22 @@ class TaskResult(Generic[R]):
 
         until = _deadline(timeout)
         await self._asend()
-        while True:
-            try:
-                task = self._found(await self._aask(self._wait(until)))
-            except _PASSING as error:
-                await asyncio.sleep(self._pause_after(error, until))
-            else:
-                if task.state in ENDED or time.monotonic() >= until:
-                    return self._value(task)
+        absence = _Absence()
+        try:
+            while True:
+                try:
+                    task = self._found(await self._aask(self._wait(absence.limit(until))))
+                except _PASSING as error:
+                    await asyncio.sleep(self._pause_after(error, until))
+                else:
+                    if task.state in ENDED or time.monotonic() >= until:
+                        return self._value(task)
+                    absence.begin(task.name)
+        finally:
+            if (returned := absence.end()) is not None:
+                from coterie.actors.service.futures import resolved  # `_aask` has imported it
+
+                await resolved(returned)
 
     def status(self) -> TaskState:
         """Return `delayed`, `waiting`, `running`, `succeeded`, `failed` or `cancelled`.

@@ -5,24 +5,26 @@ from __future__ import annotations
 import contextlib
 import random
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import pykka
 
-from coterie.actors.runtime import LATER, Actor, LightFuture, clock
+from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, clock
 from coterie.actors.service import shutdown
 from coterie.actors.service.holder import HolderPorts, Item
 from coterie.actors.service.job import Job
 from coterie.actors.service.runners.calls import Definition, Invocation
 from coterie.actors.service.runners.core import Ending, Execution, Runner, RunnerPorts
+from coterie.actors.service.runners.hogs import HogWatch
 from coterie.actors.service.runners.jobs import JobRuns
 from coterie.actors.service.runners.loop import EventLoop
 from coterie.actors.service.runners.places import OnEventLoop, OwnThreads, Place, ThreadPool
-from coterie.actors.service.runners.tasks import TaskOptions, TaskRuns
+from coterie.actors.service.runners.options import TaskOptions
+from coterie.actors.service.runners.tasks import Attempt, TaskRuns
 from coterie.actors.state.messages import OwnedChanges, TaskChanges, WatchOwned
-from coterie.actors.state.task_commands import CHILDREN
+from coterie.actors.state.task_commands import CHILDREN, THREADS, Progress
 from coterie.transport.logs import Log
 
 if TYPE_CHECKING:
@@ -57,13 +59,45 @@ class _Resized(NamedTuple):
     slots: int
 
 
+class _Waits(NamedTuple):
+    """A function waits for a task of this name."""
+
+    attempt: Attempt
+    name: str
+
+
+class _Resumes(NamedTuple):
+    """It has stopped waiting. `reply` is resolved when it has its place again."""
+
+    attempt: Attempt
+    reply: LightFuture
+
+
+class _Reporter:
+    """Passes a function's progress to the actor. It is its own message, and is sent only once at a time."""
+
+    def __init__(self, attempt: Attempt, ref: Ref[RunnerMessage]) -> None:
+        self.attempt, self._ref = attempt, ref
+        self._latest, self._sent = Progress(0), False
+
+    def __call__(self, progress: Progress) -> None:
+        self._latest = progress
+        if not self._sent and not self._ref.started_before_fork:
+            self._sent = True
+            self._ref.send(self)
+
+    def take(self) -> Progress:
+        self._sent = False  # first, so that a report at this moment is not lost
+        return self._latest
+
+
 class _Confirm(NamedTuple):
     """Ask the node whether this process still has an execution. Returns a bool."""
 
     item: Item
 
 
-RunnerMessage = Add | Leave | HandOver | TaskChanges | OwnedChanges | _Ended | _Resized | _Confirm
+RunnerMessage = Add | Leave | HandOver | TaskChanges | OwnedChanges | _Ended | _Resized | _Confirm | _Waits | _Resumes | _Reporter
 
 
 class RunnerActor(Actor[RunnerMessage]):
@@ -71,12 +105,15 @@ class RunnerActor(Actor[RunnerMessage]):
 
     Args:
         ref: The reference of the node.
+        task_threads: See `Config`.
+        serves_web: Whether this process may answer requests, which tasks could slow down.
     """
 
     concern = "runner"
 
-    def __init__(self, node: str, ref: Any, loop: EventLoop) -> None:
+    def __init__(self, node: str, ref: Any, loop: EventLoop, task_threads: int = 8, serves_web: bool = False) -> None:
         super().__init__(node)
+        self._task_threads = task_threads
         self._node_ref = ref
         self._definitions: dict[tuple[str, str], Definition] = {}  # by kind and name
         holder = HolderPorts(clock.now, partial(ref.ask, block=False), self.when_done)
@@ -85,7 +122,7 @@ class RunnerActor(Actor[RunnerMessage]):
         self._tasks: TaskRuns | None = None
         self._places: dict[str, Place] = {
             "job": OwnThreads(f"{node}/job-", loop),
-            "task": ThreadPool(f"{node}/task", loop),
+            "task": ThreadPool(f"{node}/task", loop, HogWatch(node) if serves_web else None),
             "async": OnEventLoop(f"{node}/async", loop),
         }
 
@@ -110,6 +147,8 @@ class RunnerActor(Actor[RunnerMessage]):
                 self._add_pool(definition, message.children)
         elif isinstance(message, _Resized) and self._tasks is not None:
             self._tasks.set_pool(CHILDREN, message.slots)
+        elif isinstance(message, (_Waits, _Resumes, _Reporter)):
+            self._note(message)
         elif isinstance(message, _Confirm):
             self._runner.holder.confirm(message.item, self.reply_to or LightFuture())
             return LATER
@@ -121,6 +160,15 @@ class RunnerActor(Actor[RunnerMessage]):
             self._runner.hand_over(self.reply_to or LightFuture())
             return LATER
         return None
+
+    def _note(self, message: _Waits | _Resumes | _Reporter) -> None:
+        assert self._tasks is not None
+        if isinstance(message, _Waits):
+            self._tasks.waits(*message)
+        elif isinstance(message, _Resumes):
+            self._tasks.resumes(*message)
+        else:
+            self._tasks.progress(message.attempt, message.take())
 
     def on_wake(self, now: float) -> None:
         self._runner.wake()
@@ -135,7 +183,9 @@ class RunnerActor(Actor[RunnerMessage]):
             self._definitions["job", definition.name] = definition
             self._jobs.add(definition)
         else:
-            self._tasks = self._tasks or TaskRuns(*self._source("task"))
+            if self._tasks is None:
+                self._tasks = TaskRuns(*self._source("task"))
+                self._tasks.set_pool(THREADS, self._task_threads)
             self._definitions["task", definition.name] = definition
             self._tasks.add(_in_this_process(definition.options, children))
 
@@ -156,6 +206,9 @@ class RunnerActor(Actor[RunnerMessage]):
         invocation = Invocation(self._definitions[call.kind, call.name], call, execution, self._confirm, execution.source.log)
         execution.stopping.on_done(invocation.run.stopping.set)
         execution.interrupted.on_done(invocation.run._cancel)
+        if isinstance(execution, Attempt):
+            invocation.run._on_progress = _Reporter(execution, self.ref)
+            invocation.run._on_wait = partial(self._waits, execution) if execution.pool == THREADS else None
         try:
             self._place_of(invocation).start(execution, invocation, partial(self._ended, execution))
         except Exception as error:  # noqa: BLE001 - for example, the system refused to create a thread
@@ -170,6 +223,21 @@ class RunnerActor(Actor[RunnerMessage]):
 
     def _ended(self, execution: Execution, ending: Ending) -> None:
         self.ref.send(_Ended(execution, ending))
+
+    def _waits(self, attempt: Attempt, name: str) -> Callable[[], LightFuture]:
+        """See `run.OnWait`."""
+
+        def resume() -> LightFuture:
+            reply, returned = LightFuture(), LightFuture()
+            reply.pass_to(returned)
+            attempt.interrupted.pass_to(returned)  # it should end now, and this actor may never answer
+            if self.ref.started_before_fork or not self.ref.send(_Resumes(attempt, reply)):
+                reply.set(True)
+            return returned
+
+        if not self.ref.started_before_fork:  # the function has forked, and its place is in the parent
+            self.ref.send(_Waits(attempt, name))
+        return resume
 
     def _confirm(self, item: Item) -> bool:
         with contextlib.suppress(pykka.ActorDeadError):

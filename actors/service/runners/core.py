@@ -17,7 +17,7 @@ from coterie.actors.state.ownership import Owned
 from coterie.transport.logs import Log
 
 if TYPE_CHECKING:
-    from coterie.actors.service.runners.tasks import TaskOptions
+    from coterie.actors.service.runners.options import TaskOptions
     from coterie.actors.state.task_commands import TaskRecord
 
 
@@ -223,6 +223,8 @@ class Runner:
         execution.source.returned(execution)
         if ending.ending == "succeeded" and ending.warned and (execution.interrupted.done or not execution.valid):
             ending = STOPPED  # it has obeyed, and may have left work undone
+        elif ending.ending == "succeeded" and execution.cut_off.done:
+            ending = STOPPED  # its own grace period decides, and not whether the process happens to wait for another function
         if self.now() >= execution.limit and ending.ending != "succeeded":
             ending = execution.timed_out
         elif execution.stopping.done and ending.ending == "raised":  # it was asked to stop, so the error is not its fault

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import contextvars
 import queue
-import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -15,12 +15,13 @@ from coterie.actors.runtime import forks, green
 from coterie.actors.runtime.databases import close_old_connections
 from coterie.actors.service.runners.calls import Invocation
 from coterie.actors.service.runners.core import Ending, Execution
+from coterie.actors.service.runners.hogs import HogWatch
 from coterie.actors.service.runners.loop import EventLoop
 
 if TYPE_CHECKING:
     from coterie.actors.service.runners.coroutines import Running
 
-IDLE_TIME: Final = 60.0  # seconds after which a thread without work ends
+IDLE_TIME: Final = 5.0  # seconds after which a thread without work ends, and so closes its database connections
 
 Ended = Callable[[Ending], object]  # any thread may call it
 
@@ -51,39 +52,55 @@ class OwnThreads:
         """Do nothing, because no thread is idle."""
 
 
-class ThreadPool:
-    """Runs each call in an idle thread, or in a new one."""
+_Inbox = queue.SimpleQueue["tuple[Invocation, Ended] | None"]
 
-    def __init__(self, name: str, loop: EventLoop) -> None:
-        self._name, self._loop = name, loop
-        self._calls: queue.SimpleQueue[tuple[Invocation, Ended] | None] = green.new_queue()
-        self._idle = threading.Semaphore(0)
-        self._started = 0
+
+class ThreadPool:
+    """Runs each call in an idle thread, or in a new one.
+
+    The thread that became idle last gets the call, so that the others end when there is little work.
+    """
+
+    def __init__(self, name: str, loop: EventLoop, watch: HogWatch | None = None) -> None:
+        self._name, self._loop, self._watch = name, loop, watch
+        self._idle: list[_Inbox] = []  # whoever removes an inbox from here, which is atomic, decides what its thread does
+        self._closed = False
 
     def start(self, execution: Execution, invocation: Invocation, ended: Ended) -> None:
-        if not self._idle.acquire(blocking=False):
-            forks.own_thread(self._name, self._serve).start()
-            self._started += 1
-        self._calls.put((invocation, ended))
+        try:
+            inbox = self._idle.pop()
+        except IndexError:
+            inbox = green.new_queue()
+            forks.own_thread(self._name, partial(self._serve, inbox)).start()
+        inbox.put((invocation, ended))
 
-    def _serve(self) -> None:
-        while True:
+    def _serve(self, inbox: _Inbox) -> None:
+        while self._serve_one(inbox):
+            pass
+        close_old_connections(everything=True)
+
+    def _serve_one(self, inbox: _Inbox) -> bool:
+        try:
+            call = inbox.get(timeout=IDLE_TIME)
+        except queue.Empty:
             try:
-                call = self._calls.get(timeout=IDLE_TIME)
-            except queue.Empty:
-                if not self._idle.acquire(blocking=False):  # a call is on its way
-                    continue
-                call = None
-            if call is None:
-                close_old_connections(everything=True)
-                return
-            ending = call[0].perform(self._loop)
-            self._idle.release()  # first, so that the task that follows this ending needs no new thread
-            call[1](ending)
+                self._idle.remove(inbox)
+            except ValueError:  # a call is on its way
+                return True
+            return False
+        if call is None:
+            return False
+        invocation, ended = call
+        with self._watch.running(invocation.run.name) if self._watch is not None else contextlib.nullcontext():
+            ending = invocation.perform(self._loop)
+        self._idle.append(inbox)  # first, so that the task that follows this ending needs no new thread
+        ended(ending)
+        return not self._closed
 
     def close(self) -> None:
-        for _ in range(self._started):
-            self._calls.put(None)
+        self._closed = True
+        for inbox in tuple(self._idle):
+            inbox.put(None)
 
 
 class OnEventLoop:

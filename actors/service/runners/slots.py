@@ -22,7 +22,8 @@ from coterie.actors.state.task_commands import CHILDREN, LEAVING, THREADS, Work,
 from coterie.transport.logs import Log
 
 if TYPE_CHECKING:
-    from coterie.actors.service.runners.tasks import Attempt, TaskOptions
+    from coterie.actors.service.runners.options import TaskOptions
+    from coterie.actors.service.runners.tasks import Attempt
 
 RETRY_PAUSE: Final = 0.2  # seconds before a command is sent again
 SHORT: Final = 0.01  # seconds: a function is short if its attempts take less on average, about a commit

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import math
 from functools import partial
-from typing import Final, NamedTuple, cast
+from typing import Final, cast
 
 from coterie.actors.errors import InvalidRequest, VersionMismatch, describe
 from coterie.actors.runtime import LightFuture, presence
 from coterie.actors.service.holder import HolderLease
 from coterie.actors.service.outbox import Outbox, Outcome
 from coterie.actors.service.runners.core import STOPPED, Call, Ending, Execution, Runner
+from coterie.actors.service.runners.options import TaskOptions
 from coterie.actors.service.runners.slots import RETRY_PAUSE, Registration, Slots
 from coterie.actors.state.commands import NOTHING, decode_result
 from coterie.actors.state.messages import TaskChanges
@@ -39,31 +40,6 @@ RESERVE_PATIENCE: Final = 0.1  # seconds for which a reserved task waits here fo
 SLOT_PATIENCE: Final = 0.2  # the same for another task. Without it, the task would circle until the cluster knows the slots
 TICK: Final = 0.02  # least seconds between two searches for attempts that need a note
 MAX_EXPIRED: Final = 4096  # ids of the tasks that were handed back as expired
-
-
-class TaskOptions(NamedTuple):
-    """The arguments of `Cluster.task`. Durations are seconds. 0 means no limit.
-
-    Attributes:
-        process: The function runs in a child process.
-        shared: It is a plain function without its own `concurrency`, so it shares `task_threads` with the others.
-        function, hooks: See `Work`.
-    """
-
-    name: str
-    concurrency: int = 4
-    limit: int = 0
-    retries: int = 3
-    backoff: float = 1.0
-    timeout: float = 0.0
-    keep: float = 3600.0
-    grace: float = 10.0
-    ttl: float = 10.0
-    queue: str = "default"
-    process: bool = False
-    shared: bool = False
-    function: str = ""
-    hooks: tuple[str, ...] = ()
 
 
 class Attempt(Execution):

@@ -1,0 +1,124 @@
+"""Plain tasks share the threads of their process."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+import types
+
+import pytest
+
+from coterie import Cluster, current_run
+from coterie.actors.service.runners import hogs, places
+from coterie.testing import FREE_PORT
+from tests.waiting import eventually
+
+pytestmark = pytest.mark.usefixtures("forked_nodes")
+
+
+@pytest.fixture
+def cluster(directory):
+    ports = dict.fromkeys(("raft_addr", "mem_bind", "mgmt_addr"), FREE_PORT)
+    with Cluster(node_id="n1", bootstrap=True, data_dir=str(directory), request_timeout=30, task_threads=3, **ports) as cluster:
+        yield cluster
+
+
+class Gate:
+    """A function that counts how many calls are inside it, until it opens."""
+
+    def __init__(self):
+        self.inside, self.most, self.open, self._lock = 0, 0, threading.Event(), threading.Lock()
+
+    def __call__(self) -> None:
+        with self._lock:
+            self.inside += 1
+            self.most = max(self.most, self.inside)
+        self.open.wait()
+        with self._lock:
+            self.inside -= 1
+
+
+def test_functions_share_the_limit_unless_they_have_their_own_concurrency(cluster, monkeypatch):
+    monkeypatch.setattr(places, "IDLE_TIME", 0.1)
+    shared, own = Gate(), Gate()
+    tasks = [cluster.task(name=f"shared-{number}")(shared).enqueue() for number in range(10)]
+    separate = cluster.task(name="own", concurrency=5)(own)
+    tasks += [separate.enqueue() for _ in range(5)]
+    eventually(lambda: (shared.inside, own.inside) == (3, 5))
+    threads = {thread for thread in threading.enumerate() if thread.name == "n1/task"}
+    shared.open.set()
+    own.open.set()
+    assert [task.result(30) for task in tasks] == [None] * 15
+    assert shared.most == 3
+    eventually(lambda: not any(thread.is_alive() for thread in threads))
+
+
+def test_parents_that_wait_leave_their_threads_to_their_children(cluster):
+    @cluster.task
+    def leaf(number: int) -> int:
+        return number
+
+    @cluster.task
+    def parent(number: int) -> int:
+        child = leaf.enqueue(number)
+        return child.result() if number % 2 else asyncio.run(child.aresult())
+
+    @cluster.task
+    def countdown(number: int) -> int:
+        return countdown.enqueue(number - 1).result() + 1 if number else 0
+
+    assert [task.result(60) for task in [parent.enqueue(number) for number in range(12)]] == list(range(12))
+    assert countdown.enqueue(7).result(60) == 7
+
+
+def test_the_cluster_gets_the_latest_of_many_reports(cluster):
+    may_end = threading.Event()
+
+    @cluster.task
+    def counts() -> None:
+        for number in range(20_001):
+            current_run().report(done=number, total=20_000, text="pages")
+        may_end.wait()
+
+    before = cluster.map("clock").put("key", 0)
+    task = counts.enqueue()
+    try:
+        eventually(lambda: task.progress() == (20_000, 20_000, "pages"))
+        assert cluster.map("clock").put("key", 1) - before < 200
+    finally:
+        may_end.set()
+
+
+@pytest.mark.long
+def test_a_task_that_computes_in_a_web_worker_gets_a_warning(cluster, monkeypatch, caplog):
+    monkeypatch.setitem(sys.modules, "waitress.server", types.ModuleType("server"))
+    monkeypatch.setattr(hogs, "WINDOW", 0.5)
+    over = threading.Event()
+    cluster.task(name="sleeps")(lambda: over.wait(120)).enqueue()
+
+    @cluster.task
+    def thumbnails() -> None:
+        while not over.is_set():
+            pass
+
+    thumbnails.enqueue()
+    try:
+        (warning,) = eventually(lambda: [line for line in caplog.messages if "web worker" in line])
+    finally:
+        over.set()
+    assert warning.startswith("the task thumbnails computes") and "process=True" in warning
+
+
+@pytest.mark.parametrize(
+    ("waits", "used", "total", "warns"),
+    [
+        pytest.param([0.005] * 50, 2.9, 3.0, True, id="a loop in Python"),
+        pytest.param([0.0, 0.0, 4.0], 4.0, 4.1, True, id="one call that keeps the interpreter"),
+        pytest.param([0.0001] * 50, 2.9, 3.0, False, id="a library that releases it"),
+        pytest.param([0.005] * 50, 0.2, 3.0, False, id="the requests compute"),
+        pytest.param([0.0, 0.0, 30.0], 0.02, 0.03, False, id="the process was paused"),
+    ],
+)
+def test_only_tasks_that_hold_the_interpreter_are_blamed(waits, used, total, warns):
+    assert ("the task resize computes" in hogs.complaint(waits, {"resize": used, "mail": 0.001}, total)) == warns
