@@ -55,6 +55,7 @@ nav:
       - Workers: workers.md
       - From Celery: from-celery.md
       - Jobs: jobs.md
+      - Stopping: stopping.md
       - Typed topics: topics.md
       - Maps: maps.md
       - Values: values.md

@@ -71,7 +71,7 @@ WAYS_TO_NOTICE = {"check": by_check, "lost": lambda run: run.lost.wait(), "stopp
 
 @pytest.mark.parametrize("way", WAYS_TO_NOTICE)
 def test_a_task_that_returns_because_it_is_lost_runs_again(settings, way):
-    began, may_end = threading.Event(), threading.Event()
+    began, slow, may_end = threading.Event(), threading.Event(), threading.Event()
 
     def migrate() -> str:
         if began.is_set():
@@ -81,9 +81,9 @@ def test_a_task_that_returns_because_it_is_lost_runs_again(settings, way):
         return "half"
 
     with Cluster(**settings) as old, Cluster(**settings) as new:
-        slow = old.task(name=f"slow-{way}", grace=60)(lambda: may_end.wait(60)).enqueue()
+        old.task(name=f"slow-{way}", grace=60)(lambda: slow.set() or may_end.wait(60)).enqueue()
         task = old.task(name=f"migrate-{way}", retries=0, grace=0)(migrate).enqueue()
-        eventually(lambda: began.is_set() and slow.status() == "running")
+        eventually(lambda: began.is_set() and slow.is_set())
         new.task(name=f"migrate-{way}", retries=0)(migrate)
         stopped = run_in_thread("stop", old.stop)  # its slow task keeps the runner alive, so the return is reported
         try:
@@ -285,6 +285,28 @@ def test_a_report_of_progress_is_checked(cluster):
 
 
 # -- a stop -----------------------------------------------------------------------------------------------------------------------------
+
+
+def test_a_task_that_ends_after_its_grace_period_is_repeated_whatever_its_neighbours_do(settings, caplog):
+    late_may_end, may_end, began = threading.Event(), threading.Event(), threading.Barrier(3)
+
+    def work(until: threading.Event) -> bool:
+        began.wait(60)
+        return until.wait(60)
+
+    with Cluster(**settings) as old, Cluster(**settings) as other:
+        late = other.task_result(old.task(name="late", grace=0)(lambda: work(late_may_end)).enqueue().id)
+        patient = other.task_result(old.task(name="patient", grace=60)(lambda: work(may_end)).enqueue().id)
+        began.wait(60)
+        stopped = run_in_thread("stop", old.stop)
+        try:
+            eventually(lambda: f"late ({late.id}) is cut off" in caplog.text)
+            late_may_end.set()
+            eventually(lambda: late.status() == "waiting")
+        finally:
+            may_end.set()
+            stopped.get(timeout=60)
+        assert patient.result(0) is True
 
 
 @pytest.mark.parametrize("short", ["job", "task"])

@@ -20,8 +20,8 @@ from coterie.actors.service.runners.core import Ending, Execution, Runner, Runne
 from coterie.actors.service.runners.hogs import HogWatch
 from coterie.actors.service.runners.jobs import JobRuns
 from coterie.actors.service.runners.loop import EventLoop
-from coterie.actors.service.runners.places import OnEventLoop, OwnThreads, Place, ThreadPool
 from coterie.actors.service.runners.options import TaskOptions
+from coterie.actors.service.runners.places import OnEventLoop, OwnThreads, Place, ThreadPool
 from coterie.actors.service.runners.tasks import Attempt, TaskRuns
 from coterie.actors.state.messages import OwnedChanges, TaskChanges, WatchOwned
 from coterie.actors.state.task_commands import CHILDREN, THREADS, Progress

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from functools import partial
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
 from coterie.actors.errors import CoterieError, RejectRecord, Retry, UndecodablePayload, describe
 from coterie.actors.runtime.databases import FreshConnections, like_a_request
@@ -28,8 +28,6 @@ from coterie.transport.logs import Log
 
 if TYPE_CHECKING:
     from coterie.actors.service.task import Task
-
-MAX_MEMBERS: Final = 5  # of an exception group, in the text of an error
 
 Definition: TypeAlias = "Job | Task[..., Any, Any]"
 
@@ -179,10 +177,8 @@ def _decisive(error: BaseException) -> BaseException:
 
 
 def explain(error: BaseException, depth: int = 4) -> str:
-    """Describe an exception with the members of its group, and with its cause."""
+    """Describe an exception with the chain of its causes."""
     text = describe(error)
-    if depth and isinstance(error, BaseExceptionGroup):
-        text += f" [{'; '.join(explain(each, depth - 1) for each in error.exceptions[:MAX_MEMBERS])}]"
     if depth and (cause := error.__cause__) is not None:
         more = explain(cause, depth - 1)
         if (more.partition(": ")[2] or more) not in text:  # many wrappers quote their cause

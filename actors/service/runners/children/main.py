@@ -136,7 +136,7 @@ class _Child:
             return Ending("raised", error=describe(definition))
         current.invocation = invocation = Invocation(definition, call, current.item, partial(self._confirm, current), self._logs[call.kind])
         invocation.run._on_progress = partial(self._report, current)
-        vars(invocation.run)["_on_wait"] = partial(self._waits, current)
+        invocation.run._on_wait = partial(self._waits, current)
         current.pass_on_stop()
         return invocation.perform(self._loader.functions.loop)
 
