@@ -8,7 +8,6 @@ from __future__ import annotations
 import ast
 import contextlib
 import inspect
-import re
 import sys
 import typing
 from collections.abc import Callable, Mapping
@@ -61,14 +60,6 @@ class Annotations:
                     raise UnresolvedAnnotation(f"{error}{cause}; define or import it outside `if TYPE_CHECKING`") from None
             except Exception as error:  # noqa: BLE001 - an annotation is any expression
                 raise UnresolvedAnnotation(f"the annotation `{annotation_text(written)}` raises {describe(error)}; correct it") from None
-
-    def names(self, name: str, cls: type) -> bool:
-        """Return whether an annotation that can't be resolved seems to name a class of coterie."""
-        text = annotation_text(signature_of(self._function).parameters[name].annotation)
-        if not re.search(rf"\b{cls.__name__}\b", text):
-            return False
-        source = _import_of(cls.__name__, str(getattr(self._inner, "__module__", "")))  # it may be the application's own class
-        return source is None or "coterie" in source
 
     def _scope(self, module: Mapping[str, Any]) -> dict[str, Any]:
         """Return the names that an annotation may use, besides those of its module."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 from collections.abc import Callable, Mapping
 from fnmatch import fnmatchcase
 from functools import partial
@@ -16,7 +17,7 @@ from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service import wrappers
 from coterie.actors.service.annotations import Annotations, UnresolvedAnnotation
-from coterie.actors.service.signatures import body_runs, is_option, name_of, signature_of
+from coterie.actors.service.signatures import annotation_text, body_runs, is_option, name_of, signature_of
 from coterie.transport.logs import Log
 
 LOG: Final = Log("coterie.functions")
@@ -92,7 +93,7 @@ class TopicFunction:
             return
         positional, named, kind = list[str](), dict[str, str](), cast(Any, bytes)
         parameters = [each for each in signature_of(self.defined).parameters.values() if each.kind is not each.VAR_KEYWORD]
-        record = next((each for each in parameters if self._takes_record(each)), None)
+        record = next((each for each in parameters if self._takes_record(each, may_import)), None)
         data = self._content([each for each in parameters if each is not record], may_import)
         for place, parameter in enumerate(parameters):
             if parameter is not record and parameter is not data:
@@ -108,11 +109,15 @@ class TopicFunction:
             self._decode = self._decoder(kind)
         self._type, self._named, self._positional = kind, named, positional
 
-    def _takes_record(self, parameter: Parameter) -> bool:
+    def _takes_record(self, parameter: Parameter, may_import: bool) -> bool:
+        named = bool(re.search(r"\bRecord\b", annotation_text(parameter.annotation)))
+        needed = named or parameter.default is _NO_TYPE
         try:
-            annotation = self._annotations.resolve(parameter.name, may_import=False)
+            annotation = self._annotations.resolve(parameter.name, may_import and needed)
         except UnresolvedAnnotation:
-            return self._annotations.names(parameter.name, Record)
+            if needed and not may_import:  # decide at the start, when the module has loaded
+                raise
+            return named
         return Record in (annotation, *get_args(annotation)) or (parameter.name == "record" and annotation in (_NO_TYPE, Any))
 
     def _content(self, parameters: list[Parameter], may_import: bool) -> Parameter | None:

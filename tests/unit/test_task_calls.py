@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 
     from no_such_package import Missing
 
+    from coterie import Record as Delivery
+
 T = TypeVar("T")
 cluster = Cluster(node_id="n1")
 
@@ -259,6 +261,18 @@ def test_a_job_gets_its_run_unless_a_decorator_fills_the_parameter():
     jobs = own._functions.jobs
     assert [name for name, job in jobs.items() if job.wants_run] == ["forwarded", "both"]
     assert jobs["both"].function("the run") == ("session", "the run")
+    own.stop()
+
+
+def test_a_topic_function_may_import_its_types_for_type_checkers_only():
+    own, got = Cluster(node_id="n1"), []
+
+    @own.on("prices", name="note")
+    def note(about: Delivery, price: Money, log: Missing | None = None):
+        got.append((about.topic, repr(price)))
+
+    own._functions.topics["note"].handle_sync("prices", b'"1.50"', mock.Mock(topic="prices", headers={}))
+    assert got == [("prices", "Decimal('1.50')")]
     own.stop()
 
 
