@@ -759,6 +759,16 @@ class TaskQueueStatus:
         workers: Number of processes that run this task.
         slots: How many of these tasks can run at a time, by `concurrency` and `limit`.
         succeeded, dropped: Since the first task: those that succeeded, and failed ones that were dropped for lack of space.
+        queue: The queue to which the function belongs.
+        priority: That of the task that starts next.
+        expired: Since the first task: those that were cancelled because they did not start in time.
+        progress: How far the running tasks are on average, from 0 to 1. None if none has reported a total.
+        held: Waiting tasks behind an earlier task of their key.
+        overdue, frozen: Calls past their `timeout` that still run: in a thread, and in a process that doesn't answer.
+        suspects: Tasks whose processes have ended repeatedly, and that run alone.
+        cut_off: Tasks that stops have cut off repeatedly.
+        undecodable: Tasks that a worker has handed back because it can't decode them.
+        options, functions: How many different sets of options and different functions the workers have. More than one is a warning.
     """
 
     name: str
@@ -772,6 +782,18 @@ class TaskQueueStatus:
     paused: bool = False
     succeeded: int = 0
     dropped: int = 0
+    queue: str = "default"
+    priority: int = 0
+    expired: int = 0
+    progress: float | None = None
+    held: int = 0
+    overdue: int = 0
+    frozen: int = 0
+    suspects: int = 0
+    cut_off: int = 0
+    undecodable: int = 0
+    options: int = 0
+    functions: int = 0
 
 
 @attrs.define(frozen=True)

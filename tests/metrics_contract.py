@@ -102,6 +102,13 @@ OURS: dict[str, Shape] = {
     "coterie_task_workers": ("gauge", ("task",)),
     "coterie_task_paused": ("gauge", ("task",)),
     "coterie_task_dropped_timestamp_seconds": ("gauge", ("task",)),
+    "coterie_task_evicted_timestamp_seconds": ("gauge", ("task",)),
+    "coterie_task_priority": ("gauge", ("task",)),
+    "coterie_task_progress_ratio": ("gauge", ("task",)),
+    "coterie_task_troubles": ("gauge", ("kind", "task")),
+    "coterie_task_events_total": ("counter", ("event", "task")),
+    "coterie_queue_backlog": ("gauge", ("queue",)),
+    "coterie_queue_workers": ("gauge", ("queue",)),
     "coterie_task_attempts_total": ("counter", ("task",)),
     "coterie_task_wait_seconds_total": ("counter", ("task",)),
     "coterie_task_run_seconds_total": ("counter", ("task",)),
@@ -205,7 +212,7 @@ def full() -> Metrics:
     metrics.stalled.labels("raft").set(0.0)
     metrics.certificates.labels("node").set(1.0)
     metrics.certificate_starts.labels("node").set(0.0)
-    metrics.tasks.show(TaskReport((TaskQueueStatus("mail", workers=1),), {"mail": {"started": 1}}))
+    metrics.tasks.show(TaskReport((TaskQueueStatus("mail", workers=1, progress=0.5),), {"mail": {"started": 1}}, processes={"default": 1}))
     metrics.jobs.show((JobStatus("report"),))
     metrics.inboxes.sample([("events", FakeActor())])
     return metrics
@@ -213,7 +220,7 @@ def full() -> Metrics:
 
 # metrics without a series in a healthy cluster
 RARE = {
-    *(name for name, (_, labels) in OURS.items() if "task" in labels or "job_name" in labels),
+    *(name for name, (_, labels) in OURS.items() if {"task", "job_name", "queue"} & set(labels)),
     "coterie_actor_restarts_total",
     "coterie_dead_letters_total",
     "coterie_dropped_total",

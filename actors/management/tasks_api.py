@@ -19,8 +19,9 @@ from coterie.actors.management.requests import Document, Operation, optional, re
 from coterie.actors.runtime.arguments import switch
 from coterie.actors.state.commands import Counted, decode_result, utf8
 from coterie.actors.state.messages import AppliedBatch, StateCommand, StateRead, request
-from coterie.actors.state.task_commands import MAX_STEP, ChangeTasks, TaskRecord, TaskState, decode_task, decode_tasks
+from coterie.actors.state.task_commands import CHILDREN, MAX_STEP, Assignment, ChangeTasks, TaskRecord, TaskState, decode_task, decode_tasks
 from coterie.actors.state.task_reports import MAX_PAGE
+from coterie.actors.state.task_warnings import DEFAULT_QUEUE, DJANGO, pid_of
 from coterie.proto.packing import pack
 from coterie.proto.record_batch import MAX_NAME
 from coterie.proto.untrusted import encode_base64, shown
@@ -48,20 +49,23 @@ def _whole(query: Mapping[str, str], field: str, default: int) -> int:
 # -- reading ----------------------------------------------------------------------------------------------------------------------
 
 
-@named("name", "state", "limit", "after", task="name", status="state")
-def read_tasks(query: Mapping[str, str]) -> tuple[StateRead, int]:
+@named("name", "state", "limit", "after", "queue", "newest", task="name", status="state")
+def read_tasks(query: dict[str, Any]) -> tuple[StateRead, int]:
     """Convert the query of GET /tasks to a read, and the size of its page."""
     state, limit = query.get("state", ""), _whole(query, "limit", PAGE)
     if state and state not in STATES:
         raise InvalidRequest(f"state={shown(state)}: give one of {', '.join(STATES)}")
     if not 0 < limit <= MAX_PAGE:
         raise InvalidRequest(f"limit={limit}: give 1 to {MAX_PAGE}, and ask for further pages with after")
-    return StateRead("tasks", pack((_name(query, "name"), state, _whole(query, "after", 0), limit + 1))), limit
+    newest = bool(optional(query, "newest", switch))
+    size = limit if newest else limit + 1  # one more shows whether another page follows
+    return StateRead("tasks", pack((_name(query, "name"), state, _whole(query, "after", 0), size, _name(query, "queue"), newest))), limit
 
 
 def tasks_document(answer: bytes, limit: int, role: Role) -> Document:
     tasks = decode_tasks(answer)
-    return {"tasks": [_summary(task, role) for task in tasks[:limit]], "next": tasks[limit - 1].order if len(tasks) > limit else None}
+    following = tasks[limit - 1].order if len(tasks) > limit else None
+    return {"tasks": [_summary(task, role) for task in tasks[:limit]], "next": following, "hidden": role < Role.OPERATE}
 
 
 @named("id")
@@ -69,7 +73,7 @@ def read_task(query: Mapping[str, str]) -> StateRead:
     """Convert the query of GET /task."""
     if not query.get("id"):
         raise InvalidRequest("id is missing: give the id of a task, which GET /tasks lists")
-    return StateRead("task", pack((_name(query, "id"),)))
+    return StateRead("shown_task", pack((_name(query, "id"),)))
 
 
 def task_document(answer: bytes, role: Role) -> Document:
@@ -77,13 +81,28 @@ def task_document(answer: bytes, role: Role) -> Document:
     if task is None:
         raise InvalidRequest("there is no task with this id; it was deleted, its result is no longer kept, or it was never enqueued")
     if role < Role.OPERATE:
-        return _summary(task, role) | {"arguments": None, "result": None, "hidden": True}
-    arguments = list(_arguments(task.arguments)) if task.arguments else None  # a task that has succeeded no longer has them
-    return _summary(task, role) | {"arguments": arguments, "result": _value(task.result) if task.result else None, "hidden": False}
+        return _summary(task, role) | dict.fromkeys(("arguments", "result", "headers", "traceback")) | {"hidden": True}
+    result = _value(task.result) if task.result else None
+    return _summary(task, role) | {
+        "arguments": _arguments(task.arguments) if task.arguments else None,  # a task that has succeeded no longer has them
+        "result": result,
+        "headers": task.headers,
+        "traceback": _traceback(result) if task.name.startswith(DJANGO) else None,
+        "hidden": False,
+    }
+
+
+def _traceback(result: Any) -> str | None:
+    """Return the traceback of the last attempt in a report of `coterie.django`."""
+    try:
+        text = result["value"]["attempts"][-1]["traceback"]
+    except (LookupError, TypeError):
+        return None
+    return text if isinstance(text, str) and text else None
 
 
 def _summary(task: TaskRecord, role: Role) -> Document:
-    run = task.run
+    run, progress, sees = task.run, task.progress, role >= Role.OPERATE
     return {
         "id": task.id,
         "name": task.name,
@@ -93,20 +112,43 @@ def _summary(task: TaskRecord, role: Role) -> Document:
         "due": task.due / 1000,
         "ended": task.ended / 1000 or None,
         "attempts": task.attempt,
-        "error": (task.error if role >= Role.OPERATE else HIDDEN) if task.error else None,
-        "run": run and {"node": run.node, "pid": _pid(run.process), "started": run.started / 1000, "cancelled": run.cancelled},
+        "error": (task.error if sees else HIDDEN) if task.error else None,
+        "run": run and _run(run),
+        "function": task.label or task.name,
+        "queue": task.queue or DEFAULT_QUEUE,
+        "priority": task.priority,
+        "expires": task.expires / 1000 or None,
+        "progress": progress and {"done": progress.done, "total": progress.total, "text": progress.text if sees else ""},
     }
 
 
-def _pid(process: str) -> int | None:
-    number = process.partition("-")[0]
-    return int(number) if number.isascii() and number.isdigit() else None
+def _run(run: Assignment) -> Document:
+    return {
+        "node": run.node,
+        "pid": pid_of(run.process),
+        "started": run.started / 1000,
+        "cancelled": run.cancelled,
+        "forced": run.forced,
+        "child": run.pool == CHILDREN,
+        "overdue": bool(run.overdue),
+        "frozen": run.frozen,
+    }
 
 
-def _arguments(data: bytes) -> Iterator[Document]:
-    """Yield each value with its name. See `service.task_codec` for the format."""
-    for name, value in msgpack.unpackb(data).items():
-        if isinstance(value, list):
+def _arguments(data: bytes) -> list[Document]:
+    """Return each value with its name, or all bytes as one if they have another format."""
+    try:
+        return list(_named_values(msgpack.unpackb(data)))
+    except (ValueError, TypeError, AttributeError, msgpack.UnpackException):  # such as the failed task that a hook gets
+        return [{"name": "", "data": encode_base64(data)}]
+
+
+def _named_values(arguments: dict[str, Any]) -> Iterator[Document]:
+    """See `service.task_codec` for the two forms of the arguments."""
+    for name, value in arguments.items():
+        if not name.isidentifier() and isinstance(value, list):  # the exact form
+            yield from ({"name": keyword or f"[{number}]", **_value(each)} for number, (keyword, _, each) in enumerate(value))
+        elif isinstance(value, list):
             yield from ({"name": f"{name}[{number}]", **_value(each)} for number, each in enumerate(value))
         else:
             yield from ({"name": key, **_value(each)} for key, each in (value if isinstance(value, dict) else {name: value}).items())
@@ -125,7 +167,7 @@ def _value(data: bytes) -> Document:
 
 
 def _parser(action: str) -> Callable[[Document], StateCommand]:
-    @named("id", "name", "all", any_of=("id",), task="name")  # an ignored filter, such as `key`, would change too many tasks
+    @named("id", "name", "all", "force", any_of=("id",), task="name")  # an ignored filter, such as `key`, would change too many tasks
     def parse(document: Document) -> StateCommand:
         task_id, name, everything = _name(document, "id"), _name(document, "name"), bool(optional(document, "all", switch))
         whole_queues = action in ("pause", "resume")
@@ -133,7 +175,10 @@ def _parser(action: str) -> Callable[[Document], StateCommand]:
         if bool(task_id) + bool(name) + everything != 1 or (task_id and whole_queues):
             one = "" if whole_queues else "id for one task, "
             raise InvalidRequest(f"give exactly one of these: {one}name for all tasks of a function, or all=true")
-        return request(ChangeTasks(action, task_id, name, int(time.time() * 1000)))
+        force = bool(optional(document, "force", switch))
+        if force and not (action == "cancel" and task_id):
+            raise InvalidRequest("force is only for cancelling one task; give its id to /cancel-tasks, or remove force")
+        return request(ChangeTasks(action, task_id, name, int(time.time() * 1000), force))
 
     return parse
 

@@ -21,6 +21,16 @@ MOST_NAMES: Final = 256  # names of tasks that have their own series
 OTHERS: Final = "(other tasks)"
 STATES: Final = ("waiting", "delayed", "running", "failed")
 OUTCOMES: Final = ("succeeded", "retried", "failed", "cancelled")
+EVENTS: Final = ("prioritized", "expired", "interrupted", "cut_off", "undecodable", "evicted")  # keys of `TaskQueue.totals`
+TROUBLES: Final[dict[str, Callable[[TaskQueueStatus], int]]] = {
+    "overdue": lambda queue: queue.overdue,
+    "frozen": lambda queue: queue.frozen,
+    "suspect": lambda queue: queue.suspects,
+    "cut_off": lambda queue: queue.cut_off,
+    "undecodable": lambda queue: queue.undecodable,
+    "options": lambda queue: max(0, queue.options - 1),
+    "functions": lambda queue: max(0, queue.functions - 1),
+}
 
 
 class TaskMetrics(Collector):
@@ -39,6 +49,7 @@ class TaskMetrics(Collector):
             groups.setdefault(queue.name if number < MOST_NAMES else OTHERS, []).append(queue)
         yield from _gauges(groups, report.totals)
         yield from _counters({label: sum((Counter(report.totals[each.name]) for each in groups[label]), Counter()) for label in groups})
+        yield from _queues(report)
         yield GaugeMetricFamily("coterie_tasks_bytes", "Size of the tasks that wait or run, as their limit counts it", report.open_bytes)
         yield GaugeMetricFamily("coterie_tasks_limit_bytes", "Limit for all tasks that wait or run", MAX_OPEN_BYTES)
         yield GaugeMetricFamily("coterie_lock_oldest_seconds", "Longest time for which a lock has had its holder", report.oldest_lock)
@@ -59,6 +70,25 @@ def _gauges(groups: Mapping[str, list[TaskQueueStatus]], totals: Mapping[str, Ma
         "Time at which a failed task was last dropped for lack of space; 0 if none was",
         lambda queues: max(totals[each.name].get("dropped_at", 0) for each in queues) / 1000,
     )
+    yield gauge(
+        "evicted_timestamp_seconds",
+        "Time at which a result was last dropped before its time; 0 if none was",
+        lambda queues: max(totals[each.name].get("evicted_at", 0) for each in queues) / 1000,
+    )
+    yield gauge("priority", "Priority of the task that starts next", lambda queues: max(each.priority for each in _waiting(queues)))
+    shares = {label: queues[0].progress for label, queues in groups.items() if label != OTHERS and queues[0].progress is not None}
+    yield gauge_family("coterie_task_progress_ratio", "Mean progress of the running tasks that report a total", ["task"], shares)
+    troubles = {(label, kind): sum(map(count, queues)) for label, queues in groups.items() for kind, count in TROUBLES.items()}
+    yield gauge_family("coterie_task_troubles", "Tasks or workers that the status warns of", ["task", "kind"], troubles)
+
+
+def _queues(report: TaskReport) -> Iterable[Metric]:
+    """Yield the series by queue. An autoscaler reads them, so no queue is left out."""
+    backlog: Counter[str] = Counter()
+    for each in report.queues:
+        backlog[each.queue] += each.running + (0 if each.paused else each.waiting)
+    yield gauge_family("coterie_queue_backlog", "Tasks of a queue that run, or are due and not paused", ["queue"], backlog)
+    yield gauge_family("coterie_queue_workers", "Processes that serve a queue", ["queue"], report.processes)
 
 
 def _waiting(queues: list[TaskQueueStatus]) -> list[TaskQueueStatus]:
@@ -74,3 +104,5 @@ def _counters(totals: Mapping[str, Counter[str]]) -> Iterable[Metric]:
     yield counter("run_seconds", "Time from starting to ending, summed over the attempts", "ran", 1000)
     outcomes = {(label, outcome): each[outcome] for label, each in totals.items() for outcome in OUTCOMES}
     yield counter_family("coterie_task_outcomes", "Tasks that have ended or were retried", ["task", "outcome"], outcomes)
+    events = {(label, event): each[event] for label, each in totals.items() for event in EVENTS}
+    yield counter_family("coterie_task_events", "Tasks, attempts and results by what happened to them", ["task", "event"], events)

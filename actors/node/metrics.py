@@ -23,9 +23,12 @@ from coterie.actors.raft.messages import GetRaftView, RaftView
 from coterie.actors.replication.messages import GetReplicationView, Topology
 from coterie.actors.runtime import LightFuture, Ref, WhenDone
 from coterie.actors.state.messages import GetJobs, GetTasks
+from coterie.actors.state.task_reports import TaskReport
+from coterie.actors.state.task_warnings import warnings
 from coterie.transport import logs
 
 REFRESH: Final = 5.0  # seconds between requests for the components' views
+LOGGED: Final = frozenset({"options", "functions", "evicted", "dropped", "cut_off"})  # troubles of tasks that no single process sees
 
 
 class MetricsUpdater:
@@ -33,6 +36,8 @@ class MetricsUpdater:
         self._components, self._observed, self._supervisor, self._when_done = components, observed, supervisor, when_done
         self.metrics = components.metrics
         self._raft = observed.raft  # the latest view, from a change or a refresh
+        self._log = logs.Log(f"coterie.{observed.me}.supervisor", observed.me, "supervisor")
+        self._logged: set[tuple[str, str]] = set()  # the kinds and names of the present troubles
         self._refresh_at = self.next_time = time.monotonic()
 
     def topology_changed(self, topology: Topology) -> None:
@@ -79,8 +84,16 @@ class MetricsUpdater:
         self._show(components.membership.ask(GetMembership(), block=False), metrics.membership)
         self._show(components.publisher.ask(GetReplicationView(most=0), block=False), metrics.replication)
         self._show(components.events.ask(GetMissed(), block=False), metrics.events_missed)
-        self._show(components.replication.state.ask(GetTasks(), block=False), metrics.tasks.show)
+        self._show(components.replication.state.ask(GetTasks(), block=False), self._show_tasks)
         self._show(components.replication.state.ask(GetJobs(), block=False), metrics.jobs.show)
+
+    def _show_tasks(self, report: TaskReport) -> None:
+        """Update the metrics. The leader also logs the troubles that have begun."""
+        self.metrics.tasks.show(report)
+        present = [each for each in report.findings if each.kind in LOGGED] if self._observed.topology.leads else []
+        for text in warnings((each for each in present if (each.kind, each.name) not in self._logged), 0):
+            self._log.warning("%s", text)
+        self._logged = {(each.kind, each.name) for each in present}
 
     def _show(self, asked: LightFuture, show: Callable[[Any], None]) -> None:
         self._when_done(asked, lambda asked: None if asked.error is not None else show(asked.get(timeout=0)))

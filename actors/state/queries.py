@@ -11,7 +11,8 @@
                             seconds for which a holder can rely on this item; false if it is lost; nil if the node can't say now
     task    [id]            the task's `TaskRecord`, or nil
     await_task [id, seconds]  the same, as soon as the task has ended, or after that time
-    tasks   [name, state, after, limit]
+    shown_task [id]         the same for operators, see `task_reports.described`
+    tasks   [name, state, after, limit, queue, newest]
                             [`TaskRecord`, …], see `task_reports.listing`
     task_counts []          {name: {state: number of tasks}}
     lease   [ttl]           the same for any item of the node; processes of version 0.1.0 ask this
@@ -37,7 +38,7 @@ from coterie.actors.state.ownership import Owned, is_client
 from coterie.actors.state.processes import Processes
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.task_node import TaskNode
-from coterie.actors.state.task_reports import listing
+from coterie.actors.state.task_reports import described, listing
 from coterie.proto.packing import pack
 
 FEW: Final = 1000  # keys or lock requests; another thread answers a read of more
@@ -104,7 +105,8 @@ QUERIES: Final[dict[str, Callable[..., Any]]] = {
         name: job_document(job, now) for name, job in node.state.jobs.items() if names is None or name in names
     },
     "task": lambda node, task_id: msgspec.Raw(msgspec.msgpack.encode(node.state.tasks.records.get(task_id))),
-    "tasks": lambda node, name, state, after, limit: listing(node.state.tasks, name, state, after, limit),
+    "shown_task": lambda node, task_id: msgspec.Raw(msgspec.msgpack.encode(described(node.state.tasks, task_id))),
+    "tasks": lambda node, *filters: listing(node.state.tasks, *filters),
     "task_counts": lambda node: {name: dict(+queue.counts) for name, queue in node.state.tasks.queues.items()},
     "held": _held,
     "lease": lambda node, ttl: node.processes.seconds_left_for_all(ttl),

@@ -1,4 +1,4 @@
-"""Reports on tasks and locks for operators: queues, warnings and lists.
+"""Reports on tasks and locks for operators: the status of each name, and lists.
 
 No function here walks through all tasks in the thread of the state actor. Times are milliseconds since the epoch.
 """
@@ -6,25 +6,22 @@ No function here walks through all tasks in the thread of the state actor. Times
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from itertools import chain
 from typing import Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
 from coterie.actors.messages import TaskQueueStatus
-from coterie.actors.state import positions
+from coterie.actors.state import positions, task_warnings
 from coterie.actors.state.state import SharedState
-from coterie.actors.state.task_commands import LEAVING, MAX_ENDED_BYTES, MAX_OPEN_BYTES
-from coterie.actors.state.tasks import TaskQueue, TaskTable
-
-# The alerts in deploy/prometheus have the same three values.
-LONG_WAIT: Final = 300.0  # seconds
-NEARLY_FULL: Final = 0.8  # of `MAX_OPEN_BYTES`
-RECENT_DROP: Final = 900.0  # seconds for which the status warns of dropped tasks
+from coterie.actors.state.task_commands import CHILDREN, TaskRecord
+from coterie.actors.state.task_queue import TaskQueue, Worker
+from coterie.actors.state.task_warnings import DEFAULT_QUEUE, DJANGO, UNNAMED, Finding, Overdue, label_of, options_of
+from coterie.actors.state.tasks import TaskTable
 
 MAX_PAGE: Final = 1000  # tasks in one list
-MOST_WARNINGS: Final = 10  # about single queues
 
 
 class TaskReport(NamedTuple):
@@ -34,6 +31,7 @@ class TaskReport(NamedTuple):
         queues: In the order of their first use.
         totals: {name: `TaskQueue.totals`}.
         oldest_lock: Seconds for which the oldest lock has had its holder.
+        processes: {queue: the number of processes that serve it}.
     """
 
     queues: tuple[TaskQueueStatus, ...] = ()
@@ -41,23 +39,56 @@ class TaskReport(NamedTuple):
     open_bytes: int = 0
     warnings: tuple[str, ...] = ()
     oldest_lock: float = 0.0
+    findings: tuple[Finding, ...] = ()
+    processes: Mapping[str, int] = {}
 
 
 def report(state: SharedState, now: int) -> TaskReport:
     table = state.tasks
-    queues = tuple(_queue_status(table, queue, now) for queue in table.queues.values() if queue.workers or queue.totals or +queue.counts)
-    totals = {queue.name: dict(table.queues[queue.name].totals) for queue in queues}
+    used = [queue for queue in table.queues.values() if queue.workers or queue.totals or +queue.counts]
+    running: dict[str, list[TaskRecord]] = {queue.name: [] for queue in used}
+    for task in table.running.values():
+        running[task.name].append(task)
+    overdue = {queue.name: _overdue(queue, running[queue.name]) for queue in used}
+    queues = tuple(_status(table, queue, running[queue.name], overdue[queue.name], now) for queue in used)
+    places: dict[str, set[tuple[str, str]]] = {}
+    for queue, status in zip(used, queues, strict=True):
+        places.setdefault(status.queue, set()).update((worker.node, worker.process) for worker in queue.living)
+    served = {name for name, each in places.items() if each}
+    worst_first = sorted(queues, key=lambda each: (-(each.oldest or 0), -each.failed))
+    findings = tuple(found for each in worst_first for found in task_warnings.findings(table, each, overdue[each.name], served, now))
     names = (name for name in state.locks if not name.startswith(positions.PREFIX))  # a function keeps its lock while its process runs
     since = min((holder.since for name in names if (holder := state.locks.holder(name)) and holder.since), default=now)
-    return TaskReport(queues, totals, table.open_bytes, _warnings(table, queues, now), _age(since, now))
+    return TaskReport(
+        queues=queues,
+        totals={queue.name: dict(queue.totals) for queue in used},
+        open_bytes=table.open_bytes,
+        warnings=task_warnings.warnings(findings, table.open_bytes),
+        oldest_lock=_age(since, now),
+        findings=findings,
+        processes={name: len(each) for name, each in places.items()},
+    )
 
 
 def _age(since: float, now: int) -> float:
     return max(0.0, (now - since) / 1000)  # another host's clock may be ahead
 
 
-def _queue_status(table: TaskTable, queue: TaskQueue, now: int) -> TaskQueueStatus:
-    counts, workers = queue.counts, [worker for worker in queue.workers.values() if worker.slots != LEAVING]
+def _overdue(queue: TaskQueue, running: Sequence[TaskRecord]) -> list[Overdue]:
+    """Return the calls past their timeout: of attempts that wait for them, and of ended ones."""
+    waited_for = [
+        Overdue(run.overdue, task.id, run.node, run.process, run.frozen)
+        for task in running
+        if (run := task.run) and run.overdue and (run.frozen or run.pool != CHILDREN)  # a child is killed after its grace period
+    ]
+    left = [Overdue(since, task_id, each.node, each.process, False) for each in queue.workers.values() for task_id, since in each.overdue]
+    return waited_for + left
+
+
+def _status(table: TaskTable, queue: TaskQueue, running: Sequence[TaskRecord], overdue: Sequence[Overdue], now: int) -> TaskQueueStatus:
+    counts, workers, following = queue.counts, queue.living, table.next_ready(queue)
+    shares = [min(1.0, max(0.0, each.done / each.total)) for task in running if (each := task.progress) and each.total]
+    frozen = sum(call.frozen for call in overdue)
     return TaskQueueStatus(
         name=queue.name,
         waiting=counts["waiting"],
@@ -66,75 +97,74 @@ def _queue_status(table: TaskTable, queue: TaskQueue, now: int) -> TaskQueueStat
         failed=counts["failed"],
         oldest=_age(table.oldest_due(queue), now) if counts["waiting"] else None,
         workers=len(workers),
-        slots=min(sum(worker.slots for worker in workers), queue.limit or 1 << 62),
+        slots=min(sum(_slots(table, worker) for worker in workers), queue.limit or 1 << 62),
         paused=queue.paused,
         succeeded=queue.totals["succeeded"],
         dropped=queue.totals["dropped"],
+        queue=queue_of(table, queue),
+        priority=following.priority if following is not None else 0,
+        expired=queue.totals["expired"],
+        progress=sum(shares) / len(shares) if shares else None,
+        held=len(queue.held),
+        overdue=len(overdue) - frozen,
+        frozen=frozen,
+        suspects=len(queue.suspects),
+        cut_off=len(queue.cut_off),
+        undecodable=len(queue.declined),
+        options=len({tuple(options_of(worker).values()) for worker in workers}),
+        functions=len({worker.function for worker in workers} - UNNAMED),
     )
 
 
-# -- warnings ---------------------------------------------------------------------------------------------------------------------
+def _slots(table: TaskTable, worker: Worker) -> int:
+    return min(worker.slots, table.pools[worker.node, worker.process, worker.pool].slots) if worker.pool else worker.slots
 
 
-def _warnings(table: TaskTable, queues: tuple[TaskQueueStatus, ...], now: int) -> tuple[str, ...]:
-    found = [text for queue in queues if (text := _stuck(queue))]
-    for queue in queues:
-        found += _failures(queue, _age(table.queues[queue.name].totals["dropped_at"], now))
-    if len(found) > MOST_WARNINGS:
-        found[MOST_WARNINGS - 1 :] = [f"tasks: {len(found) - MOST_WARNINGS + 1:,} more warnings; see clusterctl tasks"]
-    if table.open_bytes >= NEARLY_FULL * MAX_OPEN_BYTES:
-        found.append(
-            f"the task queue is {100 * table.open_bytes // MAX_OPEN_BYTES} % full: its tasks have {table.open_bytes:,} of "
-            f"{MAX_OPEN_BYTES:,} bytes, and enqueue is refused beyond that; add workers, or cancel tasks"
-        )
-    return tuple(found)
-
-
-def _stuck(queue: TaskQueueStatus) -> str:
-    """Return why the tasks of a queue don't start, or ""."""
-    if queue.oldest is None:
-        return ""
-    waits = f"task {queue.name!r}: {queue.waiting:,} waiting, the oldest for {_duration(queue.oldest)}"
-    if queue.paused:
-        return f"{waits}, because it is paused; see clusterctl tasks resume" if queue.oldest >= LONG_WAIT else ""
-    if not queue.workers:
-        return f"{waits}, and no process knows this task; finish the deploy or start a worker, or cancel the tasks"
-    if queue.oldest < LONG_WAIT:
-        return ""
-    if queue.running < queue.slots:
-        return f"{waits}, behind earlier tasks with the same key; look for one that hangs or is retried, with clusterctl tasks list"
-    return f"{waits}, and all slots are busy; add workers, raise concurrency or limit, or look for tasks that hang"
-
-
-def _failures(queue: TaskQueueStatus, since_drop: float) -> Iterator[str]:
-    if queue.dropped and since_drop < RECENT_DROP:
-        yield (
-            f"task {queue.name!r}: {queue.dropped:,} failed and dropped for lack of space, since all failed tasks together may have "
-            f"{MAX_ENDED_BYTES >> 20} MiB; retry or delete the others"
-        )
-    if queue.failed:
-        yield f"task {queue.name!r}: {queue.failed:,} failed for good; see clusterctl tasks list --state failed, then retry or delete"
-
-
-def _duration(seconds: float) -> str:
-    size, unit = next((each for each in ((86400, "days"), (3600, "h"), (60, "min")) if seconds >= 2 * each[0]), (1, "s"))
-    return f"{seconds / size:.0f} {unit}"
+def queue_of(table: TaskTable, queue: TaskQueue) -> str:
+    """Return the queue of a name, as its newest worker knows it, or else one of its tasks."""
+    if queue.name.startswith(DJANGO):
+        return queue.name.split(":", 2)[-1]
+    if workers := [worker for worker in queue.workers.values() if worker.function]:
+        return max(workers, key=lambda worker: worker.since).queue or DEFAULT_QUEUE
+    others = (table.records[each] for each in chain(queue.held, reversed(queue.failed), reversed(queue.results)))
+    task = table.next_ready(queue) or table.next_delayed(queue) or next(others, None)
+    return (task.queue if task is not None else "") or DEFAULT_QUEUE
 
 
 # -- lists ------------------------------------------------------------------------------------------------------------------------
 
 
-def listing(table: TaskTable, name: str, state: str, after: int, limit: int) -> Callable[[], bytes]:
+def described(table: TaskTable, task_id: str) -> TaskRecord | None:
+    """Return a task with its label and its queue, even if its caller has sent none."""
+    task = table.records.get(task_id)
+    return task and replace(task, label=label_of(task), queue=queue_of(table, table.queues[task.name]))
+
+
+def listing(table: TaskTable, name: str, state: str, after: int, limit: int, queue: str = "", newest: bool = False) -> Callable[[], bytes]:
     """Return a function that encodes a page of tasks as of now, for any thread.
 
-    The page has the records whose `order` follows `after`, without arguments and results. An empty `name` or `state` matches all.
+    The page has the records whose `order` follows `after`, without arguments, headers and results. An empty filter matches all.
+
+    Args:
+        name: A name, or a label.
+        newest: Whether to return the last of these records, the newest first.
     """
     if not isinstance(after, int) or not 0 < limit <= MAX_PAGE + 1:  # one more shows whether another page follows
         raise ValueError(f"give a whole number as after, and a limit from 1 to {MAX_PAGE}")
-    tasks = list((table.running if state == "running" else table.records).values())
+    queues = {each.name: queue_of(table, each) for each in table.queues.values()}
+    by_label = bool(name) and name not in queues
+    if state == "failed" and newest and not by_label:  # the status page asks for these every few seconds
+        lasts = (zip(range(limit), reversed(each.failed), strict=False) for each in table.queues.values() if each.failed)
+        tasks = [table.records[task_id] for _, task_id in chain.from_iterable(lasts)]
+    else:
+        tasks = list((table.running if state == "running" else table.records).values())
 
     def page() -> bytes:
-        found = (task for task in tasks if task.order > after and name in ("", task.name) and state in ("", task.state))
-        return msgspec.msgpack.encode([replace(task, arguments=b"", result=b"") for task in heapq.nsmallest(limit, found)])
+        found = (task for task in tasks if task.order > after and state in ("", task.state) and queue in ("", queues[task.name]))
+        named = (task for task in found if name in ("", task.name) or (by_label and label_of(task) == name))
+        chosen = (heapq.nlargest if newest else heapq.nsmallest)(limit, named)
+        return msgspec.msgpack.encode(
+            [replace(task, arguments=b"", result=b"", headers=None, label=label_of(task), queue=queues[task.name]) for task in chosen]
+        )
 
     return page

@@ -89,13 +89,21 @@ def print_note(text: str) -> None:
     sys.stderr.write(f"{program()}: {escaped(named(text))}\n")
 
 
-def for_table(part: Any) -> Any:
+def for_table(part: Any, key_is_field: bool = True) -> Any:
     """Return a document with all its text escaped.
 
     Later, a table couldn't tell its own line breaks from those of users.
+
+    Args:
+        key_is_field: False for the headers of a task, whose names come from users.
     """
     if isinstance(part, dict):  # `format_value` escapes the value of a map, as JSON
-        return {for_table(key): each if key == "value" else for_table(each) for key, each in part.items()}
+        document = {
+            for_table(key): each if key == "value" and key_is_field else for_table(each, key != "headers") for key, each in part.items()
+        }
+        if key_is_field and isinstance(part.get("traceback"), str):  # its view indents all lines, so none can pose as the command's own
+            document["traceback"] = "\n".join(map(escaped, part["traceback"].rstrip().split("\n")))
+        return document
     if isinstance(part, (list, tuple)):
         return [for_table(each) for each in part]
     return escaped(part) if isinstance(part, str) else part

@@ -384,15 +384,19 @@ def queues_view(document: Document) -> RenderableType:
     """Format the document of `clusterctl tasks`."""
     if not document["Tasks"]:
         return Text("no tasks")
-    table = _table("task", "waiting", "oldest", "delayed", "running", "failed", "workers")
+    several = any(queue.get("Queue", "default") != "default" for queue in document["Tasks"])  # older nodes don't say
+    table = _table("task", *["queue"] * several, "waiting", "oldest", "delayed", "running", "failed", "workers")
     for queue in document["Tasks"]:
+        progress = "" if queue.get("Progress") is None else f" ({queue['Progress']:.0%})"
+        late = queue.get("Overdue", 0) + queue.get("Frozen", 0)
         workers = Text(str(queue["Workers"]), "" if queue["Workers"] or not queue["Waiting"] else "red")
         table.add_row(
             Text(queue["Name"]),
+            *[Text(queue.get("Queue", ""))] * several,
             str(queue["Waiting"]),
             "" if queue["Oldest"] is None else str(timedelta(seconds=round(queue["Oldest"]))),
             str(queue["Delayed"]),
-            str(queue["Running"]),
+            Text.assemble(f"{queue['Running']}{progress}", (f", {late} overdue" if late else "", "red")),
             Text(str(queue["Failed"]), "red" if queue["Failed"] else ""),
             Text.assemble(workers, (", paused" if queue["Paused"] else "", "yellow")),
         )
@@ -403,16 +407,32 @@ def tasks_view(document: Document) -> RenderableType:
     """Format the answer of GET /tasks."""
     if not document["tasks"]:
         return Text("no tasks")
-    table = _table("id", "task", "state", "attempts", "when", "key", "error")
+    extras = [_task_extras(task) for task in document["tasks"]]
+    more = [name for name in extras[0] if any(each[name] for each in extras)]
+    table = _table("id", "task", "state", "attempts", "when", *more, "key", "error")
     lines: list[RenderableType] = []
-    for task in document["tasks"]:
-        state, when, error = _task_state(task), _task_time(task), task["error"] or ""
-        table.add_row(Text(task["id"]), Text(task["name"]), state, str(task["attempts"]), *map(Text, (when, task["key"] or "", error)))
-        details = (f"{when}, attempts: {task['attempts']}" + (f", key: {task['key']}" if task["key"] else ""), error)
-        lines.append(Text.assemble((task["id"], "bold"), f"  {task['name']}  ", state))
+    for task, extra in zip(document["tasks"], extras, strict=True):
+        function, state, when, error = task.get("function", task["name"]), _task_state(task), _task_time(task), task["error"] or ""
+        cells = (when, *(extra[name] for name in more), task["key"] or "", error)
+        table.add_row(Text(task["id"]), Text(function), state, str(task["attempts"]), *map(Text, cells))
+        facts = "".join(f", {name}: {text}" for name, text in (extra | {"key": task["key"]}).items() if text)
+        details = (f"{when}, attempts: {task['attempts']}{facts}", error)
+        lines.append(Text.assemble((task["id"], "bold"), f"  {function}  ", state))
         lines += [Padding(Text(text), (0, 0, 0, 2), expand=False) for text in details if text]
     tasks = FirstFit(table, Group(*lines))
     return Group(tasks, Text(f"there are more: add --after {document['next']}", "dim")) if document["next"] else tasks
+
+
+def _task_extras(task: Document) -> dict[str, str]:
+    """Return the facts that most tasks lack, and that older nodes don't tell."""
+    progress = task.get("progress") or {}
+    amount = " of ".join(f"{progress[field]:,.10g}" for field in ("done", "total") if progress.get(field) is not None)
+    return {
+        "queue": "" if task.get("queue", "default") == "default" else task["queue"],
+        "priority": str(task.get("priority") or ""),
+        "expires": _moment(task["expires"]) if task.get("expires") and not task["attempts"] else "",
+        "progress": f"{amount} {progress.get('text', '')}".strip(),
+    }
 
 
 def _task_state(task: Document) -> Text:
@@ -421,7 +441,10 @@ def _task_state(task: Document) -> Text:
 
 def _task_time(task: Document) -> str:
     if run := task["run"]:
-        return f"since {_moment(run['started'])} on {run['node']}, process {run['pid']}{', asked to stop' if run['cancelled'] else ''}"
+        notes = {"overdue": ", past its timeout", "frozen": ", no answer", "cancelled": ", asked to stop"}
+        return f"since {_moment(run['started'])} on {run['node']}, process {run['pid']}" + "".join(
+            notes[each] for each in notes if run.get(each)
+        )
     return f"ended {_moment(task['ended'])}" if task["ended"] else f"due {_moment(task['due'])}"
 
 
@@ -429,12 +452,16 @@ def task_view(task: Document) -> RenderableType:
     """Format the answer of GET /task."""
     rows = [
         ("task", task["name"]),
+        ("function", task.get("function") if task.get("function") != task["name"] else None),
         ("key", task["key"]),
+        *_task_extras(task).items(),
         ("enqueued", _moment(task["enqueued"])),
         ("attempts", str(task["attempts"])),
         *(("argument", f"{each['name']} = {format_value(each)}") for each in task["arguments"] or ()),
-        ("result", task["result"] and format_value(task["result"])),
+        *(("header", f"{name} = {value}") for name, value in (task.get("headers") or {}).items()),
+        ("result", not task.get("traceback") and task["result"] and format_value(task["result"])),  # those are its notes
         ("error", task["error"]),
+        ("traceback", task.get("traceback")),
         ("note", task.get("hidden") and "arguments and results need a token with the role operate"),
     ]
     facts = Table.grid(Column(style="dim"), Column(overflow="fold"), padding=(0, 2))  # unlike `_facts`, it never cuts a value

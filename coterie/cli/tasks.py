@@ -45,12 +45,18 @@ def tasks(context: click.Context, target: Target, output: str | None) -> None:
 @tasks.command("list", epilog=examples("tasks list", "--state failed", "send_receipt --state running", "--limit 1000 --after 4711"))
 @click.argument("name", required=False, metavar="[NAME]")
 @flag("state", "Show only tasks in this state.", variable=False, type=click.Choice(STATES))
+@flag("queue", "Show only tasks of this queue.", variable=False, metavar="QUEUE")
 @flag("limit", "Number of tasks to show, up to 1000.", variable=False, type=int, default=100, show_default=True, metavar="N")
 @flag("after", "Continue a list. The previous page gives this number as `next`.", variable=False, type=int, metavar="N")
 @TARGET
-def list_tasks(target: Target, name: str | None, state: str | None, limit: int, after: int | None, output: str | None) -> None:
+def list_tasks(
+    target: Target, name: str | None, state: str | None, queue: str | None, limit: int, after: int | None, output: str | None
+) -> None:
     """List tasks, the oldest first. NAME: only those of this function."""
-    print_answer(_get(target, "tasks", "/tasks", name=name, state=state, limit=limit, after=after), "tasks_view", output)
+    answer = _get(target, "tasks", "/tasks", name=name, state=state, queue=queue, limit=limit, after=after)
+    if queue is not None and "hidden" not in answer:  # it has ignored the filter
+        raise CommandError("this node runs a version without queues; upgrade it, or ask another node", REFUSED)
+    print_answer(answer, "tasks_view", output)
 
 
 @tasks.command("show", epilog=examples("tasks show", "receipt-42"))
@@ -69,15 +75,19 @@ def retry_tasks(target: Target, **choice: Any) -> None:
     _act(target, "retry", **choice)
 
 
-@tasks.command("cancel", epilog=examples("tasks cancel", "receipt-42", "--all --name send_receipt"))
+@tasks.command("cancel", epilog=examples("tasks cancel", "receipt-42", "ocr-7 --force", "--all --name send_receipt"))
 @CHOICE
+@flag("force", "With ids: kill the child process of a running task after its grace period.", variable=False, is_flag=True)
 @TARGET
-def cancel_tasks(target: Target, **choice: Any) -> None:
+def cancel_tasks(target: Target, force: bool, **choice: Any) -> None:
     """Cancel tasks that wait or are delayed.
 
     Given the id of a running task, asks its function to stop. --all leaves running tasks alone.
+    --force ends only a task with process=True, because nothing can end a thread.
     """
-    _act(target, "cancel", **choice)
+    if force and choice["all"]:
+        raise CommandError("--force needs the ids of tasks, and not --all; nothing was cancelled")
+    _act(target, "cancel", force=force, **choice)
 
 
 @tasks.command("delete", epilog=examples("tasks delete", "receipt-42", "--all --name send_receipt"))
@@ -117,12 +127,20 @@ def _switch(target: Target, action: str, name: str | None, all: bool, output: st
     print_result({"count": count}, f"{name or _plural(count, 'function')}: {action}d", output)
 
 
-def _act(target: Target, action: str, ids: Sequence[str], all: bool, name: str | None, output: str | None) -> None:  # noqa: A002
+def _act(
+    target: Target,
+    action: str,
+    ids: Sequence[str],
+    all: bool,  # noqa: A002 - the flag's name
+    name: str | None,
+    output: str | None,
+    force: bool = False,
+) -> None:
     done, counts, _ = ACTIONS[action]
     if bool(ids) == all or (ids and name is not None):
         raise CommandError(f"give either ids of tasks, or --all with an optional --name; nothing was {done}")
     for task_id in ids:
-        _act_on_one(target, action, task_id, output)
+        _act_on_one(target, action, task_id, force, output)
     if all:
         # New tasks may arrive or fail as fast as we change them, so stop after as many as there are now.
         present, count, more = sum(queue[state] for queue in _queues(target, name) for state in counts), 0, True
@@ -132,12 +150,16 @@ def _act(target: Target, action: str, ids: Sequence[str], all: bool, name: str |
         print_result({"count": count}, f"{_plural(count, 'task')} {done}", output)
 
 
-def _act_on_one(target: Target, action: str, task_id: str, output: str | None) -> None:
+def _act_on_one(target: Target, action: str, task_id: str, force: bool, output: str | None) -> None:
     done, _, needs = ACTIONS[action]
-    before = _task(target, task_id)["state"]  # a wrong id gets its explanation, and writes nothing to the log
-    count = _post(target, action, {"id": task_id})["count"]
-    if not count and action == "cancel" and before in ("delayed", "waiting", "running"):
+    before = _task(target, task_id)  # a wrong id gets its explanation, and writes nothing to the log
+    if force and "priority" not in before:  # it would ignore the field
+        raise CommandError("this node runs a version without --force; upgrade it. Nothing was cancelled", REFUSED)
+    count = _post(target, action, {"id": task_id, "force": True} if force else {"id": task_id})["count"]
+    if not count and action == "cancel" and before["state"] in ("delayed", "waiting", "running"):
         done = "it has started already; its function was asked to stop"
+        if force and (run := before["run"]):
+            done += ", and its child process is killed after the grace period" if run["child"] else ", but its thread can't be killed"
     elif not count:
         raise CommandError(f"task {task_id} has the state {_task(target, task_id)['state']}: {needs}", REFUSED)
     print_result({"id": task_id, "count": count}, f"{task_id}: {done}", output)

@@ -428,6 +428,72 @@ groups:
           description: "All slots are busy, or an earlier task of its key hangs or is retried."
           runbook: docs/monitoring.md#coterietaskswaitlong
 
+      - alert: CoterieTaskFreezesProcess
+        expr: max by (job, task, kind) (coterie_task_troubles{kind="frozen"} > 0 and on (job, instance) go_cluster_is_leader == 1)
+        labels:
+          severity: critical
+        annotations:
+          summary: "A task of {{ $labels.task }} has frozen its process"
+          description: "It is past its timeout, and its process doesn't answer. The status names both."
+          runbook: docs/monitoring.md#coterietaskfreezesprocess
+
+      - alert: CoterieTasksOverdue
+        expr: max by (job, task, kind) (coterie_task_troubles{kind="overdue"} > 0 and on (job, instance) go_cluster_is_leader == 1)
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} threads of {{ $labels.task }} run past their timeout"
+          description: "Each keeps its slot until it returns. The status names the tasks and their processes."
+          runbook: docs/monitoring.md#coterietasksoverdue
+
+      - alert: CoterieTaskSuspects
+        expr: max by (job, task, kind) (coterie_task_troubles{kind="suspect"} > 0 and on (job, instance) go_cluster_is_leader == 1)
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} tasks of {{ $labels.task }} may kill their processes"
+          description: "Their processes have ended repeatedly, so they run alone."
+          runbook: docs/monitoring.md#coterietasksuspects
+
+      - alert: CoterieTasksCutOff
+        expr: max by (job, task, kind) (coterie_task_troubles{kind="cut_off"} > 0 and on (job, instance) go_cluster_is_leader == 1)
+        labels:
+          severity: warning
+        annotations:
+          summary: "Stops cut off {{ $value }} tasks of {{ $labels.task }} again and again"
+          description: "They take longer than their grace period, and may never finish."
+          runbook: docs/monitoring.md#coterietaskscutoff
+
+      - alert: CoterieTasksUndecodable
+        expr: max by (job, task, kind) (coterie_task_troubles{kind="undecodable"} > 0 and on (job, instance) go_cluster_is_leader == 1)
+        for: 3m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Workers can't decode {{ $value }} tasks of {{ $labels.task }}"
+          description: "They wait for a worker of another version, and fail after about 10 minutes without one."
+          runbook: docs/monitoring.md#coterietasksundecodable
+
+      - alert: CoterieWorkersDisagree
+        expr: max by (job, task, kind) (coterie_task_troubles{kind=~"options|functions"} > 0 and on (job, instance) go_cluster_is_leader == 1)
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The workers of {{ $labels.task }} have different {{ $labels.kind }}"
+          description: "This has lasted for 15 minutes, which is longer than most deploys."
+          runbook: docs/monitoring.md#coterieworkersdisagree
+
+      - alert: CoterieResultsDropped
+        expr: max by (job, task) (coterie_task_evicted_timestamp_seconds > 0 and on (job, instance) go_cluster_is_leader == 1) > time() - 900
+        labels:
+          severity: warning
+        annotations:
+          summary: "Results of {{ $labels.task }} were dropped before their time"
+          description: "Their ids no longer prevent a second enqueue, and result() no longer finds them."
+          runbook: docs/monitoring.md#coterieresultsdropped
+
       - alert: CoterieTasksFailed
         expr: max by (job, task) (coterie_tasks{state="failed"} and on (job, instance) go_cluster_is_leader == 1) > 0
         labels:

@@ -1335,3 +1335,111 @@ tests:
             value: 1
           - labels: '{alertname="CoterieTopicStandsStill", severity="critical", topic="paid"}'
             value: 1
+
+  - name: tasks and workers in trouble
+    interval: 15s
+    input_series:
+      - series: 'go_cluster_is_leader{job="orders", instance="n1:17946"}'
+        values: "1x99"
+      - series: 'coterie_task_troubles{job="orders", instance="n1:17946", task="ocr", kind="frozen"}'
+        values: "1x70 0x28"
+      - series: 'coterie_task_troubles{job="orders", instance="n1:17946", task="mail", kind="frozen"}'
+        values: "0x99"
+      - series: 'coterie_task_troubles{job="orders", instance="n1:17946", task="ocr", kind="suspect"}'
+        values: "1x70 0x28"
+      - series: 'coterie_task_troubles{job="orders", instance="n1:17946", task="mail", kind="suspect"}'
+        values: "0x99"
+      - series: 'coterie_task_troubles{job="orders", instance="n1:17946", task="ocr", kind="cut_off"}'
+        values: "1x70 0x28"
+      - series: 'coterie_task_troubles{job="orders", instance="n1:17946", task="mail", kind="cut_off"}'
+        values: "0x99"
+      - series: 'coterie_task_troubles{job="orders", instance="n1:17946", task="ocr", kind="overdue"}'
+        values: "1x70 0x28"
+      - series: 'coterie_task_troubles{job="orders", instance="n1:17946", task="mail", kind="overdue"}'
+        values: "0x99"
+      - series: 'coterie_task_troubles{job="orders", instance="n1:17946", task="ocr", kind="undecodable"}'
+        values: "1x70 0x28"
+      - series: 'coterie_task_troubles{job="orders", instance="n1:17946", task="mail", kind="undecodable"}'
+        values: "0x99"
+      - series: 'coterie_task_troubles{job="orders", instance="n1:17946", task="ocr", kind="options"}'
+        values: "1x70 0x28"
+      - series: 'coterie_task_troubles{job="orders", instance="n1:17946", task="mail", kind="options"}'
+        values: "0x99"
+      - series: 'coterie_task_troubles{job="orders", instance="n1:17946", task="ocr", kind="functions"}'
+        values: "1x70 0x28"
+      - series: 'coterie_task_troubles{job="orders", instance="n1:17946", task="mail", kind="functions"}'
+        values: "0x99"
+    promql_expr_test:
+      - expr: count by (alertname, task, kind) (ALERTS{alertstate="firing", alertname=~"Coterie(Task|Workers).*"})
+        eval_time: 30s
+        exp_samples:
+          - labels: '{alertname="CoterieTaskFreezesProcess", kind="frozen", task="ocr"}'
+            value: 1
+          - labels: '{alertname="CoterieTaskSuspects", kind="suspect", task="ocr"}'
+            value: 1
+          - labels: '{alertname="CoterieTasksCutOff", kind="cut_off", task="ocr"}'
+            value: 1
+      - expr: count by (alertname, task, kind) (ALERTS{alertstate="firing", alertname=~"Coterie(Task|Workers).*"})
+        eval_time: 2m
+        exp_samples:
+          - labels: '{alertname="CoterieTaskFreezesProcess", kind="frozen", task="ocr"}'
+            value: 1
+          - labels: '{alertname="CoterieTaskSuspects", kind="suspect", task="ocr"}'
+            value: 1
+          - labels: '{alertname="CoterieTasksCutOff", kind="cut_off", task="ocr"}'
+            value: 1
+          - labels: '{alertname="CoterieTasksOverdue", kind="overdue", task="ocr"}'
+            value: 1
+      - expr: count by (alertname, task, kind) (ALERTS{alertstate="firing", alertname=~"Coterie(Task|Workers).*"})
+        eval_time: 14m
+        exp_samples:
+          - labels: '{alertname="CoterieTaskFreezesProcess", kind="frozen", task="ocr"}'
+            value: 1
+          - labels: '{alertname="CoterieTaskSuspects", kind="suspect", task="ocr"}'
+            value: 1
+          - labels: '{alertname="CoterieTasksCutOff", kind="cut_off", task="ocr"}'
+            value: 1
+          - labels: '{alertname="CoterieTasksOverdue", kind="overdue", task="ocr"}'
+            value: 1
+          - labels: '{alertname="CoterieTasksUndecodable", kind="undecodable", task="ocr"}'
+            value: 1
+      - expr: count by (alertname, task, kind) (ALERTS{alertstate="firing", alertname=~"Coterie(Task|Workers).*"})
+        eval_time: 16m
+        exp_samples:
+          - labels: '{alertname="CoterieTaskFreezesProcess", kind="frozen", task="ocr"}'
+            value: 1
+          - labels: '{alertname="CoterieTaskSuspects", kind="suspect", task="ocr"}'
+            value: 1
+          - labels: '{alertname="CoterieTasksCutOff", kind="cut_off", task="ocr"}'
+            value: 1
+          - labels: '{alertname="CoterieTasksOverdue", kind="overdue", task="ocr"}'
+            value: 1
+          - labels: '{alertname="CoterieTasksUndecodable", kind="undecodable", task="ocr"}'
+            value: 1
+          - labels: '{alertname="CoterieWorkersDisagree", kind="options", task="ocr"}'
+            value: 1
+          - labels: '{alertname="CoterieWorkersDisagree", kind="functions", task="ocr"}'
+            value: 1
+      - expr: count by (alertname, task, kind) (ALERTS{alertstate="firing", alertname=~"Coterie(Task|Workers).*"})
+        eval_time: 20m
+        exp_samples: []
+
+  - name: results go early
+    interval: 15s
+    input_series:
+      - series: 'go_cluster_is_leader{job="orders", instance="n1:17946"}'
+        values: "1x99"
+      - series: 'coterie_task_evicted_timestamp_seconds{job="orders", instance="n1:17946", task="ocr"}'
+        values: "0x7 120x90"
+    promql_expr_test:
+      - expr: count by (alertname, task) (ALERTS{alertstate="firing", alertname=~"CoterieResults.*"})
+        eval_time: 1m
+        exp_samples: []
+      - expr: count by (alertname, task) (ALERTS{alertstate="firing", alertname=~"CoterieResults.*"})
+        eval_time: 3m
+        exp_samples:
+          - labels: '{alertname="CoterieResultsDropped", task="ocr"}'
+            value: 1
+      - expr: count by (alertname, task) (ALERTS{alertstate="firing", alertname=~"CoterieResults.*"})
+        eval_time: 18m
+        exp_samples: []

@@ -47,6 +47,7 @@ from tests.product.prometheus import (
     metrics_in,
     scaled_rules,
 )
+from tests.product.puppets import Puppet
 from tests.product.services import ALONE, delete_in_one_step, kill_node
 from tests.waiting import eventually
 
@@ -388,6 +389,41 @@ def test_alerts_for_stuck_tasks_and_an_old_lock(watched: Watched) -> Iterator[No
     clusterctl(watched, "locks", "break", "old")
     for alert in ("CoterieTasksWithoutWorker", "CoterieTasksWaitLong", "CoterieTasksPaused", "CoterieLockHeldLong"):
         watched.prometheus.wait_quiet("service", alert)
+
+
+@fires("service", "CoterieTaskFreezesProcess", "CoterieTasksOverdue", "CoterieTaskSuspects", "CoterieTasksCutOff")
+def test_alerts_for_tasks_that_hang_kill_or_outlast_their_processes(watched: Watched) -> Iterator[None]:
+    worker = Puppet(watched.worker)
+    worker.end(worker.start("freezes"), "hung", cause="frozen")
+    worker.work("hangs", overdue=[("old", int(time.time() * 1000))])
+    for _ in range(2):
+        worker.end(worker.start("long"), "stopped", cause="cut_off")
+    for _ in range(2):
+        dying = Puppet(watched.worker)
+        dying.start("kills")
+        dying.die()
+    yield
+    worker.die()
+    clusterctl(watched, "tasks", "cancel", "--all")
+
+
+@fires("service", "CoterieTasksUndecodable", "CoterieWorkersDisagree", "CoterieResultsDropped")
+def test_alerts_for_workers_of_two_versions_and_large_results(watched: Watched) -> Iterator[None]:
+    old, new = Puppet(watched.worker), Puppet(watched.worker)
+    old.end(old.start("changed"), "postponed", cause="undecodable")
+    for puppet, retries in ((old, 1), (new, 2)):
+        puppet.work("changed", slots=0, retries=retries)
+
+    @watched.worker.task(keep="30s")
+    def renders() -> bytes:
+        return bytes(1_000_000)
+
+    for _ in range(70):
+        renders.enqueue()
+    yield
+    old.die()
+    new.die()
+    clusterctl(watched, "tasks", "cancel", "--all")
 
 
 @fires("service", "CoterieJobStandsStill", "CoterieJobFails", "CoterieJobHangs", "CoterieJobWithoutProcess")

@@ -18,16 +18,18 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import attrs
+import msgspec
 import pytest
 
+from coterie import current_run
 from coterie.actors.errors import CoterieError, RejectRecord
 from coterie.actors.event_bus import EventStream
 from coterie.actors.management.access import Access
 from coterie.actors.management.http_app import http_app
 from coterie.actors.management.status_page import status_page
-from coterie.actors.messages import JobRun, JobStatus, Status, Subscribe
-from coterie.actors.state.messages import request
-from coterie.actors.state.task_commands import Enqueue
+from coterie.actors.messages import JobRun, JobStatus, Status, Subscribe, TaskQueueStatus
+from coterie.actors.state.messages import StateRead, request
+from coterie.actors.state.task_commands import Enqueue, TaskRecord
 from coterie.cli.client import Target
 from coterie.cli.ui import page_server
 from coterie.testing import LocalCluster
@@ -42,10 +44,10 @@ SIZES = {"desktop": (1200, 900, 1.5), "phone": (390, 844, 2)}
 TOKEN = "the-token-of-the-operator"
 
 
-def get(port: int, path: str, token: str = "") -> tuple[int, dict[str, str], bytes]:
+def get(port: int, path: str, token: str = "", body: str | None = None) -> tuple[int, dict[str, str], bytes]:
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=20)
     try:
-        connection.request("GET", path, headers={"Authorization": f"Bearer {token}"} if token else {})
+        connection.request("GET" if body is None else "POST", path, body, headers={"Authorization": f"Bearer {token}"} if token else {})
         answer = connection.getresponse()
         return answer.status, {name.lower(): value for name, value in answer.getheaders()}, answer.read()
     finally:
@@ -90,6 +92,16 @@ def test_clusterctl_ui_fetches_the_data_with_the_credentials_of_the_operator(gua
     assert get(served, "/events?follow=false", "for-the-page")[0] == 200
     assert get(served, "/locks", "for-the-page")[0] not in (403, 404)
     assert get(served, "/dead-letters", "for-the-page")[0] == 403, "this operator may only read"
+    statuses = [
+        get(served, path, token, body)[0]
+        for path, token, body in (
+            ("/retry-tasks", "", "{}"),
+            ("/leave", "for-the-page", "{}"),
+            ("/retry-tasks", "for-the-page", "["),
+            ("/retry-tasks", "for-the-page", "{}"),
+        )
+    ]
+    assert statuses == [401, 404, 400, 403], "actions need the token of the page, and the role operate of the operator"
     assert get(served, "/backup", "for-the-page")[0] == 404, "the page needs no other path"
     guarded.close()
     status, _, body = get(served, "/status", "for-the-page")
@@ -270,6 +282,115 @@ def test_the_page_shows_a_healthy_and_a_stuck_queue(browser: Browser, tmp_path: 
             enqueue_unknown("<img src=x>", "markup")
             browser.wait_for("<img src=x>", "#tasks")
             assert browser.run("document.images.length") == 0
+
+
+@pytest.mark.long
+@pytest.mark.timeout(400)
+@in_a_browser
+def test_an_operator_sees_and_changes_tasks_and_other_sites_do_not(browser: Browser, tmp_path: Path) -> None:
+    """Checks the texts and the buttons, and takes the pictures for the documentation."""
+    pictures, markup, broken = Path(os.environ.get("SCREENSHOTS") or tmp_path), '<img src=x onerror="alert(1)">', [True]
+    browser.call(
+        "Page.addScriptToEvaluateOnNewDocument", source="window.asked = []; confirm = text => asked.push(text) && !window.declines"
+    )
+
+    def click(label: str) -> None:
+        button = f"[...document.querySelectorAll('button')].find(each => each.ariaLabel === {json.dumps(label)} && !each.disabled)"
+        eventually(lambda: browser.run(f"(button => (button?.click(), Boolean(button)))({button})"), label, within=30)
+
+    def charge(order: str) -> None:
+        if broken:
+            raise RejectRecord(f"the card of order {order} was declined")
+
+    with LocalCluster(1, **PATIENT) as cluster:
+        node = cluster["n1"]
+
+        @node.task(queue="ocr", concurrency=1)
+        def read_document(number: int) -> None:
+            current_run().report(done=3, total=10, text=markup if number else "page 4")
+            current_run().stopping.wait(300)
+
+        def failed() -> int:
+            return sum(queue.failed for queue in node.status().tasks)
+
+        address = f"http://{node.ref.addresses()['http']}"
+        browser.open(f"{address}/")
+        browser.wait_for("n1 leads in term", "#events")
+        assert "was lost" not in browser.text("#events")
+        charges = node.task(name="charge")(charge)
+        for order in ("41", "42"):
+            charges.using(id=f"charge-{order}").enqueue(order)
+        first = read_document.using(id="scan-7", priority=10).enqueue(0)
+        browser.wait_for("3 of 10: page 4", "#running")
+        browser.wait_for("the card of order 41 was declined", "#failed")
+        click("Details: charge-42")
+        browser.wait_for('order = "42"', "#failed")
+        for device, theme in (("phone", "light"), ("desktop", "dark"), ("desktop", "light")):
+            browser.show(*SIZES[device][:2], dark=theme == "dark", scale=SIZES[device][2])
+            assert browser.run("document.documentElement.scrollWidth <= innerWidth"), f"the page is too wide for a {device}"
+            ((pictures if device == "desktop" else tmp_path) / f"tasks-failed-{device}-{theme}.webp").write_bytes(browser.picture())
+
+        browser.run("window.declines = true")
+        click("Delete: charge-41")
+        assert (browser.run("asked"), failed()) == (["Delete charge (charge-41) with its arguments?"], 2)
+        browser.run("window.declines = false")
+        click("Delete: charge-41")
+        browser.wait_for("charge-41 is deleted.", "#outcome")
+        assert failed() == 1
+
+        read_document.using(id=markup).enqueue(1)
+        click("Pause: read_document")
+        browser.wait_for("paused", "#tasks")
+        click("Cancel: scan-7")
+        eventually(lambda: first.status() != "running")
+        click("Resume: read_document")
+        browser.wait_for(f"3 of 10: {markup}", "#running")
+        click(f"Cancel: {markup}")
+        for number in range(26):
+            node.task(name=f"{markup}{number}")(charge).enqueue(markup)
+        browser.wait_for("27 tasks of 27 functions have failed", "h1")
+        browser.wait_for(f"order {markup} was declined", "#failed")
+        assert (browser.run("document.querySelectorAll('#warnings li').length"), browser.run("document.images.length")) == (1, 0)
+        (tmp_path / "many.webp").write_bytes(browser.picture())
+
+        browser.open(f"{address.replace('127.0.0.1', 'localhost')}/healthz")  # another site
+        browser.wait_for("ok")
+        browser.run(
+            f"fetch('{address}/delete-tasks', {{method: 'POST', mode: 'no-cors', body: '{{\"all\": true}}'}}).then(() => 0, () => 0)"
+        )
+        assert failed() == 27
+
+        broken.clear()
+        browser.open(f"{address}/")
+        click("Retry: " + eventually(lambda: browser.text("#failed code")))
+        browser.wait_for("26 tasks of 26 functions have failed", "h1")
+        click("Retry all: all functions")
+        browser.wait_for("The cluster is healthy", "h1")
+        assert node.task_result("charge-42").status() == "succeeded"
+
+
+@pytest.mark.long
+@in_a_browser
+def test_the_role_read_gets_no_errors_and_no_buttons(browser: Browser, tmp_path: Path) -> None:
+    (tmp_path / "auth").write_text(line_of("read", TOKEN))
+    cluster = FakeCluster()
+    cluster.answers[Status] = attrs.evolve(STATUS, tasks=(TaskQueueStatus("mail", failed=1),), warnings=("jobs: 12 more warnings", "other"))
+    cluster.answers[Subscribe] = lambda message: EventStream(message.capacity, lambda: None)
+    record = TaskRecord(1, "mail-1", "mail", b"", "failed", 1000, 1000, ended=2000, error="SECRET")
+    cluster.answers[StateRead] = lambda read: msgspec.msgpack.encode(
+        [record] if b"failed" in read.data else {} if read.op == "locks" else []
+    )
+    server = HttpServer("127.0.0.1:0", http_app(cluster.service(), access=Access(TokenFile(str(tmp_path / "auth")))), "n1")
+    try:
+        browser.open(f"http://127.0.0.1:{server.port}/#token={TOKEN}")
+        browser.wait_for("Errors and actions need a token with the role operate.", "#failed")
+        assert "mail-1" in browser.text("#failed") and "SECRET" not in browser.text()
+        assert (browser.run("document.querySelectorAll('[data-verb]').length"), browser.text("h1")) == (
+            0,
+            "The cluster works, with 13 warnings",
+        )
+    finally:
+        server.close()
 
 
 def take_pictures(browser: Browser, directory: Path, state: str, headline: str) -> None:

@@ -164,6 +164,28 @@ def test_a_long_queue_is_listed_in_pages_and_cancelled_in_steps(cluster, ctl, ht
         cluster["n1"].task_result(ids[-1]).result(30)
 
 
+def test_a_forced_cancel_reaches_the_attempt_and_says_that_a_thread_goes_on(cluster, ctl):
+    started, release = threading.Event(), threading.Event()
+    task = cluster["n1"].task(name="deaf")(lambda: started.set() or release.wait(60)).enqueue()
+    assert started.wait(30)
+    try:
+        assert "its thread can't be killed" in ctl("tasks", "cancel", task.id, "--force", table=True)
+        run = ctl("tasks", "show", task.id)["run"]
+        assert (run["cancelled"], run["forced"], run["child"]) == (True, True, False)
+    finally:
+        release.set()
+
+
+def test_the_leader_logs_two_functions_under_one_name(cluster, caplog):
+    def first() -> None: ...
+    def second() -> None: ...
+
+    cluster["n1"].task(name="twice")(first)
+    cluster["n2"].task(name="twice")(second)
+    eventually(lambda: any(re.search("'twice': 2 different functions.*second", each.getMessage()) for each in caplog.records), within=60)
+    assert ".first() in process" in warnings(cluster, "twice")[0]
+
+
 def test_unclear_requests_change_nothing(cluster, ctl, http):
     kept = cluster["n1"].task(name="kept")(lambda: None).using(delay="1h").enqueue()
     unclear = [
@@ -176,12 +198,12 @@ def test_unclear_requests_change_nothing(cluster, ctl, http):
         {"id": 7},
         {"id": "\ud800"},
     ]
-    for body in unclear:
+    for body in [*unclear, {"name": "kept", "force": True}, {"id": kept.id, "force": "maybe"}]:
         assert http.post("/cancel-tasks", content=json.dumps(body)).status_code == 400, body
     assert http.post("/pause-tasks", json={"id": kept.id}).status_code == 400
     for path in ("/task", "/tasks?limit=0", "/tasks?limit=1001", "/tasks?after=-1", "/tasks?state=lost", "/tasks?stat=failed"):
         assert http.get(path).status_code == 400, path
-    for arguments in (("cancel",), ("cancel", "--name", "kept"), ("cancel", kept.id, "--all"), ("pause",)):
+    for arguments in (("cancel",), ("cancel", "--name", "kept"), ("cancel", kept.id, "--all"), ("cancel", "--all", "--force"), ("pause",)):
         assert "nothing was" in ctl("tasks", *arguments, code=2)
     for arguments in (("cancel", "--all", "--name", ""), ("cancel", "--all", "--name", "kep"), ("pause", "kep")):
         assert "there is no task with the name" in ctl("tasks", *arguments, code=1)

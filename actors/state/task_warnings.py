@@ -1,0 +1,222 @@
+"""Finds what is wrong with the tasks of the shared state, and words the warnings.
+
+The role `read` sees warnings, so they contain no arguments, results or error texts. Each begins with "task" or "the task",
+by which `coterie status --wait` knows to ignore it. Times are milliseconds since the epoch.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import islice
+from typing import Final, NamedTuple
+
+from coterie.actors.messages import TaskQueueStatus
+from coterie.actors.state.task_commands import MAX_ENDED_BYTES, MAX_OPEN_BYTES, TaskRecord
+from coterie.actors.state.task_queue import TaskQueue, Worker
+from coterie.actors.state.tasks import TaskTable
+
+# The alerts in deploy/prometheus have the same three values.
+LONG_WAIT: Final = 300.0  # seconds
+NEARLY_FULL: Final = 0.8  # of `MAX_OPEN_BYTES`
+RECENT_DROP: Final = 900.0  # seconds for which the status warns of dropped tasks and results
+
+DEFAULT_QUEUE: Final = "default"
+DJANGO: Final = "django:"  # begins the name of a queue of Django, which is django:BACKEND:QUEUE
+UNNAMED: Final = frozenset({"", "?"})  # as `Worker.function`: from version 0.2.0, or the process can't tell
+MOST_NAMES: Final = 3  # functions with the same trouble that each get a warning. More share one
+MOST_WARNINGS: Final = 20
+RECENT_FAILURES: Final = 20  # failed tasks in which the warning looks for the functions of Django
+
+_DJANGO_CALL: Final = re.compile(rb'(?:^.{1,16}|"call":)\{"function":"([^"\\]{1,255})"', re.DOTALL)
+
+
+class Finding(NamedTuple):
+    """One kind of trouble of one name. The warning has `number`, and then `text`."""
+
+    kind: str
+    name: str
+    number: int
+    text: str
+
+
+class Overdue(NamedTuple):
+    """A call that is past its timeout, and still runs. `frozen`: its process doesn't answer."""
+
+    since: int
+    id: str
+    node: str
+    process: str
+    frozen: bool
+
+
+def label_of(task: TaskRecord) -> str:
+    """Return the function of a task whose name doesn't tell it, or ""."""
+    if task.label or not task.name.startswith(DJANGO):
+        return task.label
+    found = _DJANGO_CALL.search(task.arguments[:300] or task.result)  # format 5 has no labels
+    return found[1].decode(errors="replace") if found else ""
+
+
+def pid_of(process: str) -> int | None:
+    number = process.partition("-")[0]
+    return int(number) if number.isascii() and number.isdigit() else None
+
+
+def options_of(worker: Worker) -> dict[str, object]:
+    """Return the options on which the workers of a name should agree, as users write them."""
+    timeout = f"{worker.timeout:g}s" if worker.timeout else None
+    return {"limit": worker.limit or None, "retries": worker.retries, "keep": f"{worker.keep / 1000:g}s", "timeout": timeout}
+
+
+def findings(table: TaskTable, status: TaskQueueStatus, overdue: Sequence[Overdue], served: Collection[str], now: int) -> Iterator[Finding]:
+    """Yield the troubles of one name. `served` are the queues that have a worker."""
+    queue = table.queues[status.name]
+    for kind, number, text in (
+        *_stuck(status, served),
+        *_calls(table, overdue, now),
+        *_repeated(table, queue),
+        *_workers(queue, status),
+        *_ended(table, queue, now),
+    ):
+        yield Finding(kind, status.name, number, text)
+
+
+def _stuck(queue: TaskQueueStatus, served: Collection[str]) -> Iterator[tuple[str, int, str]]:
+    """Yield why the tasks of a name don't start."""
+    if queue.oldest is None or (queue.oldest < LONG_WAIT and (queue.workers or queue.paused)):
+        return
+    if queue.paused:
+        kind, why = "paused", "because it is paused; see coterie tasks resume"
+    elif not queue.workers and queue.queue not in served and queue.queue != DEFAULT_QUEUE:
+        kind, why = (
+            f"unserved {queue.queue}",
+            f"and no process serves the queue {queue.queue!r}; start a worker for it, or cancel the tasks",
+        )
+    elif not queue.workers:
+        kind, why = (
+            "unknown",
+            "and no process knows this task and serves its queue; finish the deploy or start a worker, or cancel the tasks",
+        )
+    elif not queue.slots:
+        kind, why = (
+            "no slot",
+            "and its workers have no slot: threads past their timeout hold them, or no child process starts; see their logs",
+        )
+    elif queue.running < queue.slots and queue.held:
+        kind, why = "key", "behind earlier tasks with the same key; look for one that hangs or is retried, with coterie tasks list"
+    else:
+        kind, why = "busy", "and all slots are busy; add workers, raise concurrency, task_threads or limit, or look for tasks that hang"
+    yield kind, queue.waiting, f"waiting, the oldest for {_duration(queue.oldest)}, {why}"
+
+
+def _calls(table: TaskTable, overdue: Sequence[Overdue], now: int) -> Iterator[tuple[str, int, str]]:
+    for frozen, kind, what, remedy in (
+        (True, "frozen", "in a process that doesn't answer", "no retry starts for up to 5 min; end that process"),
+        (False, "overdue", "and still running in a thread that keeps its slot", "wait for it or restart that process"),
+    ):
+        if calls := sorted(call for call in overdue if call.frozen is frozen):
+            each = [f"{_task(table, call.id)} in {_process(call.node, call.process)}" for call in calls[:MOST_NAMES]]
+            since = _duration(max(0, now - calls[0].since) / 1000)
+            text = f"past the timeout {what}, for up to {since}: {_some(each, len(calls))}"
+            yield kind, len(calls), f"{text}; {remedy}, and give the function process=True so that a timeout can end it"
+
+
+def _repeated(table: TaskTable, queue: TaskQueue) -> Iterator[tuple[str, int, str]]:
+    for kind, ids, what, remedy in (
+        (
+            "suspect",
+            queue.suspects,
+            "suspected of killing their processes, and run alone",
+            "look for a crash or a lack of memory in the logs",
+        ),
+        (
+            "cut_off",
+            queue.cut_off,
+            "cut off again and again by stops, and may never finish",
+            "raise grace, or use a worker that restarts less",
+        ),
+        ("undecodable", queue.declined, "handed back, because a worker can't decode them", "finish the deploy, or they fail after 10 min"),
+    ):
+        if ids:
+            yield kind, len(ids), f"{what}: {_some([_task(table, each) for each in islice(ids, MOST_NAMES)], len(ids))}; {remedy}"
+
+
+def _workers(queue: TaskQueue, status: TaskQueueStatus) -> Iterator[tuple[str, int, str]]:
+    workers = sorted(queue.living, key=lambda worker: -worker.since) if status.functions > 1 or status.options > 1 else []
+    if status.functions > 1:
+        places = {worker.function: worker for worker in workers if worker.function not in UNNAMED}
+        each = [f"{function} in {_process(worker.node, worker.process)}" for function, worker in islice(places.items(), MOST_NAMES)]
+        text = f"different functions have this name, and each may get the other's tasks: {_some(each, len(places))}"
+        yield "functions", len(places), f"{text}; give each its own name, or finish the deploy"
+    if status.options > 1:
+        newest = options_of(workers[0])
+        other = next(worker for worker in workers if options_of(worker) != newest)
+        differing = [name for name, value in options_of(other).items() if value != newest[name]]
+        each = [
+            f"{', '.join(f'{name}={options_of(worker)[name]}' for name in differing)} in {_process(worker.node, worker.process)}"
+            for worker in (workers[0], other)
+        ]
+        text = f"workers disagree about its options: {each[0]}, but {each[1]}"
+        yield "options", len(workers), f"{text}; the first one's limit, retries and keep apply to all, so run the same version everywhere"
+
+
+def _ended(table: TaskTable, queue: TaskQueue, now: int) -> Iterator[tuple[str, int, str]]:
+    totals, room = queue.totals, f"together may have {MAX_ENDED_BYTES >> 20} MiB"
+    if totals["dropped"] and now - totals["dropped_at"] < 1000 * RECENT_DROP:
+        yield (
+            "dropped",
+            totals["dropped"],
+            f"failed and dropped for lack of space, since all failed tasks {room}; retry or delete the others",
+        )
+    if totals["evicted"] and now - totals["evicted_at"] < 1000 * RECENT_DROP:
+        text = f"results were dropped early, and their ids no longer prevent a second enqueue, since all results {room}"
+        yield "evicted", totals["evicted"], f"{text}; lower keep, or return less"
+    if queue.failed:
+        labels = sorted({label_of(table.records[each]) for each in islice(reversed(queue.failed), RECENT_FAILURES)} - {""})
+        of = f", lately of {_some(labels[:MOST_NAMES], len(labels))}" if labels else ""
+        yield "failed", len(queue.failed), f"failed for good{of}; see coterie tasks list --state failed, then retry or delete"
+
+
+def warnings(found: Iterable[Finding], open_bytes: int) -> tuple[str, ...]:
+    """Return the warnings. Many names with one kind of trouble share one."""
+    kinds: dict[str, list[Finding]] = {}
+    for finding in found:
+        kinds.setdefault(finding.kind, []).append(finding)
+    texts: list[str] = []
+    for group in kinds.values():
+        if len(group) <= MOST_NAMES:
+            texts += map(warning, group)
+        else:
+            names = _some([repr(each.name) for each in group[:MOST_NAMES]], len(group))
+            texts.append(f"tasks of {len(group):,} functions ({names}): {sum(each.number for each in group):,} {group[0].text}")
+    if len(texts) > MOST_WARNINGS:
+        texts[MOST_WARNINGS - 1 :] = [f"tasks: {len(texts) - MOST_WARNINGS + 1:,} more warnings; see coterie tasks"]
+    if open_bytes >= NEARLY_FULL * MAX_OPEN_BYTES:
+        texts.append(
+            f"the task queue is {100 * open_bytes // MAX_OPEN_BYTES} % full: its tasks have {open_bytes:,} of "
+            f"{MAX_OPEN_BYTES:,} bytes, and enqueue is refused beyond that; add workers, or cancel tasks"
+        )
+    return tuple(texts)
+
+
+def warning(finding: Finding) -> str:
+    return f"task {finding.name!r}: {finding.number:,} {finding.text}"
+
+
+def _task(table: TaskTable, task_id: str) -> str:
+    label = label_of(table.records[task_id]) if task_id in table.records else ""
+    return f"{task_id!r} of {label}" if label else repr(task_id)
+
+
+def _process(node: str, process: str) -> str:
+    return f"process {pid_of(process) or process} on {node}"
+
+
+def _some(shown: Sequence[str], total: int) -> str:
+    return ", ".join(shown) + (f" and {total - len(shown):,} more" if total > len(shown) else "")
+
+
+def _duration(seconds: float) -> str:
+    size, unit = next((each for each in ((86400, "days"), (3600, "h"), (60, "min")) if seconds >= 2 * each[0]), (1, "s"))
+    return f"{seconds / size:.0f} {unit}"
