@@ -1,4 +1,4 @@
-"""Keeps new connections without a thread each, until their first message is complete.
+"""Keeps new connections without threads, until their first message is complete.
 
 A real peer sends that message at once, so it passes in milliseconds. A flood of silent or slow connections only evicts its own oldest ones.
 """

@@ -1,4 +1,4 @@
-"""The port `probe_addr`: `/livez` and `/readyz` over plain HTTP, for a kubelet or a health check.
+"""The port `probe_addr`: `/livez` and `/readyz` over plain HTTP.
 
 It needs no certificate and no token, so it tells only yes or no.
 """

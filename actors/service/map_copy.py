@@ -53,7 +53,7 @@ class _Received(NamedTuple):
 
 
 class _Stream:
-    """Passes the messages of one watch from the node to the actor, until it has ended.
+    """Passes the messages of one watch to the actor, until the watch has ended.
 
     Attributes:
         answered_at: Not after the node got the last answer, or opened the stream.
