@@ -193,6 +193,7 @@ class RegisterJob(NamedTuple):
         schedule: See `schedules`.
         ttl: As in `Acquire`. If the lease ends, the process registers the job again.
         repeat: Whether another process repeats a run if this one dies.
+        function: Tells the function from another one with this name. It only serves a warning, and nodes before 0.3.0 ignore it.
     """
 
     job: str
@@ -202,6 +203,7 @@ class RegisterJob(NamedTuple):
     ttl: float
     repeat: bool = True
     time: int = 0
+    function: str = ""
 
 
 class UnregisterJob(NamedTuple):

@@ -95,6 +95,7 @@ class Registration(NamedTuple):
     ttl: float
     revision: int
     time: int
+    function: str = ""
 
 
 class JobChanged(NamedTuple):
@@ -291,7 +292,7 @@ class JobTable(dict[str, JobRecord]):
         self._ownership, self._changed = ownership, changed
 
     def register_job(self, command: RegisterJob, index: int) -> Result:
-        name, node, process, schedule, ttl, repeat, time = command
+        name, node, process, schedule, ttl, repeat, time, function = command
         job = self.get(name)
         if job is None:
             if len(self) >= MAX_JOBS:
@@ -305,7 +306,7 @@ class JobTable(dict[str, JobRecord]):
         self.unregister(job, node, process)
         if job.resumed == UNTIL_REGISTERED:
             job.resumed = time
-        job.registrations[node, process] = Registration(node, process, schedule, repeat, ttl, index, time)
+        job.registrations[node, process] = Registration(node, process, schedule, repeat, ttl, index, time, function)
         self._ownership.add(node, Owned("job", name, process), ttl, index)
         self.touch(job, index)
         return Registered(index, {each.schedule: each.node for each in job.registrations.values() if each.schedule != schedule})

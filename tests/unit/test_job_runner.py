@@ -344,3 +344,14 @@ def test_lost_agrees_with_check_before_the_runner_notices_a_pause(
     question.set(msgpack.packb(held))
     ends = eventually(lambda: [each.outcome for each in node.applied if isinstance(each, Finish)])
     assert (seen, ends[0]) == (([False], "succeeded") if held else ([True], "stopped"))
+
+
+def test_another_function_under_the_name_of_a_job_gets_one_warning(
+    node: Node, start: Callable[..., None], caplog: pytest.LogCaptureFixture
+) -> None:
+    for process, function in (("old", ""), ("other", "billing.cleanup()")):
+        node.apply(RegisterJob("job", "n2", process, "every 1s", 600.0, function=function))
+    start(lambda: None, "1s")
+    eventually(lambda: node.requests.count("finish") >= 2)
+    (warning,) = eventually(lambda: [line for line in caplog.messages if "pass name=" in line])
+    assert "'billing.cleanup()' in a process on node n2" in warning and "test_job_runner" in warning

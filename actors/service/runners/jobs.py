@@ -21,6 +21,7 @@ from coterie.actors.runtime import LightFuture
 from coterie.actors.service.job import Job
 from coterie.actors.service.runners import core
 from coterie.actors.service.runners.core import Call, Ending, Execution, Runner
+from coterie.actors.service.signatures import fingerprint
 from coterie.actors.state import commands, schedules
 from coterie.actors.state.commands import (
     FAILED,
@@ -34,10 +35,11 @@ from coterie.actors.state.commands import (
     RegisterJob,
     UnregisterJob,
 )
-from coterie.actors.state.jobs import RUNNING, JobRecord, RunRecord
+from coterie.actors.state.jobs import RUNNING, JobRecord, Registration, RunRecord
 from coterie.actors.state.messages import OwnedChanges, StateRead, request
 from coterie.actors.state.ownership import Owned, node_of
 from coterie.actors.state.queries import job_document
+from coterie.actors.state.task_commands import MAX_SHORT
 from coterie.transport.logs import Log
 
 SPREAD: Final = 0.05  # seconds over which the processes spread their claims, so that most of them see that another one was faster
@@ -77,6 +79,8 @@ class _Entry:
     """A job of this process. All times except `next` and `due` are on the clock of leases."""
 
     job: Job
+    function: str  # see `RegisterJob`
+    rivals: set[str] = attrs.field(factory=set)  # other functions with its name, once they are logged
     revision: int = 0  # of its registration; 0: it is not registered
     registering: bool = False
     register_at: float = -math.inf
@@ -113,7 +117,7 @@ class JobRuns:
 
     def add(self, job: Job) -> None:
         """Run a job from now on, or replace the one with its name."""
-        self._entries[job.name] = _Entry(job)
+        self._entries[job.name] = _Entry(job, fingerprint(job.defined)[:MAX_SHORT])
 
     def changed(self, message: OwnedChanges) -> None:
         """Process changes of the jobs in the shared state."""
@@ -173,7 +177,7 @@ class JobRuns:
 
     def _register(self, entry: _Entry) -> None:
         job, entry.registering = entry.job, True
-        command = RegisterJob(job.name, self._owner, self._process, job.schedule, job.ttl, job.repeat, self._milliseconds())
+        command = RegisterJob(job.name, self._owner, self._process, job.schedule, job.ttl, job.repeat, self._milliseconds(), entry.function)
         self._ask(command, partial(self._registered, entry))
 
     def _registered(self, entry: _Entry, result: Any) -> None:
@@ -229,6 +233,7 @@ class JobRuns:
             and (self._owner, self._process) not in [tuple(each[:2]) for each in row["registrations"]]
         ):
             entry.revision = 0
+        self._warn_of_rivals(entry, row["registrations"])
         running = {run.token: run for run in map(_run_row, row["runs"]) if run.outcome == RUNNING}
         for record in running.values():
             if (record.node, record.process) == (self._owner, self._process):
@@ -255,6 +260,19 @@ class JobRuns:
             )
             entry.due = due + pause  # so that the cluster refuses the claim if another process has run the job meanwhile
             entry.claim_at = now + pause / 1000 + self.runner.ports.random() * SPREAD
+
+    def _warn_of_rivals(self, entry: _Entry, registrations: list[Any]) -> None:
+        for other in (commands.of_row(Registration, values) for values in registrations):
+            if other.process != self._process and other.function not in ("", entry.function, *entry.rivals):
+                entry.rivals.add(other.function)
+                self.log.warning(
+                    "the job %r is the function %r here, but %r in a process on node %s, so either may get a run; "
+                    "pass name=… to the decorator of one of them",
+                    entry.job.name,
+                    entry.function,
+                    other.function,
+                    other.node,
+                )
 
     # -- runs -----------------------------------------------------------------------------------------------------------------
 
