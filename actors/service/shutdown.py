@@ -1,4 +1,4 @@
-"""Gives the application's functions their grace period when the process ends by itself.
+"""Gives functions their grace period when the process ends by itself.
 
 `atexit` is too late for that: Python first closes `concurrent.futures`, on which boto3 and `asyncio.to_thread` rely.
 The only earlier point is `threading._shutdown`, which the interpreter and `multiprocessing` call by name. So this module wraps it.
@@ -64,7 +64,7 @@ def watch(functions: Stoppable) -> None:
 
 
 def has_ended() -> bool:
-    """Return whether the caller is an exit handler, after which no grace period follows."""
+    """Return whether the caller is an exit handler, which no grace period follows."""
     return bool(getattr(threading, "_SHUTTING_DOWN", False)) and threading.current_thread() is threading.main_thread()
 
 
@@ -76,7 +76,7 @@ def _install() -> None:
 
 @functools.cache
 def stop_nodes_at_exit() -> None:
-    """Stop the nodes in threads before Python joins gRPC's threads, which end with them."""
+    """Stop the nodes in threads before Python waits for their threads of gRPC."""
     with contextlib.suppress(RuntimeError):  # Python is past that point
         _threading._register_atexit(_stop_nodes)
 
@@ -94,7 +94,7 @@ def _at_exit() -> None:
 
 
 def _drain() -> list[Stoppable]:
-    """Let all grace periods pass at the same time. Returns the functions that had one."""
+    """Let all grace periods pass together. Returns the functions that had one."""
     forks.notice()
     busy = [functions for functions in tuple(_watched) if functions.busy]
     for functions in busy:
@@ -128,7 +128,7 @@ def _shut_down(original: Callable[[], object]) -> None:
 
 
 def _drain_before(close: Callable[[], object]) -> None:
-    """Let the grace periods pass, call `close`, and hand over the functions that still run.
+    """Let the grace periods pass, call `close`, and hand over what still runs.
 
     `close` waits for pools, and meanwhile a function that was cut off would overlap with its repeat.
     But if it takes long, the server kills this process, and that would cost the function a retry.
@@ -189,7 +189,7 @@ def _outlast_threads(close: Callable[[], None]) -> None:
 
 
 def _allow_threads() -> None:
-    """Let Python 3.12.0 to 3.12.2 start threads until `atexit` has run, as all others do.
+    """Let Python 3.12.0 to 3.12.2 start threads at its end, as all others do.
 
     They offer no hook before they set the flag that refuses threads, and nothing else reads that flag. These versions no longer change,
     so its place in the interpreter's state is fixed.
@@ -219,7 +219,7 @@ def _allow_threads() -> None:
 
 
 def watch_server() -> None:
-    """Let the server of this process wait for the functions. Cheap enough for each call."""
+    """Let this process's server wait for the functions. Cheap to call again."""
     if (server := getattr(sys.modules.get("uvicorn.server"), "Server", None)) is not None:
         _watch_uvicorn(server)
 

@@ -76,7 +76,7 @@ async def ask_async(node: Any, message: Any) -> Any:
 
 
 class _Absence:
-    """Lets a task give up its place while it waits for another one, which may need it."""
+    """Lets a task give up its place while it waits for another one."""
 
     def __init__(self) -> None:
         run = CURRENT.get(None)
@@ -84,7 +84,7 @@ class _Absence:
         self._return: Callable[[], LightFuture] | None = None
 
     def limit(self, until: float) -> float:
-        """Return until when the caller may wait now. A task first looks whether it must wait."""
+        """Return until when to wait now. A task first looks whether it must wait."""
         return until if self._leave is None else -math.inf
 
     def begin(self, name: str) -> None:

@@ -41,7 +41,7 @@ class Add(NamedTuple):
 
 
 class Leave:
-    """The process is stopping. Returns True when no function is within its grace period."""
+    """The process is stopping. Returns True when all grace periods are over."""
 
 
 class HandOver:
@@ -74,7 +74,7 @@ class _Resumes(NamedTuple):
 
 
 class _Reporter:
-    """Passes a function's progress to the actor. It is its own message, and is sent only once at a time."""
+    """Passes on a function's progress, as a message that is queued at most once."""
 
     def __init__(self, attempt: Attempt, ref: Ref[RunnerMessage]) -> None:
         self.attempt, self._ref = attempt, ref

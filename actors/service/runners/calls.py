@@ -1,4 +1,4 @@
-"""Calls the function of a job or a task, and turns whatever happens into an `Ending`.
+"""Calls a job or a task, and turns whatever happens into an `Ending`.
 
 It needs no runner and no node, so a child process can use it too.
 """

@@ -1,4 +1,4 @@
-"""The life of a job's run or a task's attempt in its process. Pure code: `actor` runs it.
+"""The life of a run or an attempt in its process. Pure code: `actor` runs it.
 
 `Runner` takes a granted `Execution`, watches its lease, starts its function, and decides on exactly one `Ending`.
 A `Source` gets the executions of one kind from the cluster, and reports their endings with its own commands.
@@ -274,7 +274,7 @@ class Runner:
         self._left = reply
 
     def _end_grace(self) -> None:
-        """Cut off each function at the end of its grace period, but hand all over together.
+        """Cut off each function after its grace period, but hand all over together.
 
         A thread can't be ended, and would overlap with its repeat while this process waits for another function.
         """

@@ -1,4 +1,4 @@
-"""Runs the coroutines of the application's `async` jobs, tasks and topic functions.
+"""Runs the coroutines of `async` jobs, tasks and topic functions.
 
 A service without such functions never imports this module, or asyncio.
 """

@@ -115,7 +115,7 @@ def _wait() -> float:
 
 
 def _queued() -> float:
-    """Return the seconds that this thread has waited for a processor, if the system says."""
+    """Return the seconds that this thread has waited for a processor, or 0."""
     try:
         return int(Path("/proc/thread-self/schedstat").read_bytes().split()[1]) / 1e9
     except (OSError, ValueError, IndexError):

@@ -76,7 +76,7 @@ class JobRun(Execution):
 
 @attrs.define(eq=False)
 class _Entry:
-    """A job of this process. All times except `next` and `due` are on the clock of leases."""
+    """A job of this process. Times other than `next` and `due` are of `clock`."""
 
     job: Job
     function: str  # see `RegisterJob`

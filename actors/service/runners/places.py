@@ -27,7 +27,7 @@ Ended = Callable[[Ending], object]  # any thread may call it
 
 
 class Place(Protocol):
-    """A strategy for where functions run. The runner's thread calls it, so it must not block."""
+    """Where functions run. The runner's thread calls it, so it must not block."""
 
     def start(self, execution: Execution, invocation: Invocation, ended: Ended) -> None:
         """Begin the call, and call `ended` exactly once. Or raise, and never call it.
