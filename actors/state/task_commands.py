@@ -130,6 +130,7 @@ class EndAttempt(NamedTuple):
             undecodable: With `postponed`: the function was not called, because this process can't decode the task. Another one may.
             cut_off: With `stopped`: the process stops, and the function has outlasted its grace period.
             frozen: With `hung`: the process had begun the attempt, and doesn't answer. The task stays with it.
+                With `raised`: the timeout has passed while the process was frozen, perhaps by another task.
             abandoned: With `hung`: the process has been frozen for too long.
     """
 

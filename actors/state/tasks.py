@@ -178,6 +178,9 @@ class TaskTable(TaskStore):
             if cause in ("unstarted", "expired"):
                 self._take_back(task, 1 if cause == "expired" else 0, time)  # the pause lets the leader judge the expiry first
                 return Done(index)
+            if cause == "frozen":
+                self._interrupt(self.amend(task, begun=True, frozen=True, crowded=True), error, False, time)
+                return Done(index)
             task = self._after_call(task, cause)
         queue.totals["ran"] += max(0, time - run.started)
         if data:

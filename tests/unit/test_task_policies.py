@@ -210,6 +210,13 @@ def test_a_task_that_a_frozen_process_never_began_moves_at_no_cost(state):
     assert (state.running, state.task("a").failures) == ({"a": "q"}, 0)
 
 
+def test_a_timeout_that_another_task_may_have_caused_is_free(state):
+    state.work(timeout=1.0, retries=0)
+    state.add("a")
+    state.end("a", "raised", "frozen")
+    assert (state.state("a"), state.task("a").failures, state.task("a").run.confirm) == ("running", 0, True)
+
+
 def test_a_task_that_freezes_a_second_client_waits_for_it(state):
     state.add("a")
     for client in ("1@host", "2@host"):

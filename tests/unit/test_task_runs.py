@@ -140,9 +140,9 @@ class Upgraded(Process):
             return answer
         return super()._ask(message)
 
-    def give(self, task_id, name="task", expires=0, **run):
+    def give(self, task_id, name="task", expires=0, timeout=0.0, **run):
         self.token = getattr(self, "token", 10) + 1
-        assignment = Assignment("n1", "p", self.token, 10.0, 0.0, 0, **run)
+        assignment = Assignment("n1", "p", self.token, 10.0, timeout, 0, **run)
         task = TaskRecord(self.token, task_id, name, b"", "running", 0, 0, attempt=1, run=assignment, expires=expires)
         self.runs.changed(TaskChanges(msgspec.msgpack.encode([task]), (), False, True))
         self.run(0.0)
@@ -223,3 +223,20 @@ def test_a_task_that_seems_expired_is_called_only_if_the_leader_sends_it_again()
     assert (process.called, process.causes) == ([], [("late", "expired")])
     process.give("late", expires=1)
     assert process.called == ["late"]
+
+
+def test_a_task_that_keeps_hanging_fails_instead_of_taking_the_last_slot():
+    process = Upgraded(TaskOptions("task", concurrency=4))
+    for _ in range(3):
+        process.give("hangs", timeout=1.0)
+        process.run(1.0)
+    assert [each.ending for each in process.ends if isinstance(each, EndAttempt)] == ["raised", "raised", "rejected"]
+    assert (process.works[-1].slots, len(process.works[-1].overdue)) == (1, 3)
+
+
+def test_timeouts_during_a_freeze_with_several_tasks_are_reported_as_such():
+    process = Upgraded(TaskOptions("task", concurrency=4))
+    process.give("innocent", timeout=1.0)
+    process.give("freezer")
+    process.run(3.0)
+    assert process.causes == [("innocent", "frozen")]

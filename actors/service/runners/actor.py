@@ -15,6 +15,7 @@ from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, clock
 from coterie.actors.service import shutdown
 from coterie.actors.service.holder import HolderPorts, Item
 from coterie.actors.service.job import Job
+from coterie.actors.service.runners.attempts import Attempt
 from coterie.actors.service.runners.calls import Definition, Invocation
 from coterie.actors.service.runners.core import Ending, Execution, Runner, RunnerPorts
 from coterie.actors.service.runners.hogs import HogWatch
@@ -22,7 +23,7 @@ from coterie.actors.service.runners.jobs import JobRuns
 from coterie.actors.service.runners.loop import EventLoop
 from coterie.actors.service.runners.options import TaskOptions
 from coterie.actors.service.runners.places import OnEventLoop, OwnThreads, Place, ThreadPool
-from coterie.actors.service.runners.tasks import Attempt, TaskRuns
+from coterie.actors.service.runners.tasks import TaskRuns
 from coterie.actors.state.messages import OwnedChanges, TaskChanges, WatchOwned
 from coterie.actors.state.task_commands import CHILDREN, THREADS, Progress
 from coterie.transport.logs import Log

@@ -8,76 +8,20 @@ from __future__ import annotations
 import math
 from collections import Counter
 from functools import partial
-from typing import TYPE_CHECKING, Final
-
-import attrs
+from typing import Final
 
 from coterie.actors.errors import describe
 from coterie.actors.service.holder import Item
 from coterie.actors.service.outbox import Outbox, Outcome
+from coterie.actors.service.runners.attempts import SAMPLE_TIME, Attempt, Registration
 from coterie.actors.service.runners.core import Runner
+from coterie.actors.service.runners.options import TaskOptions
 from coterie.actors.state.commands import Granted, decode_result
 from coterie.actors.state.ownership import Owned
 from coterie.actors.state.task_commands import CHILDREN, LEAVING, THREADS, Work, needs_upgrade
 from coterie.transport.logs import Log
 
-if TYPE_CHECKING:
-    from coterie.actors.service.runners.options import TaskOptions
-    from coterie.actors.service.runners.tasks import Attempt
-
 RETRY_PAUSE: Final = 0.2  # seconds before a command is sent again
-SHORT: Final = 0.01  # seconds: a function is short if its attempts take less on average, about a commit
-RESERVE: Final = 0.03  # seconds of work that a process takes beyond its slots for a short function
-MAX_AHEAD: Final = 128  # tasks of one name in that reserve
-SAMPLE: Final = 32  # attempts after which the reserve is set again
-SAMPLE_TIME: Final = 1.0  # seconds within which they must end. A function that runs less often needs no reserve
-
-
-@attrs.define(eq=False)
-class Registration:
-    """The slots of this process for one name.
-
-    Attributes:
-        pool: See `Work`.
-        working: The functions that use a slot.
-        lent: The functions that have given up their slot while they wait.
-        ahead: See `Work`. It follows from the `seconds` that the last `samples` attempts took, since `sampled_at`.
-        item: Its lease. None while the process is not registered.
-        known: What the cluster has confirmed, without the time and the slots of the pool. None: it must be sent again.
-        version: Rises when the cluster may have lost what was sent before.
-        recalled: A task has arrived although this process stops, so the state may have an earlier registration.
-    """
-
-    options: TaskOptions
-    pool: str = ""
-    working: int = 0
-    lent: int = 0
-    ahead: int = 0
-    samples: int = 0
-    seconds: float = 0.0
-    sampled_at: float = -math.inf
-    item: Item | None = None
-    known: Work | None = None
-    version: int = 0
-    sending: bool = False
-    retry_at: float = -math.inf
-    warned: bool = False
-    recalled: bool = False
-
-    def took(self, seconds: float, now: float) -> bool:
-        """Note the duration of an attempt. Returns whether the reserve has changed."""
-        if now > self.sampled_at + SAMPLE_TIME:
-            self.samples, self.seconds, self.sampled_at = 0, 0.0, now
-        self.samples += 1
-        self.seconds += seconds
-        if self.samples < SAMPLE:
-            return False
-        mean, self.samples, self.seconds, self.sampled_at = self.seconds / self.samples, 0, 0.0, now
-        fits = min(MAX_AHEAD, int(self.options.concurrency * RESERVE / max(mean, 1e-6))) if mean < SHORT else 0
-        if self.options.limit or self.options.timeout or self.ahead / 2 <= fits < 2 * self.ahead or fits == self.ahead:
-            return False  # each change costs a command
-        self.ahead = fits
-        return True
 
 
 class Slots:

@@ -14,12 +14,13 @@ from coterie.actors.errors import InvalidRequest, VersionMismatch, describe
 from coterie.actors.runtime import LightFuture, presence
 from coterie.actors.service.holder import HolderLease
 from coterie.actors.service.outbox import Outbox, Outcome
-from coterie.actors.service.runners.core import STOPPED, Call, Ending, Execution, Runner
+from coterie.actors.service.runners.attempts import Attempt, Registration
+from coterie.actors.service.runners.core import STOPPED, Ending, Execution, Runner
 from coterie.actors.service.runners.options import TaskOptions
-from coterie.actors.service.runners.slots import RETRY_PAUSE, Registration, Slots
+from coterie.actors.service.runners.slots import RETRY_PAUSE, Slots
 from coterie.actors.state.commands import NOTHING, decode_result
 from coterie.actors.state.messages import TaskChanges
-from coterie.actors.state.ownership import Owned, node_of
+from coterie.actors.state.ownership import node_of
 from coterie.actors.state.task_commands import (
     MAX_DECLINED,
     THREADS,
@@ -38,37 +39,10 @@ BEGUN_AFTER: Final = 0.1  # seconds after which an attempt records that it has b
 PROGRESS_PAUSE: Final = 0.5  # least seconds between two commands with the progress of one attempt
 RESERVE_PATIENCE: Final = 0.1  # seconds for which a reserved task waits here for a slot
 SLOT_PATIENCE: Final = 0.2  # the same for another task. Without it, the task would circle until the cluster knows the slots
+FROZE: Final = 0.5  # seconds by which this process must notice a timeout late to conclude that it was frozen
+MAX_COPIES: Final = 3  # threads of one task past their timeout, after which it fails instead of waiting for them
 TICK: Final = 0.02  # least seconds between two searches for attempts that need a note
 MAX_EXPIRED: Final = 4096  # ids of the tasks that were handed back as expired
-
-
-class Attempt(Execution):
-    """One attempt of a task in this process.
-
-    Attributes:
-        forced: Resolved when it is cancelled with `force`.
-        pool: See `Work`.
-        since: When it came to wait for a slot, and later when its function was called.
-        outstays: It is past its timeout, and ends only when its function does.
-        begun: The cluster knows that it has begun, or will.
-        progress: The latest report, until it is sent. The next may go at `note_at`.
-        waits: How many of its threads wait for another task.
-        lends: While it has given up its slot: whether that includes the slot of its name. See `Slots.lend`.
-    """
-
-    def __init__(self, source: TaskRuns, task: TaskRecord, registration: Registration) -> None:
-        run, options = task.run, registration.options
-        assert run is not None
-        super().__init__(source, Owned("task", task.id, run.process), run.ttl, source.runner.now, options.grace, run.timeout)
-        self.task, self.options, self.token, self.registration, self.pool = task, options, run.token, registration, registration.pool
-        self.call = Call("task", task.name, task.id, task.due, task.attempt, run.token, task, options)
-        self.reserved, self.confirm = run.reserved, run.confirm
-        self.forced = LightFuture()
-        self.since = self.note_at = -math.inf
-        self.outstays = self.begun = False
-        self.progress: Progress | None = None
-        self.waits = 0
-        self.lends: bool | None = None
 
 
 class TaskRuns:
@@ -189,7 +163,7 @@ class TaskRuns:
         """
         assert task.run is not None
         registration = self.slots.registrations.get(task.name)
-        attempt = Attempt(self, task, registration or Registration(TaskOptions(task.name)))
+        attempt = Attempt(self, task, registration or Registration(TaskOptions(task.name)), self._now)
         self._attempts[task.id, attempt.token] = attempt
         if registration is not None and self.runner.leaving:  # otherwise the task would come back for ever
             registration.recalled = True
@@ -250,6 +224,8 @@ class TaskRuns:
         if now >= self._young_until:
             self._young, self._young_until = set(), now + GATHER
         self._young.add(attempt)
+        if self._running:  # if there are several, they know it
+            attempt.crowded = next(iter(self._running)).crowded = True
         self._running[attempt] = None
         self._wake(now + BEGUN_AFTER)
         self.slots.occupy(attempt)
@@ -368,9 +344,23 @@ class TaskRuns:
         if not attempt.reported and (attempt.progress is not None or not attempt.begun):
             self._wake(self._now() + PROGRESS_PAUSE)
 
+    def _check_frozen(self, attempt: Attempt) -> None:
+        if not (attempt.outstays or attempt.reported):
+            attempt.froze = attempt.crowded and self._now() > attempt.limit + FROZE
+
+    def _timed_out(self, attempt: Attempt) -> Ending:
+        """Return the ending of an attempt whose thread goes on."""
+        ending, others = attempt.timed_out, [each for each in self.slots.overdue if each is not attempt]
+        copies = 1 + sum(each.task.id == attempt.task.id for each in others)
+        left = attempt.options.concurrency - 1 - sum(each.registration is attempt.registration for each in others)
+        if copies < MAX_COPIES or left > 1 or attempt.froze:
+            return ending
+        return Ending("rejected", error=f"{ending.error}. {copies} of its attempts still run, and a retry would take the last slot")
+
     def _time_out(self, attempt: Attempt) -> None:
+        self._check_frozen(attempt)
         if not (attempt.working and (attempt.task.key or attempt.options.process)):
-            self.runner.give_up(attempt, attempt.timed_out)
+            self.runner.give_up(attempt, self._timed_out(attempt))
             return
         # The next task of its key must not run beside it, and a child is about to be killed. So the attempt ends with the function.
         attempt.outstays = attempt.begun = True
@@ -397,6 +387,7 @@ class TaskRuns:
         attempt = cast(Attempt, execution)
         self._young.discard(attempt)
         del self._running[attempt]
+        self._check_frozen(attempt)
         if attempt.lends is not None:
             self._resume(attempt)
         self.slots.occupy(attempt, -1)
@@ -417,6 +408,8 @@ class TaskRuns:
         elif ending.cause == "undecodable" and not self.slots.upgraded:  # format 5 has no rule for this, and counts each try
             ending = ending._replace(ending="postponed" if task.attempt <= MAX_DECLINED else "rejected")
             ending = ending._replace(after=declined_pause(task.attempt) / 1000)
+        if attempt.froze and ending.ending == "raised":
+            ending = ending._replace(cause="frozen")
         after = ending.after
         if after is None and ending.ending in ("raised", "postponed"):
             longest = min(attempt.options.backoff * 2 ** min(task.failures, 32), max(MAX_BACKOFF, attempt.options.backoff))

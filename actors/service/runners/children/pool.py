@@ -18,6 +18,7 @@ import attrs
 
 from coterie.actors.errors import describe
 from coterie.actors.runtime import clock, forks
+from coterie.actors.service.runners.attempts import Attempt
 from coterie.actors.service.runners.calls import Invocation
 from coterie.actors.service.runners.children import telemetry
 from coterie.actors.service.runners.children.application import Application
@@ -37,7 +38,6 @@ from coterie.actors.service.runners.children.messages import (
     Waits,
 )
 from coterie.actors.service.runners.core import STOPPED, Ending, Execution
-from coterie.actors.service.runners.tasks import Attempt
 from coterie.actors.service.worker_settings import WorkerSettings
 from coterie.transport.logs import Log
 
