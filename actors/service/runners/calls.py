@@ -12,7 +12,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from functools import partial
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from coterie.actors.errors import CoterieError, RejectRecord, Retry, UndecodablePayload, describe
 from coterie.actors.runtime.databases import FreshConnections, like_a_request
@@ -134,7 +134,6 @@ class Invocation:
         return Ending("raised", self.run._notes, f"{type(error).__name__}: (no text, because describing it raises an error)")
 
     def _failed(self, error: BaseException) -> Ending:
-        error = _decisive(error)
         call, text, expected = self.call, _storable(explain(error)), self.run.stopping.is_set()
         if isinstance(error, LoopEnded):
             if not expected:
@@ -160,20 +159,6 @@ class Invocation:
             log = self._log.error if last else self._log.warning
             log("%s failed in attempt %d, and %s: %s", str(call), call.attempt, then, text, exc_info=error)
         return Ending("rejected" if isinstance(error, RejectRecord) else "raised", error=text)
-
-
-def _decisive(error: BaseException) -> BaseException:
-    """Return the `Retry` or `RejectRecord` in a group that contains nothing else.
-
-    A `TaskGroup` wraps even a single exception.
-    """
-    for kind in (Retry, RejectRecord) if isinstance(error, BaseExceptionGroup) else ():
-        found: Any = error
-        if found.split(kind)[1] is None:
-            while isinstance(found, BaseExceptionGroup):
-                found = found.exceptions[0]
-            return cast(BaseException, found)
-    return error
 
 
 def explain(error: BaseException, depth: int = 4) -> str:
