@@ -6,7 +6,6 @@ A reloader and a master never get there. Under other servers, the first request 
 
 from __future__ import annotations
 
-import asyncio
 import functools
 import logging
 import os
@@ -104,22 +103,14 @@ def _watch_gunicorn(worker: Any) -> None:
 
 
 def _watch_uvicorn(server: Any) -> None:
-    startup, shutdown = server.startup, server.shutdown
-
-    def is_web_server() -> bool:
-        return threading.current_thread() is threading.main_thread()  # a node in a thread has a uvicorn too
+    startup = server.startup
 
     async def start(self: Any, *args: Any, **kwargs: Any) -> None:
         await startup(self, *args, **kwargs)
-        if is_web_server() and self.started:
+        if threading.current_thread() is threading.main_thread() and self.started:  # a node in a thread has a uvicorn too
             serve()
 
-    async def stop(self: Any, *args: Any, **kwargs: Any) -> None:
-        await shutdown(self, *args, **kwargs)
-        if is_web_server():  # uvicorn then raises the signal again, so no exit handler would give tasks their grace period
-            await asyncio.to_thread(cluster._functions.end)
-
-    server.startup, server.shutdown = start, stop
+    server.startup = start
 
 
 def _watch_uwsgi(uwsgi: Any) -> None:
