@@ -170,7 +170,7 @@ class TaskTable(TaskStore):
         run, queue, error = task.run, self.queues[task.name], error[:MAX_TEXT]
         if self.upgraded:
             if ending == "hung":
-                return Done(index) if self._hung(task, run, cause, error, time) else NOTHING
+                return Done(index) if self._hung(task, run, command, index) else NOTHING
             queue.totals["active_at"] = time
             if cause == "undecodable" or (ending == "raised" and error.startswith(_UNDECODABLE) and self._is_older(queue, run)):
                 self._decline(replace(task, result=data or task.result), run, error, time)
@@ -238,11 +238,13 @@ class TaskTable(TaskStore):
 
     # -- processes that freeze or end -------------------------------------------------------------------------------------------
 
-    def _hung(self, task: TaskRecord, run: Assignment, cause: str, error: str, time: int) -> bool:
+    def _hung(self, task: TaskRecord, run: Assignment, command: EndAttempt, index: int) -> bool:
         """Process an attempt that its process has not ended in time. Returns whether it is news."""
+        cause, error, time, queue = command.cause, command.error[:MAX_TEXT], command.time, self.queues[task.name]
         if run.overdue and not (run.frozen and cause == "abandoned"):
             return False
         node, process = place = run.node, run.process
+        worker = queue.workers.get(place)
         for owned in self.ownership.of_process(*place):  # further tasks would hang there too; it registers again when it answers
             if owned.kind == "worker" and self.queues[owned.name].workers[place].slots != LEAVING:
                 self.dismiss(owned.name, node, process)
@@ -250,11 +252,14 @@ class TaskTable(TaskStore):
         if cause == "frozen" or (run.begun and not run.frozen):
             task = self.amend(task, begun=True, overdue=max(1, time), frozen=True)
             # A retry would freeze the next process. If none follows and no key waits, the task can fail at once.
-            if task.key or task.failures < self.queues[task.name].retries or self._is_crowded(task, run):
+            if task.key or task.failures < queue.retries or self._is_crowded(task, run):
                 self.changed(
                     TaskTrouble(task, f"is past its timeout, and its process {process} on {node} doesn't answer; no retry starts yet")
                 )
                 return True
+            if worker is not None and place not in queue.workers:
+                # The status must still name the process. This entry lasts until it ends, or registers again because the token is new.
+                self.add_worker(queue, worker._replace(slots=0, revision=index, pool="", overdue=[(task.id, time)]), 0)
         if cause or run.begun:
             self._interrupt(task, error, False, time)
         else:  # the process has never asked about it

@@ -210,6 +210,16 @@ def test_a_task_that_a_frozen_process_never_began_moves_at_no_cost(state):
     assert (state.running, state.task("a").failures) == ({"a": "q"}, 0)
 
 
+def test_a_frozen_task_without_retries_fails_at_once_and_its_process_stays_visible(state):
+    state.work(timeout=1.0, retries=0)
+    state.add("a", "b")
+    state.end("a", "hung", "frozen")
+    (worker,) = state.tasks.queues["mail"].workers.values()
+    assert (state.state("a"), state.state("b"), worker.overdue) == ("failed", "waiting", [("a", NOW)])
+    state.work(timeout=1.0, retries=0)
+    assert state.running == {"b": "p"}
+
+
 def test_a_timeout_that_another_task_may_have_caused_is_free(state):
     state.work(timeout=1.0, retries=0)
     state.add("a")
