@@ -232,7 +232,7 @@ class Functions:
         with IMPORTING:
             from coterie.actors.service.runners.children.application import describe as describe_application
 
-        return describe_application(self, definitions)
+        return describe_application(self.origins, self.hooks, definitions)
 
     def update_children(self) -> None:
         """Let the children of this process know its functions and hooks."""
@@ -241,7 +241,7 @@ class Functions:
                 from coterie.actors.service.runners.children.children import Children
 
                 assert self._config is not None
-                self._children = self._children or Children(self, self._node, self._config, self._ref)
+                self._children = self._children or Children(self.origins.identity, self.settings, self._node, self._config, self._ref)
             self._children.update(application)
 
     def add_hook(self, kind: str, hook: Callable[..., Any]) -> None:

@@ -122,7 +122,7 @@ class Invocation:
             self._scope = Scope(self.call, self.run, ())  # the hooks have run in the child
             with contextlib.suppress(Exception), self._scope.entered():
                 raise error
-            return self.failed(error)
+            return self.failed(error.with_traceback(None))  # these frames would only mislead
 
         return contextvars.Context().run(report)
 

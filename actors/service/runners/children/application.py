@@ -1,28 +1,22 @@
-"""Describes the application in the worker, and imports it in a child.
+"""Describes the application for a child, and refuses what no child can import.
 
 A child imports only the modules that create the cluster object, and that define its functions and hooks.
-It finds a function by its registration there. One that was registered later, for example by a test, it finds by its name.
 """
 
 from __future__ import annotations
 
-import importlib
-import importlib.machinery
-import importlib.util
 import os
 import sys
 from datetime import tzinfo
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-import attrs
-
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.service.job import Job
-from coterie.actors.service.runners.children import origins, role
-from coterie.actors.service.runners.children.origins import MAIN, MAIN_IN_CHILD, Origin
+from coterie.actors.service.runners.children import origins
+from coterie.actors.service.runners.children.origins import Origin, Origins
 
 if TYPE_CHECKING:
-    from coterie.actors.service.functions import Functions
+    from coterie.actors.service.hooks import Hooks
     from coterie.actors.service.runners.calls import Definition
 
 HOOKS: Final = ("before_enqueue", "around_task")  # an `on_task_failed` hook is a task of its own
@@ -62,9 +56,6 @@ class Application(NamedTuple):
     django: Django | None
 
 
-# -- in the worker --------------------------------------------------------------------------------------------------------------------
-
-
 def module_of(what: object, function: Any, origin: Origin, hook: bool = False) -> str:
     """Return the module from which a child gets a function.
 
@@ -81,18 +72,18 @@ def module_of(what: object, function: Any, origin: Origin, hook: bool = False) -
     return module
 
 
-def describe(functions: Functions, definitions: list[Definition]) -> Application:
+def describe(known: Origins, own_hooks: Hooks, definitions: list[Definition]) -> Application:
     """Return what a child needs for some functions. Raises InvalidRequest."""
     if getattr(sys, "frozen", False):  # `sys.executable` is the application, which would start itself again and again
         raise InvalidRequest(f"a frozen application can't start a child process for {definitions[0]}; remove process=True")
-    names = [functions.origins.own.module] if functions.origins.own.is_repeated() else []
+    names = [known.own.module] if known.own.is_repeated() else []
     references, hooks = [], []
     for each in definitions:
         kind, tz = ("job", each.tz) if isinstance(each, Job) else ("task", None)
-        names.append(module_of(each, each.defined, functions.origins.of(each.defined)))
+        names.append(module_of(each, each.defined, known.of(each.defined)))
         references.append(Reference(kind, each.name, origins.by_name(each.defined), tz))
     # On a node of a `LocalCluster`, a task has the hooks of the whole cluster.
-    given = next((each.hooks for each in definitions if not isinstance(each, Job) and each.hooks is not None), functions.hooks)
+    given = next((each.hooks for each in definitions if not isinstance(each, Job) and each.hooks is not None), own_hooks)
     for kind in HOOKS:
         for hook in getattr(given, kind):
             module, name = origins.by_name(hook)
@@ -112,102 +103,3 @@ def _django() -> Django | None:
         return None
     module = getattr(settings, "SETTINGS_MODULE", None) or os.environ.get("DJANGO_SETTINGS_MODULE", "")
     return Django(module, {alias: each["NAME"] for alias, each in settings.DATABASES.items() if "NAME" in each})
-
-
-# -- in the child ---------------------------------------------------------------------------------------------------------------------
-
-
-class Loader:
-    """Imports the application.
-
-    Attributes:
-        functions: Those of the child's copy of the cluster object, or of a stand-in.
-        definitions: By kind and name, or why one is missing. That fails only its own calls.
-    """
-
-    def __init__(self) -> None:
-        from coterie.actors.service.functions import Decorators, Functions
-
-        self._decorators: Any = Decorators()
-        self.functions = self._decorators._functions = Functions()
-        self.definitions: dict[tuple[str, str], Definition | InvalidRequest] = {}
-        self._has_main = False
-
-    def load(self, application: Application) -> None:
-        """Import what is missing. Raises whatever the application raises."""
-        if (django := application.django) is not None and django.settings:
-            os.environ["DJANGO_SETTINGS_MODULE"] = django.settings
-            _set_up(django)
-        for module in application.modules:
-            self._import(module)
-        if django is not None and sys.modules.get("django.conf") and sys.modules["django.conf"].settings.configured:
-            _set_up(django)  # a script calls `settings.configure` itself
-        if (cluster := role.own_cluster()) is not None:
-            self._decorators, self.functions = cluster, cluster._functions
-            if cluster._ref is not None and not cluster._ref.is_alive():  # the import has stopped it, but the worker's runs
-                cluster._ref = None
-        for each in application.functions:
-            try:
-                self.definitions[each.kind, each.name] = self._definition(each)
-            except InvalidRequest as error:
-                self.definitions[each.kind, each.name] = error
-        self._adopt_hooks(application.hooks)
-
-    def _import(self, module: Module) -> None:
-        if module.name == MAIN:
-            if not self._has_main:
-                self._has_main = True
-                _run_file(module, MAIN_IN_CHILD, MAIN)
-            return
-        try:
-            importlib.import_module(module.name)
-        except ModuleNotFoundError as error:
-            if not module.file or not f"{module.name}.".startswith(f"{error.name}."):
-                raise
-            _run_file(module, module.name)  # the worker has loaded it by its path too, as uWSGI does
-
-    def _definition(self, wanted: Reference) -> Definition:
-        from coterie.actors.service.functions import Decorators
-
-        known: dict[str, Any] = self.functions.jobs if wanted.kind == "job" else self.functions.tasks
-        if wanted.name not in known or origins.by_name(known[wanted.name].defined) != wanted.function:
-            known.pop(wanted.name, None)
-            getattr(Decorators, wanted.kind)(self._decorators, name=wanted.name)(_found(wanted))  # a subclass may use these names
-        found: Definition = known[wanted.name]
-        return attrs.evolve(found, tz=wanted.tz) if isinstance(found, Job) and wanted.tz is not None else found
-
-    def _adopt_hooks(self, wanted: tuple[Reference, ...]) -> None:
-        """Use exactly the hooks of the worker, in its order."""
-        for kind in HOOKS:
-            own, hooks = list(getattr(self.functions.hooks, kind)), []
-            for each in wanted:
-                if each.kind == kind:
-                    names = list(map(origins.by_name, own))
-                    hooks.append(own.pop(names.index(each.function)) if each.function in names else _found(each))
-            getattr(self.functions.hooks, kind)[:] = hooks
-
-
-def _found(wanted: Reference) -> Any:
-    module, name = wanted.function
-    if module != MAIN:
-        importlib.import_module(module)
-    if (function := origins.find(module, name)) is None:
-        raise InvalidRequest(f"the import in a child process does not define {module}.{name}; define it without a condition")
-    return function
-
-
-def _run_file(module: Module, name: str, *aliases: str) -> None:
-    loader = importlib.machinery.SourceFileLoader(name, module.file)  # whatever its suffix is
-    loaded = type(sys)(name)
-    loaded.__file__, loaded.__package__, loaded.__loader__ = module.file, module.package, loader
-    sys.modules.update(dict.fromkeys((name, *aliases), loaded))
-    exec(loader.source_to_code(loader.get_data(module.file), module.file), vars(loaded))
-
-
-def _set_up(project: Django) -> None:
-    django, conf, apps = map(importlib.import_module, ("django", "django.conf", "django.apps"))
-    for alias, name in project.databases.items():
-        if alias in conf.settings.DATABASES:
-            conf.settings.DATABASES[alias]["NAME"] = name
-    if not apps.apps.ready:
-        django.setup()

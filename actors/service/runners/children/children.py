@@ -6,7 +6,7 @@ import contextlib
 import sys
 import threading
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from coterie.actors.config import Config
 from coterie.actors.process.launch import with_absolute_paths
@@ -15,23 +15,23 @@ from coterie.actors.service import isolation
 from coterie.actors.service.runners.children import role, telemetry
 from coterie.actors.service.runners.children.application import Application
 from coterie.actors.service.runners.children.messages import Setup
+from coterie.actors.service.runners.children.origins import Identity
 from coterie.actors.service.runners.children.pool import Pool
+from coterie.actors.service.worker_settings import WorkerSettings
 from coterie.transport.logs import Log
-
-if TYPE_CHECKING:
-    from coterie.actors.service.functions import Functions
 
 
 class Children:
     """Starts nothing until a pool is asked for. See `pool.Blueprint`.
 
     Args:
+        identity: That of the cluster object.
         config: The settings with which `ref` was started.
     """
 
-    def __init__(self, functions: Functions, node: str, config: Config, ref: Any) -> None:
-        self.settings, self.log = functions.settings, Log(f"coterie.{node}.children", node, "children")
-        self._functions, self._node, self._config, self._ref = functions, node, with_absolute_paths(config), ref
+    def __init__(self, identity: Identity, settings: WorkerSettings, node: str, config: Config, ref: Any) -> None:
+        self.settings, self.log = settings, Log(f"coterie.{node}.children", node, "children")
+        self._identity, self._node, self._config, self._ref = identity, node, with_absolute_paths(config), ref
         self._application = Application((), (), (), None)
         self._pools: dict[str, Pool] = {}
         self._lock = threading.Lock()
@@ -47,7 +47,7 @@ class Children:
         return self._application
 
     def setup(self) -> Setup:
-        return Setup(self._way_to_node(), self._functions.origins.identity, self._application, telemetry.observers(), list(sys.argv))
+        return Setup(self._way_to_node(), self._identity, self._application, telemetry.observers(), list(sys.argv))
 
     def _way_to_node(self) -> Config:
         with self._lock:

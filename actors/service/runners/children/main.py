@@ -26,8 +26,8 @@ from coterie.actors.runtime import LightFuture, clock, forks, gather, green
 from coterie.actors.service.holder import Flag, Item
 from coterie.actors.service.runners.calls import Invocation
 from coterie.actors.service.runners.children import role
-from coterie.actors.service.runners.children.application import Loader
 from coterie.actors.service.runners.children.channel import Channel
+from coterie.actors.service.runners.children.loader import Loader
 from coterie.actors.service.runners.children.messages import (
     Began,
     CannotStart,

@@ -276,7 +276,9 @@ class Pool:
             assert work is not None
             self._ended(member, work, message)
         elif isinstance(message, Confirm):
-            lease = work.lease(not work.invocation.run.lost) if work is not None else Lease(message.token, False, 0.0, "it has ended")
+            lease = (
+                work.lease(not work.invocation.run._lost.verify()) if work is not None else Lease(message.token, False, 0.0, "it has ended")
+            )
             member.child.channel.send_soon(lease)
         elif isinstance(message, Reported):
             if work is not None:

@@ -30,19 +30,26 @@ _SENTRY_OPTIONS: Final = (
 _SENTRY_FILTERS: Final = ("before_breadcrumb", "before_send_log", "before_send_metric")
 
 
+class Sentry(NamedTuple):
+    """The worker's client. The values of `options` and the `integrations` are pickled."""
+
+    options: dict[str, bytes]
+    integrations: list[bytes]
+    tags: dict[str, str]
+
+
 class Observers(NamedTuple):
     """What a worker has set up.
 
     Attributes:
         levels: {name of a logger: its level}.
         early: Whether the worker's log was set up before the import, so that `logging.basicConfig` had no effect.
-        sentry: {option: its pickled value}, and the pickled integrations. None without a client.
     """
 
     levels: dict[str, int]
     early: bool
     traces: bool
-    sentry: tuple[dict[str, bytes], list[bytes]] | None
+    sentry: Sentry | None
 
 
 class Logged(NamedTuple):
@@ -101,7 +108,10 @@ def observers() -> Observers:
     sentry = None
     if (client := _sentry_client()) is not None:
         options = {name: _pickled(client.options[name]) for name in _SENTRY_OPTIONS if client.options.get(name) is not None}
-        sentry = options, [_pickled(each) or _pickled(type(each)) for each in client.options.get("integrations") or ()]
+        integrations = [_pickled(each) or _pickled(type(each)) for each in client.options.get("integrations") or ()]
+        scopes = sys.modules["sentry_sdk"].get_global_scope(), getattr(client.integrations.get("coterie"), "_base", None)
+        tags = {name: str(value) for scope in scopes for name, value in dict(getattr(scope, "_tags", {})).items()}
+        sentry = Sentry(options, integrations, tags)
     return Observers({each.name: each.level for each in loggers if each.level}, early, TRACING.refresh(), sentry)
 
 
@@ -181,7 +191,7 @@ class Forwarding:
         if self._worker.sentry is not None and _sentry_client() is None:
             self._start_sentry(*self._worker.sentry)
 
-    def _start_sentry(self, pickled: dict[str, bytes], pickled_integrations: list[bytes]) -> None:
+    def _start_sentry(self, pickled: dict[str, bytes], pickled_integrations: list[bytes], tags: dict[str, str]) -> None:
         import sentry_sdk
 
         options = {name: value for name, data in pickled.items() if (value := _unpickled(data)) is not None}
@@ -202,6 +212,7 @@ class Forwarding:
 
         if _sentry_client() is None:  # unpickling may have imported the module that starts it
             sentry_sdk.init(**options, integrations=integrations, transport=ToWorker)
+            sentry_sdk.get_global_scope().set_tags(tags)
 
     def _capture(self, event: Any, hint: Any) -> None:
         self._send(Captured(_pickled(event), _pickled(hint["exc_info"][1]) if hint.get("exc_info") else b""))
