@@ -114,15 +114,17 @@ class Spans(SpanProcessor):
 class Transport(sentry_sdk.transport.Transport):
     def capture_envelope(self, envelope):
         if (event := envelope.get_event()) and "exception" in event:
-            say("event", event["exception"]["values"][-1]["type"], event["release"], event["tags"].get("scrubbed"))
+            say("event", event["exception"]["values"][-1]["type"], event["release"], event["tags"].get("region"), event.get("logger"))
 
 def observe():
     logging.basicConfig(level="INFO", stream=sys.stdout, format="log %(message)s")
     provider = TracerProvider()
     provider.add_span_processor(Spans())
     trace.set_tracer_provider(provider)
-    scrub = lambda event, hint: event | {"tags": {"scrubbed": "yes"}}
-    sentry_sdk.init("http://key@127.0.0.1:1/1", transport=Transport, release="v7", before_send=scrub, integrations=[CoterieIntegration()])
+    scrub = lambda event, hint: event | {"logger": "scrubbed"}
+    options = {"release": "v7", "before_send": scrub, "integrations": [CoterieIntegration()], "auto_enabling_integrations": False}
+    sentry_sdk.init("http://key@127.0.0.1:1/1", transport=Transport, **options)
+    sentry_sdk.set_tag("region", "eu")
 
 if sys.argv[1] == "import":
     observe()
@@ -166,11 +168,13 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.parametrize("set_up_in", ["import", "main"])
+@pytest.mark.parametrize("set_up_in", [pytest.param("import", marks=pytest.mark.long), "main"])
 def test_hooks_logs_traces_and_sentry_work_in_a_child(tmp_path: Path, set_up_in: str) -> None:
     lines = output_of(tmp_path, OBSERVED, set_up_in).splitlines()
     assert lines.count("log scanning for acme") == 1
-    assert sorted(line for line in lines if line.startswith("event ")) == ["event ChildCrashed v7 yes", "event KeyError v7 yes"]
+    assert sorted(line for line in lines if line.startswith("event ")) == [
+        f"event {error} v7 eu scrubbed" for error in ("ChildCrashed", "KeyError")
+    ]
     (request,), (page,) = ([line.split()[-1] for line in lines if line.startswith(f"span {name} ")] for name in ("request", "page"))
     assert page == request
 
@@ -190,7 +194,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.parametrize("end", ["kill", "exit", pytest.param("freeze", marks=pytest.mark.long)])
+@pytest.mark.parametrize("end", ["kill", *(pytest.param(end, marks=pytest.mark.long) for end in ("exit", "freeze"))])
 def test_a_stuck_child_and_its_subprocesses_end_with_the_worker(tmp_path: Path, end: str) -> None:
     (tmp_path / "program.py").write_text(STUCK.replace("SETTINGS", SETTINGS))
     with running(tmp_path, sys.executable, "program.py", end, PYTHONPATH=ROOT) as worker:
@@ -244,6 +248,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.long
 def test_tasks_wait_at_no_cost_while_no_child_can_start(tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text(BROKEN.replace("SETTINGS", SETTINGS))
     with running(tmp_path, sys.executable, "program.py") as worker:
@@ -272,7 +277,7 @@ def scan(stuck: bool) -> int:
     cluster.map("pages").put("last", 1)
     return os.getpid()
 
-if os.environ["START"] != "request":
+if os.environ["START"] == "import":
     cluster.start()
     time.sleep(0.3)  # without its fork hooks, uWSGI must not fork while a thread runs
 
@@ -329,3 +334,82 @@ def test_children_work_under_a_server(tmp_path: Path, name: str) -> None:
         process.wait(PATIENCE)
         eventually(lambda: not runs(child))
         assert "Traceback" not in (tmp_path / "output").read_text()
+
+
+PROJECT = {
+    "settings.py": f"""
+SECRET_KEY, USE_TZ = "test", True
+INSTALLED_APPS = ["django.contrib.contenttypes", "coterie.django", "scans"]
+DATABASES = {{"default": {{"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}}}}
+TASKS = {{"default": {{"BACKEND": "coterie.django.TaskBackend", "QUEUES": ["default", "ocr"], "OPTIONS": {{"PROCESS": ["ocr"]}}}}}}
+COTERIE = dict({SETTINGS}, data_dir="data")
+""",
+    "scans/__init__.py": "",
+    "scans/tasks.py": """
+import os
+from django.contrib.contenttypes.models import ContentType
+from coterie.django import cluster
+try:
+    from django.tasks import task
+except ImportError:
+    from django_tasks import task
+
+@task
+def worker():
+    return os.getpid()
+
+@task(queue_name="ocr")
+def scan(exits):
+    return os._exit(3) if exits else [os.getpid(), ContentType.objects.count()]
+
+@cluster.task(process=True)
+def own() -> int:
+    return os.getpid()
+""",
+    "scans/tests.py": """
+import os
+from django.test import TestCase
+from scans.tasks import own
+
+class Own(TestCase):
+    def test_it_runs_in_a_thread(self):
+        assert own.enqueue().result(60) == os.getpid()
+""",
+    "client.py": """
+import django, json
+django.setup()
+from coterie.django import cluster
+from coterie.testing import wait_for_tasks
+from scans.tasks import own, scan, worker
+
+results = [worker.enqueue(), scan.enqueue(False), scan.enqueue(True)]
+other = own.enqueue().result(60)
+wait_for_tasks(cluster, 60)
+for each in results:
+    each.refresh()
+print(json.dumps([results[0].return_value, *results[1].return_value, results[2].errors[-1].traceback, other]))
+""",
+}
+
+
+@pytest.mark.long
+def test_children_run_the_tasks_of_a_django_project(tmp_path: Path) -> None:
+    for name, source in PROJECT.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(source)
+
+    def python(*arguments: str) -> str:
+        environment = os.environ | {"DJANGO_SETTINGS_MODULE": "settings"}
+        return subprocess.check_output([sys.executable, *arguments], cwd=tmp_path, env=environment, text=True, timeout=2 * PATIENCE)
+
+    python("-m", "django", "test", "scans")
+    python("-m", "django", "migrate")
+    command = ("-m", "django", "coterie_worker", "--settings", "settings", "--processes", "1", "--max-tasks", "1")
+    with running(tmp_path, sys.executable, *command) as process:
+        worker, child, rows, error, other = json.loads(python("client.py"))
+        assert worker == process.pid
+        assert len({worker, child, other}) == 3
+        assert rows == 1
+        assert "ended with exit code 3" in error
+        process.terminate()
+        assert process.wait(PATIENCE) == 0
