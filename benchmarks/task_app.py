@@ -14,6 +14,7 @@ from typing import Any
 
 VARIABLE = "BENCHMARK_TASKS"  # JSON: system, starts (a file), and either redis (an address) or config
 THREADS = 8
+CHILDREN = 2  # of each worker, in the systems that have some
 
 settings = json.loads(os.environ.get(VARIABLE, "{}"))
 app: Any = None
@@ -29,7 +30,7 @@ def work(label: str, sent: float, seconds: float) -> None:
         time.sleep(seconds)
 
 
-if settings.get("system") == "celery":
+if settings.get("system") in ("celery", "celery-prefork"):
     import celery
 
     app = celery.Celery("benchmark", broker=f"redis://{settings['redis']}")
@@ -46,6 +47,11 @@ elif settings.get("system") == "coterie":
 
     app = coterie.Cluster(**settings["config"])
     enqueue = app.task(work, name="work", concurrency=THREADS).enqueue
+elif settings.get("system") == "coterie-children":
+    import coterie
+
+    app = coterie.Cluster(**settings["config"], processes=CHILDREN)
+    enqueue = app.task(work, name="work", process=True).enqueue
 
 if __name__ == "__main__":
     with app:

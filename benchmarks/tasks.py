@@ -1,6 +1,7 @@
 """Runs the same small tasks through coterie, Dramatiq and Celery. `python -m benchmarks.tasks [--systems coterie,dramatiq]`.
 
 Three workers have eight threads each. A producer has sixteen, and each waits for its acknowledgement. coterie runs three nodes.
+With child processes, each worker has two of them instead of threads, and the SIGKILL hits a child.
 The others use one Redis that syncs every write, and need `pip install 'dramatiq[redis]' 'celery[redis]'` and `redis-server`.
 """
 
@@ -25,7 +26,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from benchmarks import common, hosts, rows
-from benchmarks.task_app import THREADS, VARIABLE
+from benchmarks.task_app import CHILDREN, THREADS, VARIABLE
 from tests.ports import free_address
 from tests.product.nodes import node_of
 
@@ -35,10 +36,13 @@ SINGLES = 100  # tasks that find the queue idle
 PRODUCERS = 16
 PATIENCE = 30.0  # seconds for the task of a killed worker to start again
 TITLES = {"celery": "Celery, Redis", "dramatiq": "Dramatiq, Redis", "coterie": "coterie, three nodes"}
+TITLES |= {"celery-prefork": "Celery's prefork pool", "coterie-children": "coterie, process=True"}
 WORKERS = {
     "celery": ("celery", "--app", APP, "worker", "--pool", "threads", "--concurrency", str(THREADS), "--hostname", "w{number}"),
     "dramatiq": ("dramatiq", APP, "--processes", "1", "--threads", str(THREADS)),
     "coterie": (APP,),
+    "celery-prefork": ("celery", "--app", APP, "worker", "--pool", "prefork", "--concurrency", str(CHILDREN), "--hostname", "w{number}"),
+    "coterie-children": (APP,),
 }
 
 
@@ -150,7 +154,7 @@ def measure(system: str, scale: float, only_rate: bool = False, imports: Path | 
         log = stack.enter_context((home / "log").open("wb"))
         settings: dict[str, Any] = {"system": system, "starts": str(home / "starts"), "redis": free_address()}
         configs = hosts.three_hosts(home)
-        directories = [config["data_dir"] for config in configs] if system == "coterie" else []
+        directories = [config["data_dir"] for config in configs] if system.startswith("coterie") else []
         pids: list[int] = []
 
         def environment(config: dict[str, Any]) -> dict[str, str]:
@@ -166,7 +170,7 @@ def measure(system: str, scale: float, only_rate: bool = False, imports: Path | 
 
         for directory in directories:
             stack.callback(hosts.kill_node, Path(directory))
-        if system != "coterie":
+        if not directories:
             host, port = settings["redis"].split(":")
             synced = ["--appendonly", "yes", "--appendfsync", "always", "--save", ""]
             start(["redis-server", "--bind", host, "--port", port, "--dir", name, *synced], {})
@@ -201,7 +205,13 @@ def _wait_for_port(host: str, port: int) -> None:
 
 
 def installed(system: str) -> bool:
-    return system == "coterie" or all([shutil.which("redis-server"), *map(importlib.util.find_spec, (system, "redis"))])
+    package = system.partition("-")[0]
+    return package == "coterie" or all([shutil.which("redis-server"), *map(importlib.util.find_spec, (package, "redis"))])
+
+
+def in_children(found: dict[str, Figures]) -> list[rows.Row]:
+    ours, peer = found.get("coterie-children"), found.get("celery-prefork")
+    return [rows.ratio("tasks in child processes", ours.rate, "/s", "Celery's prefork pool", peer.rate, 1.0)] if ours and peer else []
 
 
 def targets(found: dict[str, Figures], waited: float) -> list[rows.Row]:
@@ -238,7 +248,7 @@ def main() -> None:
             continue
         rerun = f"not within {waited:g} s" if one.rerun is None else f"{one.rerun:.2f} s"
         table.append([TITLES[system], rows.number(one.rate), f"{one.cpu_ms:.2f} ms", f"{one.start_ms:.1f} ms", rerun])
-    rows.report(targets(found, waited), table)
+    rows.report(targets(found, waited) + in_children(found), table)
 
 
 if __name__ == "__main__":
