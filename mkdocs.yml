@@ -70,6 +70,7 @@ nav:
       - Jobs instead of APScheduler: recipes/scheduler.md
       - Schedules that admins edit: recipes/editable-schedules.md
       - A follow-up after many tasks: recipes/follow-up.md
+      - Autoscaling with KEDA: recipes/autoscaling.md
       - Feature flags: recipes/feature-flags.md
       - Cache invalidation: recipes/cache-invalidation.md
       - WebSocket fan-out: recipes/websockets.md
