@@ -7,20 +7,34 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, Literal, NamedTuple, TypeVar
 
 import attrs
 
+from coterie.actors.errors import CoterieError
 from coterie.actors.runtime.arguments import if_valid, plain, size, switch, whole
 from coterie.actors.runtime.durations import Duration, seconds
 
 if TYPE_CHECKING:
     from uuid import UUID
 
+
 Acks = Literal["quorum", "leader", "all"]
 Consistency = Literal["linearizable", "lease", "local"]
 Each = Literal["node", "process"]
 StartAt = Literal["now", "oldest"]
+Reply_co = TypeVar("Reply_co", covariant=True)
+
+
+class Request(Generic[Reply_co]):
+    """The base class of what a node accepts. Its parameter is the type of the reply.
+
+    Attributes:
+        harmless: The request changes nothing, so the next node may get it again if the connection ends.
+    """
+
+    __slots__ = ()
+    harmless: ClassVar[bool] = False
 
 
 def _listed(data: Any) -> Any:
@@ -92,7 +106,7 @@ def _names(value: Iterable[str]) -> Sequence[str]:
 
 
 @attrs.define(slots=True, init=False)
-class Publish:
+class Publish(Request["Published"]):
     """Publish `data` on `topic` to every node. Returns Published.
 
     Attributes:
@@ -138,7 +152,7 @@ class Publish:
 
 
 @attrs.define(slots=True, init=False)
-class Apply:
+class Apply(Request["Applied"]):
     """Run `handle_apply(index, op, data)` on every node's handler, in log order.
 
     Returns Applied, with the result from the node that received the request.
@@ -188,7 +202,7 @@ class Apply:
 
 
 @attrs.define(slots=True)
-class PublishMany:
+class PublishMany(Request["PublishedMany"]):
     """Publish several records on `topic`, all or none. Returns PublishedMany.
 
     The records get consecutive sequence numbers. They have no message ids, so a retry after Indeterminate may publish all of them again.
@@ -212,7 +226,7 @@ class PublishMany:
 
 
 @attrs.define(frozen=True)
-class Write:
+class Write(Request[bytes]):
     """Run `handle_write(op, data)` on the leader. Returns bytes.
 
     Raises:
@@ -227,7 +241,7 @@ class Write:
 
 
 @attrs.define(frozen=True)
-class Read:
+class Read(Request[bytes]):
     """Run `handle_read(op, data)`. Returns bytes.
 
     Without `consistency`, the leader's handler answers, after a quorum has confirmed that the leader still leads. Otherwise the handler of
@@ -243,6 +257,8 @@ class Read:
         InvalidRequest, NoQuorum, Overloaded: Nothing was read.
     """
 
+    harmless = True
+
     op: str = attrs.field(converter=_text)
     data: bytes = b""
     timeout: float | None = attrs.field(default=None, converter=to_seconds)
@@ -250,7 +266,7 @@ class Read:
 
 
 @attrs.define(frozen=True)
-class Join:
+class Join(Request["Joined"]):
     """Make the server `id` a voter, after it has caught up as a learner.
 
     Only the leader accepts this. Returns Joined.
@@ -270,7 +286,7 @@ class Join:
 
 
 @attrs.define(frozen=True)
-class Leave:
+class Leave(Request["Left"]):
     """Remove the server `id` from the quorum.
 
     Only the leader accepts this. Returns Left. A leader that has to remove itself first transfers its leadership.
@@ -285,12 +301,14 @@ class Leave:
 
 
 @attrs.define(frozen=True)
-class Status:
+class Status(Request["ClusterStatus"]):
     """Return the ClusterStatus.
 
     Attributes:
         local: Return this node's own view, without asking the leader.
     """
+
+    harmless = True
 
     local: bool = attrs.field(default=False, converter=_switch)
     timeout: float | None = attrs.field(default=None, converter=to_seconds)
@@ -321,7 +339,7 @@ class Subscribe:
 
 
 @attrs.define(frozen=True)
-class RegisterHandler:
+class RegisterHandler(Request[bool]):
     """Deliver to the running `HandlerActor` `ref`. Returns True.
 
     The handler replaces an earlier one with the same name. If `name`, `each`, `start_at` or `topics` is None, the handler's attribute
@@ -343,7 +361,7 @@ class RegisterHandler:
 
 
 @attrs.define(frozen=True)
-class TransferLeadership:
+class TransferLeadership(Request[bool]):
     """Transfer the leadership to another voter.
 
     Only the leader accepts this. Returns True once the other voter leads, or if `id` is already the leader.
@@ -383,7 +401,7 @@ class Retention:
 
 
 @attrs.define(frozen=True)
-class SetRetention:
+class SetRetention(Request[bool]):
     """Set a retention rule on all servers of the quorum, overriding their `Config`.
 
     Only the leader accepts this. Returns True. To remove a rule, send a rule with the same pattern and no limits.
@@ -398,7 +416,7 @@ class SetRetention:
 
 
 @attrs.define(frozen=True)
-class DeleteTopics:
+class DeleteTopics(Request[bool]):
     """Delete all records of these topics on every server of the quorum.
 
     This includes records that a handler has not handled yet. If a topic gets new records later, its sequence numbers continue.
@@ -411,7 +429,7 @@ class DeleteTopics:
 
 
 @attrs.define(frozen=True)
-class DeadLetters:
+class DeadLetters(Request["LetterPage"]):
     """List the dead letters in this node's buffer, the latest first.
 
     Returns a LetterPage. Raises InvalidRequest.
@@ -422,6 +440,8 @@ class DeadLetters:
         before: Only letters with a lower number than this. To get the next page, pass `LetterPage.next`.
     """
 
+    harmless = True
+
     topic: str | None = attrs.field(default=None, converter=_name)
     limit: int = attrs.field(default=100, converter=_count)
     before: int | None = attrs.field(default=None, converter=_whole)
@@ -429,7 +449,7 @@ class DeadLetters:
 
 
 @attrs.define(frozen=True)
-class Requeue:
+class Requeue(Request["Published"]):
     """Publish the record of a dead letter to its topic again.
 
     Returns Published with the new `seq`. Every node's handler receives the record, even a handler that has handled it before. If you
@@ -450,7 +470,7 @@ class Here:
 
 
 @attrs.define(frozen=True)
-class GetAddresses:
+class GetAddresses(Request[dict[str, str]]):
     """Return the addresses that other nodes dial.
 
     The reply is a dict with the keys raft, gossip, mgmt, http and grpc.
@@ -458,11 +478,13 @@ class GetAddresses:
 
 
 @attrs.define(frozen=True)
-class GetFailure:
+class GetFailure(Request[CoterieError | None]):
     """Return the error with which the node has failed, None while it serves."""
 
+    harmless = True
 
-Request = (
+
+NodeRequest = (
     Publish
     | PublishMany
     | Apply

@@ -47,7 +47,7 @@ _NAMES = {
         "Read RegisterHandler ReplicationGap Requeue Retention RosterMember SetRetention Status Subscribe "
         "TaskQueueStatus TopicStatus TransferLeadership Write"
     ),
-    "coterie.actors.service.isolation": "ClusterSupervisor",
+    "coterie.actors.service.link.start": "ClusterSupervisor",
     "coterie.aio": "AsyncCluster",
     "coterie.cluster": "Cluster",
     "coterie.actors.service.run": "Run current_run",

@@ -35,6 +35,7 @@ from coterie.actors.messages import (
     PublishMany,
     Read,
     RegisterHandler,
+    Request,
     Requeue,
     Retention,
     SetRetention,
@@ -49,7 +50,8 @@ from coterie.actors.runtime.durations import Duration
 from coterie.actors.service.base import ClusterBase
 from coterie.actors.service.functions import REGISTER_PATIENCE
 from coterie.actors.service.futures import AsyncStream, resolved
-from coterie.actors.service.isolation import ClusterSupervisor
+from coterie.actors.service.link import Link, R
+from coterie.actors.service.link.start import ClusterSupervisor
 from coterie.actors.service.runners.children import role
 from coterie.cluster import all_to_bytes, to_bytes
 from coterie.deprecated import renamed
@@ -100,12 +102,12 @@ class AsyncCluster(ClusterBase):
 
     def __init__(self, config: Config | None = None, handler: Any = None, **fields: Unpack[ConfigKeywords]) -> None:
         super().__init__(config, handler, fields, blocking=False)
-        self._ref: Any | None = None
+        self._ref: Link | None = None
         self.__maps: Maps[AsyncMap[Any]] = Maps(lambda: self.ref, AsyncMap)
         self.__locks = Locks(lambda: self.ref, self._node_config().node_id)
 
     @property
-    def ref(self) -> Any:
+    def ref(self) -> Link:
         """The reference of the node, to which you can send messages directly.
 
         Raises RuntimeError before `start`.
@@ -175,7 +177,7 @@ class AsyncCluster(ClusterBase):
     async def __aexit__(self, *_: object) -> None:
         await self.stop()
 
-    async def _ask(self, message: Any) -> Any:
+    async def _ask(self, message: Request[R]) -> R:
         return await resolved(self.ref.ask(message, block=False))
 
     async def _registered(self) -> None:
@@ -304,7 +306,7 @@ class AsyncCluster(ClusterBase):
 
     def events(self, capacity: int = 1024, *, replay: bool = True) -> AsyncEvents:
         """Subscribe to events of the cluster. See `Cluster.events`."""
-        return AsyncEvents(lambda: self._ask(Subscribe(capacity=capacity, replay=replay)))
+        return AsyncEvents(lambda: resolved(self.ref.ask(Subscribe(capacity=capacity, replay=replay), block=False)))
 
     @overload
     def map(self, name: str) -> AsyncMap[Any]: ...

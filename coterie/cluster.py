@@ -47,7 +47,8 @@ from coterie.actors.runtime.forks import ProcessLock
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.base import ClusterBase
 from coterie.actors.service.functions import Functions
-from coterie.actors.service.isolation import ClusterSupervisor
+from coterie.actors.service.link import Link
+from coterie.actors.service.link.start import ClusterSupervisor
 from coterie.deprecated import renamed
 
 if TYPE_CHECKING:
@@ -81,7 +82,7 @@ class Cluster(ClusterBase):
 
     def __init__(self, config: Config | None = None, handler: Any = None, **fields: Unpack[ConfigKeywords]) -> None:
         super().__init__(config, handler, fields, blocking=True)
-        self._ref: Any = None
+        self._ref: Link | None = None
         self.__maps: Maps[Map[Any]] | None = None  # created at the first use, because the import takes long
         self.__locks: Locks | None = None
         self.__starting = ProcessLock()
@@ -91,11 +92,10 @@ class Cluster(ClusterBase):
         return Cluster, (self._node_config(),)
 
     @property
-    def ref(self) -> Any:
+    def ref(self) -> Link:
         """The reference of the node, which accepts the messages of `coterie`.
 
-        The first use starts the node. For a node in a thread, this is a `ClusterRef` (`actors.node.reference`).
-        Otherwise it is a `SharedRef` (`actors.service.reference`).
+        The first use starts the node. The type of a message gives the type of its reply, so type checkers find mistakes in both.
         """
         while (ref := self._ref) is None:
             self.start()
@@ -104,7 +104,7 @@ class Cluster(ClusterBase):
         return ref
 
     @ref.setter
-    def ref(self, ref: Any) -> None:
+    def ref(self, ref: Link) -> None:
         self._ref = ref
 
     def start(self) -> Self:

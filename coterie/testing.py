@@ -24,7 +24,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from os import PathLike
 from pathlib import Path
-from typing import Any, Final, TypeVar, Unpack
+from typing import Any, Final, TypeVar, Unpack, cast
 
 import attrs
 import msgpack
@@ -101,7 +101,7 @@ class LocalNode(Cluster):
 
         The node neither transfers leadership nor notifies other nodes.
         """
-        supervisor: Any = self.ref.actor
+        supervisor = cast(Any, self.ref).actor
         if supervisor is not None:
             supervisor.takes_leave = False
         self._functions.end(gracefully=False)

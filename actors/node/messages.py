@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from coterie.actors.errors import CoterieError
 from coterie.actors.management.messages import TakeBackup
 from coterie.actors.membership.messages import MembershipEvent, MembershipView
-from coterie.actors.messages import GetAddresses, GetFailure, Request
+from coterie.actors.messages import GetAddresses, GetFailure, NodeRequest
 from coterie.actors.raft.messages import GetRaftReport, RaftView
 from coterie.actors.runtime import Crash
 from coterie.actors.state.messages import StateRequest
@@ -78,7 +78,7 @@ class CheckTracer(NamedTuple):
 
 
 SupervisorMessage = (
-    Request
+    NodeRequest
     | StateRequest
     | Traced
     | GetAddresses

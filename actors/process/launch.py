@@ -26,7 +26,7 @@ from coterie.actors.config import SETTINGS, Config
 from coterie.actors.config_fields import WORKER_DEFAULTS
 from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.disk.presence import RunningFile, describe_exit
-from coterie.actors.errors import ConfigError, StorageError, Unreachable
+from coterie.actors.errors import BindFailed, ConfigError, CoterieError, StorageError, Unreachable
 from coterie.actors.process.codec import decode, encode
 from coterie.actors.runtime import forks, green
 from coterie.transport.logs import Log
@@ -34,6 +34,8 @@ from coterie.transport.socket_paths import MAX_SOCKET_PATH, short_temporary_dire
 
 SOCKET: Final = "node.sock"
 LOCK_POLL: Final = 0.02  # seconds between attempts of a greenlet to lock the directory
+RETRY_PAUSE: Final = 0.05  # seconds before the next attempt after a node has ended
+GUEST_PAUSE: Final = 1.0  # seconds in which the service can start the next node, before a guest with other settings does
 OUTPUT: Final = "node.log"  # the output of the node's process, once it has started
 # Settings that concern only the service's process, not the node.
 LOCAL: Final = frozenset(
@@ -117,6 +119,46 @@ def connect_or_start(config: Config, may_start: bool = True) -> socket.socket:
     if sock is None:
         raise Unreachable(f"data_dir={config.data_dir!r}: no node serves this directory; {OUTPUT} there may have the reason")
     return sock
+
+
+class Launcher:
+    """Connects one process to the node of its data directory, again and again.
+
+    Attributes:
+        may_start: False if something else starts the node.
+        working: The settings of the latest node, if they differ from those of this process.
+        requested: Whether an operator has restarted the latest node.
+    """
+
+    def __init__(self, config: Config, may_start: bool) -> None:
+        self._config, self.may_start, self.requested = config, may_start, False
+        self.working: dict[str, Any] | None = None
+
+    def connect(self) -> tuple[socket.socket, str]:
+        """Connect to the node, or start it, if need be with the last node's settings.
+
+        Returns:
+            The socket, and why no node started with the settings of this process, or "".
+        """
+        if self.working is not None and self.may_start and not self._config.worker:
+            until = time.monotonic() + GUEST_PAUSE
+            while time.monotonic() < until:
+                with contextlib.suppress(Unreachable):
+                    return connect_or_start(self._config, may_start=False), ""
+                time.sleep(RETRY_PAUSE)
+            if not self.requested:  # an operator restarts a node to apply new settings, and the service may have only guests
+                return connect_or_start(self._with_settings(self.working)), ""
+        try:
+            return connect_or_start(self._config, self.may_start), ""
+        except (ConfigError, BindFailed, StorageError) as error:
+            if self.working is not None:
+                with contextlib.suppress(CoterieError):  # then the settings are not the cause
+                    return connect_or_start(self._with_settings(self.working), self.may_start), str(error)
+            raise
+
+    def _with_settings(self, of_node: dict[str, Any]) -> Config:
+        known = {name: of_node.get(name, value) for name, value in node_settings(self._config).items() if name != "data_dir"}
+        return attrs.evolve(self._config, **known)
 
 
 def interpreter() -> str:

@@ -7,7 +7,7 @@ from typing import Any
 import attrs
 
 from coterie.actors.handler import CommandSupport
-from coterie.actors.messages import RegisterHandler
+from coterie.actors.messages import RegisterHandler, Request
 from coterie.actors.state.messages import WatchMap, WatchOwned
 
 
@@ -137,7 +137,7 @@ class StartTracing:
 
 
 @attrs.define(eq=False)
-class Restart:
+class Restart(Request[bool]):
     """End the node, so that the processes that use it start it again.
 
     Raises InvalidRequest if something else started it.
@@ -158,7 +158,7 @@ class Leaving:
 
 
 @attrs.define(eq=False)
-class GetAccess:
+class GetAccess(Request["Access"]):
     """Ask how the command can call the node's management API. Returns Access."""
 
 

@@ -7,12 +7,21 @@ import queue
 import sys
 import threading
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import pykka
 
 from coterie.actors.runtime import forks
 from coterie.transport.logs import Log
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeVar
+
+    T = TypeVar("T", default=Any)
+else:
+    from typing import TypeVar
+
+    T = TypeVar("T")  # it has no default before Python 3.13
 
 LOG = Log("coterie.future")
 
@@ -29,7 +38,7 @@ def _after_fork() -> None:
 forks.reset_after_fork(_after_fork)
 
 
-class LightFuture(pykka.Future[Any]):
+class LightFuture(pykka.Future[T]):
     """A faster `pykka.Future` with callbacks."""
 
     __slots__ = ("_done", "_error", "_value", "_waiters")
@@ -40,7 +49,7 @@ class LightFuture(pykka.Future[Any]):
 
     def __init__(self) -> None:
         self._done = False
-        self._value: Any = None
+        self._value: T = None  # type: ignore[assignment]
         self._error: BaseException | None = None
         self._waiters: tuple[Callable[[], Any], ...] = ()
 
@@ -101,7 +110,7 @@ class LightFuture(pykka.Future[Any]):
 
         self.on_done(passed)
 
-    def get(self, *, timeout: float | None = None) -> Any:
+    def get(self, *, timeout: float | None = None) -> T:
         """Return the value or raise the error.
 
         Raises:

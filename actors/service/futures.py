@@ -9,7 +9,7 @@ import weakref
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator
 from functools import partial
-from typing import Any, Final, Generic, Protocol, Self, TypeVar
+from typing import Final, Generic, Protocol, Self, TypeVar
 
 from coterie.actors.runtime import LightFuture
 
@@ -49,7 +49,7 @@ class _Wakeups:
 _wakeups: Final[weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, _Wakeups]] = weakref.WeakKeyDictionary()
 
 
-async def resolved(future: LightFuture) -> Any:
+async def resolved(future: LightFuture[T]) -> T:
     """Await a `LightFuture`, and return its result.
 
     If the caller is cancelled, the request may still take effect.
@@ -90,7 +90,7 @@ class AsyncStream(AsyncIterator[T], Generic[T]):
         self._changed = asyncio.Event()
         self._closing = threading.Event()
 
-    def __await__(self) -> Generator[Any, None, Self]:
+    def __await__(self) -> Generator[object, None, Self]:
         return self._opened().__await__()
 
     async def _opened(self) -> Self:

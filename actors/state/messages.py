@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 import attrs
 
 from coterie.actors.errors import CoterieError
-from coterie.actors.messages import Apply, Consistency, Read
+from coterie.actors.messages import Apply, Consistency, Read, Request
 from coterie.actors.runtime import LightFuture, forks
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.proto.packing import pack
@@ -139,7 +139,7 @@ class StateRead(Read):
 
 
 @attrs.define(eq=False)
-class WatchMap:
+class WatchMap(Request[bool]):
     """Send the `MapChanges` of a map to the actor `ref`. Returns True.
 
     The stream ends when the actor stops, or with `StopWatch`.
@@ -165,7 +165,7 @@ class WatchMap:
 
 
 @attrs.define(eq=False)
-class WatchOwned:
+class WatchOwned(Request[bool]):
     """Send the `OwnedChanges` of a process to the actor `ref`. Returns True.
 
     Works like `WatchMap`. `process` is `ClusterRef.process`.
@@ -181,7 +181,7 @@ class WatchOwned:
 
 
 @attrs.define(eq=False)
-class StopWatch:
+class StopWatch(Request[bool]):
     """End the stream of changes to this actor. Returns True."""
 
     ref: Any

@@ -152,7 +152,7 @@ def _directory_of_variable() -> Path | None:
 
 def ask_node(directory: Path, message: Any, source: str = "--data") -> Any:
     """Ask the node that serves a data directory on this machine. Raises CommandError."""
-    import coterie.actors.service.client as client
+    import coterie.actors.service.link.local as client
     from coterie.actors.errors import CoterieError, StorageError, Unreachable
 
     try:

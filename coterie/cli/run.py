@@ -166,7 +166,7 @@ def run_node(given: Mapping[str, Any], log_level: str = "info", log_format: str 
 def _run(config: Config, manager: ServiceManager, log: Log) -> None:
     from coterie.actors.process.server import ServiceServer, stop_node
     from coterie.actors.process.serving import ServingSupervisor
-    from coterie.actors.service.client import replacing
+    from coterie.actors.service.link.local import replacing
 
     over = threading.Event()
     with stop_signals(over) as stopped_by:

@@ -1,7 +1,7 @@
 """The program of the template for services and `clusterctl`. It imports no code of a node."""
 
 import coterie
-import coterie.actors.service.client
+import coterie.actors.service.link.reference
 import coterie.cli.tables
 from tests.product.scripts import main
 

@@ -25,7 +25,7 @@ from coterie.actors.process.codec import encode
 from coterie.actors.process.remote_connection import PROTOCOL, RemoteConnection
 from coterie.actors.process.telemetry import Losses
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.remote import search_pause
+from coterie.actors.service.link.remote import search_pause
 from coterie.actors.state import commands
 from coterie.actors.state.messages import ClientsHeard, ProcessEnded, StateBatch, StateCommand, StateRead, WatchMap, WatchOwned, request
 from coterie.actors.tracing import Traced, from_text

@@ -146,7 +146,7 @@ def test_a_callback_may_send_a_request_while_the_node_is_down(directory: Path, s
     worker = services()
     worker("cluster.start() and 0")
     kill_node(directory)
-    eventually(lambda: not worker("bool(cluster.ref._node.actor._connection)"))
+    eventually(lambda: not worker("bool(cluster.ref._node.actor.requests.flowing)"))
     assert worker("publish_after_an_invalid_request()") == 1
 
 

@@ -17,7 +17,7 @@ from coterie.actors.messages import RegisterHandler
 from coterie.actors.node.old_records import PATIENCE, OldRecordsFinder
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.receivers import Handlers
+from coterie.actors.service.link.receivers import Handlers
 from tests.unit.actors import actor_of
 from tests.unit.replication_support import Notes, cluster
 from tests.unit.test_replication_delivery import arrive, numbers, publish

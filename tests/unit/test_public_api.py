@@ -75,7 +75,7 @@ def test_import_loads_no_heavy_modules() -> None:
 
 
 def test_the_client_loads_no_server_modules() -> None:
-    script = "from coterie import AsyncCluster, Cluster; import coterie.actors.service.reference, sys; print(*sys.modules)"
+    script = "from coterie import AsyncCluster, Cluster; import coterie.actors.service.link.reference, sys; print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", script], timeout=120, check=True, capture_output=True, text=True)
     assert not {"grpc", "lmdb", "uvicorn"} & set(done.stdout.split())
 

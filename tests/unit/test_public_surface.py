@@ -27,7 +27,7 @@ def test_type_checkers_know_every_setting() -> None:
 PROGRAM = """
 from pathlib import Path
 
-from coterie import AsyncCluster, Cluster, Config
+from coterie import AsyncCluster, Cluster, Config, Publish, Published, Status, Subscribe
 from coterie.testing import LocalCluster
 
 cluster = Cluster(node_id="n1", data_dir=Path("x"), request_timeout="5s", on_leader_change=lambda leader: leader.term)
@@ -44,10 +44,19 @@ names.view.get("k").upper()  # wrong
 names.view.get("k", "").upper()
 cluster.map("untyped").get("k").upper()  # wrong
 
+number: int = cluster.ref.ask(Publish("t", b"")).seq
+cluster.ref.ask(Status(), block=False).get().answered_by.upper()
+cluster.ref.ask(Subscribe()).close()
+cluster.ref.ask("status")  # wrong
+cluster.ref.tell(Published("t", 1, 1))  # wrong
+cluster.ref.ask(Publish("t", b"")).answered_by  # wrong
+cluster.ref.ask(Status(), block=False).get().seq  # wrong
+
 
 async def main(cluster: AsyncCluster) -> None:
     (await cluster.map("names", str).get("k")).upper()  # wrong
     (await cluster.map("names", str).get("k", "")).upper()
+    cluster.ref.ask("status", block=False)  # wrong
 """
 WRONG = {number for number, line in enumerate(PROGRAM.splitlines(), 1) if line.endswith("# wrong")}
 
@@ -59,13 +68,13 @@ def check(tool: str, directory: Path, *flags: str) -> str:
 
 
 @pytest.mark.long
-def test_mypy_finds_wrong_settings_and_missing_keys(tmp_path: Path) -> None:
+def test_mypy_finds_wrong_settings_keys_and_messages(tmp_path: Path) -> None:
     report = check("mypy", tmp_path, "--follow-imports=silent")
     assert set(map(int, re.findall(r"program\.py:(\d+): error", report))) == WRONG, report
 
 
 @pytest.mark.long
-def test_pyright_finds_wrong_settings_and_missing_keys(tmp_path: Path) -> None:
+def test_pyright_finds_wrong_settings_keys_and_messages(tmp_path: Path) -> None:
     if shutil.which("node") is None:
         pytest.skip("pyright needs Node.js")
     report = json.loads(check("pyright", tmp_path, "--outputjson", "--pythonpath", sys.executable))

@@ -25,7 +25,7 @@ from coterie.actors.process import connection, telemetry
 from coterie.actors.replication import following
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service import client
+from coterie.actors.service.link.requests import _memory
 from coterie.logs import BackgroundHandler
 from coterie.transport import background, logs
 from coterie.transport.quota import Quota
@@ -163,7 +163,7 @@ def test_requests_past_their_deadline_do_not_pile_up_at_a_handler_that_hangs(mon
 
 
 def test_headers_count_towards_the_requests_that_wait_for_a_node():
-    assert client._memory(Publish("t", b"", headers={"large": "x" * MIB})) > MIB
+    assert _memory(Publish("t", b"", headers={"large": "x" * MIB})) > MIB
 
 
 def test_large_answers_do_not_pile_up_for_a_process_that_does_not_read(monkeypatch):

@@ -11,7 +11,7 @@ from typing import Any
 from coterie.actors.config import Config
 from coterie.actors.process.launch import with_absolute_paths
 from coterie.actors.runtime import Ref
-from coterie.actors.service import isolation
+from coterie.actors.service.link.start import socket_for_children
 from coterie.actors.service.runners.children import role, telemetry
 from coterie.actors.service.runners.children.application import Application
 from coterie.actors.service.runners.children.messages import Setup
@@ -56,9 +56,7 @@ class Children:
             elif self._way is None:
                 directory = self._config.data_dir
                 if isinstance(self._ref, Ref):
-                    directory = self._resources.enter_context(
-                        isolation.socket_for_children(self._config.replace(node_id=self._node), self._ref)
-                    )
+                    directory = self._resources.enter_context(socket_for_children(self._config.replace(node_id=self._node), self._ref))
                 limits: dict[str, Any] = {"request_timeout": self._config.request_timeout, "max_payload": self._config.max_payload}
                 self._way = Config(node_id=self._node, data_dir=directory, worker=False, **limits)
             return self._way

@@ -6,7 +6,7 @@ import contextlib
 import sys
 import time
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import attrs
 import pykka
@@ -19,6 +19,7 @@ from coterie.actors.errors import ConfigError, Unreachable
 from coterie.actors.messages import Status
 from coterie.actors.runtime import forks, green
 from coterie.actors.runtime.imports import IMPORTING
+from coterie.actors.service.link import Link
 from coterie.actors.service.runners.children import role
 
 RETRY_PAUSE: Final = 0.1  # seconds
@@ -28,7 +29,7 @@ class ClusterSupervisor(pykka.ThreadingActor):
     """The actor of a whole node."""
 
     @classmethod
-    def start(cls, *args: Any, **kwargs: Any) -> Any:
+    def start(cls, *args: object, **kwargs: object) -> Link:  # type: ignore[override]
         """Start a node, or connect to the one that serves the data directory.
 
         A client (`Config.is_client`) connects to one of `hosts` instead.
@@ -60,31 +61,27 @@ class ClusterSupervisor(pykka.ThreadingActor):
         forks.prepare_uwsgi()
         if config.switch_interval:
             sys.setswitchinterval(config.switch_interval)
-        if config.is_client:
-            with IMPORTING:
-                from coterie.actors.service.remote import RemoteRef
-            return RemoteRef(config)
         if in_thread:
             with IMPORTING:
                 from coterie.actors.process.serving import ServingSupervisor
-            ref = development.start_node(config, ServingSupervisor.start)
+            ref: Link = development.start_node(config, ServingSupervisor.start)
         else:
             with IMPORTING:
-                from coterie.actors.service.reference import SharedRef
+                from coterie.actors.service.link.reference import SharedRef
             ref = SharedRef(config, guest)
-        if config.development:
+        if config.development and not config.is_client:
             development.announce(config, ref.addresses())
         return ref
 
 
-def _connect_child(config: Config) -> Any:
+def _connect_child(config: Config) -> Link:
     """Connect a child process to a running node. It never starts one."""
     if not config.data_dir:
         raise ConfigError(
             "data_dir", "", "a child process can't start a node; use the cluster object of its function, or one with a data_dir"
         )
     with IMPORTING:
-        from coterie.actors.service.reference import SharedRef
+        from coterie.actors.service.link.reference import SharedRef
     until = time.monotonic() + config.request_timeout
     while True:
         try:
@@ -95,7 +92,7 @@ def _connect_child(config: Config) -> Any:
         time.sleep(RETRY_PAUSE)
 
 
-def socket_for_children(config: Config, node: Any) -> contextlib.AbstractContextManager[str]:
+def socket_for_children(config: Config, node: object) -> contextlib.AbstractContextManager[str]:
     """Let other processes use a node in a thread. The block gets their `data_dir`."""
     with IMPORTING:
         from coterie.actors.process.serving import private_socket
@@ -105,7 +102,6 @@ def socket_for_children(config: Config, node: Any) -> contextlib.AbstractContext
 def _running_node(config: Config) -> str:
     """Return the id of the node that serves the data directory. Raises Unreachable."""
     with IMPORTING:
-        from coterie.actors.service.client import ask_node
+        from coterie.actors.service.link.local import ask_node
     with storage_errors(Path(config.data_dir)):
-        node: str = ask_node(Path(config.data_dir), Status(local=True), config.request_timeout).answered_by
-    return node
+        return ask_node(Path(config.data_dir), Status(local=True), config.request_timeout).answered_by

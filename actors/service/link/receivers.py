@@ -1,7 +1,7 @@
 """The application's actors that a shared node calls: handlers and watches.
 
-The node knows each of them by a number. They outlive the node, so `SharedNode` announces them again on each new connection.
-The `call` methods run in the connection's thread, and the others in the thread of `SharedNode`.
+The node knows each of them by a number. They outlive the node, so `Session` announces them again on each new connection.
+The `call` methods run in the connection's thread, and the others in the thread of `Session`.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import time
 import weakref
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple, Never
 
 import attrs
 
@@ -77,6 +77,12 @@ class Handlers:
     def register(self, message: RegisterHandler, answer: LightFuture) -> None:
         """Add a handler, which replaces one with the same name. Raises InvalidRequest."""
         message = complete(message)
+        if self.moves and message.each == "node":
+            what = f"the function or handler {message.name!r}" if message.name else "the main handler"
+            raise InvalidRequest(
+                f'{what} has each="node", but this process is a client and has no node. '
+                'Use each="process" or each="cluster", set COTERIE_DATA to run a node here, or set COTERIE_WORKER=false to run no functions'
+            )
         self._warn_if_shadowed(message)
         for number in [number for number, before in self._handlers.items() if before.name == message.name]:
             del self._handlers[number]
@@ -150,7 +156,7 @@ class Handlers:
         """Let the handlers for each process begin again with the oldest records."""
         self._seen = {number: {} for number in self._seen}
 
-    def call(self, message: CallHandler, reply: LightFuture) -> Any:
+    def call(self, message: CallHandler, reply: LightFuture) -> object:
         """Pass a call of the node on to the handler."""
         call, handler = message.message, self._handlers.get(message.number)
         if handler is None:
@@ -242,7 +248,7 @@ class Watches:
         self._revisions: dict[int, int] = {}  # {number: the revision that the receiver of a map has reached}
         self._numbers: dict[int, list[int]] = {}  # by the id of the receiver
         self._heard: set[int] = set()  # the watches of maps for which the current node has sent changes
-        self._holders: list[Ref[Any]] = []
+        self._holders: list[Ref[Never]] = []
         self.moves = False  # see `Handlers`
         self._last = 0
 
@@ -288,7 +294,7 @@ class Watches:
         """Let the next node send whole maps."""
         self._revisions = {}
 
-    def holders(self) -> list[Ref[Any]]:
+    def holders(self) -> list[Ref[Never]]:
         """Return the actors that may hold items, including those that have stopped."""
         return [*self._holders]
 
@@ -299,7 +305,7 @@ class Watches:
             if isinstance(watch, WatchMap):
                 watch.ref.ask(MapChanges(watch.map, (), 0, live=False), block=False)
 
-    def call(self, message: CallWatch, reply: LightFuture) -> Any:
+    def call(self, message: CallWatch, reply: LightFuture) -> object:
         """Pass changes on to the watching actor.
 
         If the actor has stopped, the node gets an ActorDeadError and ends the watch.

@@ -1,13 +1,15 @@
-"""`SharedRef`, the reference to a node that runs in its own process.
+"""`SharedRef`, the link to a node in another process, on this host or another one.
 
 It accepts the same messages as the reference of a supervisor in this process, and gives the same replies, errors and events.
-A `SharedNode` does the work. After a fork, the child gets its own.
+A `Session` does the work. After a fork, the child gets its own.
 """
 
 from __future__ import annotations
 
 import weakref
-from typing import Any, ClassVar, Final
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, Never
 
 import attrs
 import pykka
@@ -20,31 +22,34 @@ from coterie.actors.errors import (
 from coterie.actors.event_bus import Callbacks
 from coterie.actors.messages import (
     GetFailure,
-    RegisterHandler,
-    Subscribe,
 )
 from coterie.actors.process.launch import with_absolute_paths
-from coterie.actors.runtime import LightFuture, Ref, forks
-from coterie.actors.service.client import GRACE, SharedNode, no_answer, timeout_of
-from coterie.actors.state.messages import StopWatch, WatchMap, WatchOwned
+from coterie.actors.runtime import LightFuture, Ref, forks, run_in_thread
+from coterie.actors.runtime.imports import IMPORTING
+from coterie.actors.service.link.local import LocalRoute
+from coterie.actors.service.link.requests import GRACE, no_answer, timeout_of
+from coterie.actors.service.link.session import Registration, Route, Session, SessionMessage
 
-_WITH_ACTORS: Final = (RegisterHandler, Subscribe, WatchMap, WatchOwned, StopWatch)  # requests that name an actor of this process
+NAME: Final = "client"  # in the names of threads and loggers, unless the configuration has a `node_id`
 
 
-class SharedRef(pykka.ActorRef[Any]):
-    """A reference to a node in another process, with the methods of `ClusterRef`.
+class SharedRef(pykka.ActorRef[Session]):
+    """A `Link` to a node in another process. See `LocalRoute` for `guest`.
 
-    The constructor raises the errors of the node's start. See `SharedNode` for `guest`.
+    The constructor raises the errors of the node's start, or of a client's `Dialler.find`.
     """
 
-    _actor_type: ClassVar[type[SharedNode]] = SharedNode
-
     def __init__(self, config: Config, guest: bool = False) -> None:
+        self._route: Callable[[Session], Route] = partial(LocalRoute, guest=guest)
+        if config.is_client:
+            with IMPORTING:
+                from coterie.actors.service.link.remote import RemoteRoute
+            config, self._route = attrs.evolve(config, node_id=config.node_id or NAME), RemoteRoute
         self._config = with_absolute_paths(config)
         self.node = config.node_id
         self._lock = forks.ProcessLock()
-        self._parent: Any = None  # in a child, the parent's actor, until the child has its own
-        self._open(self._actor_type.start(self._config, guest=guest))
+        self._parent: Session | None = None  # in a child, the parent's session, until the child has its own
+        self._open(Session.start(self._config, self._route))
         try:
             self._node.actor.started.get()
         except BaseException:
@@ -52,36 +57,36 @@ class SharedRef(pykka.ActorRef[Any]):
             raise
         _refs.add(self)
 
-    def _open(self, node: Ref[Any]) -> None:
+    def _open(self, node: Ref[SessionMessage]) -> None:
         self._node, self._forked = node, False
         super().__init__(node.actor)
 
     def _open_in_child(self) -> None:
         parent, self._parent = self._parent, None
-        may_start, inherited = (parent.may_start, parent.handlers.positions()) if parent is not None else (True, None)
-        self._open(self._actor_type.start(self._config, forked=True, may_start=may_start, inherited=inherited))
+        route, inherited = (parent.route.for_child, parent.handlers.positions()) if parent is not None else (self._route, None)
+        self._open(Session.start(self._config, route, forked=True, inherited=inherited))
 
-    def _current(self) -> Any:
-        """Return the actor of this process."""
+    def _current(self) -> Session:
+        """Return the session of this process."""
         forks.notice()
         if self._forked:
             with self._lock():
                 if self._forked:
                     self._open_in_child()
-        actor = self._node.actor
+        actor: Session | None = self._node.actor
         if actor is None or self._node.actor_stopped.is_set():
             raise pykka.ActorDeadError(f"the node {self._config.node_id} is stopped")
         return actor
 
-    def tell(self, message: Any) -> None:
+    def tell(self, message: object) -> None:
         """Send a message without an answer. Raises `pykka.ActorDeadError`."""
         actor = self._current()
-        if isinstance(message, _WITH_ACTORS):
+        if isinstance(message, Registration):
             self._node.tell(message)
         else:
-            actor.tell(message)
+            actor.requests.tell(message)
 
-    def ask(self, message: Any, *, block: bool = True, timeout: float | None = None) -> Any:
+    def ask(self, message: object, *, block: bool = True, timeout: float | None = None) -> Any:
         """Return the reply, or raise a typed error.
 
         Arguments and errors are those of `ClusterRef.ask`.
@@ -95,12 +100,12 @@ class SharedRef(pykka.ActorRef[Any]):
         except pykka.ActorDeadError as error:
             future.fail(error)
         else:
-            if isinstance(message, _WITH_ACTORS):
+            if isinstance(message, Registration):
                 future = self._node.ask(message, block=False)
             elif block:
-                left = actor.ask(message, future, timeout)
+                left = actor.requests.ask(message, future, timeout)
             else:
-                actor.request(message, future)
+                actor.requests.request(message, future)
         if not block:
             return future
         try:
@@ -112,9 +117,20 @@ class SharedRef(pykka.ActorRef[Any]):
         finally:
             del future  # the traceback of its error refers to this frame, which would keep the message in memory
 
-    def stop(self, *, block: bool = True, timeout: float | None = None) -> Any:
-        """Stop using the node. If no other process uses it, it stops gracefully first."""
+    def release(self) -> bool:
+        """Give up a client's locks and runs. Returns False if that is not confirmed.
+
+        No node takes the end of the connection for the end of a client.
+        """
         forks.notice()
+        actor: Session | None = None if self._forked or not self._node.is_alive() else self._node.actor
+        return actor is None or actor.route.release()
+
+    def stop(self, *, block: bool = True, timeout: float | None = None) -> Any:
+        """Stop using the node. If no other process uses a local one, it stops first."""
+        if self._config.is_client and not block:
+            return run_in_thread(f"{self.node}/stop", self.stop)
+        self.release()
         if not self._forked:
             return self._node.stop(block=block, timeout=timeout)
         future = LightFuture()
@@ -132,21 +148,20 @@ class SharedRef(pykka.ActorRef[Any]):
         """
         return dict(self._current().addresses)
 
-    def handlers(self) -> list[Ref[Any]]:
+    def handlers(self) -> list[Ref[Never]]:
         """Return the handlers that were started with this reference."""
         forks.notice()
         actor = None if self._forked else self._node.actor
         return list(actor.own_actors) if actor is not None else []
 
-    def set_handlers_for_children(self, handlers: list[Any]) -> None:
+    def set_handlers_for_children(self, handlers: list[object]) -> None:
         """Replace the `Config.app_handlers` that start in a forked child."""
         self._config = attrs.evolve(self._config, app_handlers=handlers)
 
     @property
     def process(self) -> str:
         """The name of this process as an owner of locks and runs."""
-        process: str = self._current().process
-        return process
+        return self._current().process
 
     def failure(self) -> CoterieError | None:
         """Return the error with which the node has failed, None while it serves."""

@@ -10,7 +10,7 @@ import random
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import pykka
 
@@ -64,7 +64,7 @@ class Dialler:
         process: str,
         open_tls: Callable[[], Tls | None],
         token: Callable[[], str],
-        respond: Callable[[Any, LightFuture], Any],
+        respond: Callable[[object, LightFuture], object],
         closed: Callable[[Connection, Unanswered], object],
     ) -> None:
         self._text, self._hosts, self._process = hosts, parse_hosts(hosts), process
@@ -84,7 +84,7 @@ class Dialler:
         waiting: list[tuple[Host, Address]] = []
         running: dict[Host | Address, LightFuture] = {}
 
-        def begin(target: Host | Address, work: Callable[[], Any]) -> None:
+        def begin(target: Host | Address, work: Callable[[], object]) -> None:
             attempt = running[target] = run_in_thread("client/connect", work)
             attempt.on_done(lambda: outcomes.put((target, attempt)))
 

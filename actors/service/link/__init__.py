@@ -1,0 +1,44 @@
+"""The way from the application to a node. All other code of `service` sees only `Link`.
+
+A node in a thread is its own link (`node.reference.ClusterRef`). A `SharedRef` reaches any other node, through the local socket (`local`)
+or the network (`remote`). `start` chooses among the three. CONTRIBUTING.md says how to add a request.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Literal, Protocol, TypeVar, overload
+
+if TYPE_CHECKING:
+    from coterie.actors.errors import CoterieError
+    from coterie.actors.event_bus import EventStream
+    from coterie.actors.messages import Request, Subscribe
+    from coterie.actors.runtime import LightFuture
+
+R = TypeVar("R")
+
+
+class Link(Protocol):
+    """Sends requests to a node. Any thread may use it."""
+
+    node: str
+
+    @property
+    def process(self) -> str:
+        """The name of this process as an owner of locks and runs."""
+
+    @overload
+    def ask(self, message: Subscribe, *, timeout: float | None = None) -> EventStream: ...
+    @overload
+    def ask(self, message: Request[R], *, block: Literal[True] = True, timeout: float | None = None) -> R: ...
+    @overload
+    def ask(self, message: Request[R] | Subscribe, *, block: Literal[False], timeout: float | None = None) -> LightFuture[R]: ...
+
+    def tell(self, message: Request[object] | Subscribe) -> None: ...
+
+    def addresses(self) -> dict[str, str]: ...
+
+    def failure(self) -> CoterieError | None: ...
+
+    def is_alive(self) -> bool: ...
+
+    def stop(self, *, block: bool = True, timeout: float | None = None) -> object: ...
