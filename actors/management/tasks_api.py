@@ -136,7 +136,7 @@ def _run(run: Assignment) -> Document:
 
 
 def _arguments(data: bytes) -> list[Document]:
-    """Return each value with its name, or all bytes as one if they have another format."""
+    """Return each value with its name. Bytes of another format count as one."""
     try:
         return list(_named_values(msgpack.unpackb(data)))
     except (ValueError, TypeError, AttributeError, msgpack.UnpackException):  # such as the failed task that a hook gets

@@ -1,4 +1,4 @@
-"""Compares the wall clocks of the members, on which delays, schedules and ages rely.
+"""Compares the members' wall clocks, on which delays, schedules and ages rely.
 
 One node compares for all, usually the leader. Nodes of 0.1.0 and of go-cluster can't tell their time, and are left out.
 """
@@ -58,7 +58,7 @@ def warning(found: Mapping[str, float]) -> str:
 
 
 class ClockCheck:
-    """Reads the clocks of the other members now and then. Runs in the supervisor's thread.
+    """Reads the other members' clocks now and then, in the supervisor's thread.
 
     Args:
         call: Asks the node at an address for its time, and returns the future of the call.

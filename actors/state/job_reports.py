@@ -13,6 +13,7 @@ from coterie.actors.state.state import SharedState
 
 SHOWN_RUNS: Final = 5  # runs of each job in the status
 MOST_WARNINGS: Final = 10
+MOST_NAMES: Final = 3  # jobs that fail, or have no process, and each get a warning. More share one
 LONG_RUN: Final = 3_600_000  # milliseconds after which a run may be overdue, even if it has made the job miss no run
 RECOVERED: Final = 60_000  # milliseconds after which the run of a job that always runs counts as a success
 
@@ -74,13 +75,32 @@ def job_warnings(jobs: Iterable[JobStatus]) -> list[str]:
 
     They contain no text of an exception, which the role `read` may not see.
     """
-    found = [text for job in jobs for text in _warnings(job)]
+    jobs, found = list(jobs), []
+    groups = {
+        "no process runs {}; start one that defines them, or see coterie jobs remove": [job.name for job in jobs if _is_unserved(job)],
+        "the last run of {} failed; see coterie jobs, and the logs of their processes": [job.name for job in jobs if _fails(job)],
+    }
+    grouped: set[str] = set()
+    for text, names in groups.items():
+        if len(names) > MOST_NAMES:
+            shown = f"{len(names):,} jobs ({', '.join(map(repr, names[:MOST_NAMES]))} and {len(names) - MOST_NAMES:,} more)"
+            found.append(f"jobs: {text.format(shown)}")
+            grouped.update(names)
+    found += [text for job in jobs for text in _warnings(job, job.name in grouped)]
     if len(found) > MOST_WARNINGS:
         found[MOST_WARNINGS - 1 :] = [f"jobs: {len(found) - MOST_WARNINGS + 1:,} more warnings; see clusterctl jobs"]
     return found
 
 
-def _warnings(job: JobStatus) -> Iterator[str]:
+def _is_unserved(job: JobStatus) -> bool:
+    return not job.paused and not job.processes
+
+
+def _fails(job: JobStatus) -> bool:
+    return not job.paused and bool(job.processes and job.failures)
+
+
+def _warnings(job: JobStatus, grouped: bool) -> Iterator[str]:
     for schedule, node in job.others.items():
         yield (
             f"the job {job.name!r} has the schedule {job.schedule!r}, but a process on {node} wants {schedule!r}; "
@@ -92,10 +112,10 @@ def _warnings(job: JobStatus) -> Iterator[str]:
             f"the job {job.name!r} may hang: its run on {run.node}, in process {run.pid}, takes unusually long and holds back later runs; "
             "look at that process, or see clusterctl jobs cancel"
         )
-    if job.paused:
+    if grouped:
         return
-    if not job.processes:
+    if _is_unserved(job):
         yield f"no process runs the job {job.name!r}; start one that defines it, or see clusterctl jobs remove"
-    elif job.failures:
+    elif _fails(job):
         runs = "last run" if job.failures == 1 else f"last {job.failures:,} runs"
         yield f"the {runs} of the job {job.name!r} failed; see clusterctl jobs, and the log of its process"

@@ -75,7 +75,7 @@ def _age(since: float, now: int) -> float:
 
 
 def _overdue(queue: TaskQueue, running: Sequence[TaskRecord]) -> list[Overdue]:
-    """Return the calls past their timeout: of attempts that wait for them, and of ended ones."""
+    """Return the calls past their timeout, of running attempts and of ended ones."""
     waited_for = [
         Overdue(run.overdue, task.id, run.node, run.process, run.frozen)
         for task in running
@@ -111,7 +111,7 @@ def _status(table: TaskTable, queue: TaskQueue, running: Sequence[TaskRecord], o
         suspects=len(queue.suspects),
         cut_off=len(queue.cut_off),
         undecodable=len(queue.declined),
-        options=len({tuple(options_of(worker).values()) for worker in workers}),
+        options=len(set(map(options_of, workers))),
         functions=len({worker.function for worker in workers} - UNNAMED),
     )
 
@@ -121,7 +121,7 @@ def _slots(table: TaskTable, worker: Worker) -> int:
 
 
 def queue_of(table: TaskTable, queue: TaskQueue) -> str:
-    """Return the queue of a name, as its newest worker knows it, or else one of its tasks."""
+    """Return the queue of a name, by its newest worker or else by one of its tasks."""
     if queue.name.startswith(DJANGO):
         return queue.name.split(":", 2)[-1]
     if workers := [worker for worker in queue.workers.values() if worker.function]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import islice
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 from coterie.actors.messages import TaskQueueStatus
@@ -28,6 +29,7 @@ MOST_NAMES: Final = 3  # functions with the same trouble that each get a warning
 MOST_WARNINGS: Final = 20
 RECENT_FAILURES: Final = 20  # failed tasks in which the warning looks for the functions of Django
 
+options_of: Final = attrgetter("limit", "retries", "keep", "timeout")  # on which the workers of a name should agree
 _DJANGO_CALL: Final = re.compile(rb'(?:^.{1,16}|"call":)\{"function":"([^"\\]{1,255})"', re.DOTALL)
 
 
@@ -41,7 +43,7 @@ class Finding(NamedTuple):
 
 
 class Overdue(NamedTuple):
-    """A call that is past its timeout, and still runs. `frozen`: its process doesn't answer."""
+    """A call that runs past its timeout. `frozen`: its process doesn't answer."""
 
     since: int
     id: str
@@ -63,10 +65,10 @@ def pid_of(process: str) -> int | None:
     return int(number) if number.isascii() and number.isdigit() else None
 
 
-def options_of(worker: Worker) -> dict[str, object]:
-    """Return the options on which the workers of a name should agree, as users write them."""
+def _written(worker: Worker) -> dict[str, object]:
+    """Return the options of a worker, as users write them."""
     timeout = f"{worker.timeout:g}s" if worker.timeout else None
-    return {"limit": worker.limit or None, "retries": worker.retries, "keep": f"{worker.keep / 1000:g}s", "timeout": timeout}
+    return {"limit": worker.limit or None, "retries": worker.retries, "keep": f"{worker.keep / 1000:.12g}s", "timeout": timeout}
 
 
 def findings(table: TaskTable, status: TaskQueueStatus, overdue: Sequence[Overdue], served: Collection[str], now: int) -> Iterator[Finding]:
@@ -150,11 +152,10 @@ def _workers(queue: TaskQueue, status: TaskQueueStatus) -> Iterator[tuple[str, i
         text = f"different functions have this name, and each may get the other's tasks: {_some(each, len(places))}"
         yield "functions", len(places), f"{text}; give each its own name, or finish the deploy"
     if status.options > 1:
-        newest = options_of(workers[0])
-        other = next(worker for worker in workers if options_of(worker) != newest)
-        differing = [name for name, value in options_of(other).items() if value != newest[name]]
+        other = next(worker for worker in workers if options_of(worker) != options_of(workers[0]))
+        differing = [name for name, value in _written(other).items() if value != _written(workers[0])[name]]
         each = [
-            f"{', '.join(f'{name}={options_of(worker)[name]}' for name in differing)} in {_process(worker.node, worker.process)}"
+            f"{', '.join(f'{name}={_written(worker)[name]}' for name in differing)} in {_process(worker.node, worker.process)}"
             for worker in (workers[0], other)
         ]
         text = f"workers disagree about its options: {each[0]}, but {each[1]}"

@@ -1,4 +1,4 @@
-"""Serves the status page for `coterie ui`, and passes the page's requests on to a node."""
+"""Serves the status page for `coterie ui`, and passes its requests on to a node."""
 
 from __future__ import annotations
 

@@ -1,24 +1,34 @@
-"""The data of tasks stays away from later backups and from other users of the machine."""
+"""The data of tasks stays away from the role read, later backups and other local users."""
 
 from __future__ import annotations
 
+import contextlib
 import os
+import re
 import socket
 import subprocess
 import sys
+from functools import partial
 
 import grpc
+import httpx
 import pytest
 from click.testing import CliRunner
 
-from coterie import Cluster
+from coterie import Cluster, current_run
+from coterie.actors.management.access import Access
+from coterie.actors.management.http_app import http_app
+from coterie.actors.management.service import ClusterService
 from coterie.actors.state import actor as state_actor
 from coterie.cli import commands
+from coterie.testing import LocalCluster
 from coterie.transport import local_users
 from coterie.transport.addresses import parse_address
+from coterie.transport.http_server import HttpServer
+from coterie.transport.tokens import TokenFile, line_of
 from tests.http import fetch
 from tests.product.services import ALONE
-from tests.waiting import eventually
+from tests.waiting import PATIENT, eventually
 
 NOBODY = 65534
 
@@ -62,6 +72,46 @@ def test_a_backup_of_a_stopped_node_lacks_what_was_deleted_long_before(tmp_path,
     ctl("backup", tmp_path / "a", tmp_path / "backup")
     content = (tmp_path / "backup").read_bytes()
     assert b"STILL-NEEDED" in content and b"GONE-" not in content
+
+
+def test_no_route_of_the_role_read_shows_the_data_of_a_task(tmp_path):
+    (tmp_path / "auth").write_text(line_of("read", "reader") + "\n" + line_of("operate", "operator"))
+    with LocalCluster(1, **PATIENT) as cluster:
+        node = cluster["n1"]
+        node.before_enqueue(lambda headers: headers.update(tenant="SECRET-header"))
+
+        @node.task(retries=0)
+        def charge(card: str, ending: str) -> str:
+            current_run().report(1, 2, "SECRET-progress")
+            if ending == "failed":
+                raise ValueError("SECRET-error")
+            current_run().stopping.wait(300 if ending == "running" else 0)
+            return "SECRET-result"
+
+        tasks = {ending: charge.using(id=ending).enqueue("SECRET-argument", ending) for ending in ("failed", "running", "succeeded")}
+        eventually(lambda: all(task.status() == ending for ending, task in tasks.items()) and tasks["running"].progress())
+        ask = partial(node.ref.ask, block=False)
+        app = http_app(ClusterService(ask, ask, metrics=node.ref.metrics.text), access=Access(TokenFile(str(tmp_path / "auth"))))
+        with contextlib.closing(HttpServer("127.0.0.1:0", app)) as server:
+
+            def seen(token):
+                paths = [
+                    "status",
+                    "metrics",
+                    "events?follow=false",
+                    "raft",
+                    "maps",
+                    "locks",
+                    "tasks",
+                    *(f"task?id={each}" for each in tasks),
+                ]
+                with httpx.Client(headers={"authorization": f"Bearer {token}"}, timeout=60, trust_env=False) as client:
+                    texts = [client.get(f"http://127.0.0.1:{server.port}/{path}").raise_for_status().text for path in paths]
+                return set(re.findall(r"SECRET-(\w+)", " ".join(texts)))
+
+            assert seen("operator") == {"argument", "result", "error", "header", "progress"}
+            assert seen("reader") == set()
+        tasks["running"].cancel()
 
 
 def connect_as(user, address):

@@ -19,6 +19,7 @@ from coterie.actors.state.messages import request, request_encoded
 from coterie.actors.state.task_commands import MAX_STEP, Enqueue
 from coterie.cli import commands
 from coterie.testing import LocalCluster
+from tests.product import child_functions
 from tests.waiting import PATIENT, eventually
 
 HOSTILE = "[red]a\x1b[2J\nb"
@@ -174,6 +175,16 @@ def test_a_forced_cancel_reaches_the_attempt_and_says_that_a_thread_goes_on(clus
         assert (run["cancelled"], run["forced"], run["child"]) == (True, True, False)
     finally:
         release.set()
+
+
+def test_a_forced_cancel_kills_a_child(cluster, ctl, tmp_path):
+    notes = tmp_path / "notes"
+    task = cluster["n1"].task(process=True, grace=0)(child_functions.spin).enqueue(str(notes))
+    eventually(lambda: child_functions.noted(notes), within=90)
+    assert "its child process is killed" in ctl("tasks", "cancel", task.id, "--force", table=True)
+    with pytest.raises(TaskCancelled):
+        task.result(60)
+    assert not child_functions.runs(child_functions.noted(notes)[0])
 
 
 def test_the_leader_logs_two_functions_under_one_name(cluster, caplog):

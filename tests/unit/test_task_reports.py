@@ -14,10 +14,12 @@ from rich.console import Console
 from coterie.actors.management.access import HIDDEN
 from coterie.actors.management.requests import parse_status, status_document
 from coterie.actors.management.tasks_api import task_document, tasks_document
+from coterie.actors.messages import JobStatus
 from coterie.actors.metrics.metrics import Metrics
 from coterie.actors.metrics.tasks import MOST_NAMES, OTHERS
 from coterie.actors.state import queries, task_warnings, tasks
 from coterie.actors.state.commands import Acquire, EndProcess, Release
+from coterie.actors.state.job_reports import job_warnings
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.task_commands import (
     LEAVING,
@@ -291,3 +293,14 @@ def test_a_task_of_django_is_shown_with_its_function_and_traceback(state, label)
 def test_arguments_of_every_form_are_shown(state, arguments, expected):
     state.do(Enqueue("a", "mail", arguments, time=NOW))
     assert shown(state, "a")["arguments"] == expected
+
+
+def test_many_jobs_with_one_trouble_share_a_warning():
+    jobs = [
+        *(JobStatus(f"sync-{number}", processes=1, failures=1) for number in range(27)),
+        JobStatus("old"),
+        JobStatus("off", paused=True),
+    ]
+    failing, unserved = job_warnings(jobs)
+    assert failing.startswith("jobs: the last run of 27 jobs ('sync-0', 'sync-1', 'sync-2' and 24 more) failed")
+    assert unserved.startswith("no process runs the job 'old'")
