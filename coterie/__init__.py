@@ -50,7 +50,7 @@ _NAMES = {
     "coterie.actors.service.link.start": "ClusterSupervisor",
     "coterie.aio": "AsyncCluster",
     "coterie.cluster": "Cluster",
-    "coterie.actors.service.run": "Run current_run",
+    "coterie.actors.service.runners.run": "Run current_run",
     "coterie.tasks": "Task TaskFailure TaskResult",
 }
 _MODULE_OF = {name: module for module, names in _NAMES.items() for name in names.split()}

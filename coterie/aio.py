@@ -12,7 +12,7 @@ from typing import Any, Self, TypeVar, Unpack, overload
 from uuid import UUID
 
 from coterie.actors.config import Config
-from coterie.actors.config_keywords import ConfigKeywords
+from coterie.actors.config.keywords import ConfigKeywords
 from coterie.actors.event_bus import EventStream
 from coterie.actors.messages import (
     Acks,
@@ -48,11 +48,11 @@ from coterie.actors.messages import (
 from coterie.actors.runtime import LightFuture, gather, run_in_thread
 from coterie.actors.runtime.durations import Duration
 from coterie.actors.service.base import ClusterBase
-from coterie.actors.service.functions import REGISTER_PATIENCE
 from coterie.actors.service.futures import AsyncStream, resolved
 from coterie.actors.service.link import Link, R
 from coterie.actors.service.link.start import ClusterSupervisor
 from coterie.actors.service.runners.children import role
+from coterie.actors.service.runners.functions import REGISTER_PATIENCE
 from coterie.cluster import all_to_bytes, to_bytes
 from coterie.deprecated import renamed
 from coterie.locks import AsyncLock, Locks

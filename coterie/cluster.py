@@ -11,7 +11,7 @@ from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack, overload
 
 from coterie.actors.config import Config
-from coterie.actors.config_keywords import ConfigKeywords
+from coterie.actors.config.keywords import ConfigKeywords
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.messages import (
     Acks,
@@ -46,9 +46,9 @@ from coterie.actors.runtime.durations import Duration
 from coterie.actors.runtime.forks import ProcessLock
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.base import ClusterBase
-from coterie.actors.service.functions import Functions
 from coterie.actors.service.link import Link
 from coterie.actors.service.link.start import ClusterSupervisor
+from coterie.actors.service.runners.functions import Functions
 from coterie.deprecated import renamed
 
 if TYPE_CHECKING:

@@ -27,7 +27,7 @@ from coterie.actors.runtime.arguments import plain, warn_once
 from coterie.actors.runtime.durations import LONGEST, seconds
 from coterie.actors.service.futures import resolved
 from coterie.actors.service.holder import LostFlag
-from coterie.actors.service.keeper import Confirm, LeaveLock, Locks, Take, TaskLock, taken_here
+from coterie.actors.service.shared.keeper import Confirm, LeaveLock, Locks, Take, TaskLock, taken_here
 from coterie.actors.state.commands import Acquire, check
 
 __all__ = ["AsyncHeld", "AsyncLock", "Held", "Lock", "Locks"]

@@ -10,8 +10,8 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from coterie.actors.errors import Retry
-from coterie.actors.service import hooks
-from coterie.actors.service.run import Run
+from coterie.actors.service.runners import hooks
+from coterie.actors.service.runners.run import Run
 
 try:
     import sentry_sdk

@@ -31,14 +31,14 @@ import msgpack
 import pykka
 
 from coterie.actors.config import Config
-from coterie.actors.config_keywords import ConfigKeywords
-from coterie.actors.environment import DEVELOPMENT_ID
+from coterie.actors.config.environment import DEVELOPMENT_ID
+from coterie.actors.config.keywords import ConfigKeywords
 from coterie.actors.errors import CoterieError
 from coterie.actors.handler import HandlerActor, ObjectHandler
 from coterie.actors.messages import Applied, Published, PublishedMany
-from coterie.actors.service import deferred
-from coterie.actors.service.functions import Decorators, Functions
-from coterie.actors.service.topics import TopicFunction
+from coterie.actors.service.runners.definitions import deferred
+from coterie.actors.service.runners.functions import Decorators, Functions
+from coterie.actors.service.runners.topics import TopicFunction
 from coterie.actors.state.commands import Counted, decode_result
 from coterie.actors.state.messages import StateRead, request
 from coterie.actors.state.task_commands import MAX_STEP, ChangeTasks

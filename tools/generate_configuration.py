@@ -1,4 +1,4 @@
-"""`make reference`: writes `docs/configuration.md` and `actors/config_keywords.py` from `Config`."""
+"""`make reference`: writes `docs/configuration.md` and `actors/config/keywords.py` from `Config`."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from typing import Any
 import attrs
 
 from coterie.actors.config import SETTINGS, Config
-from coterie.actors.config_fields import WORKER_DEFAULTS
+from coterie.actors.config.fields import WORKER_DEFAULTS
 from coterie.cli import commands
 from coterie.cli.run import flag_of
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGE = ROOT / "docs" / "configuration.md"
-KEYWORDS = ROOT / "actors" / "config_keywords.py"
+KEYWORDS = ROOT / "actors" / "config" / "keywords.py"
 FIELDS = [field for field in attrs.fields(Config) if field.name in SETTINGS]
 
 KEYWORDS_HEAD = '''"""The settings as keyword arguments, for type checkers.

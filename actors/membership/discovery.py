@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from coterie.actors.config import Config
-from coterie.actors.hosts import parse_hosts
+from coterie.actors.config.hosts import parse_hosts
 from coterie.actors.membership.replica_seeds import MAX_SEEDS, HostSeeds, RecentSeeds
 from coterie.actors.membership.seed_source import Discovery, Found, seed_problem
 from coterie.actors.runtime.arguments import items

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from coterie.actors.hosts import Host
+from coterie.actors.config.hosts import Host
 from coterie.actors.membership.seed_source import Discovery, Found
 from coterie.transport.addresses import format_address, is_loopback
 from coterie.transport.errors import AddressError

@@ -19,10 +19,10 @@ from typing import Any, Final, NamedTuple
 import attrs
 
 from coterie.actors.config import Config
+from coterie.actors.config.hosts import Host, Ports, parse_hosts
 from coterie.actors.disk.data_dir import write_durably
 from coterie.actors.disk.node_id import with_node_id
 from coterie.actors.errors import BindFailed, ConfigError
-from coterie.actors.hosts import Host, Ports, parse_hosts
 from coterie.transport.addresses import format_address, is_loopback, local_ipv4, parse_address
 from coterie.transport.errors import AddressError
 

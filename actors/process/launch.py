@@ -23,7 +23,7 @@ from typing import IO, Any, Final
 import attrs
 
 from coterie.actors.config import SETTINGS, Config
-from coterie.actors.config_fields import WORKER_DEFAULTS
+from coterie.actors.config.fields import WORKER_DEFAULTS
 from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.disk.presence import RunningFile, describe_exit
 from coterie.actors.errors import BindFailed, ConfigError, CoterieError, StorageError, Unreachable

@@ -16,8 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from coterie.actors import development
-from coterie.actors.config import Config
+from coterie.actors.config import Config, development
 from coterie.actors.process.codec import decode, encode
 from coterie.actors.process.connection import drain
 from coterie.actors.process.launch import OUTPUT, read_with_length, unlock, with_length

@@ -11,10 +11,10 @@ from typing import Any, Self, Unpack
 import attrs
 
 from coterie.actors.config import Config, check_names
-from coterie.actors.config_keywords import ConfigKeywords
+from coterie.actors.config.keywords import ConfigKeywords
 from coterie.actors.service import reminders
-from coterie.actors.service.functions import Decorators, Functions
 from coterie.actors.service.runners.children import role
+from coterie.actors.service.runners.functions import Decorators, Functions
 
 
 class ClusterBase(Decorators):

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 DEFAULT_ADDRESS: Final = "127.0.0.1:17946"
 LOCAL_TIMEOUT: Final = 10.0  # seconds for an answer of a node on this machine
-# As in `actors.environment`, whose import would slow down every command.
+# As in `actors.config.environment`, whose import would slow down every command.
 DEVELOPMENT_DIRECTORY: Final = ".coterie"
 
 
@@ -178,7 +178,7 @@ def _access(directory: Path, source: str = "--data") -> Access:
 
 def _replicas(hosts: str, protocol: str, by_name: bool) -> tuple[Address, ...]:
     """Return the management address of each replica. Raises CommandError."""
-    from coterie.actors.hosts import parse_hosts
+    from coterie.actors.config.hosts import parse_hosts
     from coterie.actors.runtime.arguments import items
     from coterie.transport.errors import AddressError
 

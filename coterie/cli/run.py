@@ -32,9 +32,8 @@ from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, SimpleSpanProcessor, SpanExporter, SpanExportResult
 
 from coterie import __version__
-from coterie.actors import environment
-from coterie.actors.config import Config
-from coterie.actors.config_fields import WORKER_DEFAULTS
+from coterie.actors.config import Config, environment
+from coterie.actors.config.fields import WORKER_DEFAULTS
 from coterie.actors.disk.node_id import with_node_id
 from coterie.actors.errors import ConfigError, CoterieError
 from coterie.actors.messages import NO_LEADER, ElectionEnd, ElectionStart, Event, GetFailure, LeaderChanged, MemberEvent, Subscribe

@@ -19,12 +19,12 @@ from typing import Any, Final
 
 import pykka
 
-from coterie.actors import environment
+from coterie.actors.config import environment
 from coterie.actors.errors import ConfigError, CoterieError, InvalidRequest, describe
 from coterie.actors.messages import GetFailure
 from coterie.actors.runtime import Ref, run_in_thread
-from coterie.actors.service import worker_settings
 from coterie.actors.service.futures import resolved
+from coterie.actors.service.runners import worker_settings
 from coterie.aio import AsyncCluster
 from coterie.cli.output import FAILED, REFUSED, CommandError
 from coterie.cli.run import CHECK_INTERVAL, FILES, ServiceManager, stop_signals

@@ -23,12 +23,12 @@ from msgspec.structs import replace
 
 from coterie.actors.errors import InvalidRequest, RejectRecord, Retry, UnknownTask
 from coterie.actors.runtime.forks import ProcessLock
-from coterie.actors.service.hooks import Arguments
-from coterie.actors.service.run import Run, current_run
 from coterie.actors.service.runners.calls import HandBack
+from coterie.actors.service.runners.definitions.task import Task, options_of
+from coterie.actors.service.runners.hooks import Arguments
 from coterie.actors.service.runners.options import TaskOptions
-from coterie.actors.service.task import Task, options_of
-from coterie.actors.service.worker_settings import DEFAULT_QUEUE, MAX_QUEUE
+from coterie.actors.service.runners.run import Run, current_run
+from coterie.actors.service.runners.worker_settings import DEFAULT_QUEUE, MAX_QUEUE
 from coterie.actors.state.task_commands import ENDED, TaskRecord, TaskState
 from coterie.django import packages, reports, transactions
 from coterie.django.project import cluster, lower_keys

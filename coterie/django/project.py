@@ -16,11 +16,11 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 
 from coterie.actors.config import Config
-from coterie.actors.environment import DEVELOPMENT_DIRECTORY, DEVELOPMENT_ID
+from coterie.actors.config.environment import DEVELOPMENT_DIRECTORY, DEVELOPMENT_ID
 from coterie.actors.errors import ConfigError
 from coterie.actors.runtime.imports import IMPORTING
-from coterie.actors.service import deferred
-from coterie.actors.service.functions import Functions
+from coterie.actors.service.runners.definitions import deferred
+from coterie.actors.service.runners.functions import Functions
 from coterie.cluster import Cluster
 from coterie.django import surroundings
 from coterie.locks import Lock, Locks

@@ -18,8 +18,8 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from coterie.actors.errors import BatchFailed, Indeterminate, describe
-from coterie.actors.service import deferred
-from coterie.actors.service.deferred import Deferred
+from coterie.actors.service.runners.definitions import deferred
+from coterie.actors.service.runners.definitions.deferred import Deferred
 from coterie.django.project import ON_COMMIT, lower_keys
 
 # Not a `Log`, which may drop a line or write it after a short command has ended.

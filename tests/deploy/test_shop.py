@@ -20,7 +20,7 @@ import pytest
 import yaml
 
 from coterie import Config
-from coterie.actors.hosts import parse_hosts
+from coterie.actors.config.hosts import parse_hosts
 from coterie.transport.secret import new_secret
 from tests.deploy.networks import HOSTS, Machines, missing_requirement
 from tests.product.commands import CLUSTERCTL, ROOT, Program

@@ -7,7 +7,7 @@ import socket
 import threading
 
 from coterie import Cluster
-from coterie.actors.hosts import parse_hosts
+from coterie.actors.config.hosts import parse_hosts
 from coterie.testing import LocalCluster
 from coterie.transport.addresses import parse_address
 from coterie.transport.stream import hang_up

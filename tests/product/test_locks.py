@@ -302,7 +302,7 @@ def test_a_holder_without_a_quorum_learns_of_the_loss_before_its_lease_ends() ->
 
 
 def test_a_lock_whose_release_found_no_quorum_is_free_once_there_is_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.actors.service.lock_requests.RELEASE_TIMEOUT", 0.2)
+    monkeypatch.setattr("coterie.actors.service.shared.lock_requests.RELEASE_TIMEOUT", 0.2)
     with LocalCluster(directory=tmp_path) as cluster:
         holder, others = cluster.followers[0], [cluster.followers[1].name, cluster.leader.name]
         with holder.lock("l", ttl=600):

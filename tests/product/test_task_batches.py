@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from coterie import AsyncCluster, BatchFailed, Cluster, InvalidRequest, NoQuorum, TaskCancelled, TaskTimeout, UnknownTask
-from coterie.actors.service import deferred
+from coterie.actors.service.runners.definitions import deferred
 from coterie.testing import FREE_PORT, LocalCluster, wait_for_tasks
 from tests.waiting import PATIENT
 

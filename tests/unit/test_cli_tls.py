@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from coterie.actors.config_fields import parse_keys
+from coterie.actors.config.fields import parse_keys
 from coterie.cli.tls import make_files
 from coterie.transport.tls import Tls
 from coterie.transport.tls_settings import TlsSettings

@@ -11,7 +11,7 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from coterie.actors.config import Config, gossip_security, open_tls
-from coterie.actors.config_fields import parse_keys
+from coterie.actors.config.fields import parse_keys
 from coterie.actors.errors import ConfigError
 from tests.authority import HOUR, Authority, Files, Pair
 

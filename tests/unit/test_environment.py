@@ -9,8 +9,7 @@ import attrs
 import pytest
 
 from coterie import AsyncCluster, Cluster, Config, ConfigError, cli
-from coterie.actors import environment
-from coterie.actors.config import SETTINGS
+from coterie.actors.config import SETTINGS, environment
 from coterie.actors.process.codec import decode, encode
 from coterie.actors.process.launch import node_settings
 from coterie.actors.runtime.arguments import warn_once

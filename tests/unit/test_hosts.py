@@ -8,9 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from coterie import Config, ConfigError, StorageError
+from coterie.actors.config.hosts import DEFAULT_PORTS, Host, Ports, parse_hosts
 from coterie.actors.disk.data_dir import DataDir
 from coterie.actors.disk.node_id import with_node_id
-from coterie.actors.hosts import DEFAULT_PORTS, Host, Ports, parse_hosts
 from coterie.actors.membership.messages import Member, MembershipView
 from coterie.actors.membership.replica_seeds import FORGET, SETTLE, HostSeeds, RecentSeeds
 from coterie.actors.membership.seed_source import Found

@@ -21,8 +21,8 @@ import pytest
 
 from coterie import Cluster, InvalidRequest, UndecodablePayload
 from coterie.actors.errors import describe
-from coterie.actors.service.signatures import fingerprint
-from coterie.actors.service.task_codec import TaskCodec
+from coterie.actors.service.runners.definitions.signatures import fingerprint
+from coterie.actors.service.runners.definitions.task_codec import TaskCodec
 
 if TYPE_CHECKING:
     from decimal import Decimal as Money

@@ -9,7 +9,7 @@ import pytest
 
 from coterie import Config, ConfigError, cli
 from coterie.actors.process.launch import node_settings
-from coterie.actors.service.worker_settings import WorkerSettings, override
+from coterie.actors.service.runners.worker_settings import WorkerSettings, override
 
 
 @pytest.fixture(autouse=True)

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import pykka
 
 from coterie import __version__
+from coterie.actors.config.hosts import Host, parse_hosts
 from coterie.actors.errors import AccessDenied, CoterieError, NoQuorum, Unreachable, VersionMismatch
-from coterie.actors.hosts import Host, parse_hosts
 from coterie.actors.process.connection import Connection, Unanswered
 from coterie.actors.process.messages import ClientHello, ClientWelcome
 from coterie.actors.process.remote_connection import PROTOCOL, RemoteConnection

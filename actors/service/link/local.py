@@ -14,7 +14,7 @@ from typing import Final
 import pykka
 
 from coterie import __version__
-from coterie.actors import development
+from coterie.actors.config import development
 from coterie.actors.errors import (
     CoterieError,
     StorageError,

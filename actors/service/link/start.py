@@ -11,8 +11,7 @@ from typing import Final
 import attrs
 import pykka
 
-from coterie.actors import development
-from coterie.actors.config import Config
+from coterie.actors.config import Config, development
 from coterie.actors.disk.node_id import with_node_id
 from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.errors import ConfigError, Unreachable

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import pykka
 
 from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, clock
-from coterie.actors.service import shutdown
 from coterie.actors.service.holder import HolderPorts, Item
-from coterie.actors.service.job import Job
+from coterie.actors.service.runners import shutdown
 from coterie.actors.service.runners.attempts import Attempt
 from coterie.actors.service.runners.calls import Definition, Invocation
 from coterie.actors.service.runners.core import Ending, Execution, Runner, RunnerPorts
+from coterie.actors.service.runners.definitions.job import Job
 from coterie.actors.service.runners.hogs import HogWatch
 from coterie.actors.service.runners.jobs import JobRuns
 from coterie.actors.service.runners.loop import EventLoop

@@ -18,16 +18,16 @@ from coterie.actors.errors import CoterieError, RejectRecord, Retry, Undecodable
 from coterie.actors.runtime.databases import FreshConnections, like_a_request
 from coterie.actors.runtime.durations import seconds
 from coterie.actors.service.holder import Item
-from coterie.actors.service.job import Job
-from coterie.actors.service.run import CURRENT, Run
 from coterie.actors.service.runners.core import Call, Ending
+from coterie.actors.service.runners.definitions.job import Job
 from coterie.actors.service.runners.loop import EventLoop, LoopEnded
+from coterie.actors.service.runners.run import CURRENT, Run
 from coterie.actors.service.runners.scopes import Scope
 from coterie.actors.state.commands import MAX_TEXT
 from coterie.transport.logs import Log
 
 if TYPE_CHECKING:
-    from coterie.actors.service.task import Task
+    from coterie.actors.service.runners.definitions.task import Task
 
 Definition: TypeAlias = "Job | Task[..., Any, Any]"
 

@@ -18,10 +18,10 @@ import msgpack
 
 from coterie.actors.errors import DiskFull, NoQuorum, Overloaded, describe
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.job import Job
 from coterie.actors.service.runners import core
 from coterie.actors.service.runners.core import Call, Ending, Execution, Runner
-from coterie.actors.service.signatures import fingerprint
+from coterie.actors.service.runners.definitions.job import Job
+from coterie.actors.service.runners.definitions.signatures import fingerprint
 from coterie.actors.state import commands, schedules
 from coterie.actors.state.commands import (
     FAILED,

@@ -8,9 +8,10 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from coterie.actors.errors import RejectRecord, Retry, RunLost
-from coterie.actors.service import hooks, task_spans
-from coterie.actors.service.run import Run
+from coterie.actors.service.runners import hooks
 from coterie.actors.service.runners.core import Call
+from coterie.actors.service.runners.definitions import task_spans
+from coterie.actors.service.runners.run import Run
 
 
 class Scope:

@@ -13,10 +13,10 @@ from unittest import mock
 from coterie.actors.commands.progress import CommandProgress
 from coterie.actors.runtime import clock
 from coterie.actors.service.holder import HolderLease
-from coterie.actors.service.lock_requests import LockRequests
-from coterie.actors.service.map_copy import MapCopy
 from coterie.actors.service.runners import tasks as task_runs
 from coterie.actors.service.runners.tasks import TaskRuns
+from coterie.actors.service.shared.lock_requests import LockRequests
+from coterie.actors.service.shared.map_copy import MapCopy
 from coterie.actors.state.commands import NOTHING
 from coterie.actors.state.expiry import Elapsed
 from coterie.actors.state.leases import LeaderLeases, NodeLease

@@ -16,7 +16,7 @@ from typing import Any
 from unittest import mock
 
 from coterie.actors.runtime import LATER, LightFuture, clock
-from coterie.actors.service import map_copy
+from coterie.actors.service.shared import map_copy
 from coterie.actors.state import messages, watches
 from tests.sim.clocks import Clock
 from tests.sim.kernel import Kernel

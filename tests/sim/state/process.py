@@ -15,11 +15,11 @@ import attrs
 from coterie.actors.errors import DeadlineExceeded, Indeterminate, NoQuorum
 from coterie.actors.runtime import LightFuture, clock
 from coterie.actors.service.holder import HolderPorts, Item
-from coterie.actors.service.job import Job
-from coterie.actors.service.lock_requests import LockItem, LockRequests
-from coterie.actors.service.map_copy import Load, MapCopies, MapCopy
+from coterie.actors.service.runners.definitions.job import Job
 from coterie.actors.service.runners.tasks import TaskOptions
-from coterie.actors.service.views import View
+from coterie.actors.service.shared.lock_requests import LockItem, LockRequests
+from coterie.actors.service.shared.map_copy import Load, MapCopies, MapCopy
+from coterie.actors.service.shared.views import View
 from coterie.actors.state.commands import Command
 from coterie.actors.state.messages import MapChanges, ProcessEnded, ProcessStarted, StateCommand, StopWatch, WatchMap, WatchOwned, request
 from coterie.actors.state.ownership import node_of

@@ -12,8 +12,8 @@ from typing import Any
 
 from coterie.actors.runtime import LightFuture, clock
 from coterie.actors.service.holder import HolderPorts
-from coterie.actors.service.job import Job
 from coterie.actors.service.runners.core import Ending, Execution, Runner, RunnerPorts
+from coterie.actors.service.runners.definitions.job import Job
 from coterie.actors.service.runners.jobs import JobRuns
 from coterie.actors.service.runners.tasks import Attempt, TaskOptions, TaskRuns
 from coterie.actors.state.messages import WatchOwned

@@ -11,13 +11,13 @@ from datetime import tzinfo
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from coterie.actors.errors import InvalidRequest
-from coterie.actors.service.job import Job
 from coterie.actors.service.runners.children import origins
 from coterie.actors.service.runners.children.origins import Origin, Origins
+from coterie.actors.service.runners.definitions.job import Job
 
 if TYPE_CHECKING:
-    from coterie.actors.service.hooks import Hooks
     from coterie.actors.service.runners.calls import Definition
+    from coterie.actors.service.runners.hooks import Hooks
 
 HOOKS: Final = ("before_enqueue", "around_task")  # an `on_task_failed` hook is a task of its own
 

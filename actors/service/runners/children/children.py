@@ -17,7 +17,7 @@ from coterie.actors.service.runners.children.application import Application
 from coterie.actors.service.runners.children.messages import Setup
 from coterie.actors.service.runners.children.origins import Identity
 from coterie.actors.service.runners.children.pool import Pool
-from coterie.actors.service.worker_settings import WorkerSettings
+from coterie.actors.service.runners.worker_settings import WorkerSettings
 from coterie.transport.logs import Log
 
 

@@ -15,12 +15,12 @@ from typing import Any
 import attrs
 
 from coterie.actors.errors import InvalidRequest
-from coterie.actors.service.functions import Decorators, Functions
-from coterie.actors.service.job import Job
 from coterie.actors.service.runners.calls import Definition
 from coterie.actors.service.runners.children import origins, role
 from coterie.actors.service.runners.children.application import HOOKS, Application, Django, Module, Reference
 from coterie.actors.service.runners.children.origins import MAIN, MAIN_IN_CHILD
+from coterie.actors.service.runners.definitions.job import Job
+from coterie.actors.service.runners.functions import Decorators, Functions
 
 
 class Loader:

@@ -38,7 +38,7 @@ from coterie.actors.service.runners.children.messages import (
     Waits,
 )
 from coterie.actors.service.runners.core import STOPPED, Ending, Execution
-from coterie.actors.service.worker_settings import WorkerSettings
+from coterie.actors.service.runners.worker_settings import WorkerSettings
 from coterie.transport.logs import Log
 
 QUIT_PATIENCE: Final = 5.0  # seconds for a child to run its exit handlers

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import attrs
 
+from coterie.actors.config.hosts import parse_hosts
 from coterie.actors.errors import ConfigError
-from coterie.actors.hosts import parse_hosts
 from coterie.actors.messages import Retention
 from coterie.actors.runtime import arguments
 from coterie.actors.runtime.arguments import if_valid, plain, trimmed, warn_once

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
 from coterie.actors.config import Config
-from coterie.actors.config_fields import split_csv
+from coterie.actors.config.fields import split_csv
 from coterie.actors.runtime.arguments import items, plain
 
 DEFAULT_QUEUE: Final = "default"

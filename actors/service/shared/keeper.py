@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, clock
 from coterie.actors.runtime.forks import ProcessLock, reset_after_fork
 from coterie.actors.service.holder import HolderPorts
-from coterie.actors.service.lock_requests import LockItem, LockRequests
+from coterie.actors.service.shared.lock_requests import LockItem, LockRequests
 from coterie.actors.state.messages import OwnedChanges, WatchOwned
 
 

@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from coterie.actors.config_fields import HIDDEN, to_flag
+from coterie.actors.config.fields import HIDDEN, to_flag
 from coterie.actors.errors import ConfigError
 from coterie.actors.runtime.arguments import trimmed, warn_once
 

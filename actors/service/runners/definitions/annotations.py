@@ -16,8 +16,8 @@ from types import SimpleNamespace
 from typing import Any, Final
 
 from coterie.actors.errors import InvalidRequest, describe
-from coterie.actors.service.signatures import annotation_text, signature_of
-from coterie.actors.service.wrappers import innermost
+from coterie.actors.service.runners.definitions.signatures import annotation_text, signature_of
+from coterie.actors.service.runners.definitions.wrappers import innermost
 
 RESULT: Final = "return"  # no parameter can have this name
 

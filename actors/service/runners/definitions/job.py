@@ -11,7 +11,7 @@ import attrs
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime.arguments import plain, switch
 from coterie.actors.runtime.durations import seconds
-from coterie.actors.service.signatures import job_caller, name_of
+from coterie.actors.service.runners.definitions.signatures import job_caller, name_of
 from coterie.actors.state import commands, schedules
 from coterie.actors.state.commands import RegisterJob
 

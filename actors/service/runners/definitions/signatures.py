@@ -18,7 +18,7 @@ from types import FunctionType
 from typing import Any, Final, ForwardRef, cast
 
 from coterie.actors.errors import InvalidRequest
-from coterie.actors.service import wrappers
+from coterie.actors.service.runners.definitions import wrappers
 
 _VARIABLE: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 _RUN: Final = re.compile(r"\bRun\b")

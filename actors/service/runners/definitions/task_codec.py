@@ -19,10 +19,11 @@ from typing import Any, Final, NamedTuple, Union, Unpack, cast, get_args, get_or
 import msgpack
 
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge, UndecodablePayload
-from coterie.actors.service import payloads, wrappers
-from coterie.actors.service.annotations import RESULT, Annotations
+from coterie.actors.service import payloads
 from coterie.actors.service.payloads.shapes import Shape, is_typed_dict
-from coterie.actors.service.signatures import name_of, signature_of
+from coterie.actors.service.runners.definitions import wrappers
+from coterie.actors.service.runners.definitions.annotations import RESULT, Annotations
+from coterie.actors.service.runners.definitions.signatures import name_of, signature_of
 from coterie.actors.state.task_commands import MAX_ARGUMENTS
 from coterie.proto.packing import pack
 

@@ -20,8 +20,8 @@ from coterie.actors.errors import CoterieError, LockLost
 from coterie.actors.handler import Deliver, Delivered, GetTurn, HandlerActor, Record
 from coterie.actors.messages import DeadLetter
 from coterie.actors.runtime import forks
-from coterie.actors.service.keeper import Confirm, LeaveLock, Locks, Take, TaskLock
-from coterie.actors.service.topics import TopicFunction
+from coterie.actors.service.runners.topics import TopicFunction
+from coterie.actors.service.shared.keeper import Confirm, LeaveLock, Locks, Take, TaskLock
 from coterie.actors.state.commands import Done, decode_result
 from coterie.actors.state.messages import StateRead, outcomes_of
 from coterie.actors.state.positions import BEGUN, PREFIX, move_request

@@ -24,25 +24,26 @@ from coterie.actors.errors import InvalidRequest, describe
 from coterie.actors.messages import Each, GetFailure, RegisterHandler, StartAt
 from coterie.actors.runtime import LightFuture, Ref, forks, gather, run_in_thread
 from coterie.actors.runtime.imports import IMPORTING
-from coterie.actors.service import reminders, shutdown
+from coterie.actors.service import reminders
+from coterie.actors.service.runners import shutdown
 from coterie.actors.service.runners.children import role
 from coterie.actors.service.runners.children.origins import Origins
+from coterie.actors.service.runners.definitions.signatures import is_redefinition
 from coterie.actors.service.runners.loop import EventLoop
-from coterie.actors.service.signatures import is_redefinition
-from coterie.actors.service.worker_settings import DEFAULT_QUEUE, WorkerSettings
+from coterie.actors.service.runners.worker_settings import DEFAULT_QUEUE, WorkerSettings
 from coterie.transport.logs import Log
 
 if TYPE_CHECKING:
-    from coterie.actors.service.deferred import Batch
-    from coterie.actors.service.hooks import Hooks, TaskFailure
-    from coterie.actors.service.keeper import Locks
-    from coterie.actors.service.run import Run
     from coterie.actors.service.runners.actor import RunnerMessage
     from coterie.actors.service.runners.children.application import Application
     from coterie.actors.service.runners.children.children import Children
-    from coterie.actors.service.task import Task, TaskDecorator
-    from coterie.actors.service.task_results import TaskResult
-    from coterie.actors.service.topics import TopicFunction
+    from coterie.actors.service.runners.definitions.deferred import Batch
+    from coterie.actors.service.runners.definitions.task import Task, TaskDecorator
+    from coterie.actors.service.runners.definitions.task_results import TaskResult
+    from coterie.actors.service.runners.hooks import Hooks, TaskFailure
+    from coterie.actors.service.runners.run import Run
+    from coterie.actors.service.runners.topics import TopicFunction
+    from coterie.actors.service.shared.keeper import Locks
 
 LOG: Final = Log("coterie.functions")
 REGISTER_PATIENCE: Final = 5.0  # seconds
@@ -151,8 +152,8 @@ class Functions:
     def _take_turns(self, function: TopicFunction) -> Any:
         """Start the handler of a function with `each="cluster"`."""
         with IMPORTING:
-            from coterie.actors.service.keeper import Locks
-            from coterie.actors.service.turns import TurnHandler
+            from coterie.actors.service.runners.turns import TurnHandler
+            from coterie.actors.service.shared.keeper import Locks
 
         ref = self._ref
         self._locks = self._locks or Locks(lambda: ref, self._node)
@@ -169,7 +170,7 @@ class Functions:
     def _await_beginning(self, functions: Iterable[TopicFunction]) -> None:
         """Count functions with `each="cluster"` as registering until they have positions."""
         if names := [function.handler_name for function in functions if function.each == "cluster" and self.works]:
-            from coterie.actors.service.turns import await_beginning
+            from coterie.actors.service.runners.turns import await_beginning
 
             begun = run_in_thread("turns", partial(await_beginning, self._ref, names, REGISTER_PATIENCE))
             self.registering.append(begun)
@@ -264,7 +265,7 @@ class Functions:
     @functools.cached_property
     def hooks(self) -> Hooks:
         with IMPORTING:  # a service without tasks needs neither the commands nor msgspec
-            from coterie.actors.service.hooks import Hooks
+            from coterie.actors.service.runners.hooks import Hooks
         return Hooks()
 
     def adopt(self, task: Task[..., Any, Any]) -> None:
@@ -518,7 +519,7 @@ class Decorators:
         if not isinstance(topic, str) or not topic:
             raise InvalidRequest(f"topic={topic!r:.80}: give the name of a topic or a pattern, as in @cluster.on('orders.*')")
         with IMPORTING:
-            from coterie.actors.service.topics import TopicFunction
+            from coterie.actors.service.runners.topics import TopicFunction
 
         def register(function: F) -> F:
             names = sys._getframe(1).f_locals  # annotations may use a class that is defined beside the function
@@ -567,7 +568,7 @@ class Decorators:
         if function is not None:
             raise TypeError('use @cluster.job(every="1h"), or @cluster.job() for a function that always runs')
         with IMPORTING:
-            from coterie.actors.service.job import Job
+            from coterie.actors.service.runners.definitions.job import Job
 
         def register(function: F) -> F:
             add = self._functions.add_job if name else self._functions.add_schedule
@@ -652,7 +653,7 @@ class Decorators:
             priority, expires: The defaults for `Task.using`.
         """
         with IMPORTING:
-            from coterie.actors.service.task import Task, options_of
+            from coterie.actors.service.runners.definitions.task import Task, options_of
 
         given = {"retries": retries, "backoff": backoff, "concurrency": concurrency, "limit": limit, "timeout": timeout}
         given |= {"queue": queue, "process": process}
@@ -712,7 +713,7 @@ class Decorators:
         The call is a task of its own, so it also happens if the failed task's process was killed. If the hook raises, it is retried.
         """
         with IMPORTING:
-            from coterie.actors.service.task import failure_task
+            from coterie.actors.service.runners.definitions.task import failure_task
 
         functions, hooks = self._functions, self._functions.hooks
         task = failure_task(hook, self._task_node, functions.tasks, hooks)
@@ -736,7 +737,7 @@ class Decorators:
             BatchFailed: At the end of the block, if not all tasks were stored. It says which are.
         """
         with IMPORTING:
-            from coterie.actors.service.deferred import Batch
+            from coterie.actors.service.runners.definitions.deferred import Batch
         return Batch()
 
     def task_result(self, id: str) -> TaskResult[Any]:  # noqa: A002 - as in `Task.using`
@@ -746,7 +747,7 @@ class Decorators:
         """
         with IMPORTING:
             from coterie.actors.service import payloads
-            from coterie.actors.service.task_results import TaskResult
+            from coterie.actors.service.runners.definitions.task_results import TaskResult
 
         def decode(name: str, data: bytes) -> Any:
             task = self._functions.tasks.get(name)

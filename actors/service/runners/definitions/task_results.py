@@ -31,9 +31,9 @@ from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.durations import seconds
 from coterie.actors.runtime.imports import IMPORTING
-from coterie.actors.service import deferred
-from coterie.actors.service.deferred import Deferred
-from coterie.actors.service.run import CURRENT
+from coterie.actors.service.runners.definitions import deferred
+from coterie.actors.service.runners.definitions.deferred import Deferred
+from coterie.actors.service.runners.run import CURRENT
 from coterie.actors.state.commands import Counted, check, decode_result
 from coterie.actors.state.messages import AppliedBatch, StateCommand, StateRead, request
 from coterie.actors.state.task_commands import ENDED, ChangeTasks, Enqueue, Progress, TaskRecord, TaskState, decode_task

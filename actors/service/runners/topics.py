@@ -15,9 +15,9 @@ from coterie.actors.handler import FOR_HANDLER, REQUEUED, Record
 from coterie.actors.messages import DeadLetter, Each, StartAt
 from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.imports import IMPORTING
-from coterie.actors.service import wrappers
-from coterie.actors.service.annotations import Annotations, UnresolvedAnnotation
-from coterie.actors.service.signatures import annotation_text, body_runs, is_option, name_of, signature_of
+from coterie.actors.service.runners.definitions import wrappers
+from coterie.actors.service.runners.definitions.annotations import Annotations, UnresolvedAnnotation
+from coterie.actors.service.runners.definitions.signatures import annotation_text, body_runs, is_option, name_of, signature_of
 from coterie.transport.logs import Log
 
 LOG: Final = Log("coterie.functions")

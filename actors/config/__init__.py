@@ -17,9 +17,8 @@ from typing import TYPE_CHECKING, Any, Final, Self, Unpack
 
 import attrs
 
-from coterie.actors import config_fields as fields
-from coterie.actors import environment
-from coterie.actors.config_keywords import ConfigKeywords
+from coterie.actors.config import environment, fields
+from coterie.actors.config.keywords import ConfigKeywords
 from coterie.actors.errors import ConfigError
 from coterie.actors.messages import LeaderInfo, Retention
 from coterie.proto.gossip_security import LABEL_MAX, Security

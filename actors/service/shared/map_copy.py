@@ -17,7 +17,7 @@ import pykka
 
 from coterie.actors.errors import CoterieError, DeadlineExceeded, InvalidRequest, UndecodablePayload
 from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, clock
-from coterie.actors.service.views import Change, Deleted, Expired, Follow, Put, Snapshot, Values, View, Watch
+from coterie.actors.service.shared.views import Change, Deleted, Expired, Follow, Put, Snapshot, Values, View, Watch
 from coterie.actors.state.messages import MapChanges, MapsConfirmed, StateRead, StopWatch, WatchMap
 from coterie.actors.state.ownership import MARGIN
 from coterie.proto.packing import pack

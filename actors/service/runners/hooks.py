@@ -13,10 +13,10 @@ import attrs
 
 from coterie.actors.errors import HookFailed, InvalidRequest, PayloadTooLarge, RejectRecord, Retry, UndecodablePayload, describe
 from coterie.actors.runtime.arguments import plain
-from coterie.actors.service import wrappers
-from coterie.actors.service.run import Run
 from coterie.actors.service.runners.children.origins import Origin
-from coterie.actors.service.signatures import is_redefinition, name_of, signature_of
+from coterie.actors.service.runners.definitions import wrappers
+from coterie.actors.service.runners.definitions.signatures import is_redefinition, name_of, signature_of
+from coterie.actors.service.runners.run import Run
 from coterie.actors.state.task_commands import MAX_HEADER_BYTES, MAX_HEADERS, TaskRecord, decode_task
 
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]

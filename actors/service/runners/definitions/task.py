@@ -20,17 +20,17 @@ from coterie.actors.runtime import clock
 from coterie.actors.runtime.arguments import plain, switch
 from coterie.actors.runtime.durations import seconds
 from coterie.actors.runtime.imports import IMPORTING
-from coterie.actors.service import task_spans, wrappers
 from coterie.actors.service.combining import Combiner
-from coterie.actors.service.deferred import Deferred, adefer, defer, refusal
 from coterie.actors.service.holder import Flag, Item
-from coterie.actors.service.hooks import INTEGRATIONS, Arguments, FailureCodec, Hooks, check_hook, fits, replaces
-from coterie.actors.service.run import CURRENT, Run
+from coterie.actors.service.runners.definitions import task_spans, wrappers
+from coterie.actors.service.runners.definitions.deferred import Deferred, adefer, defer, refusal
+from coterie.actors.service.runners.definitions.signatures import body_runs, fingerprint, name_of, signature_of
+from coterie.actors.service.runners.definitions.task_codec import TaskCodec
+from coterie.actors.service.runners.definitions.task_results import TaskResult, explain_old_node
+from coterie.actors.service.runners.hooks import INTEGRATIONS, Arguments, FailureCodec, Hooks, check_hook, fits, replaces
 from coterie.actors.service.runners.options import TaskOptions
-from coterie.actors.service.signatures import body_runs, fingerprint, name_of, signature_of
-from coterie.actors.service.task_codec import TaskCodec
-from coterie.actors.service.task_results import TaskResult, explain_old_node
-from coterie.actors.service.worker_settings import DEFAULT_QUEUE, queue_name
+from coterie.actors.service.runners.run import CURRENT, Run
+from coterie.actors.service.runners.worker_settings import DEFAULT_QUEUE, queue_name
 from coterie.actors.state import commands
 from coterie.actors.state.messages import random_id
 from coterie.actors.state.ownership import Owned

@@ -1,0 +1,1 @@
+"""Jobs and tasks as the application defines, enqueues and follows them."""
