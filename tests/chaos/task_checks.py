@@ -107,7 +107,8 @@ def _check_outcome(task: Task, results: Mapping[str, int | str]) -> None:
     if task.outcome == "refused":
         assert not task.attempts, f"it was refused, and ran: {task}"
     elif task.outcome == "acknowledged" or task.attempts:
-        assert task.attempts and task.attempts[-1].outcome == "returned", f"it has not succeeded ({results.get(task.id)}): {task}"
+        assert task.attempts, f"it has not succeeded ({results.get(task.id)}), and was never called: {task}"
+        assert task.attempts[-1].outcome == "returned", f"it has not succeeded ({results.get(task.id)}): {task}"
         assert not task.id or results[task.id] == task.attempts[-1].token, f"its result is {results[task.id]}: {task}"
         assert all(each.started >= task.began + (task.delay or 0) - ROUNDING for each in task.attempts), f"it started early: {task}"
 

@@ -60,6 +60,8 @@ class TaskClients:
                 self.note("valid", label, run.token, before)
         except RunLost:
             self.note("end", label, run.token, "lost")
+            if run.token % 2:
+                return -run.token  # as the error asks; this must never become the result
             raise
         if failure and run.attempt == 1:
             self.note("end", label, run.token, "raised")

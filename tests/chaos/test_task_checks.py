@@ -35,6 +35,7 @@ def test_repeats_after_errors_and_faults_are_allowed_and_a_delayed_task_is_overt
     [
         ("has not succeeded", [task("a")]),
         ("has not succeeded", [task("a", attempt(1, 10, outcome="killed"))]),
+        ("has not succeeded", [task("a", attempt(1, 10, outcome="lost"))]),
         ("refused, and ran", [task("a", attempt(1, 1), outcome="refused")]),
         ("started early", [task("a", attempt(1, 1), delay=2)]),
         ("enqueued twice", [task("a", attempt(1, 10), attempt(2, 12))]),

@@ -2,7 +2,7 @@
 
 Each seed runs in these worlds: `raft` (elections, replication, quorum changes, snapshots, and clients with linearizable histories),
 `publish` (the replicated state machine and its publishers on top of Raft), `state` (maps, locks, jobs and tasks on top of Raft),
-`clients` (the same with processes that move between the nodes),
+`clients` (the same with processes that move between the nodes), `tasks` (tasks that misbehave, and workers that differ),
 `membership` (gossip), `founding` (identical replicas with partial DNS answers) and `joining` (their replacement).
 A failing seed prints the end of its trace and the command that repeats it; `--smaller` removes faults as long as the seed still fails.
 At the end, a campaign counts how often each feature occurred, and fails if one never did in 1000 seeds.
@@ -23,22 +23,27 @@ from typing import NamedTuple
 
 from tests.sim import founding_world, joining_world
 from tests.sim.acks_world import AllAcked
-from tests.sim.bugs import BUGS, planted
+from tests.sim.bugs import ALL_BUGS, planted
 from tests.sim.coverage import ENOUGH, groups, missing
-from tests.sim.founding_bugs import FOUNDING_BUGS
-from tests.sim.joining_bugs import JOINING_BUGS
 from tests.sim.kernel import InvariantViolated
 from tests.sim.membership_world import run_membership
 from tests.sim.raft_world import RaftWorld, size_of
 from tests.sim.registers import Registers
 from tests.sim.smaller import smaller
 from tests.sim.state import world as state
-from tests.sim.state.bugs import STATE_BUGS
 from tests.sim.state.clients import ClientWorld
+from tests.sim.state.task_world import TaskWorld
 
 APPLICATIONS = {"raft": Registers, "publish": AllAcked}
-WORLDS = ("raft", "publish", "state", "clients", "membership", "founding", "joining")
-SIZES = {"state": state.size_of, "clients": state.size_of, "founding": founding_world.size_of, "joining": joining_world.size_of}
+ON_RAFT = {"state": state.StateWorld, "clients": ClientWorld, "tasks": TaskWorld, "joining": joining_world.JoiningWorld}
+WORLDS = ("raft", "publish", "state", "clients", "tasks", "membership", "founding", "joining")
+SIZES = {
+    "tasks": state.size_of,
+    "state": state.size_of,
+    "clients": state.size_of,
+    "founding": founding_world.size_of,
+    "joining": joining_world.size_of,
+}
 REPORT_EVERY = 15.0  # seconds
 
 
@@ -80,7 +85,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--seed", type=int, help="run only this seed, or start with it if --seeds is given, too")
     parser.add_argument("--world", choices=(*WORLDS, "all"), default="all")
     parser.add_argument("--nodes", type=int, choices=(3, 5, 7), help="default: depends on the seed, mostly 3")
-    parser.add_argument("--bug", choices=sorted(BUGS | STATE_BUGS | FOUNDING_BUGS | JOINING_BUGS), help="plant a deliberate bug")
+    parser.add_argument("--bug", choices=sorted(ALL_BUGS), help="plant a deliberate bug")
     parser.add_argument("--trace", type=int, default=40, help="trace lines to print for a failing seed")
     parser.add_argument("--smaller", action="store_true", help="for a failing seed: remove faults as long as it still fails")
     parser.add_argument("--processes", type=int, default=os.cpu_count() or 1)
@@ -117,11 +122,9 @@ def founding(job: Job) -> Outcome:
 
 def raft(job: Job) -> Outcome:
     def make() -> RaftWorld:
-        if job.world == "joining":
-            return joining_world.JoiningWorld(job.seed, job.nodes)
-        if job.world == "clients":
-            return ClientWorld(job.seed, job.nodes)
-        return state.StateWorld(job.seed, job.nodes) if job.world == "state" else RaftWorld(job.seed, job.nodes, APPLICATIONS[job.world])
+        if job.world in APPLICATIONS:
+            return RaftWorld(job.seed, job.nodes, APPLICATIONS[job.world])
+        return ON_RAFT[job.world](job.seed, job.nodes)
 
     world = make()
     try:

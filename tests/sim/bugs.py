@@ -23,6 +23,7 @@ from tests.sim.founding_bugs import FOUNDING_BUGS
 from tests.sim.joining_bugs import JOINING_BUGS
 from tests.sim.reads import ReadRequest, ReadRequests
 from tests.sim.state.bugs import STATE_BUGS, Patch
+from tests.sim.state.task_bugs import TASK_BUGS
 
 
 def vote_not_persisted() -> Patch:
@@ -392,8 +393,11 @@ BUGS: dict[str, Callable[[], Patch]] = {
 }
 
 
+ALL_BUGS = BUGS | STATE_BUGS | TASK_BUGS | FOUNDING_BUGS | JOINING_BUGS
+
+
 @contextmanager
 def planted(name: str) -> Iterator[None]:
-    target, attribute, replacement = (BUGS | STATE_BUGS | FOUNDING_BUGS | JOINING_BUGS)[name]()
+    target, attribute, replacement = ALL_BUGS[name]()
     with mock.patch.object(target, attribute, replacement):
         yield

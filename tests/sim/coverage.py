@@ -153,6 +153,28 @@ STATE: Final = {
 
 MOVING: Final = {"clients": ("clients moved", "holders moved", "watches resumed", "items released by the leader")}
 
+TASKS: Final = {
+    "outcomes": ("tasks succeeded", "tasks failed", "tasks cancelled", "tasks expired", "tasks retried", "ended tasks evicted"),
+    "functions": (
+        "functions that obeyed RunLost",
+        "processes killed by a task",
+        "suspects called alone",
+        "processes frozen by a task",
+        "frozen processes abandoned",
+        "retries beside an overdue thread",
+    ),
+    "deploys": ("workers stopped", "functions cut off", "stops with a full disk", "stops below the reserve", "tasks not decoded"),
+    "surroundings": ("clocks stepped", "upgrades from format 5", "clients moved"),
+    "slots": (
+        "tasks overtaken by a priority",
+        "shared limits reached",
+        "parents waiting",
+        "reserved tasks called",
+        "reserved tasks handed back",
+        "slow tasks among tiny ones",
+    ),
+}
+
 # By world. A node refuses to start when its state machine is ahead of an older log, which is usual in the publish world.
 FOUNDING: Final = {
     "DNS and gossip": ("partial answers", "failed lookups", "late messages"),
@@ -184,7 +206,7 @@ RARE: Final = {"publish": frozenset({"servers rolled back"}), "founding": frozen
 
 def groups(world: str) -> Iterator[tuple[str, tuple[str, ...]]]:
     """Return the features of a world by subject."""
-    own = {"state": STATE, "clients": MOVING, "founding": FOUNDING, "joining": JOINING}
+    own = {"state": STATE, "clients": MOVING, "tasks": TASKS, "founding": FOUNDING, "joining": JOINING}
     yield from (own.get(world) or {**COMMON, "clients": CLIENTS[world]}).items()
 
 

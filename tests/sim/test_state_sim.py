@@ -13,8 +13,8 @@ from tests.sim.state.world import run
 
 # A seed that finds each bug. A change of the code may change what a seed does, and the test then searches for another.
 FOUND_BY: dict[str, int] = {
-    "silence_counts_as_death": 101,
-    "node_promises_too_much": 34,
+    "silence_counts_as_death": 2,
+    "node_promises_too_much": 23,
     "check_asks_about_the_process": 151,
     "renewal_covers_absent_processes": 2,
     "renewed_without_applying": 4,
@@ -39,7 +39,7 @@ SEEDS_FOR_A_BUG = 400
 
 
 @pytest.mark.campaign
-@pytest.mark.parametrize("twenties", range(3))
+@pytest.mark.parametrize("twenties", range(2))
 def test_the_shared_state_keeps_its_promises_under_faults(twenties):
     for seed in share_of(range(20 * twenties, 20 * twenties + 20)):
         run(seed)

@@ -154,8 +154,8 @@ def retry_loses_its_turn() -> Patch:
 
     def repeat(self: TaskTable, task: Any, error: str, due: int, time: int, counts: bool) -> None:
         if task.key:
-            self._leave_line(task)
-            self._join_line(task)
+            self.leave_line(task)
+            self.join_line(task)
         original(self, task, error, due, time, counts)
 
     return TaskTable, "_repeat", repeat
@@ -164,21 +164,15 @@ def retry_loses_its_turn() -> Patch:
 def overdue_function_frees_its_slot() -> Patch:
     """A process takes another task while the function of a lost attempt still runs."""
 
-    def lost(self: TaskRuns, attempt: Any) -> None:
-        self._working[attempt.options.name] -= attempt.working
+    def count_overdue(self: TaskRuns, attempt: Any) -> None:
+        attempt.registration.working -= attempt.working
 
-    return TaskRuns, "lost", lost
+    return TaskRuns, "_count_overdue", count_overdue
 
 
 def limit_counts_each_process() -> Patch:
     """`limit` applies to each process, and not to the cluster."""
-
-    def free_worker(self: TaskQueue) -> Any:
-        return next(
-            (each for place, each in self.workers.items() if self.busy.get(place, 0) < min(each.slots, self.limit or each.slots)), None
-        )
-
-    return TaskQueue, "free_worker", free_worker
+    return TaskQueue, "may_start", property(lambda self: not 0 < self.limit <= min(self.busy.get(each, 0) for each in self.workers or [0]))
 
 
 def leader_overlooks_clients() -> Patch:

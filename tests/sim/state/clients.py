@@ -138,9 +138,10 @@ class ClientWorld(StateWorld):
     def __init__(self, seed: int, nodes: int = 3) -> None:
         super().__init__(seed, nodes)
         self.heard: dict[NodeRun, dict[str, float]] = {}
+        self.client_share = 0.8
 
     def new_process(self, node: StateNode, name: str) -> Process:
-        return Client(node, name) if self.kernel.chance(0.8) else Process(node, name)
+        return Client(node, name) if self.kernel.chance(self.client_share) else Process(node, name)
 
     def _begin(self) -> None:
         super()._begin()

@@ -71,31 +71,31 @@ class StateFaults(FaultInjector):
                 if self._kernel.chance(0.3):
                     proof = self._kernel.chance(0.5)
                     self._kernel.seen[f"processes died absent, {'with' if proof else 'without'} proof"] += 1
-                    self._replace(process, proof)
+                    self.replace(process, proof)
 
-    def _hold_back(self, flag: str, feature: str) -> None:
-        if (node := self._machine()) is None:
-            return
-
+    def hold_back(self, node: Any, flag: str) -> None:
         def end() -> None:
             if not self._world.healing:
                 setattr(node, flag, False)
                 node.run.feed()
 
-        self._kernel.seen[feature] += 1
+        self._kernel.seen["disks full" if flag == "full" else "replicas lagging"] += 1
         self._kernel.note(node.id, flag)
         setattr(node, flag, True)
         self._kernel.after(self._seconds(), end)
 
     def _lag(self) -> None:
-        self._hold_back("lagging", "replicas lagging")
+        if (node := self._machine()) is not None:
+            self.hold_back(node, "lagging")
 
     def _fill_disk(self) -> None:
-        self._hold_back("full", "disks full")
+        if (node := self._machine()) is not None:
+            self.hold_back(node, "full")
 
     def _use_reserve(self) -> None:
-        self._world.below_reserve = True
-        self._kernel.after(self._kernel.between(0.1, 2.0), lambda: setattr(self._world, "below_reserve", False))
+        world = self._world
+        world.below_reserve = True
+        self._kernel.after(self._kernel.between(0.1, 2.0), lambda: world.healing or setattr(world, "below_reserve", False))
 
     def _suspend(self) -> None:
         if (node := self._machine()) is not None:
@@ -108,21 +108,29 @@ class StateFaults(FaultInjector):
 
     # -- processes ----------------------------------------------------------------------------------------------------------------
 
-    def _replace(self, process: Any, proof: bool) -> None:
+    def replace(self, process: Any, proof: bool, crashed: bool = True) -> None:
+        process.crashed = crashed
         process.die(proof)
         self._kernel.after(self._kernel.between(0.0, 0.5), lambda: self._world.spawn(process.node))
 
     def _kill(self) -> None:
         if (process := self._process()) is not None:
             self._kernel.seen["processes killed"] += 1
-            self._replace(process, True)
+            self.replace(process, True)
 
     def _stop_worker(self) -> None:
-        """Stop a process gracefully, as a deploy does."""
-        process = self._process()
-        if process is not None and process.worker is not None and not process.worker.leaving:
-            self._kernel.seen["workers stopped"] += 1
-            process.socket.when_done(process.worker.leave(), lambda _: self._replace(process, True))
+        if (process := self._process()) is not None:
+            self.stop(process)
+
+    def stop(self, process: Any) -> Any:
+        """Stop a worker gracefully, as a deploy does. Returns the future of `Worker.leave`."""
+        if process.worker is None or process.worker.leaving:
+            return None
+        self._kernel.seen["workers stopped"] += 1
+        self._kernel.note(process.id, "stops")
+        left = process.worker.leave()
+        process.socket.when_done(left, lambda _: self.replace(process, True, crashed=False))
+        return left
 
     def _pause_process(self) -> None:
         if (process := self._process()) is not None:

@@ -15,9 +15,10 @@ from random import Random
 from typing import Any
 from unittest import mock
 
-from coterie.actors.runtime import LATER, LightFuture, clock
+from coterie.actors.runtime import LATER, LightFuture, clock, presence
 from coterie.actors.service.shared import map_copy
 from coterie.actors.state import messages, watches
+from coterie.transport.logs import backlog
 from tests.sim.clocks import Clock
 from tests.sim.kernel import Kernel
 
@@ -29,6 +30,11 @@ class MachineClock(Clock):
     """`local` is the monotonic clock, which stops while the machine is suspended."""
 
     slept = 0.0
+    was_wrong = False
+
+    def step(self, offset: float) -> None:
+        """Make the wall clock wrong by `offset` seconds."""
+        self.wall_offset, self.was_wrong = offset, True
 
     def suspend(self, seconds: float) -> None:
         self.slept += seconds * self.rate
@@ -62,18 +68,26 @@ class _Errors(logging.Handler):
         self._kernel = kernel
 
     def emit(self, record: logging.LogRecord) -> None:
+        if record.getMessage().startswith("the task "):  # the leader names a task that has failed
+            return
         if record.exc_info and record.exc_info[1] is not None:
             raise record.exc_info[1]
         self._kernel.fail(f"an error was logged: {record.getMessage()}")
 
 
 @contextmanager
-def simulated(kernel: Kernel, time: Time) -> Iterator[None]:
-    """Let the real code use the time and the randomness of a run."""
+def simulated(kernel: Kernel, time: Time, begun: dict[str, tuple[str, int]]) -> Iterator[None]:
+    """Let the real code use the time and the randomness of a run.
+
+    Args:
+        begun: Replaces the files in which processes note the attempt that they begin.
+    """
     logger = logging.getLogger("coterie")
     replaced = [
         *((module, "time", time) for module in (clock, map_copy)),
+        (presence, "note_begun", lambda process, *attempt: begun.update({process: attempt})),
         (messages, "_sessions", Random(kernel.seed)),
+        (backlog, "put", lambda item: item[0].handle(item[1])),  # its thread would ignore the exceptions of `_Errors`
         (logger, "handlers", [_Errors(kernel)]),
         (logger, "propagate", False),
     ]

@@ -95,6 +95,11 @@ class StateNode(SimNode):
         if self.reachable():
             self.run.stepped()
 
+    @property
+    def may_lead(self) -> bool:
+        """Whether Raft or the replica takes this node for the leader."""
+        return self.up and (self.core.role is RaftRole.LEADER or self.run.leads)
+
     def crash(self) -> None:
         super().crash()
         self.run.thread.ended = True
@@ -127,12 +132,13 @@ class NodeRun:
             all_read=lambda form: True,
             can_store=lambda: not node.full,
             has_ended=node.proven_dead.__contains__,
+            has_begun=lambda process, *attempt: process in node.proven_dead and self.world.begun.get(process) == attempt,
         )
         self.replica = Replica(node.id, self.kernel.random.randbytes(ORIGIN_BYTES), TIMEOUT, ports)
         self.replica.progress.stored = self.stored_at_start = len(self.buffer.commands)
         self.attached: set[str] = set()
-        self._noticed = (0, "", False)
-        self._topology = Topology()
+        self._noticed: tuple[Any, ...] = ()
+        self._topology = Topology(behind=self.world.behind)
         self._queue: list[Publish] = []
         self._forwarded: dict[int, Publish] = {}
         self._forwards = self._skipped_in = 0
@@ -141,6 +147,10 @@ class NodeRun:
         self.feed()
 
     # -- the replica --------------------------------------------------------------------------------------------------------------
+
+    @property
+    def leads(self) -> bool:
+        return self._topology.leads
 
     def receive(self, message: Any, reply: LightFuture) -> None:
         """Handle a message in the node's thread."""
@@ -211,10 +221,10 @@ class NodeRun:
         """Pass a change of the leader on, with the delay of a message."""
         core = self.node.core
         leads = core.role is RaftRole.LEADER and term_of(self.node, core.commit) == core.term
-        noticed = core.term, core.leader.id if core.leader else "", leads
+        noticed = core.term, core.leader.id if core.leader else "", leads, self.world.behind
         if noticed != self._noticed:
             self._noticed = noticed
-            self.thread.post(partial(self._set_topology, Topology(*noticed)))
+            self.thread.post(partial(self._set_topology, Topology(*noticed[:3], behind=self.world.behind)))
         self.thread.resume()
 
     def _set_topology(self, topology: Topology) -> None:

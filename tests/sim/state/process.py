@@ -6,7 +6,6 @@ A stand-in replaces its connection to the node. Like the real one, it sends unan
 from __future__ import annotations
 
 import itertools
-from datetime import UTC
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -15,8 +14,6 @@ import attrs
 from coterie.actors.errors import DeadlineExceeded, Indeterminate, NoQuorum
 from coterie.actors.runtime import LightFuture, clock
 from coterie.actors.service.holder import HolderPorts, Item
-from coterie.actors.service.runners.definitions.job import Job
-from coterie.actors.service.runners.tasks import TaskOptions
 from coterie.actors.service.shared.lock_requests import LockItem, LockRequests
 from coterie.actors.service.shared.map_copy import Load, MapCopies, MapCopy
 from coterie.actors.service.shared.views import View
@@ -25,7 +22,7 @@ from coterie.actors.state.messages import MapChanges, ProcessEnded, ProcessStart
 from coterie.actors.state.ownership import node_of
 from tests.sim.state.machine import Mailbox, Simulated, Thread
 from tests.sim.state.node import TIMEOUT, NodeRun, StateNode
-from tests.sim.state.tasks import JobWorker, Worker
+from tests.sim.state.workers import Worker
 
 MAP = "map"
 GRACE = 0.5  # seconds after its timeout at which a request to a hanging node fails
@@ -103,13 +100,16 @@ class Process:
     Attributes:
         working: The locks, runs and attempts that its application uses now.
         waiting: The locks for which it waits.
+        paused_since: When its latest pause began.
+        crashed: Whether it was killed, even during a graceful stop.
     """
 
     def __init__(self, node: StateNode, name: str) -> None:
         self.node, self.world, self.kernel, self.clock = node, node.world, node.world.kernel, node.clock
         self.id = self.process = name
         self.alive = True
-        self._paused_until = 0.0
+        self.paused_since = self._paused_until = 0.0
+        self.crashed = False
         self._run: NodeRun | None = None  # the node to which it is attached
         self._requests: dict[int, _Request] = {}
         self._watches: list[WatchMap | WatchOwned] = []
@@ -122,10 +122,10 @@ class Process:
         self.threads = [self.socket, self.keeper.thread]
         self.copy: _Copy | None = None
         self.epochs: dict[MapChanges, int] = {}  # of the snapshots on their way to `copy`
-        self.runner: JobWorker | None = None
         self.worker: Worker | None = None
         self.ask(WatchOwned(name, self.keeper, "lock"))
         node.processes.append(self)
+        self.world.all_processes[name] = self
         self.socket.post(self._attach)
 
     @property
@@ -142,6 +142,8 @@ class Process:
 
     def pause(self, seconds: float) -> None:
         self.kernel.note(self.id, "pause", seconds)
+        if self.reachable():
+            self.paused_since = self.kernel.now
         self._paused_until = max(self._paused_until, self.kernel.now + seconds)
         for thread in self.threads:
             self.kernel.at(self._paused_until, thread.resume)
@@ -157,6 +159,9 @@ class Process:
             self.node.proven_dead.add(self.process)
         if self._run is not None:
             self._tell(ProcessEnded(self.process))
+
+    def milliseconds(self) -> int:
+        return int(self.clock.wall(self.kernel.now) * 1000)
 
     def check(self) -> None:
         self.world.truth.check_holders(self, "rule 2")
@@ -253,13 +258,11 @@ class Process:
         self._start(copies, partial(self.world.truth.check_view, self))
         self.copy.ask(Load(), block=False)
 
-    def run_job(self, schedule: str, ttl: float) -> None:
-        self.runner = JobWorker(self, Job(print, "job", schedule, UTC, True, 1.0, ttl, False, print))
-        self.threads.append(self.runner.thread)
-
-    def run_tasks(self, options: TaskOptions) -> None:
-        self.worker = Worker(self, options)
-        self.threads.append(self.worker.thread)
+    def as_worker(self) -> Worker:
+        if self.worker is None:
+            self.worker = Worker(self)
+            self.threads.append(self.worker.thread)
+        return self.worker
 
     def command(self, command: Command) -> LightFuture:
         answer = LightFuture()

@@ -14,7 +14,7 @@ from coterie.actors.commands.sessions import StateSessions
 from coterie.actors.errors import DiskFull
 from coterie.actors.runtime import LightFuture, clock
 from coterie.actors.service.holder import Item
-from coterie.actors.state.commands import ACQUIRING, NOTHING, decode, decode_result
+from coterie.actors.state.commands import ACQUIRING, decode, decode_result
 from coterie.actors.state.locks import LockGranted
 from coterie.actors.state.maps import KeyChanged
 from coterie.actors.state.messages import StateCommand
@@ -82,8 +82,9 @@ class Truth:
             kernel.seen["commands repeated"] += 1
             return
         holders = {name: state.locks.holder(name) for name in state.locks} if command.op == "break_lock" else {}
+        decoded = decode(command.op, command.data, state.tasks.upgraded)
         result = decode_result(state.apply(self.commands, command.op, command.data))
-        kernel.note("log", command.op, (state.revision, command.data, tuple(state.changes)))
+        kernel.note("log", command.op, (state.revision, decoded, tuple(state.changes)))
         for change in state.changes:
             if isinstance(change, KeyChanged):
                 self._key_changed(change)
@@ -93,11 +94,7 @@ class Truth:
                 kernel.seen[ENDS[command.op]] += 1
                 if (holder := holders.get(change.owned.name)) is not None:
                     self._protected.discard((change.owned.name, holder.token))
-        if command.op == "enqueue" and result != NOTHING:
-            self.tasks.enqueued(decode(command.op, command.data))
-        elif command.op == "advance_tasks":
-            self.tasks.advanced(decode(command.op, command.data).time)
-        started = [task.id for task in self.tasks.changed(state, state.changes)]
+        started = [task.id for task in self.tasks.applied(state, decoded, result)]
         started += [name for name, job in state.jobs.items() if job.running is not None and job.running.token == state.revision]
         for name in started if new else ():
             self._granted(name, state.revision)

@@ -8,15 +8,16 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable
+from datetime import UTC
 
 import attrs
 
 from coterie.actors.raft.settings import Settings
-from coterie.actors.service.runners.tasks import TaskOptions
+from coterie.actors.service.runners.definitions.job import Job
 from coterie.actors.state.commands import Delete, PutKey
 from coterie.actors.state.state import SharedState
-from coterie.actors.state.task_commands import ChangeTasks, Enqueue
 from coterie.proto.raft_messages import Configuration, Server
+from tests.sim.clocks import Clock
 from tests.sim.kernel import Kernel
 from tests.sim.network import Network
 from tests.sim.oracle import Oracle
@@ -25,8 +26,8 @@ from tests.sim.state.faults import StateFaults
 from tests.sim.state.machine import Time, simulated
 from tests.sim.state.node import Commands, StateNode
 from tests.sim.state.process import MAP, Process
-from tests.sim.state.tasks import NAME
 from tests.sim.state.truth import Truth
+from tests.sim.state.workload import Workload
 
 FAULT_SECONDS = 5.0
 DRIFT = 0.04  # by which a clock is too fast or too slow
@@ -43,7 +44,11 @@ class StateWorld(RaftWorld):
     Attributes:
         below_reserve: The leader accepts only commands that free or maintain.
         lost_forwards: The share of forwarded commands whose connection breaks.
+        behind: The members that keep the cluster in format 5.
+        all_processes: By name, also those that have ended.
     """
+
+    healing_time = HEALING
 
     def __init__(self, seed: int, nodes: int = 3) -> None:
         self.kernel = kernel = Kernel(seed)
@@ -62,21 +67,19 @@ class StateWorld(RaftWorld):
         self._views, self._jobs, self._tasks = kernel.chance(0.4), kernel.chance(0.3), kernel.chance(0.5)
         choice = kernel.random.choice
         self.ttls = choice(((1.0, 2.0), (1.0, 4.0)))
-        self.task_options = TaskOptions(
-            NAME,
-            limit=choice((0, 0, 1, 3)),
-            retries=choice((1, 3)),
-            backoff=0.1,
-            timeout=choice((0.0, 0.0, 0.5)),
-            keep=choice((0.0, 1.0)),
-            grace=0.5,
-        )
-        self.cancelled: set[str] = set()
+        self.workload, self.behind = Workload(self), frozenset[str]()
+        self._lasts = kernel.chance(0.4)  # whether a lasting fault follows
+        self.begun: dict[str, tuple[str, int]] = {}
+        self.all_processes: dict[str, Process] = {}
         self._schedule = kernel.random.choice(("every 1s", "always"))
         self._locks = ("a", "b")[: kernel.random.randint(1, 2)]
 
     def processes(self) -> list[Process]:
         return [process for node in self.nodes.values() for process in node.processes]
+
+    def wall(self) -> float:
+        """Return the right time, in seconds since the epoch."""
+        return Clock(1.0, 0.0).wall(self.kernel.now)
 
     def new_process(self, node: StateNode, name: str) -> Process:
         return Process(node, name)
@@ -86,19 +89,19 @@ class StateWorld(RaftWorld):
         if self._views and kernel.chance(0.5):
             process.open_view()
         if self._jobs and kernel.chance(0.5):
-            process.run_job(self._schedule, kernel.random.choice(self.ttls))
-        if self._tasks and (kernel.chance(0.5) or self.healing):
-            process.run_tasks(self.task_options._replace(concurrency=kernel.random.randint(1, 2), ttl=kernel.random.choice(self.ttls)))
+            process.as_worker().run_job(Job(print, "job", self._schedule, UTC, True, 1.0, kernel.random.choice(self.ttls), False, print))
+        if self._tasks and (kernel.chance(0.5 if self._locks else 0.8) or self.healing):
+            process.as_worker().run_tasks(*self.workload.options(kernel.random.choice(self.ttls)))
         return process
 
     def run(self) -> None:
-        with simulated(self.kernel, self.time):
+        with simulated(self.kernel, self.time, self.begun):
             self._begin()
             self.kernel.run(self.kernel.now + FAULT_SECONDS)
             self._heal()
-            if self.kernel.chance(0.4):
+            if self._lasts:
                 self._await(self._problem)
-                self.kernel.random.choice((self._crash_loop, self._full_disk, self._host_down, self._elections))()
+                self.kernel.random.choice(self._lasting_faults())()
             self.spawn(self.nodes["n1"])  # so that at least one process runs tasks
             self._await(lambda: self._problem() or self._unfinished())
             self._compare()
@@ -120,9 +123,9 @@ class StateWorld(RaftWorld):
         self.chaos.begin()
 
     def _await(self, problem: Callable[[], str]) -> None:
-        kernel, end = self.kernel, self.kernel.now + HEALING
+        kernel, end = self.kernel, self.kernel.now + self.healing_time
         while text := problem():
-            kernel.require(kernel.now < end, f"liveness: after {HEALING} s without faults, {text}")
+            kernel.require(kernel.now < end, f"liveness: after {self.healing_time} s without faults, {text}")
             kernel.run(kernel.now + 0.13)
 
     # -- the application ----------------------------------------------------------------------------------------------------------
@@ -135,9 +138,8 @@ class StateWorld(RaftWorld):
         if not (processes := self.processes()):
             return
         process = choice(processes)
-        if self._tasks and kernel.chance(0.7):
-            for _ in range(choice((1, 1, 3))):
-                self._enqueue(process)
+        if self._tasks and (kernel.chance(0.7) or not self._locks):
+            self.workload.call(process)
         elif kernel.chance(0.4 if self._views else 0.75):
             process.lock(choice(self._locks), choice((None, 0.0, 0.5, 3.0)), choice(self.ttls))
         elif kernel.chance(0.9):
@@ -147,16 +149,6 @@ class StateWorld(RaftWorld):
 
     def _put(self, process: Process, key: str, ttl: float | None = None) -> None:
         process.command(PutKey(MAP, key, b"%d" % next(self._numbers), None, ttl))
-
-    def _enqueue(self, process: Process) -> None:
-        kernel, name, now = self.kernel, f"t{next(self._numbers)}", int(process.clock.wall(self.kernel.now) * 1000)
-        due = now + kernel.random.randint(1, 1500) if kernel.chance(0.2) else 0
-        acknowledged = self.truth.tasks.acknowledged  # of this epoch
-        answer = process.command(Enqueue(name, NAME, b"", kernel.random.choice(("", "", "k", "l")), due, now))
-        answer.on_done(lambda: answer.error or isinstance(answer.get().outcomes[0], Exception) or acknowledged.add(name))
-        if kernel.chance(0.1):
-            self.cancelled.add(name)
-            process.socket.after(kernel.between(0.0, 0.5), lambda: process.command(ChangeTasks("cancel", name, time=now)))
 
     def _heal(self) -> None:
         """End the faults. Pauses end by themselves."""
@@ -176,6 +168,9 @@ class StateWorld(RaftWorld):
         return f"{paused} don't run" if paused else super()._problem()
 
     # -- lasting faults -----------------------------------------------------------------------------------------------------------
+
+    def _lasting_faults(self) -> tuple[Callable[[], None], ...]:
+        return self._crash_loop, self._full_disk, self._host_down, self._elections
 
     def _ends_leases(self, what: str, fault: Callable[[StateNode], object]) -> None:
         """Check that the leader releases a follower's items during a fault."""
@@ -251,17 +246,26 @@ class StateWorld(RaftWorld):
         for name, process in processes.items():
             if process.waiting:
                 return f"{name} waits for a free lock"
-            if process.runner is not None and (process.owner, name) not in getattr(state.jobs.get("job"), "registrations", ()):
-                return f"{name} has not registered its job"
-            if (worker := process.worker) is not None:
-                queue = state.tasks.queues.get(NAME)
-                registered = queue.workers.get((process.owner, name)) if queue is not None else None
-                if worker.leaving or registered is None or registered.slots != worker.options.concurrency:
-                    return f"{name} has {'not stopped' if worker.leaving else f'the registration {registered}'}"
+            if process.worker is not None and (text := self._unregistered(process)):
+                return text
             if not self.truth.is_current(process):
                 return f"the view of {name} is not current"
         behind = [node.id for node in self.nodes.values() if node.run.replica.progress.applied < self.truth.commands]
         return f"{behind} have not applied all commands" if behind else ""
+
+    def _unregistered(self, process: Process) -> str:
+        state, worker, place = self.truth.state, process.worker, (process.owner, process.id)
+        if worker.leaving:
+            return f"{process.id} has not stopped"
+        if worker.job is not None and place not in getattr(state.jobs.get("job"), "registrations", ()):
+            return f"{process.id} has not registered its job"
+        for name, options in worker.options.items():
+            registered = state.tasks.queues[name].workers.get(place) if name in state.tasks.queues else None
+            if registered is None or registered.slots != options.concurrency or registered.overdue:
+                return f"{process.id} has the registration {registered} for {name}"
+            if registered.pool and (slots := state.tasks.pools[*place, registered.pool].slots) != worker.pools[registered.pool]:
+                return f"{process.id} has {slots} slots in its pool {registered.pool}"
+        return ""
 
     def _compare(self) -> None:
         """Check that all nodes have the same state, whatever snapshots they have loaded."""

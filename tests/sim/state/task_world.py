@@ -1,0 +1,145 @@
+"""The `tasks` world: the `state` world with tasks that misbehave, and workers that differ.
+
+Each run draws some features of `workload`, and may begin in format 5. Some of its processes are clients.
+Periods of minutes are shortened to seconds, so that a run reaches their ends.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+from contextlib import ExitStack
+from unittest import mock
+
+from coterie.actors.service.runners import attempts
+from coterie.actors.state import task_node, task_scheduler, task_times, tasks
+from tests.sim.state.clients import ClientWorld
+from tests.sim.state.faults import StateFaults
+from tests.sim.state.node import StateNode
+from tests.sim.state.process import Process
+from tests.sim.state.workload import FEATURES, Plan, Workload
+from tests.sim.state.world import size_of
+
+SHORTENED = (
+    *((module, "FROZEN_TIME", 4000) for module in (tasks, task_node)),
+    *((module, "DRAIN_TIME", 5000) for module in (task_scheduler, task_times)),
+    (task_scheduler, "ALONE_TIME", 5000),
+    (tasks, "MAX_SUSPECT_PAUSE", 500),
+    (attempts, "SAMPLE", 3),
+)
+NODE_FAULTS = ("crash", "transfer", "isolate", "restart", "lag", "fill_disk", "use_reserve")
+WORKER_FAULTS = ("kill", "pause_process", "stop_worker", "stop_worker", "stop_with_a_full_disk", "step_clock")
+CONDITIONS = {"clients": 0.3, "format 5": 0.15, "small budgets": 0.25, "jobs": 0.3, "lasting fault": 0.4}  # with their probabilities
+SMALL_BUDGET = 2000  # bytes of results, and of failed tasks: four of each
+PROMPTLY = 1.5  # seconds in which a healthy cluster runs a few tiny tasks
+
+
+class TaskFaults(StateFaults):
+    """Mostly faults of workers. A restore would void most promises, so there is none."""
+
+    def __init__(self, world: TaskWorld, names: Iterable[str]) -> None:
+        super().__init__(world)
+        self._actions = [getattr(self, f"_{name}") for name in names] or [self._transfer]
+
+    def on_new_leader(self, node: StateNode) -> None:
+        node.clock.wall_offset = 0.0  # only the clocks of workers may be wrong
+
+    def _step_clock(self) -> None:
+        process = self._process()
+        if process is not None and not any(node.clock is process.clock and node.may_lead for node in self._world.nodes.values()):
+            self._kernel.seen["clocks stepped"] += 1
+            process.clock.step(self._kernel.random.choice((-3600.0, 3600.0, -30.0, 30.0)))
+            self._kernel.note(process.id, "clock", process.clock.wall_offset)
+
+    def _stop_with_a_full_disk(self) -> None:
+        if (process := self._process()) is not None:
+            self._kernel.seen["stops with a full disk"] += 1
+            self._use_reserve() if self._kernel.chance(0.5) else self.hold_back(process.node, "full")
+            self.stop(process)
+
+
+class TaskWorld(ClientWorld):
+    """One run.
+
+    Args:
+        focus: The features, faults and conditions of the run. By default, it draws them.
+    """
+
+    healing_time = 60.0
+
+    def __init__(self, seed: int, nodes: int = 3, focus: Collection[str] = ()) -> None:
+        super().__init__(seed, nodes)
+        self._focus = focus = focus or self._draw_focus()
+        self._views, self._tasks, self._jobs, self._locks, self.ttls = False, True, "jobs" in focus, (), (1.0, 2.0)
+        self._lasts = "lasting fault" in focus
+        self.client_share, self.lost_forwards = 0.5 * ("clients" in focus), self.kernel.random.choice((0.0, 0.0, 0.1))
+        self.workload = Workload(self, focus)
+        self.behind = frozenset({"old"} if "format 5" in focus and "step_clock" not in focus else ())  # it trusts the clocks
+        self.chaos = TaskFaults(self, [each for each in focus if each in NODE_FAULTS + WORKER_FAULTS])
+
+    def _draw_focus(self) -> list[str]:
+        sample, choice = self.kernel.random.sample, self.kernel.random.choice
+        return [
+            *sample(FEATURES, choice((1, 2, 3, 5))),
+            *sample(NODE_FAULTS, choice((0, 1, 3))),
+            *sample(WORKER_FAULTS, choice((1, 2, 4))),
+            *(name for name, probability in CONDITIONS.items() if self.kernel.chance(probability)),
+        ]
+
+    def run(self) -> None:
+        with ExitStack() as stack:
+            budget = [(tasks, "MAX_ENDED_BYTES", SMALL_BUDGET)] if "small budgets" in self._focus else []
+            for target, name, value in (*SHORTENED, *budget):
+                stack.enter_context(mock.patch.object(target, name, value))
+            super().run()
+
+    def _begin(self) -> None:
+        super()._begin()
+        if self.behind:
+            self.kernel.after(self.kernel.between(0.5, 4.0), self._upgrade)
+
+    def _upgrade(self) -> None:
+        self.kernel.seen["upgrades from format 5"] += 1
+        self.behind = frozenset()
+        for node in self.nodes.values():
+            node.step()
+
+    def _lasting_faults(self) -> tuple[Callable[[], None], ...]:
+        return self._stop_below_reserve, self._slow_task, self._slow_task
+
+    def _calm(self) -> list[Process]:
+        """Wait until all tasks have ended, and return two new workers."""
+        workers = [self.spawn(node) for node in list(self.nodes.values())[:2]]
+        self._await(lambda: self._problem() or self._unfinished())
+        return [each for each in workers if each.alive]
+
+    def _stop_below_reserve(self) -> None:
+        """Check that a process can leave while the cluster accepts nothing new."""
+        kernel = self.kernel
+        for process in self._calm()[:1]:
+            for _ in range(4):
+                self.workload.enqueue(process, "a", Plan("slow"))
+            kernel.run(kernel.now + 0.2)
+            kernel.seen["stops below the reserve"] += 1
+            self.below_reserve, left = True, self.chaos.stop(process)
+            self._await(lambda left=left: "" if left.done else "a process does not stop")
+            kernel.require(left.get(), f"deploy: {process.id} can't leave below the reserve")
+            self.below_reserve = False
+
+    def _slow_task(self) -> None:
+        """Check that no tiny task waits behind a slow one while another worker idles."""
+        kernel, workers = self.kernel, self._calm()
+        if len(workers) < 2 or any(version["a"].limit for version in self.workload.versions):
+            return
+        for plans in ([Plan("tiny")] * 30, [Plan("tiny")] * 8 + [Plan("slow")] + [Plan("tiny")] * 30):
+            ids = [self.workload.enqueue(workers[0], "a", plan)[0] for plan in plans]
+            kernel.run(kernel.now + PROMPTLY)
+            waiting = [each for each in ids if not self.truth.tasks.calls(each)]
+            kernel.require(not waiting, f"idle worker: {waiting} are not called within {PROMPTLY} s")
+        kernel.seen["slow tasks among tiny ones"] += 1
+
+
+def run(seed: int, focus: Collection[str] = ()) -> TaskWorld:
+    """Run one seed; raises InvariantViolated if a promise is broken."""
+    world = TaskWorld(seed, size_of(seed), focus)
+    world.run()
+    return world

@@ -1,0 +1,256 @@
+"""Processes that run jobs and tasks with the real `Runner`, and the functions that they call.
+
+A function only takes time, and then behaves as its `Plan` says. `Function` records what it really did.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import attrs
+
+from coterie.actors.runtime import LightFuture, clock
+from coterie.actors.service.holder import HolderPorts
+from coterie.actors.service.runners.core import Ending, Execution, Runner, RunnerPorts
+from coterie.actors.service.runners.definitions.job import Job
+from coterie.actors.service.runners.jobs import JobRuns
+from coterie.actors.service.runners.tasks import TaskOptions, TaskRuns
+from coterie.actors.state.messages import TaskChanges, WatchOwned
+from coterie.actors.state.task_commands import CHILDREN, THREADS, Progress
+from tests.sim.state.machine import Thread
+from tests.sim.state.workload import Plan
+
+LEAVE_TIMEOUT = 1.5  # seconds for which a stopping process waits for the cluster, after the grace periods
+
+
+@attrs.define(eq=False)
+class Function:
+    """One call of a function.
+
+    Attributes:
+        seconds: How long its work takes.
+        ending: What it has decided itself after all its work, "" if it has stopped early.
+        released: The command with which the cluster has ended the attempt or the run, and when.
+    """
+
+    process: Any
+    execution: Any
+    plan: Plan
+    began: float
+    seconds: float = 0.0
+    ended: bool = False
+    waits: bool = False
+    ending: str = ""
+    released: tuple[Any, float] | None = None
+
+    @property
+    def runs(self) -> bool:
+        return not self.ended and self.process.alive
+
+    @property
+    def task(self) -> Any:
+        return self.execution.call.task
+
+    def __str__(self) -> str:
+        return f"{self.execution.call.id} (token {self.execution.token}, {self.plan.kind}) in {self.process.id}"
+
+
+class _Log:
+    """Keeps the warnings and errors of a process, which are expected."""
+
+    def __init__(self) -> None:
+        self.lines: list[str] = []
+
+    def warning(self, text: str, *values: object) -> None:
+        self.lines.append(text % values)
+
+    error = warning
+
+
+class Worker:
+    """Connects a `Runner` to the node and to the functions, as the real actor does.
+
+    Attributes:
+        functions: Those that run now.
+        leaving_since: When a graceful stop began.
+        killed_by, frozen_by: The functions that have done this to the process.
+    """
+
+    def __init__(self, process: Any) -> None:
+        self._process, self._kernel, self._world = process, process.kernel, process.world
+        self._checks = self._world.truth.tasks
+        self.thread, self.log = Thread(process, self._wake, self._flush), _Log()
+        ports = RunnerPorts(self._world.time.time, self._kernel.random.random, self._start)
+        self._runner = Runner(HolderPorts(clock.now, process.ask, self.thread.when_done), ports)
+        self._jobs: Any = None
+        self._tasks: Any = None
+        self.job: Job | None = None
+        self.version, self.options = 0, dict[str, TaskOptions]()
+        self.pools = {THREADS: self._kernel.random.randint(1, 3), CHILDREN: self._kernel.random.randint(1, 2)}
+        self.functions: list[Function] = []
+        self.leaving_since = math.inf
+        self.killed_by: Function | None = None
+        self.frozen_by: list[Function] = []
+
+    @property
+    def leaving(self) -> bool:
+        return self.leaving_since < math.inf
+
+    def run_job(self, job: Job) -> None:
+        process, self.job = self._process, job
+        self._jobs = JobRuns(process.node.id, process.process, self._runner, self.log)
+        process.ask(WatchOwned(process.process, self, "job"))
+        self.thread.post(partial(self._jobs.add, job))
+
+    def run_tasks(self, version: int, options: Sequence[TaskOptions]) -> None:
+        process, self.version, self.options = self._process, version, {each.name: each for each in options}
+        self._tasks = tasks = TaskRuns(process.node.id, process.process, self._runner, self.log)
+        process.ask(WatchOwned(process.process, self, "task"))
+        self.thread.post(partial(tasks.set_pool, THREADS, self.pools[THREADS]))
+        for each in options:
+            self.thread.post(partial(tasks.add, each))
+        if any(each.process for each in options):
+            self.thread.after(self._kernel.between(0.0, 0.3), partial(tasks.set_pool, CHILDREN, self.pools[CHILDREN]))
+
+    def ask_for(self, message: Any, reply: LightFuture) -> None:
+        self.thread.post(lambda: reply.set((self._tasks if isinstance(message, TaskChanges) else self._jobs).changed(message)))
+
+    def leave(self) -> LightFuture:
+        """Stop gracefully. The result says whether the cluster has confirmed that in time."""
+        left, answer, self.leaving_since = LightFuture(), LightFuture(), self._kernel.now
+        self.thread.post(partial(self._runner.hand_over, left))
+        left.on_done(lambda: answer.done or answer.set(True))
+        self._runner.drained.on_done(lambda: self.thread.after(LEAVE_TIMEOUT, lambda: answer.done or answer.set(False)))
+        return answer
+
+    def _wake(self) -> None:
+        self._runner.wake()
+
+    def _flush(self) -> float | None:
+        self._runner.flush()
+        self._process.check()
+        return clock.for_timer(self._runner.wake_at)
+
+    # -- the functions ------------------------------------------------------------------------------------------------------------
+
+    def _start(self, execution: Execution) -> None:
+        kernel, process, task = self._kernel, self._process, execution.call.task
+        plan = Plan() if task is None else self._world.workload.plans[task.id]
+        if plan.version > self.version:
+            kernel.seen["tasks not decoded"] += 1
+            self.thread.post(partial(self._runner.ended, execution, Ending("postponed", error="unknown argument", cause="undecodable")))
+            return
+        function = Function(process, execution, plan, kernel.now, self._seconds(plan, task is None))
+        self.functions.append(function)
+        process.working[execution] = None
+        self._world.truth.began(process, execution)
+        self._checks.began(function)
+        if plan.kind == "kills":
+            self._later(function, function.seconds, self._kill)
+        elif plan.kind == "freezes":
+            self._later(function, kernel.random.choice((0.0, 0.2)), self._freeze)
+        elif plan.kind == "parents":
+            self._later(function, 0.0, self._wait_for_child)
+        else:
+            self._work(function)
+
+    def _seconds(self, plan: Plan, is_job: bool) -> float:
+        kernel, calm = self._kernel, self._world.healing
+        match plan.kind:
+            case "tiny":
+                return kernel.between(0.0, 0.002)
+            case "slow":
+                return 2.5
+            case "kills":
+                return kernel.random.choice((0.0, 0.01, 0.3))
+            case "hangs":
+                return kernel.between(1.0, 4.0)
+            case "freezes":
+                return kernel.random.choice((1.0, 2.5, 2.5, 7.0))
+        return kernel.between(0.3, 3.0) if kernel.chance(0.5 if is_job else 0.25) and not calm else kernel.between(0.0, 0.1)
+
+    def _later(self, function: Function, seconds: float, step: Callable[[Function], object]) -> None:
+        self.thread.after(seconds, lambda: function.ended or step(function))
+
+    def _work(self, function: Function) -> None:
+        kernel, execution = self._kernel, function.execution
+        self._later(function, function.seconds, self._finish)
+        if function.task is not None and execution.options.process:  # the child is killed
+            for signal in (execution.gone, execution.forced):
+                signal.on_done(partial(self._later, function, execution.grace, partial(self._return, ending=Ending("raised"))))
+        if function.plan.kind != "usual":
+            return
+        self._later(function, kernel.between(0.0, function.seconds), self._check)
+        if kernel.chance(0.5):  # it checks between short steps
+            execution.gone.on_done(partial(self._later, function, kernel.between(0.0, 0.05), self._check))
+        if kernel.chance(0.15):  # a coroutine
+            execution.interrupted.on_done(partial(self._later, function, 0.0, partial(self._return, ending=Ending("raised"))))
+
+    def _check(self, function: Function) -> None:
+        kernel, passed = self._kernel, LightFuture()
+
+        def answered() -> None:
+            if function.ended:
+                return
+            self._world.truth.checked(self._process, function.execution, passed.get())
+            if not passed.get() and kernel.chance(0.7):  # it returns, as `RunLost` asks it to, or lets the error pass
+                kernel.seen["functions that obeyed RunLost"] += 1
+                self._later(function, 0.0, partial(self._return, ending=Ending(kernel.random.choice(("succeeded", "raised")), warned=True)))
+
+        if function.task is not None and self._world.workload.features and kernel.chance(0.2):
+            self._tasks.progress(function.execution, Progress(1, 2))
+        passed.on_done(answered)
+        self._runner.holder.confirm(function.execution, passed)
+
+    def _kill(self, function: Function) -> None:
+        self._kernel.seen["processes killed by a task"] += 1
+        self.killed_by = function
+        self._checks.kills(function)
+        self._world.chaos.replace(self._process, True)
+
+    def _freeze(self, function: Function) -> None:
+        self._kernel.seen["processes frozen by a task"] += 1
+        self.frozen_by.append(function)
+        self._process.pause(function.seconds)
+        self._later(function, function.seconds + self._kernel.between(0.0, 0.01), self._finish)
+
+    def _wait_for_child(self, function: Function) -> None:
+        workload, attempt, resumed = self._world.workload, function.execution, LightFuture()
+        name = self._kernel.random.choice(workload.names)
+        child, stored = workload.enqueue(self._process, name, Plan("tiny"))
+
+        def wait(_: LightFuture) -> None:
+            if not stored.get():
+                self._finish(function, "raised")
+                return
+            self._kernel.seen["parents waiting"] += 1
+            function.waits = True
+            self._tasks.waits(attempt, name)
+            self.thread.when_done(self._checks.end_of(child), lambda _: self._tasks.resumes(attempt, resumed))
+
+        def proceed() -> None:
+            function.waits = False
+            self._checks.check_slots(function)
+            self._later(function, function.seconds, self._finish)
+
+        self.thread.when_done(stored, wait)
+        resumed.on_done(proceed)
+
+    def _finish(self, function: Function, ending: str = "succeeded") -> None:
+        if function.task is not None and function.plan.kind == "usual" and self._kernel.chance(0.25):
+            ending = self._kernel.random.choice(("raised", "raised", "postponed", "rejected"))
+            if self._kernel.chance(0.15):  # while it waits for its retry
+                self._world.workload.cancel(self._process, function.task.id, 0.05)
+        function.ending = ending
+        self._return(function, Ending(ending))
+
+    def _return(self, function: Function, ending: Ending) -> None:
+        function.ended = True
+        self._kernel.note(self._process.id, "returns", (function.execution.call.id, ending))
+        self._kernel.seen["items lost"] += function.execution.lost.is_set()
+        self.functions.remove(function)
+        del self._process.working[function.execution]
+        self._runner.ended(function.execution, ending)

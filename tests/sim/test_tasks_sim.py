@@ -1,0 +1,53 @@
+"""A short run of the `tasks` world.
+
+Correct code passes, and every planted bug breaks the promise that it should.
+"""
+
+from functools import partial
+
+import pytest
+
+from tests.campaigns import share_of
+from tests.sim.finding import find
+from tests.sim.state.task_bugs import BROKEN
+from tests.sim.state.task_world import run
+
+# A seed that finds each bug. A change of the code may change what a seed does, and the test then searches for another.
+FOUND_BY: dict[str, int] = {
+    "assignment_counts_as_a_start": 20,
+    "timeout_frees_the_key": 0,
+    "frozen_process_loses_its_task": 0,
+    "neighbours_are_charged": 0,
+    "failures_evict_results": 2,
+    "handed_over_after_its_own_grace": 1,
+    "older_worker_fails_a_task": 1,
+    "options_outlive_their_process": 18,
+    "obeying_counts_as_success": 4,
+    "cancel_forgets_earlier_attempts": 0,
+    "keep_follows_the_worker": 13,
+    "priority_counts_only_within_a_name": 0,
+    "waiting_task_never_expires": 0,
+    "pool_has_a_thread_too_many": 0,
+    "freed_thread_serves_only_its_name": 0,
+    "waiting_parent_keeps_its_thread": 14,
+    "reserved_task_stays": 1,
+}
+SEEDS_FOR_A_BUG = 200
+
+
+@pytest.mark.campaign
+def test_tasks_keep_their_promises_whatever_their_functions_do():
+    for seed in share_of(range(24)):
+        run(seed)
+
+
+@pytest.mark.parametrize("bug", BROKEN, ids=lambda bug: bug.__name__)
+def test_the_simulator_finds_each_planted_bug(bug):
+    promise, focus = BROKEN[bug]
+    play = partial(run, focus=focus)
+    play(find(bug.__name__, promise, play, (FOUND_BY.get(bug.__name__, 0), *range(SEEDS_FOR_A_BUG))))  # the bug is the cause
+
+
+def test_a_seed_always_gives_the_same_run():
+    first, second = run(3), run(3)
+    assert (first.kernel.steps, first.kernel.trace(400)) == (second.kernel.steps, second.kernel.trace(400))
