@@ -5,14 +5,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import os
 import queue
+import signal
 from contextvars import ContextVar
 
 import pytest
 from opentelemetry import baggage, context
 
 from coterie import Cluster, HookFailed, InvalidRequest, PayloadTooLarge, RejectRecord, TaskFailed, current_run
-from coterie.testing import FREE_PORT, wait_for_tasks
+from coterie.testing import FREE_PORT, LocalCluster, wait_for_tasks
 from coterie.transport import logs
 from tests.waiting import PATIENT
 
@@ -158,3 +160,20 @@ def test_a_hook_that_can_not_work_is_refused():
     for register in (cluster.before_enqueue, cluster.around_task, cluster.on_task_failed):
         with pytest.raises(InvalidRequest, match="must take one argument"):
             register(lambda: None)
+
+
+def test_a_failure_hook_gets_a_task_whose_process_was_killed():
+    with LocalCluster(1, processes=1, **PATIENT) as nodes:
+        nodes.on_task_failed(note_failure)
+        task = nodes.task(process=True, retries=0)(kill_own_process).enqueue()
+        failure = seen.get(timeout=60)
+    assert failure.id == task.id
+    assert "SIGKILL" in failure.error
+
+
+def note_failure(failure):
+    seen.put(failure)
+
+
+def kill_own_process() -> None:
+    os.kill(os.getpid(), signal.SIGKILL)
