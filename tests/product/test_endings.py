@@ -6,6 +6,7 @@ import argparse
 import asyncio
 import contextlib
 import multiprocessing
+import os
 import subprocess
 import sys
 import threading
@@ -271,6 +272,17 @@ def test_a_task_can_run_loops_and_processes(cluster):
 
     assert busy.enqueue().result(60) == ["a", "b", "3"]
     assert cluster.task(retries=0)(echo).enqueue("c").result(60) == "c"
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_sys_exit_ends_a_child_that_a_task_has_forked(cluster):
+    @cluster.task(retries=0)
+    def forking() -> int:
+        if (child := os.fork()) == 0:
+            sys.exit(7)
+        return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+
+    assert forking.enqueue().result(30) == 7
 
 
 def test_a_report_of_progress_is_checked(cluster):

@@ -8,13 +8,16 @@ from __future__ import annotations
 import contextlib
 import contextvars
 import inspect
+import os
+import sys
 from collections.abc import Callable
 from datetime import UTC, datetime
 from functools import partial
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias
 
 from coterie.actors.errors import CoterieError, RejectRecord, Retry, UndecodablePayload, describe
+from coterie.actors.runtime import forks
 from coterie.actors.runtime.databases import FreshConnections, like_a_request
 from coterie.actors.runtime.durations import seconds
 from coterie.actors.service.holder import Item
@@ -55,6 +58,7 @@ class Invocation:
         self.run = Run(call.id, due, call.attempt, call.token, item, confirm)
         self.run._call, self.run.name = call, (call.task and call.task.label) or call.name
         self._scope = Scope(call, self.run, () if isinstance(definition, Job) else definition.around)
+        self._forks = forks.count
         self._undecodable: UndecodablePayload | None = None
         if call.task is not None and call.task.headers:
             self.run.headers = MappingProxyType(call.task.headers)
@@ -64,7 +68,7 @@ class Invocation:
         return inspect.iscoroutinefunction(self.definition.defined)
 
     def perform(self, loop: EventLoop) -> Ending:
-        """Call the function from this thread, and wait for its end. Never raises."""
+        """Call the function from this thread, and wait. Raises only after a fork."""
         return contextvars.Context().run(self._perform, loop)  # no call sees the variables of an earlier one
 
     def _perform(self, loop: EventLoop) -> Ending:
@@ -76,17 +80,30 @@ class Invocation:
                 ending: Ending = loop.coroutines().run(self.perform_async(loop), run._began_async)
                 return ending
             with FreshConnections(last=self.call.kind == "job", shared=True), self._scope.entered():
-                value = loop.resolve(self._bound()(), run._began_async)  # a plain wrapper may return a coroutine
-        except BaseException as error:  # noqa: BLE001 - this is application code
+                value = loop.resolve(self._call(), run._began_async)  # a plain wrapper may return a coroutine
+        except BaseException as error:
+            if forks.count != self._forks:  # a copy of this thread in a forked child, which must not report for its parent
+                raise
             return self.failed(error)
         return self._succeeded(value)
+
+    def _call(self) -> Any:
+        try:
+            return self._bound()()
+        except SystemExit as error:
+            if forks.count != self._forks:  # the function has forked, and outside the main thread `sys.exit` would end no process
+                _exit(error.code)
+            raise
 
     async def perform_async(self, loop: EventLoop) -> Ending:
         """Call an `async` function in this asyncio task, which has a context of its own."""
         CURRENT.set(self.run)
+        task = loop.coroutines().current_task()
         try:
             value = await like_a_request(self._await())
-        except BaseException as error:  # noqa: BLE001 - this is application code; a cancellation ends the task anyway
+        except BaseException as error:  # a cancellation ends the task anyway
+            if loop.coroutines().current_task() is not task:  # the garbage collector closes the coroutine of a loop that has ended
+                raise
             return self.failed(error if isinstance(error, Exception) or not loop.coroutines().is_closing() else LoopEnded())
         return self._succeeded(value)
 
@@ -159,6 +176,16 @@ class Invocation:
             log = self._log.error if last else self._log.warning
             log("%s failed in attempt %d, and %s: %s", str(call), call.attempt, then, text, exc_info=error)
         return Ending("rejected" if isinstance(error, RejectRecord) else "raised", error=text)
+
+
+def _exit(code: object) -> NoReturn:
+    """End a forked child like `sys.exit`, but without its parent's exit handlers."""
+    with contextlib.suppress(Exception):
+        if code is not None and not isinstance(code, int):
+            sys.stderr.write(f"{code}\n")
+        sys.stdout.flush()
+        sys.stderr.flush()
+    os._exit(code & 0xFF if isinstance(code, int) else int(code is not None))
 
 
 def explain(error: BaseException, depth: int = 4) -> str:

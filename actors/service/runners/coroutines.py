@@ -154,6 +154,13 @@ class CoroutineRunner:
         loop = self._current()
         return Running(loop, loop is self._given, awaitable, began)
 
+    @staticmethod
+    def current_task() -> object:
+        """Return the asyncio task that runs in this thread, or None."""
+        with contextlib.suppress(RuntimeError):
+            return asyncio.current_task()
+        return None
+
     def is_closing(self) -> bool:
         """Return whether the application cancels all tasks of the running loop.
 
