@@ -47,7 +47,8 @@ class Children:
         return self._application
 
     def setup(self) -> Setup:
-        return Setup(self._way_to_node(), self._identity, self._application, telemetry.observers(), list(sys.argv))
+        measures = bool(self.settings.max_memory)
+        return Setup(self._way_to_node(), self._identity, self._application, telemetry.observers(), list(sys.argv), measures)
 
     def _way_to_node(self) -> Config:
         with self._lock:

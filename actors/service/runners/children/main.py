@@ -68,7 +68,7 @@ def main(descriptor: int) -> None:
     except BaseException as error:  # noqa: BLE001 - this is application code
         channel.send(CannotStart(describe(error), traceback.format_exc()))
         return
-    _Child(channel, loader, forwarding, setup.node.node_id).serve()
+    _Child(channel, loader, forwarding, setup.node.node_id).serve(_resident_bytes if setup.measures else lambda: 0)
 
 
 class _Current:
@@ -103,11 +103,11 @@ class _Child:
         self._last = False
         self._pid = os.getpid()
 
-    def serve(self) -> None:
+    def serve(self, memory: Callable[[], int]) -> None:
         signal.signal(signal.SIGTERM, self._terminated)
         forks.reset_after_fork(lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))  # `multiprocessing` relies on that
         forks.own_thread("coterie/worker", self._read).start()
-        self._channel.send(Ready(_resident_bytes()))
+        self._channel.send(Ready(memory()))
         while not self._last and (current := self._calls.get()) is not None:
             self._channel.send(Began())
             ending = self._perform(current)
@@ -115,7 +115,7 @@ class _Child:
                 os._exit(0)
             self._send_progress(current)
             self._forwarding.after_call()
-            self._channel.send(Ended(ending, _resident_bytes(), self._last))
+            self._channel.send(Ended(ending, memory(), self._last))
 
     def _terminated(self, *_: object) -> None:
         """Exit after the current function, which keeps its grace if a whole service is signalled."""

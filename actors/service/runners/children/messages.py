@@ -23,6 +23,7 @@ class Setup(NamedTuple):
     application: Application
     observers: Observers
     argv: list[str]
+    measures: bool  # whether the worker limits its memory
 
 
 class Lease(NamedTuple):
