@@ -42,7 +42,8 @@ long = pytest.mark.long
 class Project:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self.environment = {"PATH": PATH, "DJANGO_SETTINGS_MODULE": "mysite.settings", "PYTHONPATH": str(directory), "PYTEST_ADDOPTS": ""}
+        imports = os.pathsep.join(filter(None, (str(directory), os.environ.get("PYTHONPATH"))))
+        self.environment = {"PATH": PATH, "DJANGO_SETTINGS_MODULE": "mysite.settings", "PYTHONPATH": imports, "PYTEST_ADDOPTS": ""}
 
     def run(self, *command: str, code: int = 0, cwd: Path | None = None, patience: float = PATIENCE, **variables: str) -> str:
         environment = os.environ | self.environment | variables
