@@ -19,8 +19,8 @@ from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.arguments import if_valid, plain, whole
 from coterie.actors.runtime.durations import Duration, seconds
 from coterie.actors.runtime.forks import ProcessLock, reset_after_fork
-from coterie.actors.service.batching import Batcher
 from coterie.actors.service.futures import AsyncStream, resolved
+from coterie.actors.service.link.batching import Batcher
 from coterie.actors.service.payloads import decoder, encoder
 from coterie.actors.service.shared.map_copy import PATIENCE, Load, MapCopies, MapCopy, undecodable
 from coterie.actors.service.shared.views import Change, Deleted, Entry, Expired, Put, Snapshot, Values, View, Watch

@@ -12,7 +12,7 @@ from typing import Final
 
 from coterie.actors.errors import describe
 from coterie.actors.service.holder import Item
-from coterie.actors.service.outbox import Outbox, Outcome
+from coterie.actors.service.link.batching import Outbox, Outcome
 from coterie.actors.service.runners.attempts import SAMPLE_TIME, Attempt, Registration
 from coterie.actors.service.runners.core import Runner
 from coterie.actors.service.runners.options import TaskOptions

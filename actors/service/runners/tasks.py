@@ -13,7 +13,7 @@ from typing import Final, cast
 from coterie.actors.errors import InvalidRequest, VersionMismatch, describe
 from coterie.actors.runtime import LightFuture, presence
 from coterie.actors.service.holder import HolderLease
-from coterie.actors.service.outbox import Outbox, Outcome
+from coterie.actors.service.link.batching import Outbox, Outcome
 from coterie.actors.service.runners.attempts import Attempt, Registration
 from coterie.actors.service.runners.core import STOPPED, Ending, Execution, Runner
 from coterie.actors.service.runners.options import TaskOptions

@@ -24,7 +24,7 @@ from coterie.actors.errors import (
 )
 from coterie.actors.runtime import LightFuture
 from coterie.actors.service.holder import Holder, HolderLease, HolderPorts, Item
-from coterie.actors.service.outbox import Outbox, Outcome
+from coterie.actors.service.link.batching import Outbox, Outcome
 from coterie.actors.state.commands import NOTHING, Acquire, Granted, Queued, Release, Taken, decode_result
 from coterie.actors.state.messages import OwnedChanges
 from coterie.actors.state.ownership import Owned, node_of

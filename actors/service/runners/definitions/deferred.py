@@ -28,8 +28,9 @@ from coterie.actors.errors import (
 )
 from coterie.actors.runtime import LightFuture, forks, gather
 from coterie.actors.runtime.imports import IMPORTING
+from coterie.actors.service.link import batching
 from coterie.actors.state import commands
-from coterie.actors.state.messages import MAX_BATCH, MAX_BATCH_BYTES, outcomes_of, request_encoded
+from coterie.actors.state.messages import MAX_BATCH
 from coterie.actors.state.task_commands import Enqueue, needs_upgrade
 
 WINDOW: Final = 16  # requests of one sender that wait for their answers; together they fill the node's window
@@ -345,38 +346,39 @@ def _sending(tasks: Sequence[Deferred]) -> Steps:
 
 def _send_next(left: deque[Deferred]) -> _Request | None:
     """Send as many of the first tasks as fit into one request."""
-    node, tasks, encoded, size = left[0]._node, list[Deferred](), list[tuple[str, bytes]](), 0
-    newer, answer = left[0]._newer, LightFuture()
-    request = _Request(tasks, set(), LightFuture())
-    answer.on_done(partial(_answered, request, answer))
+    node, newer, batch, request = left[0]._node, left[0]._newer, batching.Batch(), _Request([], set(), LightFuture())
     try:
-        while left and len(tasks) < MAX_BATCH and size <= MAX_BATCH_BYTES and left[0]._node == node and left[0]._newer == newer:
+        while left and not batch.full and left[0]._node == node and left[0]._newer == newer:
             task = left.popleft()
             if task.held and not task.wanted():
                 task.drop("its transaction was rolled back")
             if (command := task._take()) is None:
                 continue
-            tasks.append(task)
+            request.tasks.append(task)
             request.keys.add(task._key)
             command = task._stamp(command)
-            encoded.append(commands.encode(command._replace(due=command.due + CANCEL_DELAY) if task._cancelling else command))
-            size += len(encoded[-1][1])
-        if not tasks:
-            return None
-        node().ask(request_encoded(encoded, None), block=False).pass_to(answer)
-    except Exception as error:  # noqa: BLE001 - the tasks get it
-        answer.fail(error)
-    except BaseException:  # from a signal handler
-        if not answer.done:
-            answer.fail(Indeterminate("the thread that sent the task was interrupted: the task may or may not run"))
-        raise
+            command = command._replace(due=command.due + CANCEL_DELAY) if task._cancelling else command
+            batch.add(commands.encode(command), partial(_settle, task))
+    except BaseException as error:  # the tasks that were taken must not wait forever
+        for task in request.tasks:
+            task._settle(error if isinstance(error, Exception) else batching.interrupted())
+        request.settled.set()
+        if not isinstance(error, Exception):  # from a signal handler
+            raise
+        return request
+    if not batch.commands:
+        return None
+
+    def answered(answer: LightFuture) -> None:
+        batch.distribute(answer)
+        request.settled.set()
+
+    batch.send(node, answered)
     return request
 
 
-def _answered(request: _Request, answer: LightFuture) -> None:
-    for task, outcome in zip(request.tasks, outcomes_of(answer, len(request.tasks)), strict=True):
-        task._settle(old_node(task._node) if isinstance(outcome, VersionMismatch) else refusal(task.name, task.id, outcome))
-    request.settled.set()
+def _settle(task: Deferred, outcome: bytes | BaseException) -> None:
+    task._settle(old_node(task._node) if isinstance(outcome, VersionMismatch) else refusal(task.name, task.id, outcome))
 
 
 def refusal(name: str, task_id: str, outcome: bytes | BaseException) -> BaseException | None:

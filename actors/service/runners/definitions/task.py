@@ -19,9 +19,8 @@ from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime import clock
 from coterie.actors.runtime.arguments import plain, switch
 from coterie.actors.runtime.durations import seconds
-from coterie.actors.runtime.imports import IMPORTING
-from coterie.actors.service.combining import Combiner
 from coterie.actors.service.holder import Flag, Item
+from coterie.actors.service.link.batching import Batcher, Combiner
 from coterie.actors.service.runners.definitions import task_spans, wrappers
 from coterie.actors.service.runners.definitions.deferred import Deferred, adefer, defer, refusal
 from coterie.actors.service.runners.definitions.signatures import body_runs, fingerprint, name_of, signature_of
@@ -131,7 +130,7 @@ class Task(Generic[P, R, T]):
         self._queue = "" if options.queue == DEFAULT_QUEUE or options.name.startswith("django:") else options.queue  # see `Enqueue`
         # By `needs_upgrade`, since a cluster with old nodes refuses such a command together with the rest of its request.
         self._combiners = {False: Combiner(node), True: Combiner(node)}
-        self._batchers: dict[bool, Any] = {}  # filled at the first `aenqueue`, and shared with the results of `using`
+        self._batchers = {False: Batcher(node), True: Batcher(node)}
 
     def __str__(self) -> str:
         return f"the task {name_of(self.defined)}"
@@ -279,10 +278,6 @@ class Task(Generic[P, R, T]):
 
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskResult[T]:
         """Let the cluster run the function, from asyncio. See `enqueue`."""
-        if not self._batchers:
-            with IMPORTING:  # a service without coroutines never imports asyncio
-                from coterie.actors.service.batching import Batcher
-            self._batchers.update({False: Batcher(self._node), True: Batcher(self._node)})
         with self._command(args, kwargs) as command, explain_old_node(self._node):
             held = await adefer(lambda: self._deferred(command), self._on_commit)
             return held or self._enqueued(command, await self._batchers[needs_upgrade(command)].apply(command, None))
