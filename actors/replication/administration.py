@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from heapq import nsmallest
 from typing import Any, NamedTuple
@@ -12,7 +13,7 @@ from coterie.actors.errors import CoterieError, InvalidRequest, NoQuorum, NotLea
 from coterie.actors.messages import DeleteTopics, Retention, RosterMember, SetRetention, TopicStatus
 from coterie.actors.raft.messages import Propose
 from coterie.actors.replication.formats import Formats
-from coterie.actors.replication.messages import DeliveryView, GetDeliveryView, GetStalled, ReplicationView, Topology
+from coterie.actors.replication.messages import DeliveryView, GetDeliveryView, GetReplicationView, GetStalled, ReplicationView, Topology
 from coterie.actors.replication.publish_queue import check_name, check_timeout, check_topic
 from coterie.actors.replication.state_machine import StateMachine
 from coterie.actors.replication.subscriber import MOST_SAID
@@ -21,50 +22,48 @@ from coterie.actors.runtime.durations import LONGEST
 from coterie.proto.errors import brief
 from coterie.proto.topic_command import MAX_RULES, MAX_TOPICS, Rule, TopicCommand, encode_topics
 
+AdminMessage = GetReplicationView | DeleteTopics | SetRetention
 
-class TopicCommands:
-    """Proposes `DeleteTopics` and `SetRetention` on the leader.
 
-    A command waits until every server of the quorum has reported that it can read such commands. It fails at its deadline.
+class Administration:
+    """Answers the operator's requests. It runs in the publisher's turn.
+
+    `DeleteTopics` and `SetRetention` wait until every server of the quorum has reported that it can read such commands, and fail at their
+    deadline. Their reply is the index in the log.
 
     Args:
         timeout: The timeout in seconds for commands without one.
     """
 
-    def __init__(self, raft: Ref[Propose], machine: StateMachine, formats: Formats, timeout: float) -> None:
-        self._raft, self._machine, self._formats, self._timeout = raft, machine, formats, timeout
+    def __init__(
+        self, raft: Ref[Propose], machine: StateMachine, formats: Formats, timeout: float, report: Report, part: Callable[[], PublisherPart]
+    ) -> None:
+        self._raft, self._machine, self._formats, self._timeout, self._report, self._part = raft, machine, formats, timeout, report, part
+        self.topology = Topology()
         self.waiting: list[tuple[DeleteTopics | SetRetention, LightFuture, float]] = []
 
-    def add(self, message: DeleteTopics | SetRetention, reply: LightFuture, topology: Topology, known: Collection[str], now: float) -> None:
-        """Propose a command, and resolve `reply` with its log index once it is committed.
+    def receive(self, message: AdminMessage, reply: LightFuture) -> None:
+        if isinstance(message, GetReplicationView):
+            self._report.answer(reply, message.most, self._part())
+        else:
+            now = time.monotonic()
+            self._propose(message, reply, now + check_timeout(message.timeout, self._timeout), now)
 
-        Args:
-            known: The existing topics.
-        """
-        self._propose(message, reply, now + check_timeout(message.timeout, self._timeout), topology, known, now)
-
-    def retry(self, topology: Topology, known: Collection[str], now: float) -> None:
+    def retry(self, now: float) -> None:
         waiting, self.waiting = self.waiting, []
         for message, reply, deadline in waiting:
-            self._propose(message, reply, deadline, topology, known, now)
+            self._propose(message, reply, deadline, now)
 
     def stop(self) -> None:
         for _, reply, _ in self.waiting:
             reply.fail(NoQuorum("the node is stopping; nothing was changed"))
 
-    def _propose(
-        self,
-        message: DeleteTopics | SetRetention,
-        reply: LightFuture,
-        deadline: float,
-        topology: Topology,
-        known: Collection[str],
-        now: float,
-    ) -> None:
+    def _propose(self, message: DeleteTopics | SetRetention, reply: LightFuture, deadline: float, now: float) -> None:
+        topology = self.topology
         try:
             if not topology.leads:
                 raise NotLeader(topology.leader_id, topology.mgmt_addr.get(topology.leader_id, ""))
-            command = topic_command(message, known, len(self._machine.retention or ()))
+            command = topic_command(message, self._part().known, len(self._machine.retention or ()))
             self._formats.check_topic_commands()
         except CoterieError as error:
             if isinstance(error, NoQuorum) and now < deadline:

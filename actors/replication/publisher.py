@@ -11,26 +11,22 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import Any, ClassVar, Final
+from functools import partial
+from typing import Any, ClassVar, Final, get_args
 
 from coterie.actors.buffer.messages import Stored
-from coterie.actors.buffer.snapshots import Installed, StateTransfer
-from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, NoQuorum, NotLeader, Overloaded
-from coterie.actors.messages import DeleteTopics, Publish, PublishMany, SetRetention
+from coterie.actors.buffer.snapshots import StateTransfer
+from coterie.actors.errors import CoterieError, Indeterminate, NoQuorum, NotLeader, Overloaded
+from coterie.actors.messages import Publish, PublishMany
 from coterie.actors.raft.messages import (
     AnnounceCommit,
     Appended,
     Committed,
-    InstallRoster,
-    InstallSnapshot,
-    MakeDurable,
     ProposalsFailed,
-    StateMachineMessage,
-    TakeSnapshot,
 )
 from coterie.actors.replication import spans
 from coterie.actors.replication.ack_window import AckReports, AllAcks, Window
-from coterie.actors.replication.administration import PublisherPart, Report, TopicCommands
+from coterie.actors.replication.administration import Administration, AdminMessage, PublisherPart, Report
 from coterie.actors.replication.applier import (
     Applier,
     Collaborators,
@@ -44,7 +40,6 @@ from coterie.actors.replication.messages import (
     CommandsUpTo,
     ForwardedBatch,
     ForwardReply,
-    GetReplicationView,
     LinkClosed,
     OwnPublish,
     PeerAcks,
@@ -57,6 +52,7 @@ from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.replication.proposer import Proposal, Proposer
 from coterie.actors.replication.publish_queue import ForwardedChunk, Limits, Place, PublishQueue, PublishStatistics, answer_batch
 from coterie.actors.replication.publish_run import PublishRun, RunReply
+from coterie.actors.replication.snapshots import SnapshotMessage, Snapshots
 from coterie.actors.replication.state_machine import StateMachine
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture
 from coterie.actors.tracing import TRACING
@@ -72,10 +68,11 @@ PublisherMessage = (
     | PublishRun
     | ProposeCommands
     | OwnPublish
-    | StateMachineMessage
+    | Committed
+    | Appended
+    | ProposalsFailed
     | PeerAcks
     | Stored
-    | Installed
     | ForwardedBatch
     | ForwardReply
     | LinkClosed
@@ -83,9 +80,8 @@ PublisherMessage = (
     | Topology
     | StreamedBatches
     | CommandsUpTo
-    | GetReplicationView
-    | DeleteTopics
-    | SetRetention
+    | SnapshotMessage
+    | AdminMessage
 )
 
 
@@ -93,7 +89,8 @@ class Publisher(Actor[PublisherMessage]):
     """Handles one node's publishes, and is the state machine of its Raft server.
 
     `Proposer` takes publishes into the log, `Forwarding` to another leader, and `Applier` takes records out of it. They are parts of this
-    actor and not actors of their own, because each further mailbox would cost a publish a thread switch.
+    actor and not actors of their own, because each further mailbox would cost a publish a thread switch. `Snapshots` and
+    `Administration` take their own messages, but share the mailbox, because they must see all entries that were applied before.
 
     Args:
         machine: The state machine, as of the log entry after which Raft continues.
@@ -141,8 +138,8 @@ class Publisher(Actor[PublisherMessage]):
         self._tick_at: float | None = None
 
         # Rare requests.
-        self._topic_commands = TopicCommands(neighbours.raft, machine, self._formats, self._limits.request_timeout)
-        self._transfer, self._report = transfer, report
+        self._snapshots = Snapshots(transfer, machine, self._applier, self._committed, self.ref.send)
+        self._administration = Administration(neighbours.raft, machine, self._formats, self._limits.request_timeout, report, self._part)
         self._handlers: dict[type, Callable[[Any], Any]] = {
             PublishMany: self._publish_many,
             PublishRun: self._publish_run,
@@ -158,18 +155,10 @@ class Publisher(Actor[PublisherMessage]):
             Topology: self._set_topology,
             StreamedBatches: self._applier.streamed,
             ProposeCommands: self._propose_commands,
-            Installed: self._installed,
-        }
-        self._requests: dict[type, Callable[[Any, LightFuture], object]] = {  # these get the caller's future, and resolve it later
-            OwnPublish: lambda m, reply: self._queue.add_own(m.publish, reply),
-            CommandsUpTo: self._applier.count_commands,
-            GetReplicationView: self._view,
-            DeleteTopics: self._change_topics,
-            SetRetention: self._change_topics,
-            TakeSnapshot: lambda m, reply: transfer.take((m.peer in self._topology.foreign) is not m.other, reply),
-            MakeDurable: lambda _, reply: transfer.make_durable(reply),
-            InstallSnapshot: lambda m, reply: transfer.install(m, machine.applied[0], reply, self.ref.send),
-            InstallRoster: lambda m, reply: transfer.install_roster(m, machine.applied[0], reply, self.ref.send),
+            OwnPublish: lambda m: self._later(self._queue.add_own, m.publish),
+            CommandsUpTo: partial(self._later, self._applier.count_commands),
+            **dict.fromkeys(get_args(SnapshotMessage), partial(self._later, self._snapshots.receive)),
+            **dict.fromkeys(get_args(AdminMessage), partial(self._later, self._administration.receive)),
         }
 
     # -- from the caller to Raft ----------------------------------------------------------------------------------------------
@@ -186,11 +175,12 @@ class Publisher(Actor[PublisherMessage]):
         handler = self._handlers.get(message.__class__)
         if handler is not None:
             return handler(message)
-        request = self._requests.get(message.__class__)
-        if request is None:
-            self.log.warning("unexpected message: a %s", type(message).__name__)
-            return None
-        request(message, self.reply_to or LightFuture())
+        self.log.warning("unexpected message: a %s", type(message).__name__)
+        return None
+
+    def _later(self, receive: Callable[[Any, LightFuture], object], message: object) -> object:
+        """Pass a request to a part that resolves the caller's future itself."""
+        receive(message, self.reply_to or LightFuture())
         return LATER
 
     def _publish_many(self, message: PublishMany) -> Any:
@@ -248,8 +238,7 @@ class Publisher(Actor[PublisherMessage]):
 
     def _committed(self, message: Committed) -> None:
         """Apply committed entries, and answer the callers. `flush` passes the records on."""
-        if self._transfer.installing:
-            self._transfer.held.append(message)
+        if self._snapshots.holds(message):
             return
         machine, applied = self._machine, self._applier.applied
         for entry, context in message.entries:
@@ -333,6 +322,7 @@ class Publisher(Actor[PublisherMessage]):
 
     def _set_topology(self, topology: Topology) -> None:
         before, self._topology = self._topology, topology
+        self._snapshots.foreign, self._administration.topology = topology.foreign, topology
         if topology.leader_id not in (self.node, before.leader_id):
             self._formats.new_leadership()
         self._formats.set_topology(topology)
@@ -384,7 +374,7 @@ class Publisher(Actor[PublisherMessage]):
             or self._forwarding.busy
             or self._all_acks.records
             or self._reports.count
-            or self._topic_commands.waiting
+            or self._administration.waiting
         )
 
     def on_start(self) -> None:
@@ -399,7 +389,7 @@ class Publisher(Actor[PublisherMessage]):
         self._queue.end_burst()
         self._forwarding.follow(self._other_leader(), now)
         self._expire(now)
-        self._topic_commands.retry(self._topology, self._applier.known, now)
+        self._administration.retry(now)
         self._applier.show_moved()
 
     def _expire(self, now: float) -> None:
@@ -451,36 +441,21 @@ class Publisher(Actor[PublisherMessage]):
             except CoterieError as error:
                 reply.fail(error)
 
-    def _change_topics(self, message: DeleteTopics | SetRetention, reply: LightFuture) -> None:
-        self._topic_commands.add(message, reply, self._topology, self._applier.known, time.monotonic())
-
-    def _view(self, message: GetReplicationView, reply: LightFuture) -> None:
+    def _part(self) -> PublisherPart:
         part = PublisherPart(self._applier.known, self._queue.records, dict(self._statistics.counters))
-        if self._topology.leads:
-            part = part._replace(
-                acked=self._window.acked, warnings=self._formats.warnings(), subscribers=tuple(self._subscribers.refs.values())
-            )
-        self._report.answer(reply, message.most, part)
-
-    def _installed(self, message: Installed) -> None:
-        """Continue after a snapshot installation, with the entries committed meanwhile."""
-        held = self._transfer.finish()
-        if message.content is not None:
-            self._applier.become(message.content, message.unknown)
-        for committed in held:
-            self._committed(committed)
-        if message.error is None:
-            message.reply.set(True)
-        else:
-            message.reply.fail(message.error if isinstance(message.error, CoterieError) else InvalidRequest(str(message.error)))
+        if not self._topology.leads:
+            return part
+        return part._replace(
+            acked=self._window.acked, warnings=self._formats.warnings(), subscribers=tuple(self._subscribers.refs.values())
+        )
 
     # -- the end --------------------------------------------------------------------------------------------------------------
 
     def on_stop(self) -> None:
         if self._applier.applied.entries:
             self._pass_on()
-        self._transfer.stop()
-        self._topic_commands.stop()
+        self._snapshots.stop()
+        self._administration.stop()
         self._queue.end_burst()
         not_done = NoQuorum("the node is stopping; the publish was not carried out", reason="stopping")
         unknown = Indeterminate("the node stopped before the outcome was known: the publish may or may not take effect")
