@@ -379,7 +379,7 @@ class Replication:
     def maps_bytes(self) -> int:
         """Return the size of all maps, as their limit counts it."""
         actor: Any = self.state.actor
-        return int(actor.replica.state.maps.size) if actor is not None else 0
+        return int(actor.core.state.maps.size) if actor is not None else 0
 
     def read_counters(self) -> dict[str, int]:
         """Return the counters of the actor for reads.

@@ -1,4 +1,4 @@
-"""The actor of the shared state: feeds a `Replica`, and keeps its snapshots.
+"""The actor of the shared state: feeds a `StateCore`, and keeps its snapshots.
 
 New commands come from the publisher. Older ones come from the buffer, or from a snapshot if the buffer no longer has them.
 Other threads write and load snapshots, so that leases never wait for them.
@@ -27,9 +27,9 @@ from coterie.actors.errors import CoterieError, StorageError, describe
 from coterie.actors.handler import AwaitCommands, StateFile
 from coterie.actors.replication.messages import NewBatches, ProposeCommands, Restored
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref, clock, presence, run_in_thread
+from coterie.actors.state.core import StateCore, StateCoreMessage
 from coterie.actors.state.messages import ProcessEnded, RenewLease, StoreState
 from coterie.actors.state.ports import Ports
-from coterie.actors.state.replica import Replica, ReplicaMessage
 from coterie.actors.state.state import SharedState
 from coterie.actors.tracing import Traced
 from coterie.proto.command import ORIGIN_BYTES, STATE_TOPIC, UnknownCommand
@@ -44,7 +44,7 @@ REPORT_PAUSE: Final = 0.1  # seconds between reports of the position
 SNAPSHOT_AGE: Final = 3600.0  # seconds after a command
 FIRST_SNAPSHOT: Final = 60.0  # seconds after a start that finds such commands
 
-StateMessage = ReplicaMessage | NewBatches | Stored | Restored | AwaitCommands | StoreState | Traced
+StateMessage = StateCoreMessage | NewBatches | Stored | Restored | AwaitCommands | StoreState | Traced
 
 
 @attrs.frozen(kw_only=True)
@@ -115,8 +115,8 @@ class StateActor(Actor[StateMessage]):
             has_ended=partial(presence.has_ended, settings.directory),
             has_begun=partial(presence.has_begun, settings.directory),
         )
-        self.replica = Replica(node, os.urandom(ORIGIN_BYTES), settings.timeout, ports)
-        self._progress = self.replica.progress
+        self.core = StateCore(node, os.urandom(ORIGIN_BYTES), settings.timeout, ports)
+        self._progress = self.core.progress
         self._progress.stored = stored
         self._snapshots = Snapshots(others.buffer, STATE_TOPIC, settings.snapshot_every, settings.snapshot_bytes)
         self._batches: deque[NewBatch] = deque()  # in order, but there may be gaps between them
@@ -143,7 +143,7 @@ class StateActor(Actor[StateMessage]):
 
     def on_stop(self) -> None:
         self._apply_next()  # so that callers get the results of their committed commands
-        self.replica.stop()
+        self.core.stop()
         self._answer_awaited()
         self._report()
 
@@ -171,12 +171,12 @@ class StateActor(Actor[StateMessage]):
             return LATER
         return None
 
-    def _request(self, message: ReplicaMessage) -> None:
+    def _request(self, message: StateCoreMessage) -> None:
         if isinstance(message, ProcessEnded) and not self._progress.replaying(clock.now()):
-            presence.tidy(self._settings.directory, keep=self.replica.state.ownership.processes(self.node))
+            presence.tidy(self._settings.directory, keep=self.core.state.ownership.processes(self.node))
         reply = self.reply_to or LightFuture()
         try:
-            self.replica.receive(message, reply)
+            self.core.receive(message, reply)
         except CoterieError as error:
             reply.fail(error.with_traceback(None))
 
@@ -194,16 +194,16 @@ class StateActor(Actor[StateMessage]):
     def flush(self) -> None:
         if self._can_apply:
             self._apply_next()
-        self.replica.flush(self.may_block)
+        self.core.flush(self.may_block)
         if self._awaited:
             self._answer_awaited()
         if self._can_apply and not self.may_block:
             self.finish_later()
-        when = -math.inf if self._can_apply else min(self.replica.wake_at, self._report_at, self._fetch_at, self._snapshot_at)
+        when = -math.inf if self._can_apply else min(self.core.wake_at, self._report_at, self._fetch_at, self._snapshot_at)
         self.wake_at(clock.for_timer(when))
 
     def on_wake(self, now: float) -> None:
-        self.replica.wake()
+        self.core.wake()
         if self._fetch_at <= clock.now():
             self._fetch_at = math.inf
             self._replace_missing(self._missing)
@@ -244,7 +244,7 @@ class StateActor(Actor[StateMessage]):
                 skip = progress.applied + 1 - batch.first_seq
                 self._snapshots.applied(0 if skip else batch.size)
                 self._log_index = batch.index
-                self.replica.apply(batch.records[skip : skip + MAX_COMMANDS])
+                self.core.apply(batch.records[skip : skip + MAX_COMMANDS])
                 self._report_soon()
             elif self.may_block:
                 self._read_buffer()
@@ -292,7 +292,7 @@ class StateActor(Actor[StateMessage]):
             self._kept = kept
             self._others.writer.send(CommandsDone(STATE_TOPIC, applied + 1, kept[1], {}, False))
         warnings = tuple(filter(None, (str(progress.error or ""), self._snapshots.error)))
-        self._others.report(applied, applied if progress.error is None else progress.stored, warnings, dict(self.replica.counters))
+        self._others.report(applied, applied if progress.error is None else progress.stored, warnings, dict(self.core.counters))
         able = progress.error is None and not self.actor_stopped.happened
         self._answer_to_store(failed=not able or bool(self._missing))
         wanted = not self._snapshots.storing and any(command <= applied for command, _ in self._to_store)
@@ -311,7 +311,7 @@ class StateActor(Actor[StateMessage]):
 
     def _take_snapshot(self) -> None:
         self._snapshots.storing = True
-        blocks = chain(list(self.replica.sessions.blocks()), chunk_blocks(self.replica.state.snapshot()))
+        blocks = chain(list(self.core.sessions.blocks()), chunk_blocks(self.core.state.snapshot()))
         written = run_in_thread(f"{self.node}/state-bulk", partial(_write, self._settings.directory, blocks))
         self.when_done(written, partial(self._snapshot_written, self._progress.applied, self._log_index))
 
@@ -357,12 +357,12 @@ class StateActor(Actor[StateMessage]):
         self._report_soon()
         if loaded.error is None:
             self._missing, self._fetch_at, self._unstored = 0, math.inf, False
-            self.replica.restore(*loaded.get())
+            self.core.restore(*loaded.get())
         elif isinstance(loaded.error, Replaced):
             self._snapshots.refresh()
             self._load()
         elif isinstance(loaded.error, UnknownCommand):
-            self.replica.fail(f"{loaded.error}; upgrade this node")
+            self.core.fail(f"{loaded.error}; upgrade this node")
         else:
             raise StorageError(f"the snapshot of maps, locks and jobs can't be loaded: {describe(loaded.error)}")
 
@@ -385,7 +385,7 @@ class StateActor(Actor[StateMessage]):
         self._fetch_at = clock.now() + FETCH_PAUSE
         if found is None and self._progress.error is None and not self._busy:
             first = self._progress.applied + 1
-            self.replica.fail(f"commands {first} to {self._missing} were removed before this node applied them, and no node has a snapshot")
+            self.core.fail(f"commands {first} to {self._missing} were removed before this node applied them, and no node has a snapshot")
             self._report_soon()
 
 

@@ -26,11 +26,11 @@ class _Lease:
 
     Attributes:
         marks: (revision, time), ascending. An item counts from the time of the first mark that includes its acquisition.
-        doubted: {time to live: when the leader saw that it ends soon}
+        ending_since: {time to live: when the leader saw that it ends soon}
     """
 
     marks: list[tuple[int, float]] = attrs.field(factory=list)
-    doubted: dict[float, float] = attrs.field(factory=dict)
+    ending_since: dict[float, float] = attrs.field(factory=dict)
 
     def acquired(self, revision: int, now: float, ttl: float) -> None:
         """Begin to time the items up to `revision`. Earlier items keep their times."""
@@ -133,9 +133,9 @@ class LeaderLeases:
         if now < end - margin:
             self._wake(end - margin)
             return oldest - 1
-        end = max(end, lease.doubted.setdefault(ttl, now) + margin)
+        end = max(end, lease.ending_since.setdefault(ttl, now) + margin)
         if now > end + margin:  # this process was paused
-            lease.doubted[ttl] = now
+            lease.ending_since[ttl] = now
             end = now + margin
         if now < end:
             self._wake(end)

@@ -18,7 +18,7 @@ from coterie.transport.logs import Log
 
 @attrs.frozen(kw_only=True)
 class Ports(ChannelPorts):
-    """The surroundings of a `Replica`.
+    """The surroundings of a `StateCore`.
 
     Attributes:
         wall: Returns the seconds since the epoch. They appear in commands, but decide nothing there.

@@ -269,7 +269,7 @@ class TaskWatch(WatchQueue):
         self._place = node_of(request.process, node), request.process
         self.subjects = (("tasks", *self._place),)
         self._ids: dict[str, None] = {}  # of tasks that did not fit into the last message
-        self._doubtful = self._rest = False  # whether that was part of a snapshot, and whether more follows
+        self._in_snapshot = self._rest = False  # whether that was part of a snapshot, and whether more follows
 
     def message(self, watches: StateWatches) -> TaskChanges | None:
         if not (self._whole or self._waiting or self._ids):
@@ -278,7 +278,7 @@ class TaskWatch(WatchQueue):
         if whole:
             self._ids = {each.name: None for each in state.ownership.of_process(*self._place) if each.kind == "task"}
         self._ids |= {each.id: None for each in changes if isinstance(each, TaskAssigned)}
-        self._doubtful = whole or (self._doubtful and self._rest)
+        self._in_snapshot = whole or (self._in_snapshot and self._rest)
         tasks, size = [], 0
         while self._ids and size < MAX_WAITING_BYTES:
             del self._ids[task_id := next(iter(self._ids))]
@@ -288,7 +288,7 @@ class TaskWatch(WatchQueue):
                 size += task.size
         self._rest = bool(self._ids)
         lost = tuple((each.owned.kind, each.owned.name) for each in changes if isinstance(each, Lost))
-        return TaskChanges(msgspec.msgpack.encode(sorted(tasks)), lost, self._doubtful, state.tasks.upgraded)
+        return TaskChanges(msgspec.msgpack.encode(sorted(tasks)), lost, self._in_snapshot, state.tasks.upgraded)
 
 
 def _subject(change: Change) -> Subject:

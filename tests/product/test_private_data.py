@@ -68,7 +68,7 @@ def test_a_backup_of_a_stopped_node_lacks_what_was_deleted_long_before(tmp_path,
     with Cluster(data_dir=tmp_path / "a", isolation="thread", **ALONE) as cluster:
         use_and_delete(cluster)
         state = cluster.ref.state.actor
-        eventually(lambda: state._snapshots.index == state.replica.progress.applied, "the time for a snapshot has passed")
+        eventually(lambda: state._snapshots.index == state.core.progress.applied, "the time for a snapshot has passed")
     ctl("backup", tmp_path / "a", tmp_path / "backup")
     content = (tmp_path / "backup").read_bytes()
     assert b"STILL-NEEDED" in content and b"GONE-" not in content

@@ -105,7 +105,7 @@ STATE: Final = {
         "pauses",
         "machines suspended",
         "clocks with drift",
-        "replicas lagging",
+        "states lagging",
         "disks full",
         "snapshots installed",
         "snapshots of the state loaded",

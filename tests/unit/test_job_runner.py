@@ -33,7 +33,7 @@ from coterie.actors.state.commands import (
 from coterie.actors.state.messages import ProcessStarted, StateCommand, StateRead
 from coterie.actors.state.state import SharedState
 from coterie.jobs import Job, Run
-from tests.unit.replicas import Driven
+from tests.unit.state_cores import Driven
 from tests.waiting import eventually
 
 
@@ -83,7 +83,7 @@ class Node:
     def restore(self, backup: SharedState) -> None:
         """Replace the state, as `clusterctl restore` does."""
         with self._driven._lock:
-            self._driven.replica.restore(backup.index, backup, StateSessions())
+            self._driven.core.restore(backup.index, backup, StateSessions())
             self.apply(SkipRevisions())
 
     def stop(self) -> None:

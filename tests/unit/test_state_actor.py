@@ -252,7 +252,7 @@ def test_lock_is_released_when_its_process_ends(watcher):
             n1.replication.state.ask(ProcessStarted(process), timeout=5)
         n1.replication.state.ask(WatchOwned("p2", watcher.ref), timeout=5)
         assert apply(n1, Acquire("l", "n1", "p1", 1, 10.0)) == Granted(1)
-        eventually(lambda: actor_of(n1.replication.state).replica.state.revision == 2)  # the leader's `BeginTerm`
+        eventually(lambda: actor_of(n1.replication.state).core.state.revision == 2)  # the leader's `BeginTerm`
         assert apply(n1, Acquire("l", "n1", "p2", 1, 10.0)) == Queued()
         n1.replication.state.ask(ProcessEnded("p1"), timeout=5)
         assert eventually(lambda: [owned for m in watcher.seen for owned in m.owned if owned[3]]) == [("lock", "l", 1, 4)]

@@ -15,7 +15,7 @@ from coterie.actors.state.messages import ClientsHeard, RenewLease, StateRead, W
 from coterie.actors.state.ownership import Owned, client_node
 from coterie.proto.command import encode_command
 from coterie.proto.packing import pack
-from tests.unit.replicas import Driven, Receiver
+from tests.unit.state_cores import Driven, Receiver
 
 CLIENT = "7-ab@pod"
 TAKE = Acquire("l", client_node(CLIENT), CLIENT, 1, 10.0)
@@ -75,7 +75,7 @@ def test_a_node_that_was_cut_off_does_not_repeat_what_its_client_has_sent_elsewh
     answer = node.ask(put)
     node.run(3)
     later = [(f"later{number}", *encode(PutKey("m", "a", b"new"))) for number in range(5)]
-    node.replica.apply(
+    node.core.apply(
         [encode_command(op, data, b"origin-2", 0, session, 1) for session, op, data in [(put.session, put.op, put.data), *later]]
     )
     node.ask(Topology(term=2, leader_id="n2"))

@@ -6,7 +6,7 @@ from coterie.actors.runtime import LightFuture
 from coterie.actors.state.commands import PutKey
 from coterie.actors.state.messages import StopWatch, WatchMap
 from tests.speed import at_most
-from tests.unit.replicas import Driven, Receiver
+from tests.unit.state_cores import Driven, Receiver
 
 
 class Slow(Receiver):

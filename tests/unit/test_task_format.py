@@ -9,7 +9,7 @@ from coterie.actors.replication.messages import Topology
 from coterie.actors.state.commands import Granted, decode_result
 from coterie.actors.state.messages import NewTaskBatch, TaskBatch, request
 from coterie.actors.state.task_commands import HOOK_PREFIX, LEAVING, ChangeTasks, Enqueue, UpgradeTasks, Work
-from tests.unit.replicas import Driven
+from tests.unit.state_cores import Driven
 
 SERVERS = frozenset({"n1", "n2", "n3"})
 NEW = [

@@ -82,11 +82,11 @@ class Comparison:
         """Raise Loss unless `back` has all that `sent` has."""
         self._item(sent, back, self._shape, self._name)
 
-    def check_written(self, sent: Any, doubt: str = "") -> None:
+    def check_written(self, sent: Any, caveat: str = "") -> None:
         """Raise Loss unless the JSON of an instance has all its data.
 
         Args:
-            doubt: A warning about the readers that may not get this data.
+            caveat: A warning about the readers that may not get this data.
         """
         cls = type(sent)
         written = read_json(write(sent))
@@ -99,8 +99,8 @@ class Comparison:
                 raise Loss(_changed(path))
             if is_model(cls) and isinstance(written, dict) and key in written and _lacks_fields(written[key], part):
                 raise Loss(f"{path} holds a subclass, but pydantic writes only the fields of the declared class; declare the subclass")
-        if doubt:
-            self._warn(self._name, doubt)
+        if caveat:
+            self._warn(self._name, caveat)
 
     def untyped(self, sent: Any, path: str) -> None:
         """Check that an untyped value loses nothing but its type in JSON."""

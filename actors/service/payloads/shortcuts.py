@@ -61,7 +61,7 @@ class _NoShortcut(Exception):
 
 
 def with_shortcut(shape: Shape, careful: Callable[[Any], bytes]) -> Callable[[Any], bytes]:
-    """Return an encoder that passes only doubtful values to `careful`."""
+    """Return an encoder that passes only unusual values to `careful`."""
     source = _Source()
     source.names.update(careful=careful, write=writer(shape.cls))
     exec(_ENCODER.format(test=source.test(shape, "value")), source.names)

@@ -89,7 +89,7 @@ class _Entry:
     due: int | None = None  # a due time to claim, in milliseconds since the epoch
     claim_at: float = math.inf
     claimed: JobRun | None = None  # without a final answer yet
-    doubtful: bool = False  # whether the cluster may have granted it
+    maybe_granted: bool = False  # whether the cluster may have granted it
     reported: int = 0  # the token of the last run whose end this process has reported
 
 
@@ -282,7 +282,7 @@ class JobRuns:
                 return
             job = entry.job
             claim = Claim(job.name, entry.due, self._owner, self._process, next(self._numbers), job.ttl, self._milliseconds())
-            entry.claimed, entry.doubtful = JobRun(self, job, claim), False
+            entry.claimed, entry.maybe_granted = JobRun(self, job, claim), False
         # The time becomes the start of the run. With that of the first attempt, runs that were missed since would count as overlapping.
         self._ask(entry.claimed.claim._replace(time=self._milliseconds()), partial(self._claimed, entry))
 
@@ -290,8 +290,8 @@ class JobRuns:
         run = entry.claimed
         assert run is not None
         if isinstance(result, Exception) and not self.runner.leaving:
-            entry.doubtful = entry.doubtful or not isinstance(result, NOT_CARRIED_OUT)
-            if entry.doubtful:
+            entry.maybe_granted = entry.maybe_granted or not isinstance(result, NOT_CARRIED_OUT)
+            if entry.maybe_granted:
                 entry.claim_at = self._now() + RETRY  # the run may belong to this process, so ask again
             else:  # look again soon, since a later run may be due by then
                 entry.claimed, entry.due, entry.next = None, None, min(entry.next, self._wall() + RETRY)

@@ -156,10 +156,10 @@ class TaskRuns:
         elif force and not attempt.forced.done:
             attempt.forced.set()
 
-    def _take(self, task: TaskRecord, doubtful: bool) -> None:
+    def _take(self, task: TaskRecord, maybe_ended: bool) -> None:
         """Accept a task.
 
-        It is `doubtful` if it may have ended: a snapshot may be older than an answer, and a restarted node repeats its latest commands.
+        It may have ended (`maybe_ended`): a snapshot may be older than an answer, and a restarted node repeats its latest commands.
         """
         assert task.run is not None
         registration = self.slots.registrations.get(task.name)
@@ -174,7 +174,7 @@ class TaskRuns:
         # An attempt lasts at least as long as the registration that it followed. So it can begin without a question to the node.
         # With a timeout it must ask, because the node times it from that question.
         lease, attempt.lease = registration.item, HolderLease(attempt.ttl, -math.inf)
-        if lease is not None and lease.token <= attempt.token and lease.ttl == attempt.ttl and not (doubtful or attempt.timeout):
+        if lease is not None and lease.token <= attempt.token and lease.ttl == attempt.ttl and not (maybe_ended or attempt.timeout):
             attempt.lease.extend(lease.lease.until)
         if attempt.timeout:
             attempt.limit = self._now() + attempt.timeout

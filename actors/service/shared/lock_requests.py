@@ -1,7 +1,7 @@
 """Takes and releases the locks of one process. Pure code: `keeper` runs it.
 
 A free lock arrives with the answer to its `Acquire`. A lock for which the process has waited arrives in its stream of changes.
-Whenever the two leave a doubt, the process asks again: both a repeated `Acquire` and a question about the lease are harmless.
+Whenever the two leave the outcome open, the process asks again: both a repeated `Acquire` and a question about the lease are harmless.
 """
 
 from __future__ import annotations

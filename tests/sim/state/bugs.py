@@ -18,10 +18,10 @@ from coterie.actors.service.runners.tasks import TaskRuns
 from coterie.actors.service.shared.lock_requests import LockRequests
 from coterie.actors.service.shared.map_copy import MapCopy
 from coterie.actors.state.commands import NOTHING
+from coterie.actors.state.core import StateCore
 from coterie.actors.state.expiry import Elapsed
 from coterie.actors.state.leases import LeaderLeases, NodeLease
 from coterie.actors.state.processes import Processes
-from coterie.actors.state.replica import Replica
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.tasks import TaskQueue, TaskTable
 from coterie.actors.state.watches import _History
@@ -64,7 +64,7 @@ def renewed_without_applying() -> Patch:
 
 def acquired_with_a_full_disk() -> Patch:
     """A node that can't apply the log accepts acquisitions."""
-    return Replica, "_check_able_to_own", lambda self: None
+    return StateCore, "_check_able_to_own", lambda self: None
 
 
 def suspension_not_counted() -> Patch:

@@ -79,7 +79,7 @@ class StateFaults(FaultInjector):
                 setattr(node, flag, False)
                 node.run.feed()
 
-        self._kernel.seen["disks full" if flag == "full" else "replicas lagging"] += 1
+        self._kernel.seen["disks full" if flag == "full" else "states lagging"] += 1
         self._kernel.note(node.id, flag)
         setattr(node, flag, True)
         self._kernel.after(self._seconds(), end)

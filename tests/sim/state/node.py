@@ -1,6 +1,6 @@
-"""A simulated node: the real `Replica` on the real Raft core.
+"""A simulated node: the real `StateCore` on the real Raft core.
 
-Small stand-ins replace what lies between the two: the publisher with its forwarding, the buffer, and the actor that feeds the replica.
+Small stand-ins replace what lies between the two: the publisher with its forwarding, the buffer, and the actor that feeds the state's core.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from coterie.actors.raft.refusals import Refusal
 from coterie.actors.replication.messages import ProposeCommands, ReadFrom, Topology
 from coterie.actors.runtime import LightFuture, clock
 from coterie.actors.state.commands import skip_command
+from coterie.actors.state.core import StateCore
 from coterie.actors.state.messages import ProcessEnded, ProcessStarted, RenewLease
 from coterie.actors.state.ports import Ports
-from coterie.actors.state.replica import Replica
 from coterie.actors.state.state import SharedState
 from coterie.proto.command import ORIGIN_BYTES, STATE_TOPIC
 from coterie.proto.raft_messages import COMMAND, LogEntry, Server
@@ -37,7 +37,7 @@ from tests.sim.snapshots import Sending
 from tests.sim.state.machine import MachineClock, Thread
 
 TIMEOUT = 2.0  # seconds for requests that set none
-SLICE = 8  # commands that a replica applies in one turn
+SLICE = 8  # commands that the state's core applies in one turn
 LOG = Log("coterie.sim")
 
 
@@ -76,8 +76,8 @@ class StateNode(SimNode):
     """A machine with its node.
 
     Attributes:
-        full: The disk is full, so the replica gets no commands.
-        lagging: The node has the commands, but the replica doesn't apply them.
+        full: The disk is full, so the state's core gets no commands.
+        lagging: The node has the commands, but the state's core doesn't apply them.
         proven_dead: The processes whose lock on their file is free.
     """
 
@@ -134,8 +134,8 @@ class NodeRun:
             has_ended=node.proven_dead.__contains__,
             has_begun=lambda process, *attempt: process in node.proven_dead and self.world.begun.get(process) == attempt,
         )
-        self.replica = Replica(node.id, self.kernel.random.randbytes(ORIGIN_BYTES), TIMEOUT, ports)
-        self.replica.progress.stored = self.stored_at_start = len(self.buffer.commands)
+        self.core = StateCore(node.id, self.kernel.random.randbytes(ORIGIN_BYTES), TIMEOUT, ports)
+        self.core.progress.stored = self.stored_at_start = len(self.buffer.commands)
         self.attached: set[str] = set()
         self._noticed: tuple[Any, ...] = ()
         self._topology = Topology(behind=self.world.behind)
@@ -146,7 +146,7 @@ class NodeRun:
         self._busy = False  # loading a snapshot, or between two slices
         self.feed()
 
-    # -- the replica --------------------------------------------------------------------------------------------------------------
+    # -- the state's core ---------------------------------------------------------------------------------------------------------
 
     @property
     def leads(self) -> bool:
@@ -159,7 +159,7 @@ class NodeRun:
         elif isinstance(message, ProcessEnded):
             self.attached.discard(message.process)
         try:
-            self.replica.receive(message, reply)
+            self.core.receive(message, reply)
         except CoterieError as error:
             reply.fail(error)
         if self.node.full:
@@ -169,7 +169,7 @@ class NodeRun:
         self.thread.post(self._apply)
 
     def _apply(self) -> None:
-        node, progress, buffer = self.node, self.replica.progress, self.buffer
+        node, progress, buffer = self.node, self.core.progress, self.buffer
         if node.full:
             return
         progress.stored = len(buffer.commands)
@@ -178,7 +178,7 @@ class NodeRun:
         if buffer.image is not None and buffer.image.count > progress.applied:
             self._later(0.3, partial(self._load, buffer.image))
             return
-        self.replica.apply(buffer.commands[progress.applied : progress.applied + SLICE])
+        self.core.apply(buffer.commands[progress.applied : progress.applied + SLICE])
         if progress.applied < progress.stored:
             self._later(0.05, lambda: None)
 
@@ -193,13 +193,13 @@ class NodeRun:
 
     def _load(self, image: Image) -> None:
         self.kernel.seen["snapshots of the state loaded"] += 1
-        self.replica.restore(image.count, SharedState.restored(image.chunks), StateSessions(map(Row.unpack, image.rows)))
+        self.core.restore(image.count, SharedState.restored(image.chunks), StateSessions(map(Row.unpack, image.rows)))
 
     def take_image(self) -> None:
-        replica, image = self.replica, self.buffer.image
-        if replica.progress.applied > (image.count if image is not None else 0):
-            rows = [row.values() for row in replica.sessions.rows()]
-            self.buffer.image = Image(replica.progress.applied, rows, list(replica.state.snapshot()))
+        core, image = self.core, self.buffer.image
+        if core.progress.applied > (image.count if image is not None else 0):
+            rows = [row.values() for row in core.sessions.rows()]
+            self.buffer.image = Image(core.progress.applied, rows, list(core.state.snapshot()))
 
     def _in_background(self, work: Callable[[], Any]) -> LightFuture:
         done = LightFuture()
@@ -207,13 +207,13 @@ class NodeRun:
         return done
 
     def _wake(self) -> None:
-        self.replica.wake()
+        self.core.wake()
 
     def _flush(self) -> float | None:
-        self.replica.flush()
+        self.core.flush()
         if self._queue:
             self._publish()
-        return clock.for_timer(self.replica.wake_at)
+        return clock.for_timer(self.core.wake_at)
 
     # -- Raft ---------------------------------------------------------------------------------------------------------------------
 

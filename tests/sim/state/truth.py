@@ -166,7 +166,7 @@ class Truth:
     # -- views --------------------------------------------------------------------------------------------------------------------
 
     def sends_to_a_view(self, run: Any) -> None:
-        if (applied := run.replica.progress.applied) < run.stored_at_start:
+        if (applied := run.core.progress.applied) < run.stored_at_start:
             self._kernel.fail(f"view: {run.node.id} shows command {applied}, and is replaying {run.stored_at_start}")
 
     def check_view(self, process: Process) -> None:

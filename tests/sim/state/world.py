@@ -250,7 +250,7 @@ class StateWorld(RaftWorld):
                 return text
             if not self.truth.is_current(process):
                 return f"the view of {name} is not current"
-        behind = [node.id for node in self.nodes.values() if node.run.replica.progress.applied < self.truth.commands]
+        behind = [node.id for node in self.nodes.values() if node.run.core.progress.applied < self.truth.commands]
         return f"{behind} have not applied all commands" if behind else ""
 
     def _unregistered(self, process: Process) -> str:
@@ -270,7 +270,7 @@ class StateWorld(RaftWorld):
     def _compare(self) -> None:
         """Check that all nodes have the same state, whatever snapshots they have loaded."""
         for node in self.nodes.values():
-            self.kernel.require(_content(node.run.replica.state) == _content(self.truth.state), f"{node.id} has another state")
+            self.kernel.require(_content(node.run.core.state) == _content(self.truth.state), f"{node.id} has another state")
 
 
 def _content(state: SharedState) -> object:

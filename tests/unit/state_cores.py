@@ -9,9 +9,9 @@ from coterie.actors.raft.messages import Leadership, ReadPoint
 from coterie.actors.replication.messages import ReadFrom, Topology
 from coterie.actors.runtime import LightFuture
 from coterie.actors.state.commands import decode, decode_result, encode
+from coterie.actors.state.core import StateCore
 from coterie.actors.state.messages import request
 from coterie.actors.state.ports import Ports
-from coterie.actors.state.replica import Replica
 from coterie.proto.command import decode_command, encode_command
 from coterie.transport.logs import Log
 
@@ -40,7 +40,7 @@ class Receiver:
 
 
 class Driven:
-    """A `Replica` of the node n1. Each call returns when the replica has nothing left to do.
+    """A `StateCore` of the node n1. Each call returns when the core has nothing left to do.
 
     Attributes:
         commits: Whether its proposals are committed at once. Otherwise they stay in `held`.
@@ -61,25 +61,25 @@ class Driven:
             when_done=lambda future, then: future.on_done(lambda: self._later.append(lambda: then(future))),
             in_background=lambda work: self.bulk.append(work) or resolved(work()),
             propose=self._propose,
-            read_index=lambda leader, timeout: resolved(ReadFrom(self.replica.progress.applied + self.ahead, False)),
+            read_index=lambda leader, timeout: resolved(ReadFrom(self.core.progress.applied + self.ahead, False)),
             confirm=lambda: resolved(ReadPoint(0, False, Leadership(1))),
             renew=self._renew,
             all_read=lambda form: self.all_read,
             can_store=lambda: self.can_store,
             has_ended=self.dead.__contains__,
         )
-        self.replica = Replica("n1", b"origin-1", 10.0, ports)
+        self.core = StateCore("n1", b"origin-1", 10.0, ports)
         self.ask(Topology(term=1, leader_id=leader, leads=leader == "n1"))
 
     @property
     def state(self):
-        return self.replica.state
+        return self.core.state
 
     def _propose(self, message):
         for records, _, _, _, reply in message.requests:
             self.proposed += [decode(each.op, each.data) for each in map(decode_command, records)]
             if self.commits:
-                self._later.append(lambda records=records: self.replica.apply(records))
+                self._later.append(lambda records=records: self.core.apply(records))
             else:
                 self.held.append((records, reply))
         return True
@@ -91,24 +91,24 @@ class Driven:
     def settle(self):
         with self._lock:
             while True:
-                self.replica.flush()
+                self.core.flush()
                 if self._later:
                     self._later.pop(0)()
-                elif self.replica.wake_at <= self.now():
-                    self.replica.wake()
+                elif self.core.wake_at <= self.now():
+                    self.core.wake()
                 else:
                     return
 
     def run(self, seconds):
         until = self.time + seconds
         while self.time < until:
-            self.time = min(until, max(self.time, self.replica.wake_at))
+            self.time = min(until, max(self.time, self.core.wake_at))
             self.settle()
 
     def ask(self, message, block=False):
         with self._lock:
             reply = LightFuture()
-            self.replica.receive(message, reply)
+            self.core.receive(message, reply)
             self.settle()
             return reply
 
@@ -119,5 +119,5 @@ class Driven:
     def apply(self, *commands):
         """Apply commands that came through other nodes, or through an earlier start of this one."""
         with self._lock:
-            self.replica.apply([encode_command(*encode(command), b"origin-2", 0) for command in commands])
+            self.core.apply([encode_command(*encode(command), b"origin-2", 0) for command in commands])
             self.settle()

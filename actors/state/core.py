@@ -86,10 +86,10 @@ CHANNEL: Final = Channel(
     max_read_bytes=64 << 20,
 )
 
-ReplicaMessage = StateRequest | Topology | ReleaseEnded | GetJobs | GetTasks | RenewLease
+StateCoreMessage = StateRequest | Topology | ReleaseEnded | GetJobs | GetTasks | RenewLease
 
 
-class Replica:
+class StateCore:
     """Proposes, applies and reads the commands of the shared state.
 
     Pass it messages and committed commands, call `flush` after each batch of them, and `wake` at `wake_at`.
@@ -118,7 +118,7 @@ class Replica:
 
     # -- messages ---------------------------------------------------------------------------------------------------------------
 
-    def receive(self, message: ReplicaMessage, reply: LightFuture) -> None:
+    def receive(self, message: StateCoreMessage, reply: LightFuture) -> None:
         """Handle a message, and resolve `reply` now or later. Raises CoterieError."""
         if isinstance(message, StateCommand):
             self._command(message, reply)

@@ -32,7 +32,7 @@ from coterie.actors.state.commands import (
 from coterie.actors.state.messages import ProcessStarted, RenewLease, StateRead, WatchMap, WatchOwned, request, request_encoded
 from coterie.actors.state.watches import PART_KEYS
 from coterie.proto.packing import pack
-from tests.unit.replicas import Driven, Receiver
+from tests.unit.state_cores import Driven, Receiver
 
 
 @pytest.fixture
