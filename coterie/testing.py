@@ -431,8 +431,8 @@ def run_delayed_tasks(cluster: Cluster | AsyncCluster | LocalCluster) -> int:
     """Make all delayed tasks and retries due now. Returns their number."""
     total = 0
     while True:
-        (outcome,) = cluster._task_node().ask(request(ChangeTasks("hasten", time=int(time.time() * 1000)))).outcomes
-        result = decode_result(outcome)
+        applied: Any = cluster._task_node().ask(request(ChangeTasks("hasten", time=int(time.time() * 1000))))  # an `AppliedBatch`
+        result = decode_result(applied.outcomes[0])
         assert isinstance(result, Counted)
         total += result.count
         if result.count < MAX_STEP:

@@ -127,6 +127,13 @@ class ClusterRef(Ref[SupervisorMessage]):
         actor = self.actor
         return actor.handlers() if actor is not None else []
 
+    def set_handlers_for_children(self, handlers: list[object]) -> None:
+        """A node in a thread serves no forked child."""
+
+    def release(self) -> bool:
+        """Return True, since the node releases this process's items when it stops."""
+        return True
+
     def failure(self) -> CoterieError | None:
         """Return the error with which the node has failed, or None while the node serves."""
         error: CoterieError | None = self.ask(GetFailure())

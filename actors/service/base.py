@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from types import FrameType
 from typing import Any, Self, Unpack
 
@@ -23,7 +23,7 @@ class ClusterBase(Decorators):
     Applications subclass both, and earlier versions left most names to them. So new private attributes begin with two underscores.
     """
 
-    def __init__(self, config: Config | None, handler: Any, fields: Mapping[str, Any], blocking: bool) -> None:
+    def __init__(self, config: Config | None, handler: object, fields: Mapping[str, object], blocking: bool) -> None:
         self.__given, self.__handler = configured(config, handler, dict(fields)), handler
         remind = functools.partial(reminders.expect_start, self.__given.node_id, _called_from_main())
         self._functions = Functions(blocking, (lambda: None) if role.is_child() else remind)
@@ -44,9 +44,8 @@ class ClusterBase(Decorators):
         Raises:
             ConfigError: A variable is invalid or misspelt, or it needs another one.
         """
-        create: Any = cls  # the constructors of `Cluster` and `AsyncCluster` differ from that of this class
-        cluster: Self = create(Config.from_env(**defaults))
-        return cluster
+        create: Callable[[Config], Self] = cls  # the constructors of `Cluster` and `AsyncCluster` differ from that of this class
+        return create(Config.from_env(**defaults))
 
     @functools.cached_property
     def config(self) -> Config:
@@ -74,7 +73,7 @@ def _called_from_main() -> bool:
     return frame is not None and frame.f_globals.get("__name__") == "__main__"
 
 
-def configured(config: Any, handler: Any, fields: dict[str, Any]) -> Config:
+def configured(config: object, handler: object, fields: dict[str, Any]) -> Config:
     """Build the configuration from the arguments of `Cluster`.
 
     Raises:

@@ -9,11 +9,12 @@ import math
 import threading
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgpack
 
 from coterie.actors.errors import InvalidRequest
+from coterie.actors.messages import Request
 from coterie.actors.runtime import LightFuture, WhenDone
 from coterie.actors.state.messages import StateRead
 from coterie.actors.state.ownership import ASK_BEFORE, CLIENTS_ASK_BEFORE, MARGIN, Owned, is_client
@@ -34,7 +35,7 @@ class HolderPorts(NamedTuple):
     """
 
     now: Callable[[], float]
-    ask: Callable[[Any], LightFuture]
+    ask: Callable[[Request[object]], LightFuture]
     when_done: WhenDone
 
 
@@ -258,7 +259,7 @@ class Holder:
             self._ask(item, "held", (*item.owned, item.token, item.ttl))
         return item.lease.wake_at
 
-    def _ask(self, item: Item, op: str, values: tuple[Any, ...]) -> None:
+    def _ask(self, item: Item, op: str, values: tuple[object, ...]) -> None:
         item.question = self._ports.ask(StateRead(op, pack(values), item.ttl, "local"))
         self._ports.when_done(item.question, partial(self._answered, item, op))
 

@@ -6,13 +6,14 @@ or the network (`remote`). `start` chooses among the three. CONTRIBUTING.md says
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Literal, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Literal, Never, Protocol, TypeVar, overload
+
+from coterie.actors.runtime import LightFuture, Ref
 
 if TYPE_CHECKING:
     from coterie.actors.errors import CoterieError
     from coterie.actors.event_bus import EventStream
     from coterie.actors.messages import Request, Subscribe
-    from coterie.actors.runtime import LightFuture
 
 R = TypeVar("R")
 
@@ -39,6 +40,20 @@ class Link(Protocol):
 
     def failure(self) -> CoterieError | None: ...
 
+    def handlers(self) -> list[Ref[Never]]:
+        """Return the application's actors that were started with this link."""
+
+    def set_handlers_for_children(self, handlers: list[object]) -> None:
+        """Replace the `Config.app_handlers` that start in a forked child."""
+
+    def release(self) -> bool:
+        """Give up a client's locks and runs. Returns False if that is not confirmed."""
+
     def is_alive(self) -> bool: ...
 
     def stop(self, *, block: bool = True, timeout: float | None = None) -> object: ...
+
+
+def in_thread(link: object) -> bool:
+    """Return whether a link leads to a node in a thread of this process."""
+    return isinstance(link, Ref)

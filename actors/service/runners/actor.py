@@ -7,12 +7,13 @@ import random
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import pykka
 
 from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, clock
 from coterie.actors.service.holder import HolderPorts, Item
+from coterie.actors.service.link import Link
 from coterie.actors.service.runners import shutdown
 from coterie.actors.service.runners.attempts import Attempt
 from coterie.actors.service.runners.calls import Definition, Invocation
@@ -112,12 +113,12 @@ class RunnerActor(Actor[RunnerMessage]):
 
     concern = "runner"
 
-    def __init__(self, node: str, ref: Any, loop: EventLoop, task_threads: int = 8, serves_web: bool = False) -> None:
+    def __init__(self, node: str, ref: Link, loop: EventLoop, task_threads: int = 8, serves_web: bool = False) -> None:
         super().__init__(node)
         self._task_threads = task_threads
         self._node_ref = ref
         self._definitions: dict[tuple[str, str], Definition] = {}  # by kind and name
-        holder = HolderPorts(clock.now, partial(ref.ask, block=False), self.when_done)
+        holder = HolderPorts(clock.now, lambda message: ref.ask(message, block=False), self.when_done)
         self._runner = Runner(holder, RunnerPorts(time.time, random.Random().random, self._start))
         self._jobs: JobRuns | None = None  # a source begins with its first function
         self._tasks: TaskRuns | None = None

@@ -23,7 +23,8 @@ from coterie.actors.runtime.durations import seconds
 from coterie.actors.service.holder import Item
 from coterie.actors.service.runners.core import Call, Ending
 from coterie.actors.service.runners.definitions.job import Job
-from coterie.actors.service.runners.loop import EventLoop, LoopEnded
+from coterie.actors.service.runners.interruptions import LoopEnded
+from coterie.actors.service.runners.loop import EventLoop
 from coterie.actors.service.runners.run import CURRENT, Run
 from coterie.actors.service.runners.scopes import Scope
 from coterie.actors.state.commands import MAX_TEXT
@@ -77,8 +78,7 @@ class Invocation:
         try:
             loop.wait_until_open()
             if self.is_async:
-                ending: Ending = loop.coroutines().run(self.perform_async(loop), run._began_async)
-                return ending
+                return loop.coroutines().run(self.perform_async(loop), run._began_async)
             with FreshConnections(last=self.call.kind == "job", shared=True), self._scope.entered():
                 value = loop.resolve(self._call(), run._began_async)  # a plain wrapper may return a coroutine
         except BaseException as error:
@@ -107,7 +107,7 @@ class Invocation:
             return self.failed(error if isinstance(error, Exception) or not loop.coroutines().is_closing() else LoopEnded())
         return self._succeeded(value)
 
-    async def _await(self) -> Any:
+    async def _await(self) -> object:
         with self._scope.entered():
             return await self._bound()()
 
@@ -123,7 +123,7 @@ class Invocation:
             raise Retry(str(error)) from error  # no error for spans, hooks and Sentry
         return partial(definition.function, *args, **kwargs)
 
-    def _succeeded(self, value: Any) -> Ending:
+    def _succeeded(self, value: object) -> Ending:
         definition, warned = self.definition, self.run._warned
         try:
             return Ending("succeeded", b"" if isinstance(definition, Job) else definition.codec().encode_result(value), warned=warned)

@@ -13,47 +13,49 @@ import os
 import threading
 import time
 import weakref
-from collections.abc import Awaitable, Coroutine, Generator
+from collections.abc import Awaitable, Callable, Coroutine, Generator
 from concurrent.futures import CancelledError, Future, InvalidStateError
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar, cast
 
 from coterie.actors.errors import describe
 from coterie.actors.runtime import forks
-from coterie.actors.service.runners.loop import Began, LoopEnded
+from coterie.actors.service.runners.interruptions import Began, LoopEnded
 
 LOOP_CHECK: Final = 1.0  # seconds between checks that a call's event loop still runs; a loop that is stopped this long has ended
 LOOP_POLL: Final = 0.02  # seconds between checks of a stopped event loop
 
 
+T = TypeVar("T")
+
 _OURS: Final = contextvars.ContextVar("coterie_function", default=False)  # inherited by the asyncio tasks that a function creates
 
 
-class _Contained(Coroutine[Any, Any, Any]):
+class _Contained(Coroutine[object, object, object]):
     """The coroutine of an asyncio task that a function has created.
 
     asyncio raises a SystemExit or KeyboardInterrupt of a task out of the loop, which ends the server. So they become ordinary errors.
     """
 
-    def __init__(self, inner: Coroutine[Any, Any, Any]) -> None:
+    def __init__(self, inner: Coroutine[object, object, object]) -> None:
         self._inner = inner
 
-    def __getattr__(self, name: str) -> Any:  # debuggers and anyio read `cr_frame` and the like
+    def __getattr__(self, name: str) -> object:  # debuggers and anyio read `cr_frame` and the like
         return getattr(self._inner, name)
 
-    def __await__(self) -> Generator[Any, Any, Any]:
+    def __await__(self) -> Generator[object, object, object]:
         return self._inner.__await__()
 
-    def send(self, value: Any) -> Any:
+    def send(self, value: object) -> object:
         return self._step(self._inner.send, value)
 
-    def throw(self, *error: Any) -> Any:
+    def throw(self, *error: object) -> object:
         return self._step(self._inner.throw, *error)
 
     def close(self) -> None:
         self._inner.close()
 
-    def _step(self, step: Any, *args: Any) -> Any:
+    def _step(self, step: Callable[..., object], *args: object) -> object:
         try:
             return step(*args)
         except (SystemExit, KeyboardInterrupt) as error:
@@ -63,7 +65,7 @@ class _Contained(Coroutine[Any, Any, Any]):
 class _TaskFactory:
     """Contains the tasks of our functions, and leaves those of the application alone."""
 
-    def __init__(self, earlier: Any) -> None:
+    def __init__(self, earlier: Callable[..., object] | None) -> None:
         self._earlier = earlier
 
     def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> Any:
@@ -89,18 +91,18 @@ class Running:
         ended: Its result or its error. It stays open if the loop ends first, until somebody calls `abandon`.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, borrowed: bool, awaitable: Awaitable[Any], began: Began) -> None:
-        self.loop, self._borrowed, self.ended = loop, borrowed, Future[Any]()
-        self._task: asyncio.Future[Any] | None = None
+    def __init__(self, loop: asyncio.AbstractEventLoop, borrowed: bool, awaitable: Awaitable[object], began: Began) -> None:
+        self.loop, self._borrowed, self.ended = loop, borrowed, Future[object]()
+        self._task: asyncio.Future[None] | None = None
         self._beginning = loop.call_soon_threadsafe(self._begin, awaitable, began)
 
-    def _begin(self, awaitable: Awaitable[Any], began: Began) -> None:
+    def _begin(self, awaitable: Awaitable[object], began: Began) -> None:
         _TaskFactory.install(self.loop)
         task = self._task = self.loop.create_task(self._await(awaitable))
         task.add_done_callback(partial(self._cancelled, awaitable))
         began(partial(self.loop.call_soon_threadsafe, task.cancel))
 
-    async def _await(self, awaitable: Awaitable[Any]) -> None:
+    async def _await(self, awaitable: Awaitable[object]) -> None:
         _OURS.set(True)
         with contextlib.suppress(InvalidStateError):  # it was abandoned
             try:
@@ -112,7 +114,7 @@ class Running:
             else:
                 self.ended.set_result(result)
 
-    def _cancelled(self, awaitable: Awaitable[Any], task: asyncio.Future[Any]) -> None:
+    def _cancelled(self, awaitable: Awaitable[object], task: asyncio.Future[None]) -> None:
         if asyncio.iscoroutine(awaitable):  # otherwise Python warns about one that was cancelled before its first step
             awaitable.close()
         with contextlib.suppress(InvalidStateError):  # it has ended by itself
@@ -146,7 +148,7 @@ class CoroutineRunner:
         except RuntimeError:
             return
 
-    def start(self, awaitable: Awaitable[Any], began: Began) -> Running:
+    def start(self, awaitable: Awaitable[object], began: Began) -> Running:
         """Run `awaitable` in the caller's context. The caller must watch the result.
 
         See `loop.EventLoop.call` for `began`.
@@ -168,7 +170,7 @@ class CoroutineRunner:
         """
         return asyncio.get_running_loop() is self._given and all(task.cancelling() for task in asyncio.all_tasks())
 
-    def run(self, awaitable: Awaitable[Any], began: Began) -> Any:
+    def run(self, awaitable: Awaitable[T], began: Began) -> T:
         """Wait until `awaitable` has finished, and return its result."""
         running = self.start(awaitable, began)
         while not running.ended.done():
@@ -178,7 +180,7 @@ class CoroutineRunner:
                 running.abandon()
         if (error := running.ended.exception()) is not None:  # `result` overlooks an exception that counts as false
             raise error
-        return running.ended.result()
+        return cast(T, running.ended.result())
 
     def _current(self) -> asyncio.AbstractEventLoop:
         with _starting():

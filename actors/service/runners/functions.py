@@ -11,10 +11,10 @@ import functools
 import inspect
 import sys
 import weakref
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from datetime import timedelta, tzinfo
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, Never, ParamSpec, TypeVar, overload
 
 import attrs
 import pykka
@@ -25,6 +25,7 @@ from coterie.actors.messages import Each, GetFailure, RegisterHandler, StartAt
 from coterie.actors.runtime import LightFuture, Ref, forks, gather, run_in_thread
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service import reminders
+from coterie.actors.service.link import Link, in_thread
 from coterie.actors.service.runners import shutdown
 from coterie.actors.service.runners.children import role
 from coterie.actors.service.runners.children.origins import Origins
@@ -35,9 +36,11 @@ from coterie.transport.logs import Log
 
 if TYPE_CHECKING:
     from coterie.actors.service.runners.actor import RunnerMessage
+    from coterie.actors.service.runners.calls import Definition
     from coterie.actors.service.runners.children.application import Application
     from coterie.actors.service.runners.children.children import Children
     from coterie.actors.service.runners.definitions.deferred import Batch
+    from coterie.actors.service.runners.definitions.job import Job
     from coterie.actors.service.runners.definitions.task import Task, TaskDecorator
     from coterie.actors.service.runners.definitions.task_results import TaskResult
     from coterie.actors.service.runners.hooks import Hooks, TaskFailure
@@ -55,7 +58,7 @@ T = TypeVar("T")
 BeforeEnqueue = TypeVar("BeforeEnqueue", bound=Callable[[dict[str, str]], object])
 AroundTask = TypeVar("AroundTask", bound="Callable[[Run], object]")
 OnTaskFailed = TypeVar("OnTaskFailed", bound="Callable[[TaskFailure], object]")
-F = TypeVar("F", bound=Callable[..., Any])
+F = TypeVar("F", bound=Callable[..., object])
 
 
 _begun: Final[weakref.WeakSet[Functions]] = weakref.WeakSet()
@@ -98,7 +101,7 @@ class Functions:
         self.registering: list[LightFuture] = []
         self.forked = False
         self.topics: dict[str, TopicFunction] = {}
-        self.jobs: dict[str, Any] = {}
+        self.jobs: dict[str, Job] = {}
         self.tasks: dict[str, Task[..., Any, Any]] = {}
         self.works = True
         self.settings = WorkerSettings()
@@ -107,14 +110,14 @@ class Functions:
         self._children: Children | None = None
         self._insists = False  # see `insist_on_work`
         self._node = ""
-        self._ref: Any = None  # of the node, while it runs
+        self._ref: Link | None = None  # of the node, while it runs
         self._runner: Ref[RunnerMessage] | None = None  # runs the jobs and tasks of this process
-        self._client: Any = None  # the same reference, if this process is a client; it outlasts `end`
+        self._last_ref: Link | None = None  # the same, but it outlasts `end`
         self._drained = False
-        self._given: list[Any] = []  # the handlers in the application's configuration
+        self._given: list[object] = []  # the handlers in the application's configuration
         self._configured: list[TopicFunction] = []  # the node starts with them
-        self._handlers: list[Any] = []  # actors of functions that were registered after the start
-        self._turns: dict[str, Any] = {}  # those of them with `each="cluster"`, by name
+        self._handlers: list[Ref[Never]] = []  # actors of functions that were registered after the start
+        self._turns: dict[str, Ref[Never]] = {}  # those of them with `each="cluster"`, by name
         self._locks: Locks | None = None  # for these
 
     def add_topic(self, function: TopicFunction) -> None:
@@ -136,26 +139,27 @@ class Functions:
     def _register(self, function: TopicFunction) -> None:
         from coterie.actors.handler import ObjectHandler  # the start of the node has imported it
 
+        assert self._ref is not None
         if (replaced := self._turns.pop(function.handler_name, None)) is not None:
             replaced.stop(block=False)  # it releases the lock after its current records
         handler = self._take_turns(function) if function.each == "cluster" else ObjectHandler.start(function)
         self._handlers.append(handler)
         registered = self._ref.ask(RegisterHandler(handler), block=False)
-        if not isinstance(self._ref, Ref):  # a shared node; only now, because the first request of a child starts these handlers
-            self._ref.set_handlers_for_children([*self._given, *self._on_each_host()])
+        self._ref.set_handlers_for_children([*self._given, *self._on_each_host()])  # only now, because a child's first request starts them
         self.registering.append(registered)
         registered.on_done(partial(self._registered, function, registered))
 
     def _on_each_host(self) -> list[TopicFunction]:
         return [function for function in self.topics.values() if function.each != "cluster"]
 
-    def _take_turns(self, function: TopicFunction) -> Any:
+    def _take_turns(self, function: TopicFunction) -> Ref[Never]:
         """Start the handler of a function with `each="cluster"`."""
         with IMPORTING:
             from coterie.actors.service.runners.turns import TurnHandler
             from coterie.actors.service.shared.keeper import Locks
 
         ref = self._ref
+        assert ref is not None
         self._locks = self._locks or Locks(lambda: ref, self._node)
         handler = self._turns[function.handler_name] = TurnHandler.start(function, self._ref, self._locks)
         return handler
@@ -169,10 +173,11 @@ class Functions:
 
     def _await_beginning(self, functions: Iterable[TopicFunction]) -> None:
         """Count functions with `each="cluster"` as registering until they have positions."""
-        if names := [function.handler_name for function in functions if function.each == "cluster" and self.works]:
+        names, ref = [function.handler_name for function in functions if function.each == "cluster" and self.works], self._ref
+        if names and ref is not None:
             from coterie.actors.service.runners.turns import await_beginning
 
-            begun = run_in_thread("turns", partial(await_beginning, self._ref, names, REGISTER_PATIENCE))
+            begun = run_in_thread("turns", partial(await_beginning, ref, names, REGISTER_PATIENCE))
             self.registering.append(begun)
             begun.on_done(partial(self.registering.remove, begun))
 
@@ -181,7 +186,7 @@ class Functions:
         if registered.error is not None:
             LOG.error("%s gets no records: %s", function, describe(registered.error))
 
-    def add_schedule(self, job: Any) -> None:
+    def add_schedule(self, job: Job) -> None:
         """Add a job named after its function, and keep that one's other schedules.
 
         The last schedule has the plain name, as in version 0.1.0, which ran only that one.
@@ -194,7 +199,7 @@ class Functions:
             del self.jobs[job.name]
         self.add_job(job)
 
-    def add_job(self, job: Any) -> None:
+    def add_job(self, job: Job) -> None:
         forks.notice()
         _check_name(self.jobs.get(job.name), job)
         self._admit(job, job.process)
@@ -213,13 +218,13 @@ class Functions:
         if self._ref is not None and not self.forked and self.works and self._serves(task):
             self._run([task])
 
-    def _admit(self, definition: Any, in_child: bool) -> None:
+    def _admit(self, definition: Definition, in_child: bool) -> None:
         """Note where a function is defined. Raises InvalidRequest if it can't run now."""
         self.origins.note(definition.defined)
         if in_child and self._ref is not None:
             self._application([definition])
 
-    def _application(self, definitions: list[Any] | None = None) -> Application | None:
+    def _application(self, definitions: list[Definition] | None = None) -> Application | None:
         """Return what a child imports, or None if this process needs no children.
 
         Raises InvalidRequest if a child can't import a function.
@@ -245,7 +250,7 @@ class Functions:
                 self._children = self._children or Children(self.origins.identity, self.settings, self._node, self._config, self._ref)
             self._children.update(application)
 
-    def add_hook(self, kind: str, hook: Callable[..., Any]) -> None:
+    def add_hook(self, kind: str, hook: Callable[..., object]) -> None:
         """Add a `before_enqueue` or `around_task` hook. Raises InvalidRequest."""
         before = list(getattr(self.hooks, kind))
         self.hooks.add(kind, hook)
@@ -309,7 +314,7 @@ class Functions:
             return config
         return attrs.evolve(config, app_handlers=[*self._given, *self._configured])
 
-    def begin(self, node: str, ref: Any) -> None:
+    def begin(self, node: str, ref: Link) -> None:
         """Start the jobs, and register the functions that were added during the start.
 
         Args:
@@ -322,9 +327,9 @@ class Functions:
             self.close()
             self._node, self._ref = node or ref.node, ref
             _begun.add(self)
-            self._client = ref if hasattr(ref, "release") else None
+            self._last_ref = ref
             shutdown.watch(self)
-            if isinstance(ref, Ref):
+            if in_thread(ref):
                 shutdown.stop_nodes_at_exit()
             self._register_others()
         elif self._given or self.topics:  # the child sends no request before the node has registered its handlers
@@ -355,7 +360,7 @@ class Functions:
         if self.served_tasks() and self.works:
             self._run(self.served_tasks())
 
-    def _run_jobs(self, jobs: list[Any]) -> None:
+    def _run_jobs(self, jobs: list[Job]) -> None:
         others = [other for other in tuple(_begun) if other is not self and other._runner is not None and other._node == self._node]
         if shared := sorted({job.name for job in jobs} & {name for other in others for name in other.jobs}):
             LOG.warning(
@@ -364,7 +369,7 @@ class Functions:
             )
         self._run(jobs)
 
-    def _run(self, functions: list[Any]) -> None:
+    def _run(self, functions: Sequence[Definition]) -> None:
         """Give jobs or tasks to the runner, which starts with the first of them."""
         if shutdown.has_ended():
             return
@@ -381,7 +386,7 @@ class Functions:
 
         A child runs jobs and tasks only if it starts the cluster, because it may be a worker for something else.
         """
-        if isinstance(self._ref, Ref):  # only the reference of a shared node works in a child
+        if in_thread(self._ref):  # only the reference of a shared node works in a child
             self._ref = None
         self.forked, self._runner, self._drained, self._children = True, None, False, None
         self._handlers, self.registering, self._turns, self._locks = [], [], {}, None
@@ -400,7 +405,7 @@ class Functions:
         """Give this process's runs, attempts and handlers time to finish."""
         self._drain(self._runner, self._ref)
 
-    def _drain(self, runner: Ref[RunnerMessage] | None, ref: Any) -> None:
+    def _drain(self, runner: Ref[RunnerMessage] | None, ref: Link | None) -> None:
         drained, self._drained = self._drained, True
         if runner is not None and (actor := runner.actor) is not None:
             actor.drain()
@@ -433,8 +438,8 @@ class Functions:
     def release(self) -> None:
         """Give up the locks of a client whose process ends."""
         # Other exit handlers may still use the reference, unless a late release could take their locks.
-        if self._client is not None and not self._client.release():
-            self._client.stop()
+        if self._last_ref is not None and not self._last_ref.release():
+            self._last_ref.stop()
 
     def stop_node(self) -> None:
         """Stop the node if it runs in a thread of this process.
@@ -442,7 +447,7 @@ class Functions:
         A node in its own process may have other users.
         """
         ref = self._ref
-        if isinstance(ref, Ref):
+        if ref is not None and in_thread(ref):
             self.end()
             ref.stop()
             self.close()
@@ -457,7 +462,7 @@ class Functions:
             locks.close()
 
 
-def _check_name(before: Any, new: Any) -> None:
+def _check_name(before: Definition | TopicFunction | None, new: Definition | TopicFunction) -> None:
     """Refuse two different functions with the same name, or warn about them.
 
     Redefining the same function is allowed, because notebooks do that.
@@ -474,7 +479,7 @@ def _check_name(before: Any, new: Any) -> None:
         LOG.warning("%s replaces an earlier function with the same name; to keep both, pass name=… to the decorator of one of them", new)
 
 
-def _place(function: Any) -> tuple[str, str]:
+def _place(function: object) -> tuple[str, str]:
     return getattr(function, "__module__", ""), getattr(function, "__qualname__", repr(function))
 
 
@@ -483,9 +488,9 @@ class Decorators:
 
     _functions: Functions
 
-    def _task_node(self) -> Any:
+    def _task_node(self) -> Link:
         """Return the reference of the node through which tasks are enqueued."""
-        return self.ref  # type: ignore[attr-defined]
+        return self.ref  # type: ignore[attr-defined, no-any-return]
 
     def on(
         self, topic: str, *, each: Each | Literal["cluster"] = "node", start: StartAt = "now", name: str | None = None
@@ -606,7 +611,7 @@ class Decorators:
 
     def task(
         self,
-        function: Callable[..., Any] | None = None,
+        function: Callable[..., object] | None = None,
         /,
         *,
         name: str | None = None,
@@ -658,7 +663,7 @@ class Decorators:
         given = {"retries": retries, "backoff": backoff, "concurrency": concurrency, "limit": limit, "timeout": timeout}
         given |= {"queue": queue, "process": process}
 
-        def register(function: Any, depth: int = 1) -> Any:
+        def register(function: Callable[..., object], depth: int = 1) -> Any:
             names = sys._getframe(depth).f_locals  # annotations may use a class that is defined beside the function
             function = function.defined if isinstance(function, Task) else function
             options = options_of(name or getattr(function, "__name__", type(function).__name__), **given, keep=keep, grace=grace, ttl=ttl)

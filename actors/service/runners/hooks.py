@@ -105,22 +105,22 @@ class Hooks:
 
     def __init__(self) -> None:
         self.before_enqueue: list[BeforeEnqueue] = []
-        self.around_task: list[Callable[[Run], Any]] = []
+        self.around_task: list[Callable[[Run], object]] = []
         self.origins: dict[int, Origin] = {}  # of those, by their id
         self.on_task_failed: dict[str, Callable[[TaskFailure], object]] = {}
 
     @property
-    def functions(self) -> list[Callable[..., Any]]:
+    def functions(self) -> list[Callable[..., object]]:
         return [*self.before_enqueue, *self.around_task, *self.on_task_failed.values()]
 
-    def add(self, kind: str, hook: Callable[..., Any]) -> None:
+    def add(self, kind: str, hook: Callable[..., object]) -> None:
         """Add a `before_enqueue` or `around_task` hook. Raises InvalidRequest."""
         inner = wrappers.innermost(hook) if callable(hook) else hook
         if inspect.iscoroutinefunction(inner) or inspect.isasyncgenfunction(inner):
             raise InvalidRequest(f"the {kind} hook {name_of(hook)} must not be `async`, since it also serves plain code; remove `async`")
         check_hook(kind, _as_context(hook) if kind == "around_task" else hook)
         self.origins[id(hook)] = Origin.here()
-        hooks: list[Any] = getattr(self, kind)
+        hooks: list[Callable[..., object]] = getattr(self, kind)
         hooks[:] = [*(each for each in hooks if not replaces(hook, each)), hook]
 
     def headers(self) -> dict[str, str]:
@@ -147,7 +147,7 @@ class Hooks:
         return {plain(name): plain(value) for name, value in headers.items()}
 
 
-def check_hook(kind: str, hook: Callable[..., Any]) -> None:
+def check_hook(kind: str, hook: Callable[..., object]) -> None:
     """Raise InvalidRequest unless a hook takes one argument."""
     signature = signature_of(hook)
     try:
@@ -166,17 +166,17 @@ def _size(headers: Mapping[str, str]) -> int:
     return sum(len(name.encode(errors="replace")) + len(value.encode(errors="replace")) for name, value in headers.items())
 
 
-def replaces(new: Any, before: Any) -> bool:
+def replaces(new: Callable[..., object], before: Callable[..., object]) -> bool:
     """Return whether a hook is registered again, as in a notebook."""
     return bool(new == before or (inspect.isfunction(new) and name_of(new) == name_of(before) and is_redefinition(before, new)))
 
 
-def _as_context(hook: Callable[[Run], Any]) -> Callable[[Run], Any]:
+def _as_context(hook: Callable[[Run], object]) -> Callable[[Run], object]:
     return contextlib.contextmanager(hook) if inspect.isgeneratorfunction(hook) else hook
 
 
 @contextlib.contextmanager
-def around(hook: Callable[[Run], Any], run: Run) -> Iterator[None]:
+def around(hook: Callable[[Run], object], run: Run) -> Iterator[None]:
     """Run a block in an `around_task` hook, which can't hide the block's exception."""
     inner: BaseException | None = None
     try:

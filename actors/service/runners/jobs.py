@@ -17,6 +17,7 @@ import attrs
 import msgpack
 
 from coterie.actors.errors import DiskFull, NoQuorum, Overloaded, describe
+from coterie.actors.messages import Request
 from coterie.actors.runtime import LightFuture
 from coterie.actors.service.runners import core
 from coterie.actors.service.runners.core import Call, Ending, Execution, Runner
@@ -167,11 +168,11 @@ class JobRuns:
 
     # -- requests to the node -------------------------------------------------------------------------------------------------
 
-    def _ask(self, command: commands.Command, then: Callable[[Any], None]) -> None:
+    def _ask(self, command: commands.Command, then: Callable[[commands.Result | BaseException], None]) -> None:
         """Send a command, and pass its result or its error to `then`."""
         self._request(request(command), lambda answer: then(answer.error or commands.decode_result(answer.get().result)))
 
-    def _request(self, message: object, then: Callable[[LightFuture], None]) -> None:
+    def _request(self, message: Request[object], then: Callable[[LightFuture], None]) -> None:
         ports = self.runner.holder_ports
         ports.when_done(ports.ask(message), then)
 
@@ -286,7 +287,7 @@ class JobRuns:
         # The time becomes the start of the run. With that of the first attempt, runs that were missed since would count as overlapping.
         self._ask(entry.claimed.claim._replace(time=self._milliseconds()), partial(self._claimed, entry))
 
-    def _claimed(self, entry: _Entry, result: Any) -> None:
+    def _claimed(self, entry: _Entry, result: commands.Result | BaseException) -> None:
         run = entry.claimed
         assert run is not None
         if isinstance(result, Exception) and not self.runner.leaving:
@@ -339,7 +340,7 @@ class JobRuns:
         run.retry_at = math.inf
         self._ask(run.end, partial(self._reported, run))
 
-    def _reported(self, run: JobRun, result: Any) -> None:
+    def _reported(self, run: JobRun, result: commands.Result | BaseException) -> None:
         if isinstance(result, Exception):
             run.retry_at = self._now() + RETRY
         else:
@@ -356,7 +357,7 @@ class JobRuns:
             return
         entry.reported = run.token
 
-        def answered(result: Any) -> None:
+        def answered(result: commands.Result | BaseException) -> None:
             if isinstance(result, Exception):  # look again soon
                 entry.reported, entry.next = 0, min(entry.next, self._wall() + RETRY)
 

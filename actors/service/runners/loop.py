@@ -8,22 +8,14 @@ import inspect
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from coterie.actors.runtime.databases import FreshConnections, like_a_request
 from coterie.actors.runtime.imports import IMPORTING
+from coterie.actors.service.runners.interruptions import Began
 
 if TYPE_CHECKING:
     from coterie.actors.service.runners.coroutines import CoroutineRunner
-
-Began = Callable[[Callable[[], object]], object]  # receives a function that cancels an awaitable, which any thread may call
-
-
-class LoopEnded(RuntimeError):
-    """The fault is not the function's, so its attempt is free."""
-
-    def __init__(self) -> None:
-        super().__init__("the application ended its event loop before the function ended")
 
 
 class EventLoop:
@@ -52,7 +44,7 @@ class EventLoop:
         if "asyncio" in sys.modules:  # otherwise there is none
             self.coroutines().use_running()
 
-    def call(self, function: Callable[..., Any], *args: Any, began: Began = lambda cancel: None) -> Any:
+    def call(self, function: Callable[..., object], *args: object, began: Began = lambda cancel: None) -> object:
         """Call a topic function or a callback in this thread, and return its result.
 
         The call leaves no context variables and no old database connections behind. It sees the caller's variables, such as the span.
@@ -60,11 +52,11 @@ class EventLoop:
         self.wait_until_open()
         return contextvars.copy_context().run(self._call, function, args, began)
 
-    def _call(self, function: Callable[..., Any], args: tuple[Any, ...], began: Began) -> Any:
+    def _call(self, function: Callable[..., object], args: tuple[object, ...], began: Began) -> object:
         with FreshConnections():  # inside the context, which has Django's caches
             return self.resolve(function(*args), began)
 
-    def resolve(self, result: Any, began: Began) -> Any:
+    def resolve(self, result: object, began: Began) -> object:
         """Return the result of a call. Wait for an awaitable, even if it is cancelled."""
         return self.coroutines().run(like_a_request(result), began) if inspect.isawaitable(result) else result
 

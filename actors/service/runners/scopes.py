@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import contextvars
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any
 
 from coterie.actors.errors import RejectRecord, Retry, RunLost
 from coterie.actors.service.runners import hooks
@@ -21,7 +20,7 @@ class Scope:
         failed_in: The context variables at the moment when the call raised. The log record of the failure needs them.
     """
 
-    def __init__(self, call: Call, run: Run, around: Sequence[Callable[[Run], Any]]) -> None:
+    def __init__(self, call: Call, run: Run, around: Sequence[Callable[[Run], object]]) -> None:
         self._call, self._run, self._around = call, run, around
         self.failed_in: contextvars.Context | None = None
 

@@ -175,7 +175,7 @@ def _postpone_pools() -> Callable[[], None]:
     return close
 
 
-def _module_of(call: Any) -> str:
+def _module_of(call: object) -> str:
     """Return the module of a function that `threading._register_atexit` has wrapped."""
     function = inspect.getclosurevars(call).nonlocals.get("func") if inspect.isfunction(call) else getattr(call, "func", None)
     return str(getattr(function, "__module__", ""))
@@ -233,7 +233,7 @@ def _watch_uvicorn(server: Any) -> None:
     shutdown = server.shutdown
 
     @functools.wraps(shutdown)
-    async def stop(self: Any, *args: Any, **kwargs: Any) -> None:
+    async def stop(self: Any, *args: object, **kwargs: Any) -> None:
         from coterie.actors.service.futures import resolved
 
         await shutdown(self, *args, **kwargs)

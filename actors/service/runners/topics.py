@@ -18,6 +18,7 @@ from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.runners.definitions import wrappers
 from coterie.actors.service.runners.definitions.annotations import Annotations, UnresolvedAnnotation
 from coterie.actors.service.runners.definitions.signatures import annotation_text, body_runs, is_option, name_of, signature_of
+from coterie.actors.service.runners.loop import EventLoop
 from coterie.transport.logs import Log
 
 LOG: Final = Log("coterie.functions")
@@ -40,13 +41,13 @@ class TopicFunction:
 
     def __init__(
         self,
-        function: Callable[..., Any],
+        function: Callable[..., object],
         topics: str,
         name: str | None,
         each: Each | Literal["cluster"],
         start: StartAt,
-        loop: Any,
-        names: Mapping[str, Any] | None = None,
+        loop: EventLoop,
+        names: Mapping[str, object] | None = None,
     ) -> None:
         topics, name, each, start = plain(topics), plain(name), plain(each), plain(start)
         if not callable(function):
@@ -163,14 +164,14 @@ class TopicFunction:
         except InvalidRequest as error:
             raise RejectRecord(str(error)) from None
 
-    def handle_sync(self, topic: str, data: bytes, record: Any) -> None:
+    def handle_sync(self, topic: str, data: bytes, record: Record) -> None:
         if not fnmatchcase(topic, self.handler_topics):  # only from a node with an earlier version
             return
         headers = record.headers
         if headers and REQUEUED in headers and headers.get(FOR_HANDLER) != self.handler_name:
             return  # another handler had failed on this record
         self._ready()
-        value: Any = data
+        value: object = data
         if self._decode is not None:
             try:
                 value = self._decode(data)
@@ -185,7 +186,7 @@ class TopicFunction:
         if self._type is DeadLetter:
             self._call({"data": letter, "record": record})
 
-    def _call(self, values: dict[str, Any]) -> None:
+    def _call(self, values: dict[str, object]) -> None:
         assert self._positional is not None
         named = {name: values[value] for name, value in self._named.items()}
         self._loop.call(partial(self.function, *[values[value] for value in self._positional], **named), began=self.began)

@@ -20,6 +20,7 @@ from coterie.actors.errors import CoterieError, LockLost
 from coterie.actors.handler import Deliver, Delivered, GetTurn, HandlerActor, Record
 from coterie.actors.messages import DeadLetter
 from coterie.actors.runtime import forks
+from coterie.actors.service.link import Link
 from coterie.actors.service.runners.topics import TopicFunction
 from coterie.actors.service.shared.keeper import Confirm, LeaveLock, Locks, Take, TaskLock
 from coterie.actors.state.commands import Done, decode_result
@@ -45,7 +46,7 @@ class TurnHandler(HandlerActor):
 
     takes_turns = True
 
-    def __init__(self, function: TopicFunction, node: Any, locks: Locks) -> None:
+    def __init__(self, function: TopicFunction, node: Link, locks: Locks) -> None:
         self._function = copy.copy(function)  # the nodes of a `LocalCluster` share the original
         self._function.began = self._began
         self.handler_name, self.handler_topics = function.handler_name, function.handler_topics
@@ -116,7 +117,7 @@ class TurnHandler(HandlerActor):
 
     # -- records ----------------------------------------------------------------------------------------------------------------
 
-    def on_receive(self, message: Any) -> Any:
+    def on_receive(self, message: Any) -> object:
         item = self._item
         if isinstance(message, GetTurn):
             return item.token if item is not None and not item.lost.is_set() else 0
@@ -145,7 +146,7 @@ class TurnHandler(HandlerActor):
     def handle_dead_letter(self, letter: DeadLetter, record: Record) -> None:  # type: ignore[override]
         self._call(self._function.handle_dead_letter, letter, record)
 
-    def _call(self, method: Callable[..., None], *args: Any) -> None:
+    def _call(self, method: Callable[..., None], *args: object) -> None:
         item = self._delivering
         assert item is not None
         if not item.valid and (item.lost.is_set() or not item.keeper.ask(Confirm(item), block=False).get()):
@@ -166,7 +167,7 @@ def _leave(item: TaskLock) -> None:
     item.keeper.send(LeaveLock(item))
 
 
-def await_beginning(node: Any, names: Iterable[str], patience: float) -> None:
+def await_beginning(node: Link, names: Iterable[str], patience: float) -> None:
     """Wait up to `patience` seconds until these functions have positions.
 
     From then on, any host can continue there, even if this one never returns.

@@ -9,11 +9,12 @@ import weakref
 from collections.abc import Callable
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, clock
 from coterie.actors.runtime.forks import ProcessLock, reset_after_fork
 from coterie.actors.service.holder import HolderPorts
+from coterie.actors.service.link import Link
 from coterie.actors.service.shared.lock_requests import LockItem, LockRequests
 from coterie.actors.state.messages import OwnedChanges, WatchOwned
 
@@ -51,10 +52,10 @@ class Keeper(Actor[KeeperMessage]):
 
     concern = "locks"
 
-    def __init__(self, node: Any, node_id: str, process: str) -> None:
+    def __init__(self, node: Link, node_id: str, process: str) -> None:
         super().__init__()
         self._node, self._process = node, process
-        ports = HolderPorts(clock.now, partial(node.ask, block=False), partial(self.when_done, at_once=True))
+        ports = HolderPorts(clock.now, lambda message: node.ask(message, block=False), partial(self.when_done, at_once=True))
         self._requests = LockRequests(node_id, process, ports, time.time)
 
     def on_start(self) -> None:
@@ -90,7 +91,7 @@ class Keeper(Actor[KeeperMessage]):
 class Locks:
     """The locks of a `Cluster`."""
 
-    def __init__(self, node: Callable[[], Any], node_id: str) -> None:
+    def __init__(self, node: Callable[[], Link], node_id: str) -> None:
         self._node, self._node_id, self._process = node, node_id, ""
         self._keeper: Ref[KeeperMessage] | None = None
         self._starting = ProcessLock()

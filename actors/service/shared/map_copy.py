@@ -9,7 +9,7 @@ import math
 import secrets
 import time
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 import attrs
 import msgpack
@@ -17,6 +17,7 @@ import pykka
 
 from coterie.actors.errors import CoterieError, DeadlineExceeded, InvalidRequest, UndecodablePayload
 from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, clock
+from coterie.actors.service.link import Link
 from coterie.actors.service.shared.views import Change, Deleted, Expired, Follow, Put, Snapshot, Values, View, Watch
 from coterie.actors.state.messages import MapChanges, MapsConfirmed, StateRead, StopWatch, WatchMap
 from coterie.actors.state.ownership import MARGIN
@@ -98,7 +99,7 @@ class MapCopies(Actor[_Request | _Received]):
 
     concern = "maps"
 
-    def __init__(self, node: Any) -> None:
+    def __init__(self, node: Link) -> None:
         super().__init__()
         self.node_ref, self.ended = node, LightFuture()
         self.timed: set[MapCopy] = set()
@@ -118,7 +119,7 @@ class MapCopies(Actor[_Request | _Received]):
         finally:
             self.ended.set()
 
-    def on_receive(self, message: _Request | _Received) -> Any:
+    def on_receive(self, message: _Request | _Received) -> object:
         if isinstance(message, _Request):
             self._copies[message.copy] = None
             return message.copy.answer(message.message, self.reply_to or LightFuture())
@@ -141,7 +142,7 @@ class MapCopies(Actor[_Request | _Received]):
         """Watch a map. `receive` gets the node's messages, or the error of a refusal."""
         stream = _Stream(self.ref, receive)
         opened = self.node_ref.ask(WatchMap(name, stream, sliced=True, group=self._group), block=False)
-        opened.on_done(lambda: None if opened.error is None else stream.refused(opened.error))
+        opened.on_done(lambda: None if opened.error is None else stream.refused(cast(CoterieError, opened.error)))
         return stream
 
     def close(self, stream: _Stream | None) -> None:
@@ -214,7 +215,7 @@ class MapCopy:
 
     # -- requests and time ----------------------------------------------------------------------------------------------------
 
-    def answer(self, message: Load | Reach | Follow, reply: LightFuture) -> Any:
+    def answer(self, message: Load | Reach | Follow, reply: LightFuture) -> object:
         if isinstance(message, Reach):
             if message.revision <= self._view._revision or not self._active:  # a later load begins with a linearizable read
                 return None
@@ -290,7 +291,7 @@ class MapCopy:
         else:
             self._retry()
 
-    def _refused(self, error: BaseException) -> None:
+    def _refused(self, error: CoterieError) -> None:
         if self._view._loaded:
             self._retry()
             return

@@ -76,7 +76,7 @@ class Values(Mapping[str, T]):
         return f"{type(self).__name__}({self._values!r})"
 
 
-def _checked(value: Any) -> Any:
+def _checked(value: object) -> Any:
     if value.__class__ is UndecodablePayload:
         raise value.with_traceback(None)
     return value

@@ -10,7 +10,7 @@ from typing import Any
 
 from coterie.actors.config import Config
 from coterie.actors.process.launch import with_absolute_paths
-from coterie.actors.runtime import Ref
+from coterie.actors.service.link import Link, in_thread
 from coterie.actors.service.link.start import socket_for_children
 from coterie.actors.service.runners.children import role, telemetry
 from coterie.actors.service.runners.children.application import Application
@@ -29,7 +29,7 @@ class Children:
         config: The settings with which `ref` was started.
     """
 
-    def __init__(self, identity: Identity, settings: WorkerSettings, node: str, config: Config, ref: Any) -> None:
+    def __init__(self, identity: Identity, settings: WorkerSettings, node: str, config: Config, ref: Link) -> None:
         self.settings, self.log = settings, Log(f"coterie.{node}.children", node, "children")
         self._identity, self._node, self._config, self._ref = identity, node, with_absolute_paths(config), ref
         self._application = Application((), (), (), None)
@@ -56,7 +56,7 @@ class Children:
                 self._way = role.without_work(self._config)
             elif self._way is None:
                 directory = self._config.data_dir
-                if isinstance(self._ref, Ref):
+                if in_thread(self._ref):
                     directory = self._resources.enter_context(socket_for_children(self._config.replace(node_id=self._node), self._ref))
                 limits: dict[str, Any] = {"request_timeout": self._config.request_timeout, "max_payload": self._config.max_payload}
                 self._way = Config(node_id=self._node, data_dir=directory, worker=False, **limits)

@@ -10,7 +10,7 @@ import functools
 import sys
 from pathlib import Path
 from types import FrameType
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 MAIN: Final = "__main__"
 MAIN_IN_CHILD: Final = "__mp_main__"  # as in `multiprocessing`, which programs know
@@ -118,20 +118,20 @@ def _guarded_lines(file: str) -> list[range] | None:
     return blocks
 
 
-def by_name(function: Any) -> tuple[str, str]:
+def by_name(function: object) -> tuple[str, str]:
     """Return the module and the qualified name of a function."""
     return real_name(str(getattr(function, "__module__", ""))), str(getattr(function, "__qualname__", ""))
 
 
-def find(module: str, name: str) -> Any:
+def find(module: str, name: str) -> object:
     """Return the function with a qualified name in an imported module, or None."""
-    found: Any = sys.modules.get(module)
+    found: object = sys.modules.get(module)
     for part in name.split("."):
         found = getattr(found, part, None)
     return getattr(found, "defined", found)  # a `Task` has replaced its function
 
 
-def name_problem(function: Any) -> str:
+def name_problem(function: object) -> str:
     """Return why a child can't find a function by its name, or ""."""
     module, name = by_name(function)
     if "<lambda>" in name:

@@ -13,7 +13,7 @@ import typing
 from collections.abc import Callable, Mapping
 from inspect import Parameter
 from types import SimpleNamespace
-from typing import Any, Final
+from typing import Final
 
 from coterie.actors.errors import InvalidRequest, describe
 from coterie.actors.service.runners.definitions.signatures import annotation_text, signature_of
@@ -33,11 +33,11 @@ class Annotations:
         names: The variables of the scope that has applied the decorator.
     """
 
-    def __init__(self, function: Callable[..., Any], names: Mapping[str, Any]) -> None:
+    def __init__(self, function: Callable[..., object], names: Mapping[str, object]) -> None:
         self._function, self._names, self._inner = function, names, innermost(function)
-        self._imported: dict[str, Any] = {}
+        self._imported: dict[str, object] = {}
 
-    def resolve(self, name: str, may_import: bool = True) -> Any:
+    def resolve(self, name: str, may_import: bool = True) -> object:
         """Return the type of a parameter or of `RESULT`, or `Parameter.empty`.
 
         Args:
@@ -61,7 +61,7 @@ class Annotations:
             except Exception as error:  # noqa: BLE001 - an annotation is any expression
                 raise UnresolvedAnnotation(f"the annotation `{annotation_text(written)}` raises {describe(error)}; correct it") from None
 
-    def _scope(self, module: Mapping[str, Any]) -> dict[str, Any]:
+    def _scope(self, module: Mapping[str, object]) -> dict[str, object]:
         """Return the names that an annotation may use, besides those of its module."""
         owner = getattr(self._function, "__self__", self._function)
         owner = owner if isinstance(owner, type) else type(owner)
@@ -71,7 +71,7 @@ class Annotations:
         scope = self._imported | nested | {name: each for name, each in dict(self._names).items() if beside or name not in module}
         return scope | {each.__name__: each for each in getattr(self._inner, "__type_params__", ())}
 
-    def _import(self, name: str, module: Mapping[str, Any]) -> str | None:
+    def _import(self, name: str, module: Mapping[str, object]) -> str | None:
         """Carry out the module's import of a name. Returns None, or else the cause."""
         statement = None if name in self._imported else _import_of(name, str(module.get("__name__")))
         if statement is None:

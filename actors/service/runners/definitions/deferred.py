@@ -28,7 +28,7 @@ from coterie.actors.errors import (
 )
 from coterie.actors.runtime import LightFuture, forks, gather
 from coterie.actors.runtime.imports import IMPORTING
-from coterie.actors.service.link import batching
+from coterie.actors.service.link import Link, batching
 from coterie.actors.state import commands
 from coterie.actors.state.messages import MAX_BATCH
 from coterie.actors.state.task_commands import Enqueue, needs_upgrade
@@ -56,7 +56,7 @@ class Deferred:
         error: Why the task was not stored, or may not be. None while it is held, and when it is stored.
     """
 
-    def __init__(self, command: Enqueue, node: Callable[[], Any], stamp: Callable[[Enqueue], Enqueue], own_id: bool) -> None:
+    def __init__(self, command: Enqueue, node: Callable[[], Link], stamp: Callable[[Enqueue], Enqueue], own_id: bool) -> None:
         if own_id or command.order_key or command.headers or command.label:  # the task has checked all other fields
             commands.check(command)
         self.id, self.name = command.id, command.label or command.task
@@ -234,7 +234,7 @@ async def adefer(call: Callable[[], T], on_commit: bool | None) -> T:
     return deferred
 
 
-def drop_all(node: Callable[[], Any], why: str) -> None:
+def drop_all(node: Callable[[], Link], why: str) -> None:
     """Drop the held tasks of one cluster object."""
     for task in _all_pending():
         if task._node == node:
@@ -393,7 +393,7 @@ def refusal(name: str, task_id: str, outcome: bytes | BaseException) -> BaseExce
     return None
 
 
-def old_node(node: Callable[[], Any]) -> CoterieError:
+def old_node(node: Callable[[], Link]) -> CoterieError:
     """Return the error for a node whose version lacks tasks, or an option of them."""
     return InvalidRequest(
         f"the node of this host runs a version of coterie without tasks ({node().node}), or without this option of them; "

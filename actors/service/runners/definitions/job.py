@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import tzinfo
-from typing import Any
 
 import attrs
 
@@ -24,7 +23,7 @@ class Job:
     `defined` is the application's function. `function` is the same, or an adapter that passes the `Run` by keyword.
     """
 
-    function: Callable[..., Any]
+    function: Callable[..., object]
     name: str
     schedule: str
     tz: tzinfo
@@ -32,21 +31,21 @@ class Job:
     grace: float
     ttl: float
     wants_run: bool
-    defined: Callable[..., Any]
+    defined: Callable[..., object]
     process: bool = False
 
     @classmethod
     def of(
         cls,
-        function: Callable[..., Any],
-        every: Any,
+        function: Callable[..., object],
+        every: object,
         cron: str | None,
         tz: str | tzinfo,
         name: str | None,
         repeat: bool,
-        grace: Any,
-        ttl: Any,
-        process: Any = False,
+        grace: object,
+        ttl: object,
+        process: object = False,
     ) -> Job:
         """Create a job from the arguments of the decorator. Raises InvalidRequest."""
         name = plain(name) or getattr(function, "__name__", type(function).__name__)

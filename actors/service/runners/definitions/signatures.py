@@ -15,7 +15,7 @@ from collections.abc import Callable
 from inspect import Parameter, Signature
 from pathlib import Path
 from types import FunctionType
-from typing import Any, Final, ForwardRef, cast
+from typing import Final, ForwardRef, cast
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.service.runners.definitions import wrappers
@@ -35,7 +35,7 @@ else:
     _signature = inspect.signature
 
 
-def name_of(function: Any) -> str:
+def name_of(function: object) -> str:
     """Return the module and the name of a function, for messages."""
     while isinstance(function, functools.partial):  # its text would quote its arguments
         function = function.func
@@ -44,7 +44,7 @@ def name_of(function: Any) -> str:
     return f"{module}.{named.__qualname__}" if module else str(named.__qualname__)
 
 
-def fingerprint(function: Callable[..., Any]) -> str:
+def fingerprint(function: Callable[..., object]) -> str:
     """Return what tells a function from another one of the same name, across processes.
 
     That is its place and its required parameters. Both stay during a usual deploy, and however the module was started.
@@ -60,7 +60,7 @@ def fingerprint(function: Callable[..., Any]) -> str:
     return f"{module}.{getattr(inner, '__qualname__', type(inner).__name__)}({', '.join(required)})"
 
 
-def signature_of(function: Callable[..., Any], own: bool = False) -> Signature:
+def signature_of(function: Callable[..., object], own: bool = False) -> Signature:
     """Return the parameters that a caller must fill. Raises InvalidRequest.
 
     The annotations are as the author wrote them. `annotations` resolves them.
@@ -94,7 +94,7 @@ def _annotated_like(parameter: Parameter, inner: Signature) -> Parameter:
     return parameter.replace(annotation=inner.parameters.get(parameter.name, parameter).annotation)
 
 
-def _uses(function: Any, name: str) -> bool:
+def _uses(function: Callable[..., object], name: str) -> bool:
     """Return whether a function reads a parameter. If not, any value will do."""
     code = getattr(inspect.unwrap(function), "__code__", None)
     return code is not None and any(
@@ -104,12 +104,12 @@ def _uses(function: Any, name: str) -> bool:
     )
 
 
-def _generator(function: Any) -> InvalidRequest:
+def _generator(function: object) -> InvalidRequest:
     """A call would not run the body, so records and runs would count as handled."""
     return InvalidRequest(f"{name_of(function)} must not be a generator; remove `yield`")
 
 
-def body_runs(function: Callable[..., Any]) -> Callable[..., Any]:
+def body_runs(function: Callable[..., object]) -> Callable[..., object]:
     """Return `function`, or for a wrapped generator one that checks that it ran.
 
     Only a call shows whether the wrapper iterates over the generator.
@@ -118,7 +118,7 @@ def body_runs(function: Callable[..., Any]) -> Callable[..., Any]:
     if not (inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner)):
         return function
 
-    def call(*args: Any, **kwargs: Any) -> Any:
+    def call(*args: object, **kwargs: object) -> object:
         result = function(*args, **kwargs)
         if inspect.isgenerator(result) or inspect.isasyncgen(result):
             raise _generator(function)
@@ -127,7 +127,7 @@ def body_runs(function: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
-def job_caller(function: Callable[..., Any]) -> tuple[Callable[..., Any], bool]:
+def job_caller(function: Callable[..., object]) -> tuple[Callable[..., object], bool]:
     """Return what to call for a job, and whether its one argument is the `Run`.
 
     Raises InvalidRequest.
@@ -156,7 +156,7 @@ def job_caller(function: Callable[..., Any]) -> tuple[Callable[..., Any], bool]:
     return (lambda run: call(**{keywords[0]: run})) if keywords else call, taker is not None
 
 
-def _supplied(function: Callable[..., Any], parameters: list[Parameter]) -> bool:
+def _supplied(function: Callable[..., object], parameters: list[Parameter]) -> bool:
     """Return whether a job's decorator fills the required parameters that ask for no `Run`."""
     required = [each for each in parameters if each.default is Parameter.empty and each.kind not in _VARIABLE and not _asks_for_run(each)]
     if not required or (passing := wrappers.passing(function)) == "same":
@@ -189,7 +189,7 @@ def _annotation(parameter: Parameter) -> str:
     return annotation_text(parameter.annotation)
 
 
-def annotation_text(annotation: Any) -> str:
+def annotation_text(annotation: object) -> str:
     """Return an annotation as text, since only type checkers may know its names."""
     if annotation is Parameter.empty:
         return ""
@@ -197,11 +197,11 @@ def annotation_text(annotation: Any) -> str:
     return annotation.strip("'\"") if isinstance(annotation, str) else inspect.formatannotation(annotation)
 
 
-def _is_bound(function: Any, parameter: Parameter) -> bool:
+def _is_bound(function: object, parameter: Parameter) -> bool:
     return isinstance(function, functools.partial) and parameter.name in function.keywords
 
 
-def is_option(function: Any, parameter: Parameter) -> bool:
+def is_option(function: object, parameter: Parameter) -> bool:
     """Return whether a topic function's parameter keeps its default.
 
     Otherwise it can take the content of a record, as `order: Order | None = None` does.
@@ -214,7 +214,7 @@ def is_option(function: Any, parameter: Parameter) -> bool:
     return parameter.annotation is Parameter.empty or parameter.kind is Parameter.KEYWORD_ONLY
 
 
-def is_redefinition(before: Any, new: Any) -> bool:
+def is_redefinition(before: Callable[..., object], new: Callable[..., object]) -> bool:
     """Return whether `new` is a later version of `before`, as in a notebook.
 
     Two lambdas, two closures, or two definitions in one file are different functions.

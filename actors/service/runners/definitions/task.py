@@ -20,6 +20,7 @@ from coterie.actors.runtime import clock
 from coterie.actors.runtime.arguments import plain, switch
 from coterie.actors.runtime.durations import seconds
 from coterie.actors.service.holder import Flag, Item
+from coterie.actors.service.link import Link
 from coterie.actors.service.link.batching import Batcher, Combiner
 from coterie.actors.service.runners.definitions import task_spans, wrappers
 from coterie.actors.service.runners.definitions.deferred import Deferred, adefer, defer, refusal
@@ -68,7 +69,7 @@ class _Using(NamedTuple):
     first: tuple[None, ...] = ()
 
 
-def options_of(name: Any, **given: Any) -> TaskOptions:
+def options_of(name: str, **given: object) -> TaskOptions:
     """Check the arguments of the decorator. Raises InvalidRequest."""
     values: dict[str, Any] = {}
     for option, value in given.items():
@@ -110,8 +111,8 @@ class Task(Generic[P, R, T]):
         self,
         function: Callable[P, R],
         options: TaskOptions,
-        node: Callable[[], Any],
-        names: Mapping[str, Any],
+        node: Callable[[], Link],
+        names: Mapping[str, object],
         on_commit: bool | None = None,
     ) -> None:
         signature_of(function)
@@ -159,7 +160,7 @@ class Task(Generic[P, R, T]):
     def __deepcopy__(self, memo: object) -> Self:
         return self
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> tuple[object, ...]:
         """Pickle the task by its place in its module, as for a function."""
         module, path = self.__module__, getattr(self, "__qualname__", "")
         paths = [path, *(name for name, each in vars(sys.modules.get(module, sys)).items() if each is self._origin)]
@@ -179,7 +180,7 @@ class Task(Generic[P, R, T]):
         return self._with(self._using._replace(label=label[:MAX_SHORT]))
 
     @property
-    def around(self) -> list[Callable[[Run], Any]]:
+    def around(self) -> list[Callable[[Run], object]]:
         """The `around_task` hooks of an attempt. An `on_task_failed` hook has none."""
         return [] if self.name.startswith(HOOK_PREFIX) else (self._origin.hooks or _NO_HOOKS).around_task
 
@@ -251,7 +252,7 @@ class Task(Generic[P, R, T]):
             raise InvalidRequest(f"task {self.name!r}: {option}={value!r}: {error}") from None
         return found
 
-    def _text(self, option: str, value: Any, default: str) -> str:
+    def _text(self, option: str, value: object, default: str) -> str:
         if value is None:
             return default
         text = plain(value) if isinstance(value, str) else str(value) if type(value) is int or isinstance(value, UUID) else None
@@ -305,7 +306,7 @@ class Task(Generic[P, R, T]):
         later = using.label, headers, using.priority, expires, using.timeout, self._queue
         return Enqueue(task_id, self.name, arguments, using.key, due, now, trace, *later)
 
-    def _command(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> contextlib.AbstractContextManager[Enqueue]:
+    def _command(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> contextlib.AbstractContextManager[Enqueue]:
         """Create the command, and trace the block that sends it."""
         using = self._using
         arguments, task_id = self.codec().encode(using.first + args, kwargs), using.id or random_id()
@@ -350,7 +351,7 @@ def _at(module: str, path: str, using: _Using | None = None) -> Any:
 
 
 def failure_task(
-    hook: Callable[..., Any], node: Callable[[], Any], tasks: Mapping[str, Task[..., Any, Any]], hooks: Hooks
+    hook: Callable[..., object], node: Callable[[], Link], tasks: Mapping[str, Task[..., Any, Any]], hooks: Hooks
 ) -> Task[..., Any, Any]:
     """Return the task that calls an `on_task_failed` hook. Raises InvalidRequest."""
     check_hook("on_task_failed", hook)

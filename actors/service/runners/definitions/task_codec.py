@@ -34,7 +34,7 @@ PLAIN_RESULT: Final = b" "  # precedes a result that is plain JSON in spite of i
 
 _POSITIONAL: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 
-Call = tuple[tuple[Any, ...], dict[str, Any]]
+Call = tuple[tuple[object, ...], dict[str, object]]
 
 
 class _Codec(NamedTuple):
@@ -50,14 +50,14 @@ class _Value(NamedTuple):
     data: bytes
 
 
-def _codec(annotation: Any, strict: bool = False) -> _Codec:
+def _codec(annotation: object, strict: bool = False) -> _Codec:
     """Return the codec of a type. Without a type, `strict` also refuses subclasses of plain JSON."""
     annotation = _readable(annotation)
     if annotation is bytes or (annotation is not Parameter.empty and Shape(annotation).cls is not object):
         return _Codec(payloads.encoder(annotation), payloads.decoder(annotation))
     encode, decode = payloads.encoder(), payloads.decoder()
 
-    def unchanged(value: Any) -> bytes:
+    def unchanged(value: object) -> bytes:
         data = encode(value)
         if (back := decode(data)) != value or (strict and not _same(back, value)):
             raise InvalidRequest(f"without an annotation, this {type(value).__name__} would arrive as plain JSON; annotate its type")
@@ -66,7 +66,7 @@ def _codec(annotation: Any, strict: bool = False) -> _Codec:
     return _Codec(unchanged, decode)
 
 
-def _readable(hint: Any) -> Any:
+def _readable(hint: object) -> Any:
     """Replace `Iterable`, which says nothing about JSON, by a type that does."""
     origin, arguments = get_origin(hint) or hint, get_args(hint)
     if origin is Iterable:
@@ -83,7 +83,7 @@ class TaskCodec:
         names: The names beside the function's definition, which its annotations may use.
     """
 
-    def __init__(self, name: str, function: Callable[..., Any], names: Mapping[str, Any]) -> None:
+    def __init__(self, name: str, function: Callable[..., object], names: Mapping[str, object]) -> None:
         self._name, self._function, self._annotations = name, function, Annotations(function, names)
         self._signature = signature_of(function)
         self._parameters = self._signature.parameters
@@ -114,7 +114,7 @@ class TaskCodec:
 
     # -- the caller's side ------------------------------------------------------------------------------------------------------
 
-    def encode(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bytes:
+    def encode(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> bytes:
         """Encode the arguments of a call.
 
         Raises:
@@ -134,10 +134,10 @@ class TaskCodec:
             data = pack({EXACT: [*starmap(self._exact, enumerate(args)), *starmap(self._exact, kwargs.items())]})
         return self._limited("arguments have", data)
 
-    def _named(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bytes | None:
+    def _named(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> bytes | None:
         """Return the named form, or None if it can't express the call."""
         if not kwargs and len(args) in self._counts:  # `bind` takes longer than all the rest
-            given: Mapping[str, Any] = dict(zip(self._positional, args, strict=False))
+            given: Mapping[str, object] = dict(zip(self._positional, args, strict=False))
         else:
             given = self._signature.bind(*args, **kwargs).arguments
         encoded = {}
@@ -167,7 +167,7 @@ class TaskCodec:
         form = next(iter(encoded)), (len(args), list(kwargs))
         return bytes(msgpack.Packer().pack_map_pairs([form, *encoded.items()]))
 
-    def _check_wrapper(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> None:
+    def _check_wrapper(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> None:
         """Raise TypeError if the outermost wrapper would refuse a call."""
         if self._own is not None:
             try:
@@ -175,7 +175,7 @@ class TaskCodec:
             except TypeError as error:
                 raise TypeError(f"task {self._name!r}: {error}") from None
 
-    def _exact(self, place: int | str, value: Any) -> _Value:
+    def _exact(self, place: int | str, value: object) -> _Value:
         """Encode an argument by the first annotation with which it arrives as it is."""
         keyword, expected = place if isinstance(place, str) else None, self._expected(place)
         fitting: list[_Value] = []
@@ -208,7 +208,7 @@ class TaskCodec:
                 return f"{rest}.{place}"
         return rest
 
-    def _candidates(self, expected: str, value: Any) -> Iterator[str]:
+    def _candidates(self, expected: str, value: object) -> Iterator[str]:
         yield expected
         parameter = self._parameters.get(expected)
         if not self._trusted() or not self._is_usable(expected) or (value is None and parameter and parameter.default is None):
@@ -243,7 +243,7 @@ class TaskCodec:
             return tuple(given.values()), {}
         return self._by_name(given)
 
-    def _argument(self, name: str, encoded: Any) -> Any:
+    def _argument(self, name: str, encoded: Any) -> object:
         kind = Parameter.VAR_POSITIONAL if type(encoded) is list else Parameter.VAR_KEYWORD if type(encoded) is tuple else None
         parameter = self._parameter(name)
         if kind is not (parameter.kind if parameter.kind in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD) else None):
@@ -258,7 +258,7 @@ class TaskCodec:
     def _other_version(self, what: str) -> UndecodablePayload:
         return UndecodablePayload(f"this version of the function {name_of(self._function)} {what}; deploy workers before their callers")
 
-    def _decoded(self, parameter: str, data: bytes) -> Any:
+    def _decoded(self, parameter: str, data: bytes) -> object:
         if parameter not in self._codecs:
             self._parameter(parameter.partition(".")[0])
         try:
@@ -277,10 +277,10 @@ class TaskCodec:
             return self._by_name(given | self._packed(more, rest))  # this version has its parameters in another order
         return (*map(given.get, names), *more), {name: rest[name] if name in rest else given.get(name) for name in keywords}
 
-    def _packed(self, more: tuple[Any, ...], rest: dict[str, Any]) -> dict[str, Any]:
+    def _packed(self, more: tuple[object, ...], rest: dict[str, object]) -> dict[str, object]:
         return {self._variable[kind]: each for kind, each in ((Parameter.VAR_POSITIONAL, more), (Parameter.VAR_KEYWORD, rest)) if each}
 
-    def _by_name(self, given: dict[str, Any]) -> Call:
+    def _by_name(self, given: dict[str, object]) -> Call:
         """Build a call that gives each parameter its value, and leaves out the others."""
         last = [name for name in self._positional if name in given and self._parameters[name].kind is Parameter.POSITIONAL_ONLY]
         needed = self._positional if self._variable.get(Parameter.VAR_POSITIONAL) in given else self._positional[: self._end_of(last)]
@@ -299,7 +299,7 @@ class TaskCodec:
 
     # -- results ----------------------------------------------------------------------------------------------------------------
 
-    def encode_result(self, value: Any) -> bytes:
+    def encode_result(self, value: object) -> bytes:
         """Encode a result. Raises InvalidRequest, PayloadTooLarge."""
         try:
             data = self._codec(RESULT).encode(value)
@@ -308,7 +308,7 @@ class TaskCodec:
                 raise InvalidRequest(f"{self._where('result')}: {error}") from None
         return self._limited("result has", data)
 
-    def _plain_result(self, value: Any) -> bytes:
+    def _plain_result(self, value: object) -> bytes:
         """Encode a result whose annotation is of no use, or return b""."""
         usable, plain = self._is_usable(RESULT), self._codecs[PLAIN]
         if not usable or (self._wrapped and self._codec(RESULT).decode is not bytes):  # a wrapper may return something else
@@ -343,7 +343,7 @@ def _accepts(signature: inspect.Signature, count: int) -> bool:
     return True
 
 
-def _each(parameter: Parameter, convert: Callable[[Any], Any], value: Any) -> Any:
+def _each(parameter: Parameter, convert: Callable[[Any], object], value: Any) -> object:
     if parameter.kind is Parameter.VAR_POSITIONAL:
         return tuple(map(convert, value))
     return {name: convert(each) for name, each in value.items()} if parameter.kind is Parameter.VAR_KEYWORD else convert(value)

@@ -27,10 +27,12 @@ from coterie.actors.errors import (
     VersionMismatch,
     describe,
 )
+from coterie.actors.messages import Request
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.durations import seconds
 from coterie.actors.runtime.imports import IMPORTING
+from coterie.actors.service.link import Link
 from coterie.actors.service.runners.definitions import deferred
 from coterie.actors.service.runners.definitions.deferred import Deferred
 from coterie.actors.service.runners.run import CURRENT
@@ -56,7 +58,7 @@ _Unanswered.__name__ = "TaskTimeout"  # for logs, which should show a name that 
 
 
 @contextlib.contextmanager
-def explain_old_node(node: Callable[[], Any]) -> Iterator[None]:
+def explain_old_node(node: Callable[[], Link]) -> Iterator[None]:
     """Replace the errors that a node of version 0.1.0 gives for tasks."""
     try:
         yield
@@ -66,7 +68,7 @@ def explain_old_node(node: Callable[[], Any]) -> Iterator[None]:
         raise deferred.old_node(node) from None
 
 
-async def ask_async(node: Any, message: Any) -> Any:
+async def ask_async(node: Link, message: Request[object]) -> LightFuture:
     """Send a request without blocking the event loop. Returns its resolved future."""
     with IMPORTING:  # a service without coroutines never imports asyncio
         from coterie.actors.service.futures import resolved
@@ -106,7 +108,7 @@ class TaskResult(Generic[R]):
         id: The id of the task.
     """
 
-    def __init__(self, task: str | Deferred, node: Callable[[], Any], decode: Callable[[str, bytes], R]) -> None:
+    def __init__(self, task: str | Deferred, node: Callable[[], Link], decode: Callable[[str, bytes], R]) -> None:
         self._deferred = task if isinstance(task, Deferred) else None
         self.id: str = task.id if isinstance(task, Deferred) else plain(task)
         if self._deferred is None:
@@ -264,7 +266,7 @@ class TaskResult(Generic[R]):
         return self._decode(task.name, task.result)
 
 
-def _deadline(timeout: Any) -> float:
+def _deadline(timeout: object) -> float:
     try:
         return math.inf if timeout is None else time.monotonic() + seconds(timeout)
     except ValueError as error:

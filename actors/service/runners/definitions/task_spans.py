@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator, Mapping
-from typing import Any, Final
+from typing import Final
 
 from opentelemetry import baggage, context, trace
 from opentelemetry.baggage.propagation import W3CBaggagePropagator
@@ -17,7 +17,7 @@ from coterie.actors.tracing import TRACING, from_text, to_text
 _BAGGAGE: Final = W3CBaggagePropagator()
 
 
-def _attributes(operation: str, kind: str, name: str, label: str, task_id: str) -> dict[str, Any]:
+def _attributes(operation: str, kind: str, name: str, label: str, task_id: str) -> dict[str, object]:
     return {
         "messaging.system": "coterie",
         "messaging.operation.name": operation,

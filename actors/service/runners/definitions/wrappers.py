@@ -38,24 +38,24 @@ def layers(function: Any) -> Iterator[Any]:
             return
 
 
-def innermost(function: Any) -> Any:
+def innermost(function: object) -> Any:
     """Return the function whose source has the parameters and annotations."""
     return list(layers(function))[-1]
 
 
-def wrappers(function: Any) -> list[Any]:
+def wrappers(function: object) -> list[Any]:
     """Return the wrappers that decorators have put around a function."""
     transparent = (MethodType, staticmethod, functools.partial)
     return [each for each in layers(function) if type(each) not in transparent and hasattr(each, "__wrapped__")]
 
 
-def passing(function: Callable[..., Any]) -> Passing:
+def passing(function: Callable[..., object]) -> Passing:
     """Return how the wrappers of a function, if it has any, pass on a call."""
     found = {_passing(each) for each in wrappers(function)}
     return "more" if "more" in found else "unknown" if "unknown" in found else "same"
 
 
-def _passing(wrapper: Any) -> Passing:
+def _passing(wrapper: object) -> Passing:
     proxy = type(wrapper) is not FunctionType  # it passes `isinstance`
     if proxy:
         wrapper = getattr(wrapper, "_self_wrapper", None)  # that of wrapt takes `(wrapped, instance, args, kwargs)`
