@@ -144,7 +144,7 @@ def _arguments(data: bytes) -> list[Document]:
 
 
 def _named_values(arguments: dict[str, Any]) -> Iterator[Document]:
-    """See `service.runners.definitions.task_codec` for the two forms of the arguments."""
+    """See `task_codec` for the two forms of the arguments."""
     for name, value in arguments.items():
         if not name.isidentifier() and isinstance(value, list):  # the exact form
             yield from ({"name": keyword or f"[{number}]", **_value(each)} for number, (keyword, _, each) in enumerate(value))

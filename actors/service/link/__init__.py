@@ -1,4 +1,4 @@
-"""The way from the application to a node. All other code of `service` sees only `Link`.
+"""The way from the application to a node. Other code sees only `Link`.
 
 A node in a thread is its own link (`node.reference.ClusterRef`). A `SharedRef` reaches any other node, through the local socket (`local`)
 or the network (`remote`). `start` chooses among the three. CONTRIBUTING.md says how to add a request.

@@ -1,4 +1,4 @@
-"""Sends several commands as one request, which costs far more than a command in it.
+"""Sends several commands as one request, because requests are expensive.
 
 `Batch` is the core, and gives each command its own outcome. The other classes only decide when to send one: for threads (`Combiner`), for
 an event loop (`Batcher`), and for an actor (`Outbox`).

@@ -48,7 +48,7 @@ _Greeted = tuple[Connection, Welcome, DirectConnection | None]
 
 
 class LocalRoute:
-    """A `Route` to the node of `Config.data_dir`. A `Launcher` starts that if need be.
+    """A `Route` to the node of `Config.data_dir`, which a `Launcher` may start.
 
     Args:
         guest: This process is not part of the service, so it never starts the node, and has no settings for it.

@@ -1,4 +1,4 @@
-"""`SharedRef`, the link to a node in another process, on this host or another one.
+"""`SharedRef`, the link to a node in another process, on any host.
 
 It accepts the same messages as the reference of a supervisor in this process, and gives the same replies, errors and events.
 A `Session` does the work. After a fork, the child gets its own.

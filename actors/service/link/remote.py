@@ -1,4 +1,4 @@
-"""The route of a client: a process that has no node, and uses one of `Config.hosts`.
+"""The route of a client: it has no node, and uses one of `Config.hosts`.
 
 The session treats a move to another node like the restart of a local one. The route also leaves a node that is silent or has no quorum,
 but only for one that has welcomed it.
