@@ -47,7 +47,7 @@ class CoterieIntegration(Integration):
 
 
 class _Hooks:
-    """See `hooks.Integration`. They do nothing while Sentry's client lacks the integration."""
+    """The hooks, which do nothing while Sentry's client lacks the integration."""
 
     def headers(self) -> Mapping[str, str]:
         with capture_internal_exceptions():

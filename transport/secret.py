@@ -122,7 +122,7 @@ def _surprises(text: str) -> int:
 
 
 def _has_words(text: str) -> bool:
-    """Return whether a text is a few words, as in a placeholder or a short passphrase."""
+    """Return whether a text is a few words, such as a placeholder."""
     words = re.findall(r"[A-Z]{2,}" if text.isupper() else r"[A-Za-z][a-z]+", text)
     letters = "".join(words).lower()
     if not 3 <= len(words) <= _MOST_WORDS or len(letters) < len(re.sub(r"[_.-]|\d+$", "", text)) or len(set(map(len, words))) == 1:

@@ -1,1 +1,1 @@
-"""The engine of both command channels: the shared state, and the application's handler."""
+"""The engine for commands, of the shared state and of the application."""

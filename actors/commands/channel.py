@@ -1,4 +1,4 @@
-"""Describes a command channel, and the functions through which its engine reaches the node.
+"""Describes a command channel, and how its engine reaches the node.
 
 A channel is a reserved topic whose records are commands. Every node applies all of them, in the order of the log.
 """

@@ -140,7 +140,7 @@ class CurrentReads:
         self._question, self._unasked, self._asked = None, self._asked + self._unasked, []
 
     def begin_again(self) -> None:
-        """Ask again for all reads, because the copy was replaced by one that may be older."""
+        """Ask again for all reads, because an older copy may have replaced this one."""
         rounds, self._rounds = self._rounds, []
         self._unasked[:0] = (read for each in rounds for read in each.reads)
 

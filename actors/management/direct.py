@@ -1,4 +1,4 @@
-"""Carries `Forward`, `Acks` and `ReadIndex` of `coterie.v1.Node` over direct streams.
+"""Carries `Forward`, `Acks` and `ReadIndex` over direct streams.
 
 Voters use them in place of gRPC, with the same messages. On `Acks`, the leader also sends an empty message when somebody waits for
 acknowledgements. `ReadIndex` has the messages of `Forward`, with a question as the batch and its answer as the payload.

@@ -336,7 +336,10 @@ class QuorumManager:
         return meta
 
     def waits_for(self) -> str:
-        """Return why the quorum keeps this replica from being ready, or "". Any thread may call this."""
+        """Return why the quorum keeps this replica from being ready, or "".
+
+        Any thread may call this.
+        """
         newcomer = self._newcomer
         return "" if newcomer is None else newcomer.waits_for
 

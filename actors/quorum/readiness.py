@@ -1,4 +1,4 @@
-"""Decides when the quorum can afford to lose another replica, so that this one is ready.
+"""Decides when the quorum can afford to lose another replica.
 
 A platform replaces the next replica as soon as this one is ready. If the quorum needed that replica, it would be lost for good.
 """

@@ -64,7 +64,7 @@ class TaskBatch(StateBatch):
 
 @attrs.define(slots=True)
 class NewTaskBatch(TaskBatch):
-    """A `TaskBatch` with a command that needs format 6. Version 0.2.0 doesn't know it."""
+    """A `TaskBatch` that needs format 6. Version 0.2.0 doesn't know it."""
 
 
 @attrs.define(eq=False)

@@ -213,7 +213,7 @@ FIELDS_IN_5: Final[dict[type[Any], int]] = {Enqueue: 7, Work: 10, EndAttempt: 7,
 
 
 def is_optional(header: str) -> bool:
-    """Return whether a header only serves tracing, so that a task is right without it."""
+    """Return whether a header only serves tracing, so that it may be dropped."""
     return header in ("baggage", "traceparent", "tracestate") or header.startswith("sentry-")
 
 
@@ -228,7 +228,7 @@ def needs_upgrade(command: object) -> bool:
 
 
 def declined_pause(declined: int) -> int:
-    """Return the milliseconds until a task that was handed back so often is tried again."""
+    """Return the pause in milliseconds for a task that was handed back so often."""
     return min(50 << min(declined, 10), 5000)
 
 

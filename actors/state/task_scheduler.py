@@ -136,7 +136,7 @@ class Scheduler:
     # -- suspects ---------------------------------------------------------------------------------------------------------------
 
     def _isolate(self) -> None:
-        """Start suspects in empty processes, and let processes become empty for the others."""
+        """Start suspects in empty processes, and drain processes for the others."""
         store = self._store
         closed = self._closed = {(run.node, run.process) for each in store.alone if (run := store.running[each].run) is not None}
         for task in sorted(store.isolating.values()):
@@ -159,7 +159,7 @@ class Scheduler:
 
 
 def choose_worker(task: TaskRecord, free: list[tuple[int, Worker]]) -> Worker | None:
-    """Return the process for a task, among those with free slots. The one with most wins.
+    """Return the process for a task: the one with the most free slots.
 
     A task avoids the processes that could not decode it, and those in which an earlier attempt still runs. It never takes the last slot
     of those, since it would probably hang again.

@@ -1,4 +1,4 @@
-"""Stores the tasks and workers of the shared state, with their indexes and snapshots.
+"""Stores the tasks and workers of the shared state, with their indexes.
 
 It decides nothing: `tasks` and `task_scheduler` do. A state from a snapshot must continue like the original. So no decision may depend on
 the order of an index, unless `loaded` restores that order.
@@ -30,7 +30,10 @@ ALONE_AFTER: Final = 2  # deaths after which a task runs alone. After one, a los
 
 
 class TaskAssigned(NamedTuple):
-    """A process has got a task, or should stop it. Without an `id`: format 6 has begun."""
+    """A process has got a task, or should stop it.
+
+    Without an `id`: format 6 has begun.
+    """
 
     node: str
     process: str
@@ -44,7 +47,7 @@ class TaskEnded(NamedTuple):
 
 
 class TaskTrouble(NamedTuple):
-    """Something has happened to a task that its own process can't log. The leader does."""
+    """An incident that the leader logs, because the task's process can't."""
 
     task: TaskRecord
     text: str

@@ -86,7 +86,7 @@ def stamp_earlier_results(store: TaskStore) -> None:
 
 
 def delayed_in_order(store: TaskStore, queues: Iterable[TaskQueue]) -> Iterator[TaskRecord]:
-    """Yield the delayed tasks of some queues by due time. The caller must change each one."""
+    """Yield the delayed tasks by due time. The caller must change each one."""
     heads = [(task.due, task) for queue in queues if (task := store.next_delayed(queue)) is not None]
     heapq.heapify(heads)
     while heads:
@@ -106,7 +106,7 @@ def release_delayed(store: TaskStore, time: int, left: int) -> int:
 
 
 def forget_results(store: TaskStore, time: int, left: int) -> int:
-    """Remove up to `left` results whose `keep` is over. Returns how many more it could."""
+    """Remove up to `left` results whose `keep` is over. Returns the rest of `left`."""
     for queue in store.queues.values():
         results, stamps = queue.results, queue.stamps
         while left and not store.upgraded and results and store.records[oldest := next(iter(results))].ended + queue.keep <= time:

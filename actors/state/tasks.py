@@ -210,7 +210,7 @@ class TaskTable(TaskStore):
         return replace(task, deaths=0, declined=0, decliners=()) if task.deaths or task.declined else task
 
     def _take_back(self, task: TaskRecord, pause: int, time: int) -> None:
-        """Let a task wait again whose function was certainly not called. It was no attempt."""
+        """Let a task wait again whose function was certainly not called."""
         assert task.run is not None
         self.queues[task.name].totals["returned"] += 1
         cancelled, task = task.run.cancelled, replace(task, attempt=task.attempt - 1, run=None)
@@ -239,7 +239,7 @@ class TaskTable(TaskStore):
     # -- processes that freeze or end -------------------------------------------------------------------------------------------
 
     def _hung(self, task: TaskRecord, run: Assignment, command: EndAttempt, index: int) -> bool:
-        """Process an attempt that its process has not ended in time. Returns whether it is news."""
+        """Process an attempt that has not ended in time. Returns whether it is news."""
         cause, error, time, queue = command.cause, command.error[:MAX_TEXT], command.time, self.queues[task.name]
         if run.overdue and not (run.frozen and cause == "abandoned"):
             return False
@@ -284,7 +284,7 @@ class TaskTable(TaskStore):
             self._repeat(replace(task, forgiven=task.forgiven or not died), error, 0, time, counts=died or task.forgiven)
 
     def _is_crowded(self, task: TaskRecord, run: Assignment) -> bool:
-        """Return whether other work in the process of an attempt may be the cause of its end."""
+        """Return whether other work in an attempt's process may have ended it."""
         if run.crowded or len(self.occupied[run.node, run.process]) > 1:
             return True
         return (

@@ -133,7 +133,7 @@ class Invocation:
             return Ending("succeeded", error=text, warned=warned)
 
     def crashed(self, error: Exception) -> Ending:
-        """Like `failed`, for a call whose child process has died. Spans and Sentry learn of it here."""
+        """Like `failed`, but report a dead child process to spans and Sentry."""
 
         def report() -> Ending:
             self._scope = Scope(self.call, self.run, ())  # the hooks have run in the child

@@ -692,7 +692,7 @@ class Decorators:
         return hook
 
     def around_task(self, hook: AroundTask, /) -> AroundTask:
-        """Run each attempt inside a context manager, in the attempt's thread or coroutine.
+        """Run each attempt inside a context manager, in its thread or coroutine.
 
         ```python
         @cluster.around_task

@@ -57,7 +57,7 @@ class TaskFailure:
 
 
 class FailureCodec:
-    """The codec of the task that calls an `on_task_failed` hook. The state enqueues it.
+    """The codec of the task that the state enqueues for `on_task_failed`.
 
     Args:
         find: Returns the function that decodes the arguments of a task's name, or None.
@@ -83,7 +83,7 @@ class FailureCodec:
 
 
 class Integration(Protocol):
-    """The hooks of a library. They apply to all cluster objects of the process, and to jobs too."""
+    """A library's hooks, for the tasks and jobs of all cluster objects."""
 
     def headers(self) -> Mapping[str, str]:
         """Return headers for a new task. They must be `is_optional`."""

@@ -49,7 +49,7 @@ class Scope:
 
 
 def _meaning(group: BaseExceptionGroup[BaseException]) -> BaseException:
-    """Return the `Retry` or the like that a task group has wrapped, or else the group."""
+    """Return a signal such as `Retry` that a task group has wrapped, or the group."""
     for kind in (Retry, RejectRecord, RunLost):
         found, others = group.split(kind)
         if found is not None and others is None:

@@ -1,4 +1,4 @@
-"""The slots of one process for tasks, and their registration in the shared state. Pure code.
+"""One process's slots for tasks, and their registration. Pure code.
 
 The state assigns tasks by the numbers that it was last sent. Those can be out of date, so the process counts too, and has the last word.
 """
@@ -25,7 +25,7 @@ RETRY_PAUSE: Final = 0.2  # seconds before a command is sent again
 
 
 class Slots:
-    """Counts the functions that run, and keeps the cluster informed. Call `flush` at `wake_at`.
+    """Counts running functions for the cluster. Call `flush` at `wake_at`.
 
     Attributes:
         upgraded: Whether format 6 has begun. Until then, the state knows no pools.

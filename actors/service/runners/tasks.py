@@ -195,7 +195,10 @@ class TaskRuns:
             self._wake(attempt.since + RESERVE_PATIENCE)
 
     def _has_expired(self, task: TaskRecord) -> bool:
-        """Return True once for a late task. If the leader sends it again, this clock is wrong."""
+        """Return True once for a late task.
+
+        If the leader sends it again, this clock is wrong.
+        """
         if task.attempt > 1 or self.runner.milliseconds() < task.expires or self._expired.pop(task.id, False) is None:
             return False
         self._expired[task.id] = None
@@ -258,13 +261,13 @@ class TaskRuns:
             self._hand_back(attempt)
 
     def _hand_back(self, attempt: Attempt) -> None:
-        """Let another process have a task that has found no slot here, and reserve no more."""
+        """Hand back a task that has found no slot here, and stop reserving."""
         registration = attempt.registration
         registration.ahead, registration.samples, registration.seconds, self.slots.stirred = 0, 0, 0.0, True
         self.runner.finish(attempt, STOPPED)
 
     def waits(self, attempt: Attempt, name: str = "") -> None:
-        """Let other tasks use the place of a function that waits for a task. See `resumes`.
+        """Free the place of a function that waits for a task. See `resumes`.
 
         Args:
             name: The name of that task, if known. Only a task of its own name needs the slot of its name. Otherwise a backlog of

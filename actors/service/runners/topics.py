@@ -89,7 +89,7 @@ class TopicFunction:
             LOG.error("%s. Until then, its records become dead letters", error)
 
     def _prepare(self, may_import: bool = True) -> None:
-        """Resolve the annotations that decide what the function gets. Raises InvalidRequest."""
+        """Resolve the annotations of the function's arguments. Raises InvalidRequest."""
         if self._positional is not None:
             return
         positional, named, kind = list[str](), dict[str, str](), cast(Any, bytes)

@@ -43,7 +43,7 @@ class Reference(NamedTuple):
 
 
 class Django(NamedTuple):
-    """The settings of a project, and {alias: name} of its databases, which tests change."""
+    """A project's settings, and {alias: name} of its databases, which tests change."""
 
     settings: str
     databases: dict[str, Any]

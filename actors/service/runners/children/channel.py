@@ -20,7 +20,7 @@ QUIETLY: Final = getattr(socket, "MSG_NOSIGNAL", 0)  # a server that embeds Pyth
 
 
 class Channel:
-    """Any thread may send, and one receives. A message to an ended process is dropped."""
+    """Any thread may send, and one receives. An ended peer gets nothing."""
 
     def __init__(self, sock: socket.socket) -> None:
         sock.settimeout(None)  # the application may have called `socket.setdefaulttimeout`

@@ -1,4 +1,4 @@
-"""One child, as its worker sees it: the process of its guard, and the two sockets."""
+"""The worker's handle of one child: the guard's process, and two sockets."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _open: Final[weakref.WeakSet[Child]] = weakref.WeakSet()
 
 
 class Child:
-    """Starts a new interpreter, because a fork would inherit the locks of other threads.
+    """Starts a new interpreter, since a fork would inherit other threads' locks.
 
     The constructor raises OSError. The caller of `kill_after` and `spare` holds a lock.
     """
@@ -59,7 +59,7 @@ class Child:
         self.pid = int(self._read_line() or 0)
 
     def kill_after(self, seconds: float) -> None:
-        """Let the guard kill the child and its subprocesses. The earliest deadline applies."""
+        """Let the guard kill the child's process group. The earliest deadline applies."""
         if (deadline := time.monotonic() + seconds) < self._deadline:
             self._deadline = deadline
             self._send(seconds + 0.001)  # never earlier than `_deadline`, despite rounding
@@ -76,7 +76,10 @@ class Child:
             self._control.send(b"%.3f\n" % seconds, QUIETLY)
 
     def wait(self) -> str:
-        """Wait until all its processes have ended. Returns how, to follow "the process …"."""
+        """Wait until all its processes have ended.
+
+        Returns how, as a text that follows "the process".
+        """
         line = self._read_line()
         if not line and self.pid:  # somebody has killed the guard
             with contextlib.suppress(OSError):

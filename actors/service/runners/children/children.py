@@ -1,4 +1,4 @@
-"""The child processes of one cluster object: a pool for its tasks, and one for its jobs."""
+"""The children of one cluster object: a pool for tasks, and one for jobs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The program between a worker and one child: `guard.py WORKER CONTROL CHANNEL COMMAND…`.
+"""Guards one child for its worker: `guard.py WORKER CONTROL CHANNEL COMMAND…`.
 
 It kills the child and all its subprocesses at a deadline, when the child ends, or when the worker ends, even by SIGKILL.
 It runs no code of the application and has one thread, so it works while both of the others are stuck. It imports only the standard library.

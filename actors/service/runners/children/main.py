@@ -1,4 +1,4 @@
-"""The program of a child: import the application, then call one function at a time.
+"""A child's program: import the application, then call its functions.
 
 Functions run in the main thread. A second one reads the worker's messages, so that a function learns that it should stop.
 """
@@ -118,7 +118,10 @@ class _Child:
             self._channel.send(Ended(ending, memory(), self._last))
 
     def _terminated(self, *_: object) -> None:
-        """Exit after the current function, which keeps its grace if a whole service is signalled."""
+        """Exit after the current function.
+
+        So it keeps its grace if a whole service is signalled.
+        """
         self._last = True
         self._calls.put(None)
 

@@ -1,4 +1,4 @@
-"""The messages between a worker and a child. Those of `telemetry` go the same way."""
+"""The messages between a worker and a child, besides those of `telemetry`."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Setup(NamedTuple):
 
 
 class Lease(NamedTuple):
-    """Whether the worker holds an execution, and until when the child can rely on that.
+    """Whether the worker holds an execution, and until when that is certain.
 
     It also answers `Confirm`. Both processes read the same clock.
     """
@@ -71,7 +71,7 @@ class CannotStart(NamedTuple):
 
 
 class Began(NamedTuple):
-    """The function is about to be called. A child's death before this costs the task nothing."""
+    """The function is about to be called. An earlier death uses no retry."""
 
 
 class Confirm(NamedTuple):

@@ -31,7 +31,7 @@ _SENTRY_FILTERS: Final = ("before_breadcrumb", "before_send_log", "before_send_m
 
 
 class Sentry(NamedTuple):
-    """The worker's client. The values of `options` and the `integrations` are pickled."""
+    """The worker's client, with pickled `options` and `integrations`."""
 
     options: dict[str, bytes]
     integrations: list[bytes]
@@ -53,7 +53,7 @@ class Observers(NamedTuple):
 
 
 class Logged(NamedTuple):
-    """A log record with pickled `fields`, which the loggers `handled` have had already."""
+    """A log record with pickled `fields`. The loggers in `handled` have had it."""
 
     fields: dict[str, bytes]
     handled: tuple[str, ...]
@@ -116,7 +116,7 @@ def observers() -> Observers:
 
 
 def deliver(message: Logged | Spanned | Captured | Enveloped) -> None:
-    """Give a child's message to the handlers, span processors or Sentry of this process."""
+    """Pass a child's message to this process's log handlers, tracing or Sentry."""
     if isinstance(message, Spanned):
         export(message)
     elif isinstance(message, Logged):
@@ -131,7 +131,7 @@ def deliver(message: Logged | Spanned | Captured | Enveloped) -> None:
 
 
 def _log(record: logging.LogRecord, handled: tuple[str, ...]) -> None:
-    """Call the handlers directly, because Sentry would report the record again otherwise."""
+    """Call the handlers directly, so that Sentry doesn't report the record twice."""
     loggers = list(_chain(logging.getLogger(record.name)))
     handlers = [handler for logger in loggers if logger.name not in handled for handler in logger.handlers]
     if not handlers and not handled and logging.lastResort is not None:

@@ -131,7 +131,10 @@ def _all_pending() -> list[Deferred]:
 
 
 def find(task_id: str) -> Deferred | None:
-    """Return the held task with this id. Another thread's counts only if its id is random."""
+    """Return the held task with this id.
+
+    Another thread's counts only if its id is random.
+    """
     if not _pending:
         return None
     found = (each for each in _all_pending() if each.id == task_id and each.wanted())
@@ -158,7 +161,7 @@ TRANSACTIONS: Final = Transactions()
 
 
 class Batch:
-    """Holds back each `enqueue` of a `with` or `async with` block. See `Cluster.batch`."""
+    """Holds back each `enqueue` of a block. See `Cluster.batch`."""
 
     def __init__(self) -> None:
         self._tasks: list[Deferred] = []
@@ -201,7 +204,10 @@ _BATCH: Final[ContextVar[Batch | None]] = ContextVar("coterie_batch", default=No
 
 
 def _open_batch() -> Batch | None:
-    """Return the caller's batch. An asyncio task or a forked child may outlive the one that it inherits."""
+    """Return the caller's batch.
+
+    An asyncio task or a forked child may outlive the one that it inherits.
+    """
     batch = _BATCH.get()
     if batch is not None:
         forks.notice()
@@ -382,7 +388,7 @@ def _settle(task: Deferred, outcome: bytes | BaseException) -> None:
 
 
 def refusal(name: str, task_id: str, outcome: bytes | BaseException) -> BaseException | None:
-    """Return the error for the outcome of an `Enqueue`, or None if the task is stored."""
+    """Return the error in the outcome of an `Enqueue`, or None if it is stored."""
     if isinstance(outcome, BaseException):
         return outcome
     result = commands.decode_result(outcome)

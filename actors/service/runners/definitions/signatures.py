@@ -45,7 +45,7 @@ def name_of(function: object) -> str:
 
 
 def fingerprint(function: Callable[..., object]) -> str:
-    """Return what tells a function from another one of the same name, across processes.
+    """Return a function's identity, which is the same in all processes.
 
     That is its place and its required parameters. Both stay during a usual deploy, and however the module was started.
     """
@@ -157,7 +157,7 @@ def job_caller(function: Callable[..., object]) -> tuple[Callable[..., object], 
 
 
 def _supplied(function: Callable[..., object], parameters: list[Parameter]) -> bool:
-    """Return whether a job's decorator fills the required parameters that ask for no `Run`."""
+    """Return whether a job's decorator supplies its other required parameters."""
     required = [each for each in parameters if each.default is Parameter.empty and each.kind not in _VARIABLE and not _asks_for_run(each)]
     if not required or (passing := wrappers.passing(function)) == "same":
         return False

@@ -49,7 +49,7 @@ _NO_HOOKS: Final = Hooks()
 
 
 class _Using(NamedTuple):
-    """The options of `enqueue`, in which the copies of a task differ. Times are seconds.
+    """The options that `using` sets on a copy of a task. Times are seconds.
 
     Attributes:
         expires: After `enqueue`. `expires_at` is the same as a moment. 0: never.

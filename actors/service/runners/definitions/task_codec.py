@@ -51,7 +51,10 @@ class _Value(NamedTuple):
 
 
 def _codec(annotation: object, strict: bool = False) -> _Codec:
-    """Return the codec of a type. Without a type, `strict` also refuses subclasses of plain JSON."""
+    """Return the codec of a type.
+
+    Without a type, `strict` also refuses subclasses of plain JSON.
+    """
     annotation = _readable(annotation)
     if annotation is bytes or (annotation is not Parameter.empty and Shape(annotation).cls is not object):
         return _Codec(payloads.encoder(annotation), payloads.decoder(annotation))
@@ -77,7 +80,7 @@ def _readable(hint: object) -> Any:
 
 
 class TaskCodec:
-    """The codec of one function. It resolves each annotation for the first value that needs it.
+    """The codec of one function, which resolves annotations on demand.
 
     Args:
         names: The names beside the function's definition, which its annotations may use.
@@ -96,7 +99,10 @@ class TaskCodec:
         self._codecs = {PLAIN: _codec(Parameter.empty), RAW: _codec(bytes)}
 
     def _codec(self, parameter: str) -> _Codec:
-        """Return the codec of a parameter, of `RESULT`, or of `kwargs.key`. Raises InvalidRequest."""
+        """Return the codec of a parameter, of `RESULT`, or of `kwargs.key`.
+
+        Raises InvalidRequest.
+        """
         if (codec := self._codecs.get(parameter)) is None:
             name, _, key = parameter.partition(".")
             hint, strict = self._annotations.resolve(name), False

@@ -1,4 +1,4 @@
-"""The spans and the baggage of tasks, by OpenTelemetry's conventions for messaging."""
+"""The spans and baggage of tasks, by OpenTelemetry's messaging conventions."""
 
 from __future__ import annotations
 
