@@ -15,10 +15,9 @@ from coterie.actors.service.runners.options import TaskOptions
 from coterie.actors.state.ownership import Owned
 from coterie.actors.state.task_commands import Progress, TaskRecord, Work
 
-SHORT: Final = 0.01  # seconds: a function is short if its attempts take less on average, about a commit
-RESERVE: Final = 0.03  # seconds of work that a process takes beyond its slots for a short function
+RESERVE: Final = 3  # commits: a process takes as many tasks of a short function in reserve as it finishes in this time
 MAX_AHEAD: Final = 128  # tasks of one name in that reserve
-SAMPLE: Final = 32  # attempts after which the reserve is set again
+SAMPLE: Final = 16  # attempts after which the reserve is set again
 SAMPLE_TIME: Final = 1.0  # seconds within which they must end. A function that runs less often needs no reserve
 
 
@@ -53,8 +52,11 @@ class Registration:
     warned: bool = False
     recalled: bool = False
 
-    def took(self, seconds: float, now: float) -> bool:
-        """Note the duration of an attempt. Returns whether the reserve has changed."""
+    def took(self, seconds: float, commit: float, now: float) -> bool:
+        """Note the duration of an attempt. Returns whether the reserve has changed.
+
+        A function is short if its attempts take less than the seconds of a `commit`.
+        """
         if now > self.sampled_at + SAMPLE_TIME:
             self.samples, self.seconds, self.sampled_at = 0, 0.0, now
         self.samples += 1
@@ -62,8 +64,8 @@ class Registration:
         if self.samples < SAMPLE:
             return False
         mean, self.samples, self.seconds, self.sampled_at = self.seconds / self.samples, 0, 0.0, now
-        fits = min(MAX_AHEAD, int(self.options.concurrency * RESERVE / max(mean, 1e-6))) if mean < SHORT else 0
-        if self.options.limit or self.options.timeout or self.ahead / 2 <= fits < 2 * self.ahead or fits == self.ahead:
+        fits = min(MAX_AHEAD, int(self.options.concurrency * RESERVE * commit / max(mean, 1e-6))) if mean < commit else 0
+        if self.options.limit or self.options.timeout or self.ahead / 3 <= fits < 2 * self.ahead or fits == self.ahead:
             return False  # each change costs a command
         self.ahead = fits
         return True

@@ -37,8 +37,9 @@ GATHER: Final = 0.002  # seconds for which the report of an attempt waits for ot
 MAX_BACKOFF: Final = 600.0  # seconds
 BEGUN_AFTER: Final = 0.1  # seconds after which an attempt records that it has begun. Short ones save that command
 PROGRESS_PAUSE: Final = 0.5  # least seconds between two commands with the progress of one attempt
-RESERVE_PATIENCE: Final = 0.1  # seconds for which a reserved task waits here for a slot
-SLOT_PATIENCE: Final = 0.2  # the same for another task. Without it, the task would circle until the cluster knows the slots
+SHORTEST_COMMIT, LONGEST_COMMIT = 0.01, 0.1  # seconds: the bounds of the time that a commit is assumed to take
+RESERVE_PATIENCE: Final = 10  # commits for which a reserved task waits here for a slot
+SLOT_PATIENCE: Final = 0.2  # seconds for which another task does. Without it, the task would circle until the cluster knows the slots
 FROZE: Final = 0.5  # seconds by which this process must notice a timeout late to conclude that it was frozen
 MAX_COPIES: Final = 3  # threads of one task past their timeout, after which it fails instead of waiting for them
 TICK: Final = 0.02  # least seconds between two searches for attempts that need a note
@@ -66,6 +67,7 @@ class TaskRuns:
         self._gather_until: float | None = None  # while reports wait to be sent
         self._freed = False  # whether a slot may have become free
         self._refused_progress = False
+        self._commit = SHORTEST_COMMIT  # the moving average of the seconds until the cluster answers a report
         self._check_at = self._flush_at = math.inf
 
     @property
@@ -192,7 +194,7 @@ class TaskRuns:
             self._start(attempt)
         else:
             attempt.since, self._queued[attempt], self._freed = self._now(), None, True
-            self._wake(attempt.since + RESERVE_PATIENCE)
+            self._wake(self._patience_ends(attempt))
 
     def _has_expired(self, task: TaskRecord) -> bool:
         """Return True once for a late task.
@@ -245,7 +247,7 @@ class TaskRuns:
         for attempt in tuple(self._queued):
             if attempt.registration in full:
                 continue
-            if not attempt.valid or (attempt.reserved and self._now() >= attempt.since + RESERVE_PATIENCE):
+            if not attempt.valid or (attempt.reserved and self._now() >= self._patience_ends(attempt)):
                 self._hand_back(attempt)
             elif self._may_start(attempt):
                 del self._queued[attempt]
@@ -253,8 +255,11 @@ class TaskRuns:
             elif self.slots.free(attempt) <= 0:
                 full.add(attempt.registration)
 
+    def _patience_ends(self, attempt: Attempt) -> float:
+        return attempt.since + (RESERVE_PATIENCE * self._commit if attempt.reserved else SLOT_PATIENCE)
+
     def _check_queued(self, attempt: Attempt, now: float) -> None:
-        until = attempt.since + (RESERVE_PATIENCE if attempt.reserved else SLOT_PATIENCE)
+        until = self._patience_ends(attempt)
         if now < until:
             self._wake(until)
         else:
@@ -396,7 +401,7 @@ class TaskRuns:
         self.slots.occupy(attempt, -1)
         self._freed = bool(self._queued or self._resuming)
         if self.slots.overdue.pop(attempt, None) is not None or (
-            self.slots.upgraded and attempt.registration.took((now := self._now()) - attempt.since, now)
+            self.slots.upgraded and attempt.registration.took((now := self._now()) - attempt.since, self._commit, now)
         ):
             self.slots.stirred = True
 
@@ -424,11 +429,12 @@ class TaskRuns:
     def _send(self, command: EndAttempt | NoteAttempt) -> None:
         """Send a command until the cluster has it, or the attempt's end."""
         if (command.id, command.token) in self._attempts and (isinstance(command, EndAttempt) or self.slots.upgraded):
-            self._reports.add(command, partial(self._answered, command))
+            self._reports.add(command, partial(self._answered, command, self._now()))
 
-    def _answered(self, command: EndAttempt | NoteAttempt, outcome: Outcome) -> None:
+    def _answered(self, command: EndAttempt | NoteAttempt, sent: float, outcome: Outcome) -> None:
         if not isinstance(outcome, bytes):
             self._unsent.append(command)
             self._wake(self._now() + RETRY_PAUSE)
         elif isinstance(command, EndAttempt):
             del self._attempts[command.id, command.token]
+            self._commit += (min(max(self._now() - sent, SHORTEST_COMMIT), LONGEST_COMMIT) - self._commit) / 16
