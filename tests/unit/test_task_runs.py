@@ -240,3 +240,19 @@ def test_timeouts_during_a_freeze_with_several_tasks_are_reported_as_such():
     process.give("freezer")
     process.run(3.0)
     assert process.causes == [("innocent", "frozen")]
+
+
+def test_endings_of_a_stream_of_short_tasks_wait_for_each_other_but_a_lone_one_does_not():
+    process = Upgraded(TaskOptions("task", concurrency=8))
+    for number in range(32):
+        process.give(str(number))
+        process.finish(process.begun[-1])
+        assert process.ends[-1].id == str(number)
+    for task_id in "abc":
+        process.give(task_id)
+    for attempt in process.begun[-3:]:
+        process.finish(attempt)
+    process.run(0.01)
+    assert len(process.ends) == 32
+    process.run(0.011)
+    assert [each.id for each in process.ends[32:]] == ["a", "b", "c"]

@@ -34,6 +34,7 @@ from coterie.actors.state.task_commands import (
 from coterie.transport.logs import Log
 
 GATHER: Final = 0.002  # seconds for which the report of an attempt waits for others that may end soon
+SHARE: Final = 0.02  # the same while short tasks stream in, and the reserve keeps the slots busy
 MAX_BACKOFF: Final = 600.0  # seconds
 BEGUN_AFTER: Final = 0.1  # seconds after which an attempt records that it has begun. Short ones save that command
 PROGRESS_PAUSE: Final = 0.5  # least seconds between two commands with the progress of one attempt
@@ -65,6 +66,7 @@ class TaskRuns:
         self._young: set[Execution] = set()  # that began together and still run; short ones can share a report
         self._young_until = -math.inf
         self._gather_until: float | None = None  # while reports wait to be sent
+        self._shared = 0  # how many of them wait for `SHARE`
         self._freed = False  # whether a slot may have become free
         self._refused_progress = False
         self._commit = SHORTEST_COMMIT  # the moving average of the seconds until the cluster answers a report
@@ -105,11 +107,11 @@ class TaskRuns:
             self._start_queued()
         self.slots.flush()  # first, so that no task goes to a slot that an overdue function still uses
         until = self._gather_until
-        if until is not None and (self._young or self._queued) and self._now() < until:
+        if until is not None and (self._young or self._queued or self._shared) and self._now() < until:
             self._flush_at = until
         else:
             self._flush_at = self._reports.flush_when_idle()
-            self._gather_until = None if self._flush_at == math.inf else until
+            self._gather_until, self._shared = None if self._flush_at == math.inf else until, 0
 
     def leave(self) -> None:
         self.slots.stirred = True
@@ -422,9 +424,26 @@ class TaskRuns:
         if after is None and ending.ending in ("raised", "postponed"):
             longest = min(attempt.options.backoff * 2 ** min(task.failures, 32), max(MAX_BACKOFF, attempt.options.backoff))
             after = longest * (1 + self.runner.ports.random()) / 2  # so that tasks that failed together don't return together
-        if self._gather_until is None:
-            self._gather_until = self._now() + GATHER if self._queued else self._young_until
+        self._gather(attempt)
         self._send(EndAttempt(task.id, attempt.token, *ending[:3], now + int((after or 0) * 1000), now, ending.cause))
+
+    def _gather(self, attempt: Attempt) -> None:
+        """Decide how long a report may wait. A log entry costs far more than a command in it.
+
+        The caller of a lone task may wait for its result, and the next task of a key does wait. So those are sent at once.
+        """
+        registration, now = attempt.registration, self._now()
+        if (
+            self._shared < registration.ahead // 3
+            and len(self._attempts) > 2
+            and attempt.called
+            and not (attempt.task.key or self.runner.leaving)
+        ):
+            self._shared += 1
+            until = now + SHARE
+        else:
+            until = now + GATHER if self._queued else self._young_until if self._young else now
+        self._gather_until = until if self._gather_until is None else min(until, self._gather_until)
 
     def _send(self, command: EndAttempt | NoteAttempt) -> None:
         """Send a command until the cluster has it, or the attempt's end."""
