@@ -29,7 +29,7 @@ class Ports(ChannelPorts):
         all_read: Returns whether all members read this format of the log. Only a leader knows.
         can_store: Returns False while this node's disk is too full for the log.
         has_ended: Returns True if an absent process is proven dead. It reads the disk.
-        has_begun(process, id, token): Returns True if an ended process has left proof that it began this attempt. It reads the disk.
+        has_begun(process, id, token): Returns True if a process has left proof that it began this attempt. It reads the disk.
     """
 
     log: Log

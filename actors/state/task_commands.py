@@ -129,7 +129,7 @@ class EndAttempt(NamedTuple):
             expired: The same, because `expires` has passed on the process's clock. The leader's clock decides.
             undecodable: With `postponed`: the function was not called, because this process can't decode the task. Another one may.
             cut_off: With `stopped`: the process stops, and the function has outlasted its grace period.
-            frozen: With `hung`: the process had begun the attempt, and doesn't answer. The task stays with it.
+            frozen: With `hung`: the process may have begun the attempt, and doesn't answer. The task stays with it.
                 With `raised`: the timeout has passed while the process was frozen, perhaps by another task.
             abandoned: With `hung`: the process has been frozen for too long.
     """

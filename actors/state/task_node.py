@@ -18,7 +18,7 @@ from coterie.actors.state.commands import RETRY
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.processes import Propose
 from coterie.actors.state.state import Change, SharedState
-from coterie.actors.state.task_commands import ENDED, FROZEN_TIME, EndAttempt
+from coterie.actors.state.task_commands import ENDED, FROZEN_TIME, EndAttempt, NoteAttempt
 from coterie.actors.state.tasks import TaskAssigned, TaskEnded, TaskTrouble
 
 HUNG_AFTER: Final = 1.0  # seconds after a `timeout`, and a tenth of it for clocks of different speed
@@ -128,6 +128,8 @@ class TaskNode:
             due = max(due, timer.proposed_at + RETRY)
             if now >= due:
                 timer.proposed_at, due = now, now + RETRY
+                if self._state.tasks.upgraded and not run.begun and self._ports.has_begun(run.process, task.id, run.token):
+                    self._propose(NoteAttempt(task.id, run.token, "begun"), None)
                 error = f"its process on {self._node} did not end the attempt after timeout={run.timeout:g} s"
                 self._propose(EndAttempt(task.id, run.token, "hung", error=error, time=int(self._ports.wall() * 1000), cause=cause), None)
             times.append(due)

@@ -250,9 +250,9 @@ class TaskTable(TaskStore):
                 self.dismiss(owned.name, node, process)
                 self.changed(Lost(node, owned))
         if cause == "frozen" or (run.begun and not run.frozen):
-            task = self.amend(task, begun=True, overdue=max(1, time), frozen=True)
+            task = self.amend(task, overdue=max(1, time), frozen=True)
             # A retry would freeze the next process. If none follows and no key waits, the task can fail at once.
-            if task.key or task.failures < queue.retries or self._is_crowded(task, run):
+            if task.key or not run.begun or task.failures < queue.retries or self._is_crowded(task, run):
                 self.changed(
                     TaskTrouble(task, f"is past its timeout, and its process {process} on {node} doesn't answer; no retry starts yet")
                 )

@@ -195,6 +195,7 @@ def test_no_retry_starts_while_a_process_is_frozen(state, then):
     state.work(name="other")
     state.add("a")
     state.work("q")
+    state.note("a")
     state.end("a", "hung", "frozen")
     state.add("b", name="other")
     assert state.running == {"a": "p"}
@@ -213,11 +214,21 @@ def test_a_task_that_a_frozen_process_never_began_moves_at_no_cost(state):
 def test_a_frozen_task_without_retries_fails_at_once_and_its_process_stays_visible(state):
     state.work(timeout=1.0, retries=0)
     state.add("a", "b")
+    state.note("a")
     state.end("a", "hung", "frozen")
     (worker,) = state.tasks.queues["mail"].workers.values()
     assert (state.state("a"), state.state("b"), worker.overdue) == ("failed", "waiting", [("a", NOW)])
     state.work(timeout=1.0, retries=0)
     assert state.running == {"b": "p"}
+
+
+def test_a_task_that_may_not_have_begun_in_a_frozen_process_waits_and_pays_nothing(state):
+    state.work(timeout=1.0, retries=0)
+    state.add("a")
+    state.end("a", "hung", "frozen")
+    assert state.running == {"a": "p"}
+    state.die()
+    assert (state.state("a"), state.task("a").failures) == ("waiting", 0)
 
 
 def test_a_timeout_that_another_task_may_have_caused_is_free(state):

@@ -369,10 +369,10 @@ class TaskRuns:
 
     def _time_out(self, attempt: Attempt) -> None:
         self._check_frozen(attempt)
-        if not (attempt.working and (attempt.task.key or attempt.options.process)):
+        if not (attempt.working and (attempt.task.key or attempt.options.process or self.runner.leaving)):
             self.runner.give_up(attempt, self._timed_out(attempt))
             return
-        # The next task of its key must not run beside it, and a child is about to be killed. So the attempt ends with the function.
+        # The next task of its key must not run beside it, and a child or a stopping process is about to end. So the attempt stays.
         attempt.outstays = attempt.begun = True
         self.log.error("%s failed: %s", str(attempt.call), attempt.timed_out.error)
         self.holder.lose(attempt, attempt.timed_out.error)
@@ -413,7 +413,7 @@ class TaskRuns:
         self._queued.pop(attempt, None)
         if attempt.progress is not None:
             self._send_note(attempt)
-        if attempt.outstays:
+        if attempt.outstays and not (attempt.cut_off.done and attempt.grace_until < attempt.limit):
             ending = attempt.timed_out._replace(data=b"" if ending.ending == "succeeded" else ending.data)
         elif ending.cause == "undecodable" and not self.slots.upgraded:  # format 5 has no rule for this, and counts each try
             ending = ending._replace(ending="postponed" if task.attempt <= MAX_DECLINED else "rejected")
@@ -428,7 +428,7 @@ class TaskRuns:
         self._send(EndAttempt(task.id, attempt.token, *ending[:3], now + int((after or 0) * 1000), now, ending.cause))
 
     def _gather(self, attempt: Attempt) -> None:
-        """Decide how long a report may wait. A log entry costs far more than a command in it.
+        """Decide how long a report may wait. An entry costs far more than a command.
 
         The caller of a lone task may wait for its result, and the next task of a key does wait. So those are sent at once.
         """
