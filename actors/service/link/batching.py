@@ -10,9 +10,9 @@ import contextlib
 import math
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Final, cast
+from typing import TYPE_CHECKING, Final, Generic, TypeVar, cast
 
 import pykka
 
@@ -33,10 +33,11 @@ GATHER: Final = 0.001  # seconds between the answer to several threads and the n
 Encoded = tuple[str, bytes]  # the result of `commands.encode`
 Outcome = bytes | BaseException  # the encoded result of a command, or its error
 Then = Callable[[Outcome], object]
+Waiter = TypeVar("Waiter")
 
 
-class Batch:
-    """The commands of one request.
+class Batch(Generic[Waiter]):
+    """The commands of one request, each with what waits for its outcome.
 
     Args:
         timeout: Seconds for the request. None: `Config.request_timeout`.
@@ -45,11 +46,11 @@ class Batch:
     def __init__(self, timeout: float | None = None) -> None:
         self.timeout, self.full, self._size = timeout, False, 0
         self.commands: list[Encoded] = []
-        self._thens: list[Then] = []
+        self._waiters: list[Waiter] = []
 
-    def add(self, command: Encoded, then: Then) -> None:
+    def add(self, command: Encoded, waiter: Waiter) -> None:
         self.commands.append(command)
-        self._thens.append(then)
+        self._waiters.append(waiter)
         self._size += len(command[1])
         self.full = len(self.commands) == MAX_BATCH or self._size > MAX_BATCH_BYTES
 
@@ -66,10 +67,8 @@ class Batch:
                 answer.fail(interrupted())
             raise
 
-    def distribute(self, answer: LightFuture) -> None:
-        """Pass each command's outcome to its `then`."""
-        for then, outcome in zip(self._thens, outcomes_of(answer, len(self._thens)), strict=True):
-            then(outcome)
+    def outcomes(self, answer: LightFuture) -> Iterator[tuple[Waiter, Outcome]]:
+        return zip(self._waiters, outcomes_of(answer, len(self._waiters)), strict=True)
 
 
 def interrupted() -> Indeterminate:
@@ -87,7 +86,7 @@ class Combiner:
         self._reset()
 
     def _reset(self) -> None:
-        self._waiting: deque[tuple[Encoded, Then]] = deque()
+        self._waiting: deque[tuple[Encoded, LightFuture[Outcome]]] = deque()
         self._busy, self._forks = False, forks.count
 
     def apply(self, command: Command) -> Outcome:
@@ -103,7 +102,7 @@ class Combiner:
             finally:
                 self._send_waiting()
         reply: LightFuture[Outcome] = LightFuture()
-        self._waiting.append((encoded, reply.set))
+        self._waiting.append((encoded, reply))
         if self._busy:  # otherwise that request has ended before it could see this command
             with contextlib.suppress(pykka.Timeout):
                 reply.get(timeout=LINGER)
@@ -114,7 +113,7 @@ class Combiner:
     def _send_waiting(self) -> None:
         self._busy = False
         while self._waiting:
-            batch = Batch()
+            batch: Batch[LightFuture[Outcome]] = Batch()
             with contextlib.suppress(IndexError):  # none is left
                 while not batch.full:
                     batch.add(*self._waiting.popleft())
@@ -122,8 +121,9 @@ class Combiner:
                 self._busy = True
                 batch.send(self._node, partial(self._answered, batch))
 
-    def _answered(self, batch: Batch, answer: LightFuture) -> None:
-        batch.distribute(answer)
+    def _answered(self, batch: Batch[LightFuture[Outcome]], answer: LightFuture) -> None:
+        for reply, outcome in batch.outcomes(answer):
+            reply.set(outcome)
         if len(batch.commands) > 1 and answer.error is None:
             with contextlib.suppress(RuntimeError):  # the system refused to create a thread
                 forks.own_thread("coterie/enqueue", self._send_soon).start()
@@ -144,51 +144,53 @@ class Batcher:
 
     def __init__(self, node: Callable[[], Link]) -> None:
         self._node = node
-        self._open: dict[asyncio.AbstractEventLoop, Batch] = {}
+        self._open: dict[asyncio.AbstractEventLoop, Batch[asyncio.Future[bytes]]] = {}
 
-    async def apply(self, command: Command, timeout: float | None) -> bytes:
-        """Return a command's encoded result, or raise the errors of `StateCommand`.
+    def apply(self, command: Command, timeout: float | None) -> asyncio.Future[bytes]:
+        """Return the future of a command's encoded result.
 
-        If the caller is cancelled, the command may still take effect.
+        It gets the errors of `StateCommand`. If the caller is cancelled, the command may still take effect.
         """
         import asyncio  # a service without coroutines never imports it
 
-        encoded, loop, began = encode(command), asyncio.get_running_loop(), time.monotonic()
-        batch = self._open.get(loop)
+        encoded, loop = encode(command), asyncio.get_running_loop()
+        batch, result = self._open.get(loop), loop.create_future()
         if batch is None or batch.full or batch.timeout != timeout:
             batch = self._open[loop] = Batch(timeout)
-            loop.call_soon(self._send, loop, batch)
-        while True:
-            result: asyncio.Future[Outcome] = loop.create_future()
-            batch.add(encoded, partial(_resolve, result))
-            outcome = await result
-            if not isinstance(outcome, BaseException):
-                return outcome
-            if len(batch.commands) == 1 or not isinstance(outcome, (SessionExpired, VersionMismatch)):
-                raise outcome
-            batch = Batch(None if timeout is None else max(0.001, began + timeout - time.monotonic()))  # not applied; see `StateBatch`
-            loop.call_soon(self._send, loop, batch)
+            loop.call_soon(self._send, loop, batch, time.monotonic())
+        batch.add(encoded, result)
+        return result
 
-    def _send(self, loop: asyncio.AbstractEventLoop, batch: Batch) -> None:
-        def answered(answer: LightFuture) -> None:
+    def _send(self, loop: asyncio.AbstractEventLoop, batch: Batch[asyncio.Future[bytes]], began: float) -> None:
+        def wake_loop(answer: LightFuture) -> None:
             with contextlib.suppress(RuntimeError):  # the loop is closed
-                loop.call_soon_threadsafe(batch.distribute, answer)
+                loop.call_soon_threadsafe(self._answered, loop, batch, began, answer)
 
         if self._open.get(loop) is batch:
             del self._open[loop]
-        batch.send(self._node, answered)
+        batch.send(self._node, wake_loop)
 
-
-def _resolve(result: asyncio.Future[Outcome], outcome: Outcome) -> None:
-    if not result.done():  # otherwise its caller was cancelled
-        result.set_result(outcome)
+    def _answered(self, loop: asyncio.AbstractEventLoop, batch: Batch[asyncio.Future[bytes]], began: float, answer: LightFuture) -> None:
+        for command, (result, outcome) in zip(batch.commands, batch.outcomes(answer), strict=True):
+            if result.done():  # its caller was cancelled
+                continue
+            if not isinstance(outcome, BaseException):
+                result.set_result(outcome)
+            elif isinstance(outcome, (SessionExpired, VersionMismatch)) and len(batch.commands) > 1:  # not applied; see `StateBatch`
+                now = time.monotonic()
+                alone: Batch[asyncio.Future[bytes]] = Batch(None if batch.timeout is None else max(0.001, began + batch.timeout - now))
+                alone.add(command, result)
+                self._send(loop, alone, now)
+            else:
+                result.set_exception(outcome)
 
 
 class Outbox:
     """Collects the commands of an actor until `flush`. See `Batch` for `timeout`."""
 
     def __init__(self, ports: HolderPorts, timeout: float | None = None) -> None:
-        self._ports, self._batch = ports, Batch(timeout)
+        self._ports = ports
+        self._batch: Batch[Then] = Batch(timeout)
         self._unanswered, self._sent_at = 0, 0.0
 
     def add(self, command: Command, then: Then) -> None:
@@ -212,6 +214,7 @@ class Outbox:
         self.flush()
         return math.inf
 
-    def _answered(self, batch: Batch, answer: LightFuture) -> None:
+    def _answered(self, batch: Batch[Then], answer: LightFuture) -> None:
         self._unanswered -= 1
-        batch.distribute(answer)
+        for then, outcome in batch.outcomes(answer):
+            then(outcome)

@@ -13,7 +13,6 @@ import weakref
 from collections import deque
 from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
 from contextvars import ContextVar
-from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
 from coterie.actors.errors import (
@@ -352,7 +351,7 @@ def _sending(tasks: Sequence[Deferred]) -> Steps:
 
 def _send_next(left: deque[Deferred]) -> _Request | None:
     """Send as many of the first tasks as fit into one request."""
-    node, newer, batch, request = left[0]._node, left[0]._newer, batching.Batch(), _Request([], set(), LightFuture())
+    node, newer, batch, request = left[0]._node, left[0]._newer, batching.Batch[Deferred](), _Request([], set(), LightFuture())
     try:
         while left and not batch.full and left[0]._node == node and left[0]._newer == newer:
             task = left.popleft()
@@ -364,7 +363,7 @@ def _send_next(left: deque[Deferred]) -> _Request | None:
             request.keys.add(task._key)
             command = task._stamp(command)
             command = command._replace(due=command.due + CANCEL_DELAY) if task._cancelling else command
-            batch.add(commands.encode(command), partial(_settle, task))
+            batch.add(commands.encode(command), task)
     except BaseException as error:  # the tasks that were taken must not wait forever
         for task in request.tasks:
             task._settle(error if isinstance(error, Exception) else batching.interrupted())
@@ -376,15 +375,12 @@ def _send_next(left: deque[Deferred]) -> _Request | None:
         return None
 
     def answered(answer: LightFuture) -> None:
-        batch.distribute(answer)
+        for task, outcome in batch.outcomes(answer):
+            task._settle(old_node(task._node) if isinstance(outcome, VersionMismatch) else refusal(task.name, task.id, outcome))
         request.settled.set()
 
     batch.send(node, answered)
     return request
-
-
-def _settle(task: Deferred, outcome: bytes | BaseException) -> None:
-    task._settle(old_node(task._node) if isinstance(outcome, VersionMismatch) else refusal(task.name, task.id, outcome))
 
 
 def refusal(name: str, task_id: str, outcome: bytes | BaseException) -> BaseException | None:
