@@ -112,7 +112,7 @@ class StateCore:
         self._clients = Clients(self.state, ports)
         self._leading = Leading(self.state, ports, self._propose)
         self._watches = StateWatches(node, self.state, ports, self.progress)
-        self._tasks = TaskNode(node, self.state, ports, self._propose)
+        self._tasks = TaskNode(node, self.state, ports, self._propose, self._processes.is_attached)
         self._format = TaskFormat(node, self.state, ports, self._propose, self._admit)
         self._bulk_reads: deque[tuple[StateRead, LightFuture]] = deque()  # the first one is being answered
 

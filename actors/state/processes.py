@@ -61,6 +61,9 @@ class Processes:
         self._urgent |= bool(self.state.ownership.items(self._node, process))
         self.wake_at = -math.inf
 
+    def is_attached(self, process: str) -> bool:
+        return process in self._attached
+
     def ended(self, process: str) -> None:
         self._attached.pop(process, None)
         self._ended[process] = None

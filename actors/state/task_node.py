@@ -6,7 +6,7 @@ A process ends its attempts itself when their `timeout` has passed. The node ste
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 import attrs
@@ -44,7 +44,8 @@ class _Timer:
 class TaskNode:
     """Call `applied` after commands, and `check` at `wake_at`."""
 
-    def __init__(self, node: str, state: SharedState, ports: Ports, propose: Propose) -> None:
+    def __init__(self, node: str, state: SharedState, ports: Ports, propose: Propose, is_attached: Callable[[str], bool]) -> None:
+        self._is_attached = is_attached
         self._node, self._state, self._ports, self._propose = node, state, ports, propose
         self._waiters: dict[str, list[tuple[float, LightFuture]]] = {}  # {id of a task: [(deadline, reply)]}
         self._count = 0
@@ -121,6 +122,9 @@ class TaskNode:
             if (run := task.run) is None or run.node != self._node or not run.timeout or (run.overdue and not run.frozen):
                 continue
             timer = self._timers[task.id, run.token] = before.get((task.id, run.token)) or _Timer(now)
+            if not self._is_attached(run.process):  # it can't report since this node restarted, and is not hung; its lease decides
+                timer.since = now
+                times.append(now + HUNG_AFTER / 4)  # so that most of the time is left when it attaches
             due, cause = timer.since + 1.1 * run.timeout + HUNG_AFTER, "frozen" if timer.asked else ""
             if run.frozen:
                 timer.frozen_at = now if timer.frozen_at is None else timer.frozen_at

@@ -15,7 +15,6 @@ from tests.sim.state.world import run
 FOUND_BY: dict[str, int] = {
     "silence_counts_as_death": 2,
     "node_promises_too_much": 31,
-    "check_asks_about_the_process": 151,
     "renewal_covers_absent_processes": 19,
     "renewed_without_applying": 6,
     "acquired_with_a_full_disk": 0,

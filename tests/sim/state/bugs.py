@@ -46,11 +46,6 @@ def node_promises_too_much() -> Patch:
     return NodeLease, "end", lambda self, process, ttl: original(self, process, ttl) + 0.2 * ttl
 
 
-def check_asks_about_the_process() -> Patch:
-    """The node answers with the lease of the process, whichever item and token it asks about."""
-    return Processes, "seconds_left", lambda self, owned, token, ttl: self._left(self._lease.end(owned.process, ttl), ttl)
-
-
 def renewal_covers_absent_processes() -> Patch:
     """The leader renews for all processes of a node."""
     original = LeaderLeases.renew
@@ -190,7 +185,6 @@ def watch_resumes_without_changes() -> Patch:
 PROMISES: dict[Callable[[], Patch], str] = {
     silence_counts_as_death: "rule 1",
     node_promises_too_much: "rule 1",
-    check_asks_about_the_process: "rule 2",
     renewal_covers_absent_processes: "rule 3",
     renewed_without_applying: "rule 3",
     acquired_with_a_full_disk: "rule 3",

@@ -15,6 +15,7 @@ from coterie.actors.service.runners.slots import Slots
 from coterie.actors.service.runners.tasks import TaskRuns
 from coterie.actors.state import task_times
 from coterie.actors.state.commands import Counted
+from coterie.actors.state.processes import Processes
 from coterie.actors.state.task_scheduler import Scheduler
 from coterie.actors.state.tasks import TaskTable
 from tests.sim.state.bugs import Patch
@@ -24,6 +25,11 @@ def assignment_counts_as_a_start() -> Patch:
     """A task is charged for the end of a process that has never called it."""
     original = TaskTable._interrupt
     return TaskTable, "_interrupt", lambda self, task, *rest: original(self, self.amend(task, begun=True), *rest)
+
+
+def check_asks_about_the_process() -> Patch:
+    """The node answers with the lease of the process, whichever item and token it asks about."""
+    return Processes, "seconds_left", lambda self, owned, token, ttl: self._left(self._lease.end(owned.process, ttl), ttl)
 
 
 def obeying_counts_as_success() -> Patch:
@@ -135,6 +141,7 @@ def reserved_task_stays() -> Patch:
 # {bug: (the promise that it breaks, a focus with which a run finds it soon)}
 BROKEN: dict[Callable[[], Patch], tuple[str, tuple[str, ...]]] = {
     assignment_counts_as_a_start: ("never called", ("clients", "kill", "pause_process")),
+    check_asks_about_the_process: ("task twice", ("freeze", "restart")),
     obeying_counts_as_success: ("false success", ("jobs", "stop_worker", "isolate")),
     timeout_frees_the_key: ("overdue thread", ("hangs",)),
     frozen_process_loses_its_task: ("overdue thread", ("freezes",)),

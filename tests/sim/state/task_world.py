@@ -26,7 +26,7 @@ SHORTENED = (
     (tasks, "MAX_SUSPECT_PAUSE", 500),
     (attempts, "SAMPLE", 3),
 )
-NODE_FAULTS = ("crash", "transfer", "isolate", "restart", "lag", "fill_disk", "use_reserve")
+NODE_FAULTS = ("crash", "transfer", "isolate", "restart", "freeze", "lag", "fill_disk", "use_reserve")
 WORKER_FAULTS = ("kill", "pause_process", "stop_worker", "stop_worker", "stop_with_a_full_disk", "step_clock")
 CONDITIONS = {"clients": 0.3, "format 5": 0.15, "small budgets": 0.25, "jobs": 0.3, "lasting fault": 0.4}  # with their probabilities
 SMALL_BUDGET = 2000  # bytes of results, and of failed tasks: four of each
