@@ -10,8 +10,10 @@ import pickle
 import sqlite3
 import sys
 import typing
-from collections.abc import Awaitable, Iterable
+from collections.abc import Awaitable, Hashable, Iterable
 from dataclasses import dataclass
+from datetime import UTC, date, datetime
+from pathlib import Path
 from typing import TYPE_CHECKING, Literal, TypedDict, TypeVar, Unpack
 from unittest import mock
 
@@ -23,6 +25,7 @@ from coterie import Cluster, InvalidRequest, UndecodablePayload
 from coterie.actors.errors import describe
 from coterie.actors.service.runners.definitions.signatures import fingerprint
 from coterie.actors.service.runners.definitions.task_codec import TaskCodec
+from coterie.transport import logs
 
 if TYPE_CHECKING:
     from decimal import Decimal as Money
@@ -61,6 +64,15 @@ def session_first(function):
     @functools.wraps(function)
     def wrapper(*args, **kwargs):
         return function("session", *args, **kwargs)
+
+    return wrapper
+
+
+def session_by_name(function):
+    @functools.wraps(function)
+    def wrapper(*args, **kwargs):
+        kwargs.setdefault("db", "session")
+        return function(*args, **kwargs)
 
     return wrapper
 
@@ -124,6 +136,35 @@ def test_a_wrapper_may_supply_take_or_convert_arguments():
     arrives(functools.partial(session_first(needs_session), colour=Colour.RED), Order(1))
 
 
+def test_a_value_is_not_converted_by_the_annotation_of_its_neighbour():
+    def resize(db, ratio: float = 1, count: int = 1): ...
+
+    arrives(session_first(resize), 0.5, 3)
+    # A worker of 0.2.0 still finds the parameters that it knows.
+    assert msgpack.unpackb(codec(functools.cache(resize)).encode(("a", 3), {})) == {"db": b'"a"', "ratio": b"3"}
+
+
+def test_a_value_keeps_its_member_of_a_union():
+    def work(value: str | Path | date | datetime | dict[str, int] | Order) -> str | Path | date | datetime | dict[str, int] | Order: ...
+
+    for value in ("a", Path("a"), date(2030, 1, 2), datetime(2030, 1, 2, tzinfo=UTC), {"number": 1}, Order(1)):
+        arrives(work, value)
+        arrives(session_first(work), value=value)
+        assert repr(codec(work).decode_result(codec(work).encode_result(value))) == repr(value)
+    with pytest.raises(InvalidRequest, match="argument 'value'"):
+        codec(work).encode(({1},), {})
+
+
+def test_the_first_conversion_inside_a_plain_container_logs_a_warning(caplog):
+    def count(totals: dict, orders: list[Order] = ()): ...
+
+    own = codec(count)
+    for totals, warnings in (({"a": [1.5]}, 0), ({7: 1}, 1), ({"a": date(2030, 1, 2)}, 1)):
+        own.encode((totals, [Order(1)]), {})
+        logs.backlog.drain(60)
+        assert caplog.text.count("argument 'totals'") == warnings
+
+
 def test_a_wrong_call_is_refused_whenever_the_function_shows_it():
     for function, args in ((forwarding(one), ()), (for_tenant(one), (Order(1),)), (loading(one), (1, 2))):
         with pytest.raises(TypeError, match="task 'work'"):
@@ -155,6 +196,11 @@ def test_other_signatures_and_annotations():
     arrives(Service().method, Service.Job(1))
     for function in (Service(), Service.of_class, Service.static, vars(Service)["static"], functools.partial(needs_session, None)):
         arrives(function, Order(1))
+
+    def classify(cls: Hashable):
+        return cls
+
+    arrives(classify, "spam")
     arrives(unpacking, order=Order(1))
     arrives(unpacking, colour=Colour.RED)
     arrives(quoted, [Order(1)], Order(2))
@@ -256,11 +302,30 @@ def test_a_job_gets_its_run_unless_a_decorator_fills_the_parameter():
         "patched": mock.patch("os.getcwd")(lambda getcwd: None),
         "forwarded": forwarding(lambda context: context),
         "both": session_first(lambda db, run: (db, run)),
+        "renamed": session_by_name(lambda context, db: (db, context)),
     }.items():
         own.job(every="1h", name=name)(function)
     jobs = own._functions.jobs
-    assert [name for name, job in jobs.items() if job.wants_run] == ["forwarded", "both"]
-    assert jobs["both"].function("the run") == ("session", "the run")
+    assert [name for name, job in jobs.items() if job.wants_run] == ["forwarded", "both", "renamed"]
+    assert jobs["both"].function("the run") == jobs["renamed"].function("the run") == ("session", "the run")
+    own.stop()
+
+
+def test_a_topic_function_gets_its_record_beside_what_a_decorator_supplies():
+    own, got = Cluster(node_id="n1"), []
+
+    def typed(db: str, order: Order):
+        got.append((db, order))
+
+    for name, function in {
+        "first": session_first(typed),
+        "keyword": session_by_name(typed),
+        "untyped": session_by_name(lambda body, db: got.append((db, body))),
+        "nothing": session_first(lambda db: got.append((db,))),
+    }.items():
+        own.on("orders", name=name)(function)
+        own._functions.topics[name].handle_sync("orders", b'{"number":1}', mock.Mock(headers={}))
+    assert got == [("session", Order(1)), ("session", Order(1)), ("session", b'{"number":1}'), ("session",)]
     own.stop()
 
 

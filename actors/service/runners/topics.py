@@ -15,9 +15,8 @@ from coterie.actors.handler import FOR_HANDLER, REQUEUED, Record
 from coterie.actors.messages import DeadLetter, Each, StartAt
 from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.imports import IMPORTING
-from coterie.actors.service.runners.definitions import wrappers
 from coterie.actors.service.runners.definitions.annotations import Annotations, UnresolvedAnnotation
-from coterie.actors.service.runners.definitions.signatures import annotation_text, body_runs, is_option, name_of, signature_of
+from coterie.actors.service.runners.definitions.signatures import annotation_text, body_runs, is_option, name_of, unsupplied
 from coterie.actors.service.runners.loop import EventLoop
 from coterie.transport.logs import Log
 
@@ -93,9 +92,10 @@ class TopicFunction:
         if self._positional is not None:
             return
         positional, named, kind = list[str](), dict[str, str](), cast(Any, bytes)
-        parameters = [each for each in signature_of(self.defined).parameters.values() if each.kind is not each.VAR_KEYWORD]
+        signature, certain = unsupplied(self.defined)
+        parameters = [each for each in signature.parameters.values() if each.kind is not each.VAR_KEYWORD]
         record = next((each for each in parameters if self._takes_record(each, may_import)), None)
-        data = self._content([each for each in parameters if each is not record], may_import)
+        data = self._content([each for each in parameters if each is not record], certain, may_import)
         for place, parameter in enumerate(parameters):
             if parameter is not record and parameter is not data:
                 continue
@@ -121,11 +121,11 @@ class TopicFunction:
             return named
         return Record in (annotation, *get_args(annotation)) or (parameter.name == "record" and annotation in (_NO_TYPE, Any))
 
-    def _content(self, parameters: list[Parameter], may_import: bool) -> Parameter | None:
-        """Return the parameter that gets the content, if there is one."""
+    def _content(self, parameters: list[Parameter], certain: bool, may_import: bool) -> Parameter | None:
+        """Return the parameter that gets the content, if there is one. See `unsupplied`."""
         takers = [each for each in parameters if not is_option(self.defined, each)]
         required = [each for each in takers if each.default is _NO_TYPE and each.kind is not each.VAR_POSITIONAL]
-        if len(required) > 1 and wrappers.passing(self.defined) != "same":  # a decorator supplies the others
+        if len(required) > 1 and not certain:  # a decorator supplies the others
             typed = [each for each in required if each.annotation is not _NO_TYPE and self._may_be_content(each, may_import)]
             if found := typed[:1] or [each for each in required if each.name in ("data", "payload")]:
                 return found[0]

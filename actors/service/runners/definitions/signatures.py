@@ -84,10 +84,32 @@ def signature_of(function: Callable[..., object], own: bool = False) -> Signatur
     if len(outer.parameters) != len(inner.parameters) and not any(each.kind in _VARIABLE for each in outer.parameters.values()):
         inner = outer.replace(parameters=[_annotated_like(each, inner) for each in outer.parameters.values()])
     first = next(iter(inner.parameters), "")
-    if first in ("self", "cls") and _uses(function, first):
+    owner = getattr(wrappers.innermost(function), "__qualname__", "").rpartition(".")[0]
+    if first in ("self", "cls") and owner and not owner.endswith("<locals>") and _uses(function, first):
         bound = f"{'obj' if first == 'self' else 'Class'}.{getattr(function, '__name__', 'method')}"
         raise InvalidRequest(f"{name_of(function)} is a method without an object; apply the decorator to `{bound}` instead")
     return inner
+
+
+def unsupplied(function: Callable[..., Any]) -> tuple[Signature, bool]:
+    """Return the parameters that its decorators leave to a function's caller.
+
+    The second value is False if a decorator may supply some of these too.
+    """
+    signature, added = signature_of(function), wrappers.supplied(function)
+    if added is None:
+        return signature, False
+    left, by_keyword = list[Parameter](), False
+    for place, each in enumerate(signature.parameters.values()):
+        if place < added.leading and each.kind in (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD):
+            continue
+        if each.name in added.keywords and each.kind in (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY):
+            by_keyword = True  # a later positional argument would take its place
+        elif not by_keyword or each.kind is Parameter.VAR_KEYWORD:
+            left.append(each)
+        elif each.kind is not Parameter.VAR_POSITIONAL:
+            left.append(each.replace(kind=Parameter.KEYWORD_ONLY))
+    return signature.replace(parameters=left), True
 
 
 def _annotated_like(parameter: Parameter, inner: Signature) -> Parameter:
@@ -132,9 +154,9 @@ def job_caller(function: Callable[..., object]) -> tuple[Callable[..., object], 
 
     Raises InvalidRequest.
     """
-    signature, call = signature_of(function), body_runs(function)
+    (signature, certain), call = unsupplied(function), body_runs(function)
     parameters = [each for each in signature.parameters.values() if not _is_bound(function, each)]
-    if _supplied(function, parameters):
+    if not certain and _supplied(function, parameters):
         taker = next(filter(_asks_for_run, parameters), None)
         if taker is None or taker is parameters[0] or taker.kind is Parameter.POSITIONAL_ONLY:
             return call, taker is not None
@@ -152,20 +174,20 @@ def job_caller(function: Callable[..., object]) -> tuple[Callable[..., object], 
     try:
         signature.bind(*[None] * by_position, **dict.fromkeys(keywords))
     except TypeError as error:
-        raise InvalidRequest(f"the function gets only a Run: {error}") from None
+        raise InvalidRequest(f"the function gets only a Run: {error} in {name_of(function)}") from None
     return (lambda run: call(**{keywords[0]: run})) if keywords else call, taker is not None
 
 
 def _supplied(function: Callable[..., object], parameters: list[Parameter]) -> bool:
     """Return whether a job's decorator supplies its other required parameters."""
     required = [each for each in parameters if each.default is Parameter.empty and each.kind not in _VARIABLE and not _asks_for_run(each)]
-    if not required or (passing := wrappers.passing(function)) == "same":
+    if not required:
         return False
     if not any(each.kind in _VARIABLE for each in signature_of(function, own=True).parameters.values()) and type(function) is FunctionType:
         return False  # the wrapper says what it takes
     # With a further parameter, the decorator may supply that one, and the first takes the `Run` under another name.
     return (
-        (passing == "more" and len(parameters) == 1)
+        (wrappers.passing(function) == "more" and len(parameters) == 1)
         or len(required) > 1
         or any(map(_asks_for_run, parameters))
         or _is_resource(required[0])

@@ -10,7 +10,8 @@ import contextlib
 import functools
 import inspect
 import operator
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Iterator, Mapping
+import re
+from collections.abc import Awaitable, Callable, Collection, Container, Coroutine, Hashable, Iterable, Iterator, Mapping, Sized
 from inspect import Parameter
 from itertools import starmap
 from types import FunctionType, GenericAlias, UnionType
@@ -20,17 +21,20 @@ import msgpack
 
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge, UndecodablePayload
 from coterie.actors.service import payloads
-from coterie.actors.service.payloads.shapes import Shape, is_typed_dict
+from coterie.actors.service.payloads.shapes import Shape, has_fields, is_typed_dict
 from coterie.actors.service.runners.definitions import wrappers
 from coterie.actors.service.runners.definitions.annotations import RESULT, Annotations
 from coterie.actors.service.runners.definitions.signatures import name_of, signature_of
 from coterie.actors.state.task_commands import MAX_ARGUMENTS
 from coterie.proto.packing import pack
+from coterie.transport.logs import Log
 
+LOG: Final = Log("coterie.payloads")
 EXACT: Final = "a call of coterie 0.3.0"  # the only key of the exact form; a worker of 0.2.0 quotes it in its error
 PLAIN: Final = ""  # in place of a parameter: the value is plain JSON, whatever the annotations say
 RAW: Final = "<bytes>"  # the same for bytes
 PLAIN_RESULT: Final = b" "  # precedes a result that is plain JSON in spite of its annotation
+MEMBER: Final = "|"  # between a parameter and the class of one member of its union; in a result, before and after that class
 
 _POSITIONAL: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 
@@ -70,9 +74,11 @@ def _codec(annotation: object, strict: bool = False) -> _Codec:
 
 
 def _readable(hint: object) -> Any:
-    """Replace `Iterable`, which says nothing about JSON, by a type that does."""
+    """Replace an abstract class that says nothing about JSON by a type that does."""
     origin, arguments = get_origin(hint) or hint, get_args(hint)
-    if origin is Iterable:
+    if origin is Hashable or origin is Sized:
+        return Any
+    if origin is Iterable or origin is Container:
         return GenericAlias(Collection, arguments or (Any,))
     if origin in (Union, UnionType) and any(cast(object, get_origin(each)) is Iterable for each in arguments):
         return functools.reduce(operator.or_, map(_readable, arguments))
@@ -99,21 +105,39 @@ class TaskCodec:
         self._codecs = {PLAIN: _codec(Parameter.empty), RAW: _codec(bytes)}
 
     def _codec(self, parameter: str) -> _Codec:
-        """Return the codec of a parameter, of `RESULT`, or of `kwargs.key`.
+        """Return the codec of a parameter, `RESULT`, `kwargs.key` or `parameter|Class`.
 
         Raises InvalidRequest.
         """
         if (codec := self._codecs.get(parameter)) is None:
-            name, _, key = parameter.partition(".")
-            hint, strict = self._annotations.resolve(name), False
-            if name == RESULT and get_origin(hint) in (Awaitable, Coroutine):
-                hint = get_args(hint)[-1]
-            elif get_origin(hint) is Unpack and is_typed_dict(keys := get_args(hint)[0]):
-                hint, strict = Parameter.empty, True
-                with contextlib.suppress(NameError):
-                    hint = get_type_hints(keys).get(key, hint)
-            codec = self._codecs[parameter] = _codec(hint, strict)
+            whole, _, member = parameter.partition(MEMBER)
+            hint, strict = self._hint(whole)
+            if member and (hint := _members(hint).get(member)) is None:
+                raise InvalidRequest(f"its annotation has no member {member}")
+            codec = _codec(hint, strict)
+            if _is_loose(hint):
+                codec = _warning_once(codec, self._where("result" if whole == RESULT else f"argument {whole!r}"))
+            self._codecs[parameter] = codec
         return codec
+
+    def _hint(self, parameter: str) -> tuple[Any, bool]:
+        """Return the type of one value, and `strict` for `_codec`. Raises InvalidRequest."""
+        name, _, key = parameter.partition(".")
+        hint = self._annotations.resolve(name)
+        if name == RESULT and get_origin(hint) in (Awaitable, Coroutine) and get_args(hint):
+            return get_args(hint)[-1], False
+        if get_origin(hint) is Unpack and is_typed_dict(keys := get_args(hint)[0]):
+            with contextlib.suppress(NameError):
+                return get_type_hints(keys).get(key, Parameter.empty), True
+            return Parameter.empty, True
+        return hint, False
+
+    def _members(self, parameter: str) -> list[str]:
+        """Return a name for each member of a union that JSON can't tell apart."""
+        with contextlib.suppress(InvalidRequest):
+            if not self._is_usable(parameter):
+                return [f"{parameter}{MEMBER}{name}" for name in _members(self._hint(parameter)[0])]
+        return []
 
     def _where(self, what: str) -> str:
         return f"task {self._name!r}, {what} of {name_of(self._function)}"
@@ -137,8 +161,11 @@ class TaskCodec:
             data = None
         if data is None:
             self._check_wrapper(args, kwargs)
-            data = pack({EXACT: [*starmap(self._exact, enumerate(args)), *starmap(self._exact, kwargs.items())]})
+            data = pack({EXACT: self._values(args, kwargs)})
         return self._limited("arguments have", data)
+
+    def _values(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> list[_Value]:
+        return [*starmap(self._exact, enumerate(args)), *starmap(self._exact, kwargs.items())]
 
     def _named(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> bytes | None:
         """Return the named form, or None if it can't express the call."""
@@ -146,7 +173,7 @@ class TaskCodec:
             given: Mapping[str, object] = dict(zip(self._positional, args, strict=False))
         else:
             given = self._signature.bind(*args, **kwargs).arguments
-        encoded = {}
+        encoded, converts = {}, False
         for name, value in given.items():
             parameter = self._parameters[name]
             try:
@@ -157,7 +184,7 @@ class TaskCodec:
                 raise
             # With a wrapper that supplies the first argument, this may be the annotation of another value.
             if self._wrapped and not self._trusted() and not _same(_each(parameter, self._codec(name).decode, encoded[name]), value):
-                return None
+                converts = True
         if not self._wrapped:  # only a wrapper can tell `f(1)` from `f(n=1)`
             return pack(encoded)
         try:
@@ -170,8 +197,9 @@ class TaskCodec:
         if not encoded:
             return None
         # A worker of 0.2.0 keeps the last value of a repeated key, so it ignores this one.
-        form = next(iter(encoded)), (len(args), list(kwargs))
-        return bytes(msgpack.Packer().pack_map_pairs([form, *encoded.items()]))
+        form = next(iter(encoded)), (EXACT, self._values(args, kwargs)) if converts else (len(args), list(kwargs))
+        data = bytes(msgpack.Packer().pack_map_pairs([form, *encoded.items()]))
+        return None if converts and len(data) > MAX_ARGUMENTS else data  # the exact form has each value only once
 
     def _check_wrapper(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> None:
         """Raise TypeError if the outermost wrapper would refuse a call."""
@@ -219,8 +247,9 @@ class TaskCodec:
         parameter = self._parameters.get(expected)
         if not self._trusted() or not self._is_usable(expected) or (value is None and parameter and parameter.default is None):
             yield from (PLAIN, RAW)
-        if not self._trusted():
-            yield from self._parameters
+        yield from self._members(expected)
+        for other in () if self._trusted() else self._parameters:
+            yield from (other, *self._members(other))
 
     def _is_usable(self, parameter: str) -> bool:
         """Return whether an annotation can be resolved, and describes JSON."""
@@ -240,14 +269,20 @@ class TaskCodec:
         """
         pairs = msgpack.unpackb(data, object_pairs_hook=tuple)
         if pairs and pairs[0][0] == EXACT:
-            values = [(keyword, self._decoded(parameter, each)) for keyword, parameter, each in pairs[0][1]]
-            return tuple(value for keyword, value in values if keyword is None), {key: value for key, value in values if key is not None}
-        given = {name: self._argument(name, value) for name, value in dict(pairs).items()}
+            return self._exactly(pairs[0][1])
+        named = dict(pairs)
+        if len(pairs) > len(named) and pairs[0][1][0] == EXACT:
+            return self._exactly(pairs[0][1][1])
+        given = {name: self._argument(name, value) for name, value in named.items()}
         if len(pairs) > len(given):
             return self._as_called(given, *pairs[0][1])
         if len(given) in self._counts and list(given) == self._positional[: len(given)]:
             return tuple(given.values()), {}
         return self._by_name(given)
+
+    def _exactly(self, encoded: list[_Value]) -> Call:
+        values = [(keyword, self._decoded(parameter, each)) for keyword, parameter, each in encoded]
+        return tuple(value for keyword, value in values if keyword is None), {key: value for key, value in values if key is not None}
 
     def _argument(self, name: str, encoded: Any) -> object:
         kind = Parameter.VAR_POSITIONAL if type(encoded) is list else Parameter.VAR_KEYWORD if type(encoded) is tuple else None
@@ -266,7 +301,7 @@ class TaskCodec:
 
     def _decoded(self, parameter: str, data: bytes) -> object:
         if parameter not in self._codecs:
-            self._parameter(parameter.partition(".")[0])
+            self._parameter(re.split(r"[.|]", parameter)[0])
         try:
             return self._codec(parameter).decode(data)
         except (UndecodablePayload, InvalidRequest) as error:
@@ -310,7 +345,7 @@ class TaskCodec:
         try:
             data = self._codec(RESULT).encode(value)
         except InvalidRequest as error:
-            if (data := self._plain_result(value)) == b"":
+            if (data := self._plain_result(value) or self._member_result(value)) == b"":
                 raise InvalidRequest(f"{self._where('result')}: {error}") from None
         return self._limited("result has", data)
 
@@ -323,11 +358,23 @@ class TaskCodec:
                     return PLAIN_RESULT + data
         return b""
 
+    def _member_result(self, value: Any) -> bytes:
+        """Encode a result by one member of its union, or return b""."""
+        for member in self._members(RESULT):
+            with contextlib.suppress(InvalidRequest):
+                codec = self._codec(member)
+                if _same(codec.decode(data := codec.encode(value)), value):
+                    return f"{member.removeprefix(RESULT)}{MEMBER}".encode() + data
+        return b""
+
     def decode_result(self, data: bytes) -> Any:
         """Decode a result. Raises UndecodablePayload."""
         if data.startswith(PLAIN_RESULT) and not (self._is_usable(RESULT) and self._codec(RESULT).decode is bytes):
             return self._codecs[PLAIN].decode(data)
         try:
+            if data.startswith(MEMBER.encode()) and not self._is_usable(RESULT):
+                _, member, data = data.split(MEMBER.encode(), 2)
+                return self._codec(f"{RESULT}{MEMBER}{member.decode()}").decode(data)
             return self._codec(RESULT).decode(data)
         except InvalidRequest as error:
             raise UndecodablePayload(f"{self._where('result')}: {error}") from None
@@ -338,6 +385,38 @@ class TaskCodec:
                 f"task {self._name!r}: the {what} {len(data)} bytes, and the limit is {MAX_ARGUMENTS}; store the data elsewhere, and pass its id"
             )
         return data
+
+
+def _members(hint: Any) -> dict[str, Any]:
+    """Return the members of a union by their classes' names, which all processes share."""
+    shape = Shape(hint)
+    return {each.cls.__name__: each.hint for each in reversed(shape.args)} if shape.cls is Union else {}
+
+
+def _is_loose(hint: Any) -> bool:
+    """Return whether a type, such as `dict`, turns some values into plain JSON."""
+    shapes = [] if hint is Parameter.empty else [Shape(_readable(hint))]
+    for shape in shapes:
+        bare = shape.cls in (dict, list, tuple, set, frozenset) or shape.cls.__module__ == "collections.abc"
+        if (bare and not shape.args) or (shape.cls is object and shape is not shapes[0]):
+            return True
+        if not has_fields(shape.cls):  # `payloads` warns about fields
+            shapes += [each for each in shape.args if each not in shapes]
+    return False
+
+
+def _warning_once(codec: _Codec, where: str) -> _Codec:
+    warned = False
+
+    def encode(value: Any) -> bytes:
+        nonlocal warned
+        data = codec.encode(value)
+        if not warned and codec.decode(data) != value:
+            warned = True
+            LOG.warning("%s: its contents arrive as plain JSON, such as text for a date or a key; annotate their types", where)
+        return data
+
+    return _Codec(encode, codec.decode)
 
 
 def _accepts(signature: inspect.Signature, count: int) -> bool:
@@ -358,7 +437,7 @@ def _each(parameter: Parameter, convert: Callable[[Any], object], value: Any) ->
 def _same(back: Any, value: Any) -> bool:
     """Return whether a value that has come back equal has also kept its classes."""
     if type(back) is not type(value):
-        return type(back) is float and type(value) is int
+        return False
     if isinstance(value, dict):
         return all(map(_same, back, value)) and all(map(_same, back.values(), value.values()))
     return all(map(_same, back, value)) if isinstance(value, (list, tuple)) else True
