@@ -278,6 +278,19 @@ def loggable(error: BaseException) -> str:
     return "InvalidRequest: a field is not valid; the caller gets the details" if isinstance(error, InvalidRequest) else describe(error)
 
 
+def meaning(error: BaseException) -> BaseException:
+    """Return a signal such as `Retry` that a task group has wrapped, or else `error`."""
+    if isinstance(error, BaseExceptionGroup):
+        for kind in (Retry, RejectRecord, RunLost):
+            found, others = error.split(kind)
+            if found is not None and others is None:
+                first: BaseException = found
+                while isinstance(first, BaseExceptionGroup):
+                    first = first.exceptions[0]
+                return first
+    return error
+
+
 def describe(error: BaseException) -> str:
     """Return an exception's type and text, even if its `__str__` raises an error.
 

@@ -428,7 +428,11 @@ class LocalCluster(Decorators):
 
 
 def run_delayed_tasks(cluster: Cluster | AsyncCluster | LocalCluster) -> int:
-    """Make all delayed tasks and retries due now. Returns their number."""
+    """Make all delayed tasks and retries due now. Returns their number.
+
+    Like `wait_for_tasks`, it first sends the tasks that are held back.
+    """
+    deferred.send_all()
     total = 0
     while True:
         applied: Any = cluster._task_node().ask(request(ChangeTasks("hasten", time=int(time.time() * 1000))))  # an `AppliedBatch`
@@ -442,7 +446,7 @@ def run_delayed_tasks(cluster: Cluster | AsyncCluster | LocalCluster) -> int:
 def wait_for_tasks(cluster: Cluster | AsyncCluster | LocalCluster, timeout: float = TIMEOUT, delayed: bool = False) -> None:
     """Wait until no task waits or runs.
 
-    It first sends the tasks that a batch or a transaction of this process holds back.
+    It first sends the tasks that a batch or a transaction of this process holds back, except those of running tasks and jobs.
     It blocks, so a coroutine must call it with `asyncio.to_thread`.
 
     Args:

@@ -21,7 +21,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone
 from msgspec.structs import replace
 
-from coterie.actors.errors import InvalidRequest, RejectRecord, Retry, UnknownTask
+from coterie.actors.errors import InvalidRequest, RejectRecord, Retry, UnknownTask, meaning
 from coterie.actors.runtime.forks import ProcessLock
 from coterie.actors.service.runners.calls import HandBack
 from coterie.actors.service.runners.definitions.task import Task, options_of
@@ -300,10 +300,10 @@ def _run(call: bytes) -> bytes:
         returned = True
         report.value = json.loads(reports.to_json(package.normalize(value), f"the result of {task.module_path} has", reports.MAX_VALUE))
     except BaseException as error:
-        if not isinstance(error, Retry):
+        if not isinstance(meaning(error), Retry):
             report.fail(error)
         run._notes = report.encode()
-        if not run.stopping and (returned or _is_last(error, record, options)):
+        if not run.stopping and (returned or _is_last(meaning(error), record, options)):
             finished("failed")  # here, so that Django logs the traceback
         if returned:  # the work is done, and a retry would repeat it
             raise RejectRecord(f"the result of {task.module_path} can't be stored: {error}") from error

@@ -6,7 +6,7 @@ import contextlib
 import contextvars
 from collections.abc import Callable, Iterator, Sequence
 
-from coterie.actors.errors import RejectRecord, Retry, RunLost
+from coterie.actors.errors import meaning
 from coterie.actors.service.runners import hooks
 from coterie.actors.service.runners.core import Call
 from coterie.actors.service.runners.definitions import task_spans
@@ -39,22 +39,10 @@ class Scope:
             try:
                 yield
             except BaseExceptionGroup as group:
-                if (meant := _meaning(group)) is group:
+                if (meant := meaning(group)) is group:
                     raise
                 raise meant from None
 
     def _note(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if error is not None and self.failed_in is None:
             self.failed_in = contextvars.copy_context()
-
-
-def _meaning(group: BaseExceptionGroup[BaseException]) -> BaseException:
-    """Return a signal such as `Retry` that a task group has wrapped, or the group."""
-    for kind in (Retry, RejectRecord, RunLost):
-        found, others = group.split(kind)
-        if found is not None and others is None:
-            first: BaseException = found
-            while isinstance(first, BaseExceptionGroup):
-                first = first.exceptions[0]
-            return first
-    return group

@@ -91,6 +91,12 @@ class Backend(TransactionTestCase):
         postponed = finished(tasks.postpone_once.enqueue())
         assert (postponed.status, postponed.attempts, postponed.errors) == ("SUCCESSFUL", 2, [])
 
+    def test_a_retry_from_a_task_group_is_no_failure(self):
+        seen = self.record_signals()
+        result = finished(tasks.postpone_in_group.enqueue())
+        assert (result.attempts, result.errors) == (2, [])
+        assert [status for name, _, status in seen if name == "finished"] == ["SUCCESSFUL"]
+
     def test_run_after_waits_with_and_without_time_zones(self):
         for use_tz in (True, False):
             with override_settings(USE_TZ=use_tz, TIME_ZONE="Asia/Tokyo"):

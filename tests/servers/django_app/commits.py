@@ -11,7 +11,7 @@ from django.test import TestCase, TransactionTestCase, override_settings
 
 from coterie import NoQuorum, PayloadTooLarge, UnknownTask
 from coterie.django import cluster
-from coterie.testing import wait_for_tasks
+from coterie.testing import run_delayed_tasks, wait_for_tasks
 
 from . import tasks
 from .backend import with_options
@@ -115,6 +115,17 @@ class Commits(Observing, TransactionTestCase):
             assert tasks.echo.get_result(other.id).return_value == [[2], {}]
         assert self.sent == [1, 2]
 
+    def test_waiting_leaves_the_transaction_of_a_running_task_alone(self):
+        tasks.entered.clear()
+        tasks.release.clear()
+        self.addCleanup(tasks.release.set)
+        tasks.enqueue_and_roll_back.enqueue()
+        assert tasks.entered.wait(60)
+        self.assertRaises(TimeoutError, wait_for_tasks, cluster, 0)
+        tasks.release.set()
+        wait_for_tasks(cluster, 60)
+        self.assertRaises(UnknownTask, cluster.task_result("undone").status)
+
     def test_the_options_of_backend_project_and_task(self):
         def sent_at_once():
             with transaction.atomic():
@@ -186,6 +197,11 @@ class InTheTransactionOfATest(Observing, TestCase):
         assert self.stored(result) == [False]
         wait_for_tasks(cluster, 60)
         assert (tasks.echo.get_result(result.id).status, self.sent) == ("SUCCESSFUL", [1])
+
+    def test_running_delayed_tasks_sends_them(self):
+        later = tasks.patient.using(delay="1h").enqueue("later")
+        assert run_delayed_tasks(cluster) == 1
+        assert later.result(60) == "later"
 
     def test_captured_callbacks_send_it(self):
         with self.captureOnCommitCallbacks(execute=True):

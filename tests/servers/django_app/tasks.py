@@ -10,6 +10,7 @@ from pathlib import Path
 
 from django.conf import settings
 from django.contrib.auth.models import Group
+from django.db import transaction
 
 from coterie import Retry, current_run
 from coterie.django import cluster
@@ -32,6 +33,15 @@ def note(what):
 def native(label: str) -> str:
     note(label)
     return label.upper()
+
+
+@cluster.task
+def enqueue_and_roll_back() -> None:
+    with transaction.atomic():
+        patient.using(id="undone").enqueue("undone")
+        entered.set()
+        release.wait(60)
+        transaction.set_rollback(True)
 
 
 @cluster.job()
@@ -80,6 +90,12 @@ def succeed_in(context, attempt, padding=0):
 def postpone_once(context):
     if context.attempt == 1:
         raise Retry(after=0)
+
+
+@task(takes_context=True)
+def postpone_in_group(context):
+    if context.attempt == 1:
+        raise ExceptionGroup("of a TaskGroup", [Retry(after=0)])
 
 
 @task

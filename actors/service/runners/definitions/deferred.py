@@ -28,6 +28,7 @@ from coterie.actors.errors import (
 from coterie.actors.runtime import LightFuture, forks, gather
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.link import Link, batching
+from coterie.actors.service.runners.run import CURRENT
 from coterie.actors.state import commands
 from coterie.actors.state.messages import MAX_BATCH
 from coterie.actors.state.task_commands import Enqueue, needs_upgrade
@@ -65,6 +66,7 @@ class Deferred:
         self._node, self._stamp, self._key = node, stamp, command.order_key
         self._newer = needs_upgrade(command)  # a cluster with old nodes refuses the whole request, so it has only such tasks
         self._thread, self._own_id = threading.get_ident(), own_id
+        self._run = _running()
         self._unsent = [command]  # `pop` is atomic, so one thread takes it, and a signal handler can't deadlock
         self._holds: list[None] = []
         self._settled = LightFuture()
@@ -113,6 +115,12 @@ class Deferred:
     def _settle(self, error: BaseException | None) -> None:
         self.error = error
         self._settled.set()
+
+
+def _running() -> object:
+    """Return the attempt or the run of a job that the caller belongs to, or None."""
+    run = CURRENT.get(None)
+    return None if run is None else run._call
 
 
 def _always() -> bool:
@@ -256,8 +264,11 @@ def release(tasks: Sequence[Deferred]) -> None:
 
 
 def send_all() -> None:
-    """Send every held task of this process now. Raises BatchFailed."""
-    tasks = _all_pending()
+    """Send the held tasks of this process now. Raises BatchFailed.
+
+    Those of another attempt or run stay held, since that one ends its own transaction.
+    """
+    tasks = [task for task in _all_pending() if task._run is None or task._run is _running()]
     run(_sending(tasks))
     _check_stored(tasks)
 

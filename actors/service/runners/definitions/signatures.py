@@ -91,7 +91,7 @@ def signature_of(function: Callable[..., object], own: bool = False) -> Signatur
     return inner
 
 
-def unsupplied(function: Callable[..., Any]) -> tuple[Signature, bool]:
+def unsupplied(function: Callable[..., object]) -> tuple[Signature, bool]:
     """Return the parameters that its decorators leave to a function's caller.
 
     The second value is False if a decorator may supply some of these too.
