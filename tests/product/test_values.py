@@ -98,10 +98,14 @@ def test_a_publish_is_refused_only_if_its_function_would_lose_data(cluster):
     def charged_gold(charge: GoldCharge):
         received.put(charge)
 
+    cluster.on("raw", name="raw")(lambda data: received.put(data))  # noqa: PLW0108 - `put` has further parameters
     cluster.publish("charges", Envelope(Card("1")))
     assert received.get(timeout=30) == Charge(Card("1"))
     cluster.publish_many("gold.eu", [Charge(GoldCard("2", level=3))])
     assert received.get(timeout=30) == GoldCharge(GoldCard("2", level=3))
+    for value in ([Charge(GoldCard("2", level=3))], Envelope([Charge(GoldCard("2", level=3))])):
+        cluster.publish("raw", value)
+        assert b'"level":3' in received.get(timeout=30)
     for topic in ("charges", "unknown"):
         with pytest.raises(InvalidRequest, match=r"Charge\.body has the type GoldCard"):
             cluster.publish(topic, Charge(GoldCard("2", level=3)))

@@ -59,8 +59,7 @@ def encode_for(value: Any, readers: Sequence[Any]) -> bytes:
     Raises:
         InvalidRequest: As from `encode`.
     """
-    cls: Any = type(value)
-    if not readers or not has_fields(cls) or cls in readers:
+    if not readers or (has_fields(type(value)) and type(value) in readers):
         return encode(value)
     data = _written(value)
     try:
@@ -69,13 +68,20 @@ def encode_for(value: Any, readers: Sequence[Any]) -> bytes:
         whole = False
     if not whole:
         return encode(value)
-    _refusing(_comparison(cls).check_written, value, "would not come back equal as its own class; readers of its topic need another type")
+    _refusing(Comparison(ANY, _check_whole).untyped, value, type(value).__name__)
     return data
 
 
+def _check_whole(instance: object) -> None:
+    """Raise Loss unless the JSON of an instance has all its data, at any depth."""
+    doubt = "would not come back equal as its own class; readers of its topic need another type"
+    cls: Any = type(instance)
+    _comparison(cls, _check_whole).check_written(instance, doubt if if_valid(encode, instance) is instance else "")
+
+
 @functools.lru_cache(maxsize=_MAX_CLASSES)
-def _comparison(cls: Any) -> Comparison:
-    return Comparison(own_shape(cls), encode, any_reader=True)
+def _comparison(cls: Any, check_instance: Callable[[Any], object] = encode) -> Comparison:
+    return Comparison(own_shape(cls), check_instance, any_reader=True)
 
 
 def encoder(kind: Any = None) -> Encoder:
