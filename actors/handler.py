@@ -40,6 +40,7 @@ METHODS: Final = (
     "handle_restore",
     "applied_index",
 )
+MAX_FUNCTION: Final = 255  # characters of `RegisterHandler.function`
 MAX_BATCH_TIME: Final = 0.05  # seconds after which a batch ends early, so that the handler actor can process other messages
 FINISH_PAUSE: Final = 0.05  # seconds before a stopping handler returns the records that it gets
 ALL_TOPICS: Final = "*"
@@ -331,7 +332,7 @@ class ObjectHandler(HandlerActor):
         for name in METHODS:
             if callable(getattr(target, name, None)):
                 setattr(self, name, getattr(target, name))
-        for name in ("handler_name", "each", "start_at", "handler_topics"):
+        for name in ("handler_name", "each", "start_at", "handler_topics", "handler_function"):
             if hasattr(target, name):
                 setattr(self, name, getattr(target, name))
         if self.each == "process" and not self.handler_name:  # otherwise all objects would get the name of this class
@@ -406,7 +407,8 @@ def complete(registration: RegisterHandler) -> RegisterHandler:
         ref.actor.log.warning(
             "%s of the handler %r never runs: only the main handler gets such calls, and it has no handler_name", unused, values["name"]
         )
-    return attrs.evolve(registration, **values)
+    function = getattr(ref.actor, "handler_function", None)
+    return attrs.evolve(registration, function=function[:MAX_FUNCTION] if isinstance(function, str) else None, **values)
 
 
 def _only_for_main(handler: object) -> str:

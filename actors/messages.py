@@ -358,6 +358,8 @@ class RegisterHandler(Request[bool]):
     seen: dict[str, int] | None = attrs.field(default=None, kw_only=True)
     # The library sets this if the node gets the registration late: when it was made, in seconds since the epoch.
     since: float | None = attrs.field(default=None, kw_only=True)
+    # The library sets this for a topic function: what tells it from another one with the same name.
+    function: str | None = attrs.field(default=None, kw_only=True)
 
 
 @attrs.define(frozen=True)

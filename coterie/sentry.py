@@ -1,4 +1,4 @@
-"""Reports the errors of tasks and jobs to Sentry. It needs sentry-sdk 2 or 3.
+"""Reports the errors of tasks, jobs and topic functions to Sentry. It needs sentry-sdk 2 or 3.
 
 sentry_sdk.init(dsn=…, integrations=[CoterieIntegration()])
 """
@@ -7,10 +7,13 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator, Mapping
+from concurrent.futures import CancelledError
 from typing import Any, Final
 
 from coterie.actors.errors import Retry
-from coterie.actors.service.runners import hooks
+from coterie.actors.handler import Record
+from coterie.actors.service.runners import hooks, topics
+from coterie.actors.service.runners.interruptions import LoopEnded
 from coterie.actors.service.runners.run import Run
 
 try:
@@ -34,6 +37,7 @@ class CoterieIntegration(Integration):
 
     An attempt continues the trace of the request that enqueued the task. Its exception becomes an event with the tags `coterie.task`
     and `coterie.task_id`, or for a job `coterie.job` and `coterie.run_id`. `Retry` is no error.
+    Each call of a topic function has a scope too, with the tags `coterie.function`, `coterie.topic` and `coterie.seq`.
     """
 
     identifier = "coterie"
@@ -44,6 +48,7 @@ class CoterieIntegration(Integration):
     @staticmethod
     def setup_once() -> None:
         hooks.INTEGRATIONS.append(_Hooks())
+        topics.SCOPES.append(_around_record)
 
 
 class _Hooks:
@@ -62,9 +67,7 @@ class _Hooks:
         if integration is None:
             yield
             return
-        with use_isolation_scope(integration._base.fork()) as scope, contextlib.ExitStack() as span:
-            scope.clear_breadcrumbs()
-            scope.set_user(None)
+        with _own_scope(integration) as scope, contextlib.ExitStack() as span:
             scope.set_tag(f"coterie.{kind}", run.name)
             scope.set_tag("coterie.task_id" if kind == "task" else "coterie.run_id", run.id)
             scope.set_context("coterie", {"name": run.name, "id": run.id, "attempt": run.attempt})
@@ -81,12 +84,36 @@ class _Hooks:
                 raise
 
 
+@contextlib.contextmanager
+def _own_scope(integration: Any) -> Iterator[Any]:
+    with use_isolation_scope(integration._base.fork()) as scope:
+        scope.clear_breadcrumbs()
+        scope.set_user(None)
+        scope.set_new_propagation_context()
+        yield scope
+
+
+@contextlib.contextmanager
+def _around_record(name: str, record: Record) -> Iterator[None]:
+    if (integration := sentry_sdk.get_client().get_integration(CoterieIntegration)) is None:
+        yield
+        return
+    with _own_scope(integration) as scope:
+        for tag, value in {"function": name, "topic": record.topic, "seq": str(record.seq)}.items():
+            scope.set_tag(f"coterie.{tag}", value)
+        try:
+            yield
+        except Exception as error:
+            if not isinstance(error, (CancelledError, LoopEnded)):  # the function has lost its turn or its event loop
+                _report(error, scope)
+            raise
+
+
 def _span(run: Run, kind: str) -> Any:
     """Continue the caller's trace, or begin one, and start the call's root span."""
     incoming = {name: run.headers[ours] for name, ours in ((_TRACE, _TRACE), ("baggage", _BAGGAGE)) if ours in run.headers}
     operation = "queue.process" if kind == "task" else "function"
     attributes = {"messaging.system": "coterie", "messaging.destination.name": run.name, "messaging.message.id": run.id}
-    _sdk.get_isolation_scope().set_new_propagation_context()
     if hasattr(_sdk, "start_transaction") and not _streams_spans():
         transaction = _sdk.continue_trace(incoming, op=operation, name=run.name, source="task")
         transaction.origin = _ORIGIN

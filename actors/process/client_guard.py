@@ -117,7 +117,13 @@ _FIELDS: Final[dict[type, dict[str, Callable[[Any], bool]]]] = {
     WatchMap: {"map": _text, "sliced": _flag, "after": _optional(_number), "group": _text},
     WatchOwned: {"process": _text, "kind": lambda kind: kind in ("", "lock", "job", "task")},
     OfferHandler: {"number": _number, "handler": _one_of(messages.RegisterHandler), "support": _optional(_one_of(CommandSupport))},
-    messages.RegisterHandler: {"name": _optional(_text), "topics": _optional(_text), "seen": _optional(_counts), "since": _optional(_time)},
+    messages.RegisterHandler: {
+        "name": _optional(_text),
+        "topics": _optional(_text),
+        "seen": _optional(_counts),
+        "since": _optional(_time),
+        "function": _optional(_text),
+    },
     messages.SetRetention: {"retention": _one_of(messages.Retention)},
     Losses: {"publishes": _counts, "events": _number},
 }

@@ -44,7 +44,7 @@ from coterie.actors.handler import (
     SnapshotCommands,
     StateFile,
 )
-from coterie.actors.messages import ElectionEnd, ElectionStart, Event, Publish, Subscribe
+from coterie.actors.messages import ElectionEnd, ElectionStart, Event, Publish, RegisterHandler, Subscribe
 from coterie.actors.node.messages import CheckTracer, SetProblem
 from coterie.actors.node.reference import ClusterRef
 from coterie.actors.process.attendance import Attendance
@@ -411,6 +411,7 @@ class ServiceServer(Actor[ServiceServerMessage]):
             offers.pop(process, None)
         else:
             offers[process] = request
+            self._warn_of_rival(request.handler)
         self._choose_handler(name)
         registered = self._registering.get(name)  # also that of another process, or this one's next publish could overtake it
         if registered is None:
@@ -648,6 +649,21 @@ class ServiceServer(Actor[ServiceServerMessage]):
                 self._choose_handler(name)
             if not offers:
                 del self._offers[name]
+
+    def _warn_of_rival(self, new: RegisterHandler) -> None:
+        """Warn if another process has a different topic function under the same name."""
+        if new.function is None or new.each == "process":  # each of those gets all records
+            return
+        for other in (offer.handler for offers in self._offers.values() for offer in offers.values()):
+            if (other.name, other.each) == (new.name, new.each) and other.function not in (None, new.function):
+                self.log.warning(
+                    "the functions %s and %s, in different processes, have the name %r, so only one of them gets each record; "
+                    "pass name=… to the decorator of one of them, or finish the deploy",
+                    other.function,
+                    new.function,
+                    new.name,
+                )
+                return
 
     def _choose_handler(self, name: str) -> None:
         """Use the handler that was offered first under this name."""

@@ -77,6 +77,30 @@ tasks = [
 print(json.dumps([expected, tasks, [each["tags"]["coterie.job"] for each in events if "coterie.job" in each.get("tags", {})][:1]]))
 """
 
+TOPICS = """
+import queue, sentry_sdk
+from coterie import RejectRecord
+from coterie.sentry import CoterieIntegration
+
+events = queue.SimpleQueue()
+
+def keep(event, hint):
+    if "coterie.topic" in event.get("tags", {}):
+        events.put([event["tags"]["coterie.function"], event["tags"]["coterie.seq"], event.get("user", {}).get("id")])
+
+sentry_sdk.init("http://key@127.0.0.1:1/1", before_send=keep, integrations=[CoterieIntegration()], auto_enabling_integrations=False)
+
+@cluster.on("orders")
+async def book(customer: str) -> None:
+    if customer:
+        sentry_sdk.set_user({"id": customer})
+    raise ExceptionGroup("of a TaskGroup", [RejectRecord("unknown")])
+
+with cluster:
+    cluster.publish_many("orders", ["alice", "", "bob"])
+    print(json.dumps([events.get(timeout=60) for _ in range(3)]))
+"""
+
 SPANS = """
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
@@ -114,6 +138,11 @@ def test_each_error_is_one_event_with_its_task_user_and_trace(tmp_path):
     assert tasks == expected
     assert len({trace for _, _, trace, _, _ in tasks}) == 3
     assert jobs == ["sweep"]
+
+
+def test_each_call_of_a_topic_function_has_its_own_user(tmp_path):
+    pytest.importorskip("sentry_sdk")
+    assert run(TOPICS, tmp_path) == [["book on orders", "1", "alice"], ["book on orders", "2", None], ["book on orders", "3", "bob"]]
 
 
 def test_the_spans_of_a_task_follow_the_conventions(tmp_path):

@@ -670,6 +670,20 @@ def test_a_warning_says_that_a_method_replaces_that_of_another_object(caplog: py
     assert "Shop.book replaces an earlier function with the same name" in message
 
 
+def test_a_warning_names_two_functions_that_share_a_name_on_a_host(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    def book(data: bytes) -> None: ...
+    def ship(data: bytes) -> None: ...
+
+    settings = {"node_id": "n1", "bootstrap": True, "data_dir": tmp_path, "raft_addr": ANY, "mem_bind": ANY, "mgmt_addr": ANY, **PATIENT}
+    with Cluster(**settings) as first, Cluster(**settings) as second:  # the node takes them for two processes
+        for cluster, function in ((first, book), (second, ship)):
+            cluster.on("orders", name="same")(book)
+            cluster.on("orders", name="shared")(function)
+        eventually(lambda: "have the name 'shared'" in caplog.text)
+    assert "book(data) and" in caplog.text and "ship(data), in different processes" in caplog.text
+    assert "have the name 'same'" not in caplog.text
+
+
 def test_wrong_functions_are_refused() -> None:
     cluster = Cluster(node_id="n1")
     with pytest.raises(InvalidRequest, match="each='thread'"):

@@ -10,6 +10,8 @@ import threading
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
+from opentelemetry import context as tracing
+
 from coterie.actors.runtime.databases import FreshConnections, like_a_request
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.runners.interruptions import Began
@@ -47,10 +49,13 @@ class EventLoop:
     def call(self, function: Callable[..., object], *args: object, began: Began = lambda cancel: None) -> object:
         """Call a topic function or a callback in this thread, and return its result.
 
-        The call leaves no context variables and no old database connections behind. It sees the caller's variables, such as the span.
+        The call leaves no context variables and no old database connections behind. Of the caller's variables, it sees only the span.
         """
         self.wait_until_open()
-        return contextvars.copy_context().run(self._call, function, args, began)
+        context = contextvars.Context()  # a copy would share what libraries change in place, such as Sentry's user
+        if current := tracing.get_current():
+            context.run(tracing.attach, current)
+        return context.run(self._call, function, args, began)
 
     def _call(self, function: Callable[..., object], args: tuple[object, ...], began: Began) -> object:
         with FreshConnections():  # inside the context, which has Django's caches

@@ -5,24 +5,28 @@ from __future__ import annotations
 import contextlib
 import re
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
 from fnmatch import fnmatchcase
 from functools import partial
 from inspect import Parameter
 from typing import Any, Final, Literal, cast, get_args
 
-from coterie.actors.errors import InvalidRequest, RejectRecord, UndecodablePayload
+from coterie.actors.errors import InvalidRequest, RejectRecord, UndecodablePayload, meaning
 from coterie.actors.handler import FOR_HANDLER, REQUEUED, Record
 from coterie.actors.messages import DeadLetter, Each, StartAt
 from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.runners.definitions.annotations import Annotations, UnresolvedAnnotation
-from coterie.actors.service.runners.definitions.signatures import annotation_text, body_runs, is_option, name_of, unsupplied
+from coterie.actors.service.runners.definitions.signatures import annotation_text, body_runs, fingerprint, is_option, name_of, unsupplied
 from coterie.actors.service.runners.loop import EventLoop
 from coterie.transport.logs import Log
 
 LOG: Final = Log("coterie.functions")
 _NO_TYPE: Final = Parameter.empty
 MAX_CLUSTER_NAME: Final = 244  # bytes; with its prefix, it names a lock and a map
+
+# What libraries such as Sentry put around each call. Each gets the name of the function, and the record.
+SCOPES: Final[list[Callable[[str, Record], AbstractContextManager[object]]]] = []
 
 
 class TopicFunction:
@@ -57,6 +61,7 @@ class TopicFunction:
         self.defined, self._loop = function, loop
         self.function = body_runs(function)
         self.handler_topics, self.each, self.start_at = topics, each, start
+        self.handler_function = fingerprint(function)
         self.handler_name = name or f"{getattr(function, '__name__', type(function).__name__)} on {topics}"
         if each == "cluster" and len(self.handler_name.encode()) > MAX_CLUSTER_NAME:
             raise InvalidRequest(f"the name {self.handler_name!r:.80} has more than {MAX_CLUSTER_NAME} bytes; pass a shorter name=…")
@@ -177,16 +182,29 @@ class TopicFunction:
                 value = self._decode(data)
             except UndecodablePayload as error:
                 raise RejectRecord(f"the record doesn't fit {self}: {error}") from None
-        self._call({"data": value, "record": record})
+        self._call(value, record)
 
     def handle_dead_letter(self, letter: DeadLetter, record: Record) -> None:
         """Pass a dead letter to the function, if its parameter has the type `DeadLetter`."""
         with contextlib.suppress(InvalidRequest):  # otherwise each dead letter would cause another one
             self._prepare()
         if self._type is DeadLetter:
-            self._call({"data": letter, "record": record})
+            self._call(letter, record)
 
-    def _call(self, values: dict[str, object]) -> None:
+    def _call(self, data: object, record: Record) -> None:
         assert self._positional is not None
+        values = {"data": data, "record": record}
         named = {name: values[value] for name, value in self._named.items()}
-        self._loop.call(partial(self.function, *[values[value] for value in self._positional], **named), began=self.began)
+        call = partial(self.function, *[values[value] for value in self._positional], **named)
+        try:
+            self._loop.call(partial(self._in_scopes, call, record) if SCOPES else call, began=self.began)
+        except BaseExceptionGroup as group:
+            if isinstance(meant := meaning(group), RejectRecord):
+                raise meant from None
+            raise
+
+    def _in_scopes(self, call: Callable[[], object], record: Record) -> None:
+        with contextlib.ExitStack() as stack:
+            for scope in SCOPES:
+                stack.enter_context(scope(self.handler_name, record))
+            self._loop.resolve(call(), self.began)
