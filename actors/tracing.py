@@ -1,7 +1,7 @@
 """OpenTelemetry spans for requests and records.
 
 The spans are publish, forward, propose, commit, apply and deliver. This module relies only on OpenTelemetry's API. The application, or
-`clusterctl run --trace`, installs a tracer provider. Inside a process, we pass a span's context as a `SpanContext`. Everywhere else we use
+`coterie run --trace`, installs a tracer provider. Inside a process, we pass a span's context as a `SpanContext`. Everywhere else we use
 W3C's `traceparent` and `tracestate`: in gRPC metadata, in the headers of HTTP requests and records, in forwarded batches, and in the
 extensions of Raft entries.
 """

@@ -20,7 +20,7 @@ VOLUME /data
 # Raft, gossip, HTTP, gRPC.
 EXPOSE 9520/tcp 7946/tcp 7946/udp 17946/tcp 17947/tcp
 # This check starts Python. compose.yaml has one that is nearly free, and needs a further port.
-HEALTHCHECK --interval=30s --timeout=5s --start-period=30s CMD ["clusterctl", "probe", "live"]
+HEALTHCHECK --interval=30s --timeout=5s --start-period=30s CMD ["coterie", "probe", "live"]
 STOPSIGNAL SIGTERM
-ENTRYPOINT ["clusterctl"]
+ENTRYPOINT ["coterie"]
 CMD ["run"]

@@ -16,7 +16,7 @@ x-node: &node
   pids_limit: 1000
   pull_policy: never
   entrypoint: [/bin/sh, -ec]
-  command: ["export COTERIE_GOSSIP_KEY=$$(cat /certs/gossip.key); exec clusterctl run"]
+  command: ["export COTERIE_GOSSIP_KEY=$$(cat /certs/gossip.key); exec coterie run"]
   restart: unless-stopped
   stop_grace_period: 60s
   depends_on:
@@ -35,7 +35,7 @@ x-listen: &listen
   COTERIE_PROBE_ADDR: 127.0.0.1:17949
   COTERIE_TLS_ENABLE: "true"
   COTERIE_TLS_CA: /certs/ca.pem
-  # The certificates don't contain the containers' addresses. clusterctl expects this name instead, and nodes expect each other's ids.
+  # The certificates don't contain the containers' addresses. The command expects this name instead, and nodes expect each other's ids.
   COTERIE_TLS_SERVER_NAME: coterie
 
 # Repeating a join is harmless: for a voter it returns at once.
@@ -67,7 +67,7 @@ services:
     logging: *logging
     mem_limit: 128m
     entrypoint: [/bin/sh, -ec]
-    command: ["test -e /certs/gossip.key || exec clusterctl tls init --dir /certs --nodes n1,n2,n3 --hosts coterie --days 3650"]
+    command: ["test -e /certs/gossip.key || exec coterie tls init --dir /certs --nodes n1,n2,n3 --hosts coterie --days 3650"]
     restart: "no"
     healthcheck:
       disable: true

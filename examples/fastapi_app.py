@@ -4,7 +4,7 @@
     curl -sS -X POST http://127.0.0.1:8000/orders/42
     curl -sS http://127.0.0.1:8000/orders
 
-The application reads the same environment variables as `clusterctl run`. With `COTERIE_DATA`, the workers of `uvicorn --workers 4` share one node. For a cluster,
+The application reads the same environment variables as `coterie run`. With `COTERIE_DATA`, the workers of `uvicorn --workers 4` share one node. For a cluster,
 start an application on each host, each with its own id, and with `COTERIE_JOIN`.
 """
 

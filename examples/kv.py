@@ -6,8 +6,8 @@ reads this node's state, which may be slightly old.
     python -m examples.kv n1 --data /tmp/kv
     python -m examples.kv n2 --data /tmp/kv
     python -m examples.kv n3 --data /tmp/kv
-    clusterctl join --id n2 --raft-addr 127.0.0.1:9522 --addr 127.0.0.1:17946
-    clusterctl join --id n3 --raft-addr 127.0.0.1:9523 --addr 127.0.0.1:17946
+    coterie join --id n2 --raft-addr 127.0.0.1:9522 --addr 127.0.0.1:17946
+    coterie join --id n3 --raft-addr 127.0.0.1:9523 --addr 127.0.0.1:17946
 
     curl -X PUT -d blue http://127.0.0.1:8081/colour              each answer is JSON
     curl http://127.0.0.1:8082/colour

@@ -7,8 +7,8 @@ condition into the UPDATE.
     python -m examples.leader_job n1 --ledger /tmp/ledger.json
     python -m examples.leader_job n2 --ledger /tmp/ledger.json
     python -m examples.leader_job n3 --ledger /tmp/ledger.json
-    clusterctl join --id n2 --raft-addr 127.0.0.1:9522 --addr 127.0.0.1:17946
-    clusterctl join --id n3 --raft-addr 127.0.0.1:9523 --addr 127.0.0.1:17946
+    coterie join --id n2 --raft-addr 127.0.0.1:9522 --addr 127.0.0.1:17946
+    coterie join --id n3 --raft-addr 127.0.0.1:9523 --addr 127.0.0.1:17946
 """
 
 from __future__ import annotations

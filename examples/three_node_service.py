@@ -8,8 +8,8 @@ Start it in three terminals:
 
 Then make n2 and n3 voters, and use any node:
 
-    clusterctl join --id n2 --raft-addr 127.0.0.1:9522 --addr 127.0.0.1:17946
-    clusterctl join --id n3 --raft-addr 127.0.0.1:9523 --addr 127.0.0.1:17946
+    coterie join --id n2 --raft-addr 127.0.0.1:9522 --addr 127.0.0.1:17946
+    coterie join --id n3 --raft-addr 127.0.0.1:9523 --addr 127.0.0.1:17946
     curl -sS http://127.0.0.1:8082/status        # leader=n1 term=2 members=3
     curl -sS http://127.0.0.1:8082/publish       # every terminal prints SYNC
 """

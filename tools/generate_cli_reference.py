@@ -1,4 +1,4 @@
-"""`make reference`: writes the second part of `docs/cli.md` from the commands of `clusterctl`. The part above `MARK` is written by hand."""
+"""`make reference`: writes the second part of `docs/cli.md` from the commands of `coterie`. The part above `MARK` is written by hand."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def page() -> str:
     by_hand, mark, _ = PAGE.read_text().partition(MARK)
     if not mark:
         raise ValueError(f"{PAGE.name} has no line {MARK.strip()!r}")
-    found = list(all_commands(commands, ("clusterctl",)))
+    found = list(all_commands(commands, ("coterie",)))
     uses = Counter(_key(option) for _, command in found for option in _options(command))
     shared = {key: option for _, command in found for option in _options(command) if uses[key := _key(option)] >= COMMON}
     tls = [option for option in shared.values() if option.opts[0].startswith("--tls-")]

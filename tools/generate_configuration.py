@@ -157,7 +157,7 @@ def descriptions() -> dict[str, str]:
 
 
 def setting_flags() -> set[str]:
-    """Return the flags of `clusterctl run` that set a field of `Config`."""
+    """Return the flags of `coterie run` that set a field of `Config`."""
     known = {option for parameter in commands.commands["run"].params for option in parameter.opts}
     return known & {flag_of(field.name) for field in attrs.fields(Config)}
 

@@ -1,4 +1,4 @@
-"""`make reference`: draws the output of `clusterctl status`, `members` and `topics` for a fixed cluster, as `docs/images/*.svg`."""
+"""`make reference`: draws the output of `coterie status`, `members` and `topics` for a fixed cluster, as `docs/images/*.svg`."""
 
 from __future__ import annotations
 
@@ -50,9 +50,9 @@ def picture(name: str) -> str:
     console = Console(
         record=True, width=WIDTH, file=io.StringIO(), force_terminal=True, color_system="truecolor", highlight=False, legacy_windows=False
     )
-    console.print(f"$ clusterctl {name}", style="bold")
+    console.print(f"$ coterie {name}", style="bold")
     console.print(getattr(cli_tables, f"{name}_view")(SHOTS[name]))
-    svg = console.export_svg(title=f"clusterctl {name}", unique_id=name)
+    svg = console.export_svg(title=f"coterie {name}", unique_id=name)
     svg = re.sub(r"\s*@font-face \{.*?\}\n", "\n", svg, flags=re.S).replace(
         "Fira Code, monospace", "ui-monospace, Menlo, Consolas, monospace"
     )

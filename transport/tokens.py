@@ -57,7 +57,7 @@ def line_of(role: str, token: str) -> str:
 
 def read_token(path: str) -> str:
     """Return the token in a client's file. Raises TokenFileError."""
-    remedy = "give a file that `clusterctl token` has created"
+    remedy = "give a file that `coterie token` has created"
     try:
         token = ascii_text(Path(path).read_bytes()).strip()
     except (OSError, ValueError) as error:
@@ -148,5 +148,5 @@ def _parse(text: str) -> tuple[tuple[bytes, Role], ...]:
             raise TokenFileError(f"has an invalid line {number}: give 'role sha256:<64 hex digits>' with the role {', '.join(GRANTED)}")
         tokens.append((bytes.fromhex(match["digest"]), role))
     if not tokens:
-        raise TokenFileError("contains no token: create one with `clusterctl token ROLE FILE`")
+        raise TokenFileError("contains no token: create one with `coterie token ROLE FILE`")
     return tuple(tokens)

@@ -188,7 +188,7 @@ class _Overlap:
 
 def _contradiction(topic: str, seq: int) -> StorageError:
     return StorageError(
-        f"the leader's snapshot contradicts this node's records of {topic!r} at seq {seq}: a quorum lost its disks, or clusterctl recover has left entries out. "
+        f"the leader's snapshot contradicts this node's records of {topic!r} at seq {seq}: a quorum lost its disks, or coterie recover has left entries out. "
         "Compare the records of both nodes. To follow the leader, move the data directory of this node away and start this node again"
     )
 

@@ -115,10 +115,10 @@ class Config:
         tls_key: PEM file with the private key of `tls_cert`. The node reloads it when it changes.
         tls_server_name: Name that other nodes' certificates must contain. Empty: the dialled address.
         tls_skip_verify: Accept any server certificate when dialling. For experiments only.
-        auth_file: File with the tokens of clients and of the management API, one line `role sha256:…` for each. `clusterctl token` makes them.
+        auth_file: File with the tokens of clients and of the management API, one line `role sha256:…` for each. `coterie token` makes them.
             The roles are `read`, `operate` and `admin`. The node reloads the file when it changes. Needs `secret` or `tls_ca`. Empty: every client that
             TLS admits may do everything.
-        token_file: File with the token of a client, from `clusterctl token`. A client needs it if the nodes have an `auth_file`.
+        token_file: File with the token of a client, from `coterie token`. A client needs it if the nodes have an `auth_file`.
         tls_verify_ids: With `tls_ca`, accept a node's certificate only for the node ids that it names. Turn this off only if some
             certificates name no node ids, for example those of Go nodes.
         insecure_network: Let other machines connect without TLS and `gossip_key`. Every machine on the network can then read and change the
@@ -394,7 +394,7 @@ class Config:
         if self.auth_file and not (self.tls_enable and self.tls_ca):
             raise self._refused(
                 "auth_file",
-                "needs TLS with a CA; set a secret, or tls_enable and tls_ca (`clusterctl tls init` makes the files), or remove auth_file",
+                "needs TLS with a CA; set a secret, or tls_enable and tls_ca (`coterie tls init` makes the files), or remove auth_file",
             )
         if not self.tls_enable:
             for name in ("tls_ca", "tls_cert", "tls_key", "tls_server_name", "tls_skip_verify"):
@@ -403,7 +403,7 @@ class Config:
             return
         missing = [name for name in ("tls_cert", "tls_key") if not getattr(self, name)]
         if missing:
-            remedy = f"needs {' and '.join(missing)}, as PEM files; `clusterctl tls init` makes them for development"
+            remedy = f"needs {' and '.join(missing)}, as PEM files; `coterie tls init` makes them for development"
             raise self._refused("tls_enable", remedy)
         if self.tls_server_name and not re.fullmatch(r"[A-Za-z0-9*_.:-]{1,253}", self.tls_server_name):
             raise self._refused("tls_server_name", "must be a DNS name or an IP address that is in every node's certificate")
@@ -492,7 +492,7 @@ def check_network(config: Config, leaves_machine: Callable[[Address], bool]) -> 
             raise ConfigError(
                 name,
                 value,
-                f"other machines can reach this address, which needs {missing}: `clusterctl tls init` makes the certificates and the key; "
+                f"other machines can reach this address, which needs {missing}: `coterie tls init` makes the certificates and the key; "
                 "a secret from `coterie secret` replaces both; or set insecure_network=True if you trust every machine on the network",
             )
 

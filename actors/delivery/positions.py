@@ -207,7 +207,7 @@ class KeptPositions:
         assert self._path is not None
         before = self._path.stat()
         write_durably(self._path, b"\n".join(_line(node, cursors) for node, cursors in kept.items()))
-        if os.geteuid() == 0 and before.st_uid != 0:  # root runs `clusterctl recover`, and the node's user must still be able to write
+        if os.geteuid() == 0 and before.st_uid != 0:  # root runs `coterie recover`, and the node's user must still be able to write
             os.chown(self._path, before.st_uid, before.st_gid, follow_symlinks=False)
 
 

@@ -1,6 +1,6 @@
 """Reads a possibly damaged LMDB environment without changing its directory.
 
-Damaged LMDB pages can crash the process that reads them, so `clusterctl check` uses a child process.
+Damaged LMDB pages can crash the process that reads them, so `coterie check` uses a child process.
 """
 
 from __future__ import annotations

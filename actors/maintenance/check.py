@@ -246,7 +246,7 @@ def check_directory(path: Path, buffer_path: Path | None, tell: Tell) -> Documen
     """Check a data directory in a child process.
 
     Returns:
-        The findings and the summary, in the form that `clusterctl check` prints.
+        The findings and the summary, in the form that `coterie check` prints.
 
     Raises:
         StorageError: The directory can't be checked.

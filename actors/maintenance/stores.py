@@ -112,7 +112,7 @@ def check_return(directory: Path, log: LmdbLog, other: str) -> None:
         raise StorageError(
             f"data_dir={str(directory)!r}: contains records that were published to a cluster which this node formed alone, but the node is a voter in "
             f"{other}. To return there, move the directory away and start the node with the other nodes as seeds. To keep these records instead, stop the "
-            'other cluster, set "returns_to" in quorum.json to "", and run clusterctl recover'
+            'other cluster, set "returns_to" in quorum.json to "", and run coterie recover'
         )
 
 

@@ -83,7 +83,7 @@ class Access:
         if role is None:
             self._complain("calls without a valid token", peer, "give a token that auth_file contains")
             wrong = "this token is not in the auth_file of this node" if authorization else "this call needs a token"
-            raise NoToken(f"{wrong}: send one with the role {needed.name.lower()} (clusterctl --token-file)")
+            raise NoToken(f"{wrong}: send one with the role {needed.name.lower()} (coterie --token-file)")
         if role < needed:
             self._complain("calls above the caller's role", peer, f"it has {role.name.lower()}, the call needs {needed.name.lower()}")
             remedy = "only nodes may call it" if needed is Role.NODE else f"send a token with the role {needed.name.lower()}"

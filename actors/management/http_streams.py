@@ -30,7 +30,7 @@ from coterie.transport.tokens import Role
 MAX_LISTENERS: Final = 64
 CAPACITY: Final = 256  # events that may wait for one listener
 HEARTBEAT: Final = 10.0
-TAIL_HEARTBEAT: Final = 1.0  # at each heartbeat, `clusterctl subscribe` checks whether its output is still open
+TAIL_HEARTBEAT: Final = 1.0  # at each heartbeat, `coterie subscribe` checks whether its output is still open
 
 Lines = Callable[[Any], Awaitable[list[bytes]]]  # converts an event
 

@@ -1,4 +1,4 @@
-"""The status page that the nodes and `clusterctl ui` serve.
+"""The status page that the nodes and `coterie ui` serve.
 
 The page is one static file without external resources. Its script fetches the data from the same address, and sends the token that the user
 enters.

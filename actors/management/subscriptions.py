@@ -1,7 +1,7 @@
 """Sends records to subscribers that are not coterie nodes.
 
 These are go-cluster nodes, scripts and other services, which call `cluster.v1.Replication/Subscribe` on the leader. `Tail` serves
-`clusterctl subscribe`. A slow subscriber never delays publishes, because we read its records from the buffer.
+`coterie subscribe`. A slow subscriber never delays publishes, because we read its records from the buffer.
 """
 
 from __future__ import annotations
@@ -120,7 +120,7 @@ class Subscriptions:
         Any node can serve it, even without a quorum.
         """
         if pattern == STATE_TOPIC:
-            raise InvalidRequest(f"topic={pattern!r} has no records of your application; see `clusterctl map`, `locks` and `jobs`")
+            raise InvalidRequest(f"topic={pattern!r} has no records of your application; see `coterie map`, `locks` and `jobs`")
         with self.lock:
             if self._stopped:
                 raise Unreachable("this node is stopping; ask another node")

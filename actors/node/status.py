@@ -205,7 +205,7 @@ def _warnings(
     found: list[str] = []
     if not voters:
         found.append(
-            "this node is in no quorum: join it (POST /join on the leader, or clusterctl join), or start the first node with bootstrap; "
+            "this node is in no quorum: join it (POST /join on the leader, or coterie join), or start the first node with bootstrap; "
             "if it was a voter and lost its disk, start the other voters, and it catches up by itself"
         )
     elif len(living) < needed:
@@ -216,7 +216,7 @@ def _warnings(
     if others:
         found.append(
             f"voters that do not vote yet: {', '.join(others)}; each started with an empty, older or damaged data directory and waits until a quorum of the others "
-            "has brought it up to date; if too few are left for that, see clusterctl recover"
+            "has brought it up to date; if too few are left for that, see coterie recover"
         )
     if voters and not raft.leader_id:
         found.append("no leader is known")

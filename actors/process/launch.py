@@ -175,10 +175,12 @@ def _start(config: Config, lock: int) -> None:
     The messages have a length prefix because another thread may fork now. Its child would keep the pipes open, so EOF might never come.
     """
     if getattr(sys, "frozen", False):  # `sys.executable` is the application, which would start itself again and again
-        remedy = "a frozen application can't start another process for the node; use 'thread', or run the node with `clusterctl run`"
+        remedy = "a frozen application can't start another process for the node; use 'thread', or run the node with `coterie run`"
         raise ConfigError("isolation", config.isolation, remedy)
     if green.only_in_main_thread("subprocess"):
-        remedy = "gevent has patched subprocess but not threads, so no thread can start the node; patch both, or run the node with `clusterctl run`"
+        remedy = (
+            "gevent has patched subprocess but not threads, so no thread can start the node; patch both, or run the node with `coterie run`"
+        )
         raise ConfigError("isolation", config.isolation, remedy)
     answer, python = b"", interpreter()
     with _memory_file() as output:
@@ -197,7 +199,7 @@ def _start(config: Config, lock: int) -> None:
         except OSError as problem:
             os.close(reading)
             text = f"data_dir={config.data_dir!r}: {python!r} can't start a process for the node: {problem.strerror}"
-            raise StorageError(f"{text}; set sys.executable to the Python interpreter, or run the node with `clusterctl run`") from None
+            raise StorageError(f"{text}; set sys.executable to the Python interpreter, or run the node with `coterie run`") from None
         finally:
             os.close(writing)
         forks.own_thread("coterie/node-process", partial(_await_end, process, config)).start()

@@ -556,7 +556,7 @@ class ServiceServer(Actor[ServiceServerMessage]):
     def _restart(self, why: str) -> bool:
         """End the node. The processes that use it start the next one."""
         if self._linger is None:
-            raise InvalidRequest(f"`clusterctl run` has started node {self.node}; restart that process, for example with systemctl")
+            raise InvalidRequest(f"`coterie run` has started node {self.node}; restart that process, for example with systemctl")
         self.log.info("the node restarts %s", why)
         self._return()
         return True

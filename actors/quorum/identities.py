@@ -140,7 +140,7 @@ def two_clusters(cluster: str, servers: Iterable[ServerView], strange: Mapping[s
 def formed_alone(raft: RaftView, me: str) -> bool:
     """Return whether this node is the only server, and formed its cluster itself.
 
-    A term of `FORCED_TERMS` or more shows that `clusterctl recover` formed the cluster instead.
+    A term of `FORCED_TERMS` or more shows that `coterie recover` formed the cluster instead.
     """
     return [server.id for server in raft.servers] == [me] and raft.term < FORCED_TERMS
 

@@ -564,7 +564,7 @@ class QuorumManager:
         ours = {m.id: m.meta for m in observed.membership.members if m.state in LIVE and m.meta.get(META_CLUSTER) == cluster}
         ours.pop(observed.me, None)
         term, leader = leader_by_gossip(ours)
-        # If the cluster was recovered without this node (`clusterctl recover`), their records may differ.
+        # If the cluster was recovered without this node (`coterie recover`), their records may differ.
         same_history = observed.raft.term <= term < observed.raft.term + FORCED_TERMS
         return leader if same_history and leader in observed.topology.grpc_addr else ""
 

@@ -541,7 +541,7 @@ class RaftActor(Actor[_Message]):
             elif isinstance(event, core_events.Contradicted):
                 raise StorageError(
                     f"entry {event.entry[0]} of the leader {event.leader} (term {event.entry[1]}) contradicts a committed entry of this node (term "
-                    f"{event.committed[1]}): a quorum lost its disks, or clusterctl recover has left entries out. Compare the records of both nodes. To follow "
+                    f"{event.committed[1]}): a quorum lost its disks, or coterie recover has left entries out. Compare the records of both nodes. To follow "
                     f"{event.leader}, move the data directory of this node away and start this node again"
                 )
             elif isinstance(event, core_events.Outdated):

@@ -18,7 +18,7 @@ import attrs
 from coterie.proto.raft_codec import decode_configuration
 from coterie.proto.raft_messages import CONFIGURATION, Configuration, LogEntry
 
-# `clusterctl recover` writes a configuration entry whose term is this much above that of the last entry. No election reaches such a term.
+# `coterie recover` writes a configuration entry whose term is this much above that of the last entry. No election reaches such a term.
 FORCED_TERMS: Final = 1 << 20
 ENTRY_OVERHEAD: Final = 64  # bytes added to the size of each entry's data, roughly its overhead on the wire
 

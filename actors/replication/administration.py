@@ -90,7 +90,7 @@ def topic_command(message: DeleteTopics | SetRetention, known: Collection[str], 
             raise InvalidRequest(f"topics={brief(topics)}: give 1 to {MAX_TOPICS} names of topics in a list")
         unknown = [topic for topic in map(check_topic, topics) if topic not in known]
         if unknown:
-            raise InvalidRequest(f"topics={brief(unknown)}: these topics do not exist; `clusterctl topics` lists the existing ones")
+            raise InvalidRequest(f"topics={brief(unknown)}: these topics do not exist; `coterie topics` lists the existing ones")
         return TopicCommand(delete=tuple(topics))
     rule = message.retention
     check_name("pattern", rule.pattern)

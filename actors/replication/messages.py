@@ -292,8 +292,8 @@ class Topology:
         if self.servers:
             return ""
         return (
-            ", because this node is in no quorum: start the first node with bootstrap=True, or join this one to a cluster (clusterctl join). "
-            "With bootstrap_expect, start the other nodes instead, and see `clusterctl status`"
+            ", because this node is in no quorum: start the first node with bootstrap=True, or join this one to a cluster (coterie join). "
+            "With bootstrap_expect, start the other nodes instead, and see `coterie status`"
         )
 
     def heir(self, voters: list[str]) -> str | None:

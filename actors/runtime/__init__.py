@@ -1,6 +1,6 @@
 """The actor runtime: actors, references, futures, and parsers of arguments.
 
-The names below load on first use, because `clusterctl` needs only the parsers, and starts faster without pykka.
+The names below load on first use, because the command needs only the parsers, and starts faster without pykka.
 """
 
 import importlib

@@ -119,6 +119,6 @@ def items(text: str) -> list[str]:
 @functools.lru_cache(256)
 def warn_once(text: str) -> None:
     """Log a warning about an argument that works, but probably not as intended."""
-    from coterie.transport.logs import Log  # most commands of `clusterctl` need no logging
+    from coterie.transport.logs import Log  # most commands of `coterie` need no logging
 
     Log("coterie.arguments").warning("%s", text)

@@ -299,7 +299,7 @@ class ExpireLeases(NamedTuple):
 class SkipRevisions(NamedTuple):
     """Advance revisions and tokens by `REVISION_GAP`. Returns Done.
 
-    `clusterctl restore` and `recover` append this to the log, because the old cluster may already have used the next numbers.
+    `coterie restore` and `recover` append this to the log, because the old cluster may already have used the next numbers.
     It has no effect after the first `SkipTo`.
     """
 

@@ -233,7 +233,7 @@ class StateCore:
         if not self._ports.can_store():
             raise DiskFull(f"the disk of {self._node} is full, so its processes can't take locks or run jobs; free disk space")
         if self.progress.stalled(now):
-            raise NoQuorum(f"{self._node} does not follow the log, so its processes can't take locks or run jobs; see `clusterctl status`")
+            raise NoQuorum(f"{self._node} does not follow the log, so its processes can't take locks or run jobs; see `coterie status`")
         if self._processes.releases_attached:
             raise NoQuorum(f"{self._node} is releasing the locks of a process that was absent; try again")
 

@@ -33,7 +33,7 @@ class ChangeJob(NamedTuple):
 class SkipMissedRuns(NamedTuple):
     """Drop all unfinished runs, and the due times until each job is next registered.
 
-    `clusterctl restore` appends this to the log. It has no time, because all servers that restore a backup must get the same log.
+    `coterie restore` appends this to the log. It has no time, because all servers that restore a backup must get the same log.
     """
 
 

@@ -88,7 +88,7 @@ def job_warnings(jobs: Iterable[JobStatus]) -> list[str]:
             grouped.update(names)
     found += [text for job in jobs for text in _warnings(job, job.name in grouped)]
     if len(found) > MOST_WARNINGS:
-        found[MOST_WARNINGS - 1 :] = [f"jobs: {len(found) - MOST_WARNINGS + 1:,} more warnings; see clusterctl jobs"]
+        found[MOST_WARNINGS - 1 :] = [f"jobs: {len(found) - MOST_WARNINGS + 1:,} more warnings; see coterie jobs"]
     return found
 
 
@@ -110,12 +110,12 @@ def _warnings(job: JobStatus, grouped: bool) -> Iterator[str]:
         run = next(run for run in job.runs if run.outcome == "running")
         yield (
             f"the job {job.name!r} may hang: its run on {run.node}, in process {run.pid}, takes unusually long and holds back later runs; "
-            "look at that process, or see clusterctl jobs cancel"
+            "look at that process, or see coterie jobs cancel"
         )
     if grouped:
         return
     if _is_unserved(job):
-        yield f"no process runs the job {job.name!r}; start one that defines it, or see clusterctl jobs remove"
+        yield f"no process runs the job {job.name!r}; start one that defines it, or see coterie jobs remove"
     elif _fails(job):
         runs = "last run" if job.failures == 1 else f"last {job.failures:,} runs"
-        yield f"the {runs} of the job {job.name!r} failed; see clusterctl jobs, and the log of its process"
+        yield f"the {runs} of the job {job.name!r} failed; see coterie jobs, and the log of its process"

@@ -392,6 +392,7 @@ class JobTable(dict[str, JobRecord]):
         name, change, time = command
         job = self.get(name)
         if job is None:
+            # Results are part of the replicated state, so this text must stay as nodes of 0.2.0 write it.
             return Refused(f"there is no job {name!r}; clusterctl jobs shows the names")
         if refusal := _refusal(job, change):
             return Refused(refusal)

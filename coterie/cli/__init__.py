@@ -28,7 +28,7 @@ app: Any
 
 
 @click.group(
-    name="clusterctl",
+    name="coterie",
     cls=Program,
     epilog="Commands find the cluster through COTERIE_HOSTS and COTERIE_SECRET, or the node in .coterie of the current project. "
     "You can set most flags with environment variables: for --raft-addr, set COTERIE_RAFT_ADDR. "
@@ -91,7 +91,7 @@ def restart(data: Path | None) -> None:
     """Restart the node that a service has started on this machine.
 
     The node first transfers its leadership. The service then starts it with its current settings and version.
-    If `clusterctl run` or a service manager has started the node, restart that process instead.
+    If `coterie run` or a service manager has started the node, restart that process instead.
     """
     from coterie.actors.process.messages import Restart
 
@@ -169,7 +169,7 @@ def version(output: str | None) -> None:
         print_json({"version": __version__, "commit": commit(), "python": sys.version.split()[0]})
 
 
-@command("completion", "bash > ~/.local/share/bash-completion/completions/clusterctl", "fish > ~/.config/fish/completions/clusterctl.fish")
+@command("completion", "bash > ~/.local/share/bash-completion/completions/coterie", "fish > ~/.config/fish/completions/coterie.fish")
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 def completion(shell: str) -> None:
     """Print a script that lets SHELL complete commands and flags."""

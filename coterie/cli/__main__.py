@@ -1,4 +1,4 @@
-"""`python -m coterie.cli` is `clusterctl`."""
+"""`python -m coterie.cli` is the command `coterie`."""
 
 from coterie.cli import main
 

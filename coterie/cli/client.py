@@ -1,4 +1,4 @@
-"""The HTTP client of `clusterctl`, which calls the management API of a node.
+"""The HTTP client of the command, which calls the management API of a node.
 
 It uses only the standard library, so that commands start fast.
 `coterie.cli.grpc` sends the same requests over gRPC, for `--mgmt-proto grpc`.

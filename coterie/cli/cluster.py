@@ -196,12 +196,12 @@ def fetch_status(target: Target) -> Document:
 
 
 def members_document(status: Document) -> Document:
-    """Return the document that `clusterctl members` prints, from a status."""
+    """Return the document that `coterie members` prints, from a status."""
     return {key: status.get(key) for key in ("Healthy", "LeaderID", "AnsweredBy", "Members", "Warnings")}
 
 
 def topics_document(status: Document) -> Document:
-    """Return the document that `clusterctl topics` prints, from a status.
+    """Return the document that `coterie topics` prints, from a status.
 
     Adds the number of retained records and the lag of each node.
     """

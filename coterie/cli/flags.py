@@ -1,4 +1,4 @@
-"""The flags that several commands of `clusterctl` share.
+"""The flags that several commands of `coterie` share.
 
 Most flags also have an environment variable: for `--raft-addr`, it is `COTERIE_RAFT_ADDR`.
 Flags of a single request, such as `--message-id`, have none, because a forgotten variable could change a later publish.
@@ -189,11 +189,11 @@ def target_options(timeout: str, late: bool = False) -> Callable[[Callable[..., 
 
 def examples(name: str, *arguments: str) -> str:
     """Return a help epilog that shows example command lines with these arguments."""
-    return "\b\nExamples:\n" + "\n".join(f"  clusterctl {name} {each}".rstrip() for each in arguments)
+    return "\b\nExamples:\n" + "\n".join(f"  coterie {name} {each}".rstrip() for each in arguments)
 
 
 def command(name: str, *arguments: str) -> Callable[[Callable[..., Any]], click.Command]:
-    """Define a command of `clusterctl`.
+    """Define a command of `coterie`.
 
     Args:
         arguments: The arguments in each of its examples.
@@ -209,7 +209,7 @@ def variable_of(parameter: str) -> str:
     return f" (from {next(p.envvar for p in context.command.params if p.name == parameter)})"
 
 
-# -- flags of `clusterctl run`: fields of `Config`, whose documentation has the details -----------------------------------------------
+# -- flags of `coterie run`: fields of `Config`, whose documentation has the details -----------------------------------------------
 
 SETTINGS: Final = combine(
     flag("hosts", "DNS name of all replicas, or a list. With --data and a secret, the node needs no other flag.", metavar="HOSTS"),

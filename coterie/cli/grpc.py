@@ -1,4 +1,4 @@
-"""The gRPC client of `clusterctl`, for `--mgmt-proto grpc`.
+"""The gRPC client of the command, for `--mgmt-proto grpc`.
 
 It returns the same documents as the HTTP client. It sends requests as JSON, because nodes of go-cluster understand only JSON.
 """

@@ -427,7 +427,7 @@ def recover(
     for finding in _check_directory(data_dir, repl_buffer_dir)["findings"]:
         if finding["damage"]:
             raise CommandError(
-                f"{data_dir} is damaged, and nothing was changed: {finding['where']}: {finding['what']}. Run clusterctl check for details. Then recover another "
+                f"{data_dir} is damaged, and nothing was changed: {finding['where']}: {finding['what']}. Run coterie check for details. Then recover another "
                 "server, or start this server once, so that it keeps the undamaged data, or restore a backup",
                 REFUSED,
             )

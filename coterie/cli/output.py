@@ -51,15 +51,21 @@ class NoAnswer(CommandError):
 
 def program() -> str:
     """Return the name by which the user has called the command."""
-    return "coterie" if sys.argv and sys.argv[0].rpartition("/")[2] == "coterie" else "clusterctl"
+    return "clusterctl" if sys.argv and sys.argv[0].rpartition("/")[2] == "clusterctl" else "coterie"
 
 
 def named(text: str) -> str:
     """Return help or a message with that name in the command lines that it suggests.
 
-    This also covers the messages of nodes, which don't know the name.
+    This also covers the messages of nodes, which don't know the name. Nodes before 0.3.0 write `clusterctl`.
     """
-    return re.sub(r"(?<![\w'\"/.-])clusterctl(?=\s+[a-z-]|`)|(?<=/completions/)clusterctl|(?<=`)coterie(?= [a-z])", program(), text)
+    if program() == "coterie":
+        return re.sub(r"(?<![\w'\"/.-])clusterctl(?=\s+[a-z-])", "coterie", text)
+    from coterie.cli import commands
+
+    # Without a command or a flag after it, `coterie` is the library.
+    call = rf"(?<![\w'\"/.-])coterie(?=\s+(?:--|(?:{'|'.join(commands.commands)})\b))"
+    return re.sub(rf"{call}|(?<=/completions/)coterie", "clusterctl", text)
 
 
 def exit_with(code: int) -> None:

@@ -1,4 +1,4 @@
-"""Implements `clusterctl run`, which runs a node as a process.
+"""Implements `coterie run`, which runs a node as a process.
 
 Handles signals, systemd notifications and tracing.
 

@@ -23,7 +23,7 @@ from coterie.cli.data import MAX_INPUT, read_argument
 from coterie.cli.flags import OUTPUT, REPLICAS, TLS, TOKEN, combine, command, examples, flag, take_choice, target_options
 from coterie.cli.output import REFUSED, CommandError, Document, as_table, format_value, print_json, print_line, print_result
 
-# Exit codes of `clusterctl lock` besides those of the command; `timeout` and shells use the same.
+# Exit codes of `coterie lock` besides those of the command; `timeout` and shells use the same.
 NOT_FREE: Final = 124
 LOST: Final = 125
 NOT_RUN: Final = 126

@@ -1,4 +1,4 @@
-"""Formats the answers of `clusterctl` as tables.
+"""Formats the answers of `coterie` as tables.
 
 The argument of each view is the document that the command would print as JSON, escaped by `output.for_table`.
 
@@ -94,7 +94,7 @@ def members_view(document: Document) -> RenderableType:
 
 
 def topics_view(document: Document) -> RenderableType:
-    """Format the document of `clusterctl topics`."""
+    """Format the document of `coterie topics`."""
     if not document["Topics"]:
         return Text(next(iter(document.get("Warnings") or ()), "nothing has been published yet"))
     delivered = f"delivered on {_answered_by(document)}"
@@ -141,7 +141,7 @@ def _outcome(outcome: str) -> Text:
 
 
 def jobs_view(document: Document) -> RenderableType:
-    """Format the document of `clusterctl jobs`."""
+    """Format the document of `coterie jobs`."""
     if not document["Jobs"]:
         return Text("no jobs")
     table = _table("job", "schedule", "processes", "next", "last success", "latest runs")
@@ -265,7 +265,7 @@ def _seeds(seeds: dict[str, str]) -> Table:
 
 
 def raft_view(document: Document) -> RenderableType:
-    """Format the document of `clusterctl raft`."""
+    """Format the document of `coterie raft`."""
     heading = Text.assemble(
         (document["Node"], "bold"), f"  {document['Role']}  term {document['Term']}  leader {document['LeaderID'] or 'none'}"
     )
@@ -381,7 +381,7 @@ def _busiest_queues(queues: list[Document]) -> RenderableType:
 
 
 def queues_view(document: Document) -> RenderableType:
-    """Format the document of `clusterctl tasks`."""
+    """Format the document of `coterie tasks`."""
     if not document["Tasks"]:
         return Text("no tasks")
     several = any(queue.get("Queue", "default") != "default" for queue in document["Tasks"])  # older nodes don't say
@@ -475,7 +475,7 @@ def task_view(task: Document) -> RenderableType:
 
 
 def check_view(document: Document) -> RenderableType:
-    """Format the document of `clusterctl check` for a data directory."""
+    """Format the document of `coterie check` for a data directory."""
     parts = [_verdict(document, f"  node {document['node']}" if document["node"] else "")]
     parts.append(_facts([*_log_facts(document["raft"]), *_buffer_facts(document["buffer"])]))
     for finding in document["findings"]:
@@ -533,7 +533,7 @@ def _size(count: int) -> str:
 
 
 def backup_view(document: Document) -> RenderableType:
-    """Format the document of `clusterctl check` for a backup."""
+    """Format the document of `coterie check` for a backup."""
     if not document["sound"]:
         finding = document["findings"][0]
         rest = (Text.assemble(("damage", "red"), f"  {finding['what']}"), Text.assemble(("remedy", "bold"), f"  {finding['remedy']}"))
@@ -549,7 +549,7 @@ def backup_view(document: Document) -> RenderableType:
 
 
 def recover_view(document: Document) -> RenderableType:
-    """Format the document of `clusterctl recover`."""
+    """Format the document of `coterie recover`."""
     changed, log, entry, term = document["changed"], document["log"], document["entry"], document["term"]
     heading = Text.assemble(
         ("recovered" if changed else "dry run: nothing was changed", "green" if changed else "bold"),

@@ -176,10 +176,10 @@ def _queues(target: Target, name: str | None) -> list[Document]:
         raise CommandError("this node runs a version without tasks; upgrade it", REFUSED)
     # The status would show no queues, or old ones, and a command would then seem to have nothing to do.
     if not status["LeaderID"] or any("status is incomplete" in text and "tasks" in text for text in status["Warnings"] or ()):
-        raise CommandError("the node doesn't know the current tasks; see clusterctl status, and try again")
+        raise CommandError("the node doesn't know the current tasks; see coterie status, and try again")
     queues = [queue for queue in status["Tasks"] if name in (None, queue["Name"])]
     if name is not None and not queues:
-        raise CommandError(f"there is no task with the name {name!r}; clusterctl tasks shows the names", REFUSED)
+        raise CommandError(f"there is no task with the name {name!r}; coterie tasks shows the names", REFUSED)
     return queues
 
 

@@ -1,6 +1,6 @@
 """Creates certificates, gossip keys and tokens.
 
-Used by `clusterctl tls init`, which is for development, and `clusterctl token`.
+Used by `coterie tls init`, which is for development, and `coterie token`.
 
 The certificate of a node is valid for servers and clients, and contains all names and addresses of the node.
 Existing files are never overwritten. Only the owner can read files with secrets.
@@ -54,7 +54,7 @@ def make_token(role: str, path: str) -> None:
 
 
 def init(directory: str, nodes: str, hosts: str, days: int, output: str | None) -> None:
-    """Create the files of `clusterctl tls init`, and print their names.
+    """Create the files of `coterie tls init`, and print their names.
 
     Raises CommandError.
     """

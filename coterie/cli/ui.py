@@ -1,4 +1,4 @@
-"""`clusterctl ui`: serves the status page on this machine.
+"""`coterie ui`: serves the status page on this machine.
 
 The command fetches the page's data with the operator's token file or client certificate, which a browser can't use.
 The page gets its own token instead, as part of the printed address. That token is valid only for this command, and only for the page's requests.

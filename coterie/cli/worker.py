@@ -1,4 +1,4 @@
-"""Implements `clusterctl worker`, a process that only runs functions.
+"""Implements `coterie worker`, a process that only runs functions.
 
 The exit code is 2 if the application or its settings must be changed, and 1 if another attempt may succeed.
 """

@@ -58,7 +58,7 @@ spec:
       labels: {app: coterie}
     spec:
       terminationGracePeriodSeconds: 60
-      # Kubernetes would set COTERIE_… variables named after the services, which clusterctl would read as settings.
+      # Kubernetes would set COTERIE_… variables named after the services, which coterie would read as settings.
       enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
@@ -94,7 +94,7 @@ spec:
               if [ "$POD_NAME" = coterie-0 ]; then
                 export COTERIE_BOOTSTRAP=true
               fi
-              exec clusterctl run
+              exec coterie run
           env: &env
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
@@ -106,7 +106,7 @@ spec:
             - {name: COTERIE_TLS_CA, value: /certs/ca.pem}
             - {name: COTERIE_TLS_CERT, value: /certs/$(POD_NAME).pem}
             - {name: COTERIE_TLS_KEY, value: /certs/$(POD_NAME)-key.pem}
-            # clusterctl expects this name in every certificate, and nodes expect each other's ids.
+            # The command expects this name in every certificate, and nodes expect each other's ids.
             - {name: COTERIE_TLS_SERVER_NAME, value: coterie-api}
             - name: COTERIE_GOSSIP_KEY
               valueFrom: {secretKeyRef: {name: coterie-certs, key: gossip.key}}
@@ -163,7 +163,7 @@ spec:
             - |
               trap 'exit 0' TERM
               export COTERIE_RAFT_ADDR="$(hostname -f):9520"
-              clusterctl join --addr "$PEERS" --wait 1h &
+              coterie join --addr "$PEERS" --wait 1h &
               wait $!
               sleep infinity &
               wait $!

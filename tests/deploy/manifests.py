@@ -28,7 +28,7 @@ def kubernetes() -> dict[tuple[str, str], dict[str, Any]]:
 
 
 def variables() -> dict[str, set[str]]:
-    """Return the environment variables that each command of `clusterctl` reads."""
+    """Return the environment variables that each command of `coterie` reads."""
     return {
         name: {parameter.envvar for parameter in command.params if isinstance(parameter.envvar, str)}
         for name, command in cli.commands.commands.items()
@@ -37,16 +37,16 @@ def variables() -> dict[str, set[str]]:
 
 def command_of(service: dict[str, Any]) -> list[str]:
     """Return the command of a service in the compose file."""
-    return [word.replace("$$", "$") for word in (*service.get("entrypoint", ["clusterctl"]), *service["command"])]
+    return [word.replace("$$", "$") for word in (*service.get("entrypoint", ["coterie"]), *service["command"])]
 
 
 def called(command: list[str]) -> list[str]:
-    """Return the arguments after the last `clusterctl` of a command."""
-    return shlex.split(" ".join(command).rpartition("clusterctl ")[2])
+    """Return the arguments of the call of `coterie` in a command or a script."""
+    return shlex.split(" ".join(command).rpartition("exec ")[2].removeprefix("coterie "))
 
 
 def check_command(words: list[str], environment: dict[str, str]) -> None:
-    """Check a `clusterctl` command line and its environment.
+    """Check a `coterie` command line and its environment.
 
     Raises click's error for invalid options, and AssertionError for unknown variables.
     """

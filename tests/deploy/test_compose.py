@@ -124,8 +124,8 @@ class Topology:
         return self._program(name, "n3")
 
     def ctl(self, name: str, *words: str) -> subprocess.CompletedProcess[str]:
-        """Run `clusterctl` like `docker compose exec`."""
-        command = self.machines.at(name, "clusterctl", *words, **self._environment(name))
+        """Run `coterie` like `docker compose exec`."""
+        command = self.machines.at(name, "coterie", *words, **self._environment(name))
         return subprocess.run(command, capture_output=True, text=True, timeout=WAIT, check=False)
 
     def wait_healthy(self, name: str) -> None:

@@ -164,8 +164,8 @@ def test_the_runbook_recovers_the_last_node_of_a_cluster(tmp_path: Path) -> None
 
 
 def run_script(container: dict[str, Any], directory: Path, pod: str, answers: str) -> list[str]:
-    """Run a container's script with a fake `clusterctl`, and return its calls."""
-    log, fake = directory / "log", directory / "clusterctl"
+    """Run a container's script with a fake `coterie`, and return its calls."""
+    log, fake = directory / "log", directory / "coterie"
     fake.write_text(f'#!/bin/sh\necho "$* bootstrap=${{COTERIE_BOOTSTRAP:-no}} at $COTERIE_RAFT_ADDR" >>{log}\n{answers}\n')
     fake.chmod(0o755)
     (directory / "sleep").write_text("#!/bin/sh\n")

@@ -132,4 +132,4 @@ def test_restore_and_scheduled_backup_work_as_documented(stopped: Booted) -> Non
         raise AssertionError(f"{error}\n{stopped.run('journalctl --no-pager --lines=40')}") from None
     finally:
         stopped.run("systemctl stop cron-at-three")
-    assert '"sound": true' in stopped.run("/opt/coterie/bin/clusterctl check --output json /var/backups/coterie-???.backup")
+    assert '"sound": true' in stopped.run("/opt/coterie/bin/coterie check --output json /var/backups/coterie-???.backup")

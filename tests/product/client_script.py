@@ -1,4 +1,4 @@
-"""The program of the template for services and `clusterctl`. It imports no code of a node."""
+"""The program of the template for services and `coterie`. It imports no code of a node."""
 
 import coterie
 import coterie.actors.service.link.reference

@@ -1,4 +1,4 @@
-"""Run `clusterctl` and other programs as processes."""
+"""Run `coterie` and other programs as processes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from pathlib import Path
 from tests.product.scripts import start_script
 
 ROOT = Path(__file__).parents[2]
-CLUSTERCTL = str(Path(sys.executable).parent / "clusterctl")
+CLUSTERCTL = str(Path(sys.executable).parent / "coterie")
 
 # Only the parent of a process gets its exit code, so the script writes the code to a file.
 MAIN = """
@@ -29,7 +29,7 @@ except SystemExit as end:
 
 
 def clusterctl(*arguments: str, timeout: float = 60) -> subprocess.CompletedProcess[str]:
-    """Run `clusterctl` to its end in another process, with standard output in a pipe."""
+    """Run `coterie` to its end in another process, with standard output in a pipe."""
     with tempfile.NamedTemporaryFile("w+") as code, tempfile.TemporaryFile("w+") as stderr:
         process = start_script(MAIN, code.name, *arguments, stderr=stderr, cwd=ROOT, node=arguments[:1] == ("run",))
         deadline = threading.Timer(timeout, process.kill)
@@ -44,8 +44,8 @@ def clusterctl(*arguments: str, timeout: float = 60) -> subprocess.CompletedProc
             process.kill()
         stderr.seek(0)
         errors, returncode = stderr.read(), code.read()
-    assert returncode, f"clusterctl {' '.join(arguments)} crashed, or did not end within {timeout} s:\n{output}{errors}"
-    return subprocess.CompletedProcess(["clusterctl", *arguments], int(returncode), output, errors)
+    assert returncode, f"coterie {' '.join(arguments)} crashed, or did not end within {timeout} s:\n{output}{errors}"
+    return subprocess.CompletedProcess(["coterie", *arguments], int(returncode), output, errors)
 
 
 class Program:

@@ -1,4 +1,4 @@
-"""The program of the template for `clusterctl run` and for the nodes that services start."""
+"""The program of the template for `coterie run` and for the nodes that services start."""
 
 import coterie.actors.process.node
 import coterie.cli.run  # noqa: F401

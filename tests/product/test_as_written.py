@@ -259,7 +259,7 @@ def test_a_function_that_replaces_another_gets_a_warning(caplog):
     assert sum("replaces an earlier function" in text for text in caplog.messages) == 2
 
 
-# -- HTTP and clusterctl ----------------------------------------------------------------------------------------------------------
+# -- HTTP and coterie ----------------------------------------------------------------------------------------------------------
 
 
 def test_http_takes_the_names_of_python(cluster):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import subprocess
 import sys
 from pathlib import Path
 
@@ -166,6 +167,12 @@ def test_help_and_errors_use_the_name_of_the_call(run, monkeypatch, name, other)
     for words in ("map put -h", "tls init -h", "restart -h", "completion -h", "completion bash", "status --token-file /none", "nonsense"):
         _, out, error = run(*words.split())
         assert name in out + error and other not in (out + error).replace(".coterie", ""), words
+
+
+def test_both_names_are_installed():
+    for name in ("coterie", "clusterctl"):
+        shown = subprocess.run([Path(sys.executable).with_name(name), "--help"], capture_output=True, text=True, check=True)
+        assert shown.stdout.startswith(f"Usage: {name} ")
 
 
 def test_the_help_groups_all_commands_by_purpose(run):

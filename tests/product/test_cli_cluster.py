@@ -1,4 +1,4 @@
-"""`clusterctl` with three node processes.
+"""`coterie` with three node processes.
 
 Its speed, output, and exit codes while nodes die.
 """
@@ -136,12 +136,12 @@ def test_exit_codes_and_rows_show_each_node_that_dies(cluster: ProcessCluster) -
     ran = clusterctl("status", "--addr", addrs)
     assert (ran.returncode, ran.stdout) == (2, "")
     assert re.fullmatch(
-        r"clusterctl: (?:[\d.:]+ cannot be reached: [^\n;]+; check that a node is running at this address(?:; )?){3}\n", ran.stderr
+        r"coterie: (?:[\d.:]+ cannot be reached: [^\n;]+; check that a node is running at this address(?:; )?){3}\n", ran.stderr
     ), ran.stderr
 
 
 class _Listening:
-    """`clusterctl events`, ready when it listens."""
+    """`coterie events`, ready when it listens."""
 
     def __init__(self, addr: str) -> None:
         self.program = Program(CLUSTERCTL, "events", "--addr", addr, "--output", "json")

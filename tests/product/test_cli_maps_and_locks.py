@@ -1,4 +1,4 @@
-"""`clusterctl map`, `locks` and `lock`, with a service that shares its node."""
+"""`coterie map`, `locks` and `lock`, with a service that shares its node."""
 
 from __future__ import annotations
 
@@ -177,7 +177,7 @@ def test_a_command_can_read_the_terminal_at_once(directory: Path, service: Servi
 
 
 def test_ctrl_z_does_not_suspend_a_command(directory: Path, service: Service) -> None:
-    """The shell could not continue it, because it waits for `clusterctl`."""
+    """The shell could not continue it, because it waits for `coterie`."""
     lock = (CLUSTERCTL, "lock", "l", "--data", str(directory), "--", "sh", "-c", "echo ready; read name; echo hello $name")
     with subprocess.Popen([sys.executable, "-c", IN_TERMINAL, *lock], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as program:
         assert program.stdin is not None and program.stdout is not None

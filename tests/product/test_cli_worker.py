@@ -1,4 +1,4 @@
-"""`clusterctl worker`, and COTERIE_WORKER."""
+"""`coterie worker`, and COTERIE_WORKER."""
 
 from __future__ import annotations
 

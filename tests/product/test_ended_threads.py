@@ -154,7 +154,7 @@ def check_ended_thread(directory: Path, name: str) -> None:
         eventually(
             lambda: any(name in text for text in node.cluster.ref.ask(Status(local=True)).warnings), "the status names it", within=WAIT
         )
-        assert node.cluster.ref.failure() is not None, "`clusterctl run` ends"
+        assert node.cluster.ref.failure() is not None, "`coterie run` ends"
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The event stream over HTTP and in `clusterctl events`.
+"""The event stream over HTTP and in `coterie events`.
 
 One line per event, a limit on listeners, and a clean end when the node stops.
 """
@@ -261,7 +261,7 @@ def test_the_events_command_stops_after_count_events(server: Server) -> None:
     server.emit(LeaderChanged(2.0, 4, "n2", "h:1"))
     assert program.process.wait(20) == 0
     program.kill()
-    assert program.lines[0] == f"clusterctl: listening to {server.addr}; press Ctrl-C to stop"
+    assert program.lines[0] == f"coterie: listening to {server.addr}; press Ctrl-C to stop"
     assert [json.loads(line)["event"] for line in program.lines[1:]] == ["ElectionStart", "LeaderChanged"]
 
 
@@ -291,4 +291,4 @@ def test_the_events_command_reports_that_the_node_is_stopping() -> None:
         eventually(lambda: actor._components.events._actor_weakref()._streams, within=10)
     assert program.process.wait(20) == 2
     program.kill()
-    assert program.lines[-1] == f"clusterctl: {addr} ended the connection: the node is stopping"
+    assert program.lines[-1] == f"coterie: {addr} ended the connection: the node is stopping"

@@ -143,7 +143,7 @@ def test_only_a_job_without_processes_can_be_removed(cluster: Cluster, jobs: Any
 def test_an_address_before_the_action_is_not_ignored(jobs: Any, cluster: Cluster) -> None:
     assert jobs("--addr", cluster.config.mgmt_addr, "pause", "report") == (
         2,
-        "clusterctl: --addr must come after `jobs pause`; nothing was done\n",
+        "coterie: --addr must come after `jobs pause`; nothing was done\n",
     )
 
 

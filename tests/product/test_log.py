@@ -1,4 +1,4 @@
-"""The JSON logs of three `clusterctl run` processes.
+"""The JSON logs of three `coterie run` processes.
 
 One object per line, and few lines about a dead node.
 """

@@ -178,7 +178,7 @@ def test_the_management_api_shows_values_that_are_not_json(three: LocalCluster) 
 def test_a_value_of_another_type_is_absent_for_a_tolerant_reader(
     flags: Map[Flag], three: LocalCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A mistake with `clusterctl map put` must not stop every process that reads a flag."""
+    """A mistake with `coterie map put` must not stop every process that reads a flag."""
     flags.put("good", Flag(True))
     three["n1"].map(flags.name).put("checkout", {"onn": True})
     with flags.watch() as changes:
@@ -188,7 +188,7 @@ def test_a_value_of_another_type_is_absent_for_a_tolerant_reader(
         assert values.get("checkout") is None and values.get("checkout", Flag(False)) == Flag(False)
         assert dict(values.items()) == {"good": Flag(True)} and list(values.values()) == [Flag(True)]
         assert set(values) == {"good", "checkout"}
-        with pytest.raises(UndecodablePayload, match="correct it with `clusterctl map put`"):
+        with pytest.raises(UndecodablePayload, match="correct it with `coterie map put`"):
             values["checkout"]
     logged = eventually(lambda: [record.getMessage() for record in caplog.records if "'checkout'" in record.getMessage()])
     assert len(logged) == 1 and f"map '{flags.name}', key 'checkout': Object missing required field `on`" in logged[0]

@@ -1,4 +1,4 @@
-"""`clusterctl subscribe` and GET /records: what is in a topic, from any node, also without a quorum."""
+"""`coterie subscribe` and GET /records: what is in a topic, from any node, also without a quorum."""
 
 from __future__ import annotations
 

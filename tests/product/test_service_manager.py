@@ -1,4 +1,4 @@
-"""`clusterctl run` under a service manager.
+"""`coterie run` under a service manager.
 
 Its notifications, and the unit in `deploy/systemd`.
 """
@@ -152,7 +152,7 @@ def test_the_unit_runs_clusterctl_with_valid_options() -> None:
     service = unit()
     assert (service["Type"], service["NotifyAccess"]) == (["notify"], ["main"])
     command, *words = service["ExecStart"][0].split()
-    assert command == "/opt/coterie/bin/clusterctl"
+    assert command == "/opt/coterie/bin/coterie"
     check_command(words, {"COTERIE_ID": "n1"})
     loaded = {f"${{CREDENTIALS_DIRECTORY}}/{credential.partition(':')[0]}" for credential in service["LoadCredential"]}
     assert {word for word in words if "CREDENTIALS" in word} == loaded
@@ -165,6 +165,6 @@ def test_the_unit_runs_clusterctl_with_valid_options() -> None:
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd-analyze is not installed")
 def test_systemd_analyze_accepts_the_unit(tmp_path: Path) -> None:
     copy = tmp_path / "coterie@n1.service"
-    copy.write_text(UNIT.read_text().replace("/opt/coterie/bin/clusterctl", str(Path(sys.executable).parent / "clusterctl")))
+    copy.write_text(UNIT.read_text().replace("/opt/coterie/bin/coterie", str(Path(sys.executable).parent / "coterie")))
     ran = subprocess.run(["systemd-analyze", "verify", "--man=no", str(copy)], capture_output=True, text=True, timeout=60, check=False)
     assert (ran.returncode, "coterie@" in ran.stderr) == (0, False), ran.stderr

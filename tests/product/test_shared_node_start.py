@@ -1,4 +1,4 @@
-"""Processes start a shared node or find the one of `clusterctl run`, and the node refuses strangers."""
+"""Processes start a shared node or find the one of `coterie run`, and the node refuses strangers."""
 
 from __future__ import annotations
 

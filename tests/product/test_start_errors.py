@@ -53,10 +53,10 @@ def flags(chosen: dict[str, str]) -> list[str]:
 
 
 def refused(*arguments: str, code: int = 1) -> str:
-    """Return the error line of a `clusterctl run` that exits with `code`."""
+    """Return the error line of a `coterie run` that exits with `code`."""
     ran = clusterctl("run", *arguments)
     assert (ran.returncode, ran.stdout) == (code, ""), ran
-    assert re.fullmatch(r"clusterctl: [^\n]+\n", ran.stderr), ran.stderr
+    assert re.fullmatch(r"coterie: [^\n]+\n", ran.stderr), ran.stderr
     return ran.stderr
 
 
@@ -359,7 +359,7 @@ def test_the_command_reports_an_invalid_option_in_one_line_with_its_name(capfd: 
             cli.main(["run", *arguments])
         out, err = capfd.readouterr()
         assert (ended.value.code, out) == (2, ""), arguments
-        assert re.fullmatch(r"clusterctl: [^\n]+\n", err) and named in err, (arguments, err)
+        assert re.fullmatch(r"coterie: [^\n]+\n", err) and named in err, (arguments, err)
 
 
 def test_the_command_exits_with_2_on_invalid_options() -> None:

@@ -1,4 +1,4 @@
-"""The status page at `/`, in a headless browser, and `clusterctl ui`.
+"""The status page at `/`, in a headless browser, and `coterie ui`.
 
 `make screenshots` runs the test with the browser, and stores its pictures in the documentation.
 """
@@ -77,7 +77,7 @@ def test_the_page_is_one_small_file_that_loads_nothing_else(guarded: HttpServer)
 
 @pytest.fixture
 def served(guarded: HttpServer) -> Iterator[int]:
-    """The port of `clusterctl ui`, whose operator has the token of the node."""
+    """The port of `coterie ui`, whose operator has the token of the node."""
     server = page_server(Target((("127.0.0.1", 1), ("127.0.0.1", guarded.port)), 5.0, grpc=False, token=TOKEN), 0, "for-the-page")
     threading.Thread(target=server.serve_forever, daemon=True).start()
     yield server.server_port

@@ -1,4 +1,4 @@
-"""Operators see tasks and act on them: the status, metrics, HTTP and `clusterctl tasks`."""
+"""Operators see tasks and act on them: the status, metrics, HTTP and `coterie tasks`."""
 
 from __future__ import annotations
 

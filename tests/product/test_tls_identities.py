@@ -42,7 +42,7 @@ TIMEOUT = 15.0
 
 
 class SecuredCluster:
-    """Three nodes with the certificates of `clusterctl tls init`."""
+    """Three nodes with the certificates of `coterie tls init`."""
 
     def __init__(self, directory: Path) -> None:
         self.made: Credentials = make_files(directory / "certs", ["n1", "n2", "n3"], [])

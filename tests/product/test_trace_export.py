@@ -1,4 +1,4 @@
-"""How `clusterctl run` exports spans.
+"""How `coterie run` exports spans.
 
 To its log with --trace, or by OTLP as the standard variables configure it.
 """

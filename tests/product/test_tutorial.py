@@ -28,12 +28,12 @@ from tests.product.commands import CLUSTERCTL, Program, clusterctl
 from tests.waiting import eventually
 
 RUN = """
-clusterctl run --id n1 --raft-addr 127.0.0.1:9521 --mem-bind 127.0.0.1:7946 --mgmt-addr 127.0.0.1:17946 --bootstrap --data {tmp}/cluster-n1
-clusterctl run --id n2 --raft-addr 127.0.0.1:9522 --mem-bind 127.0.0.1:8946 --mgmt-addr 127.0.0.1:18946 --join 127.0.0.1:7946 --data {tmp}/cluster-n2
-clusterctl run --id n3 --raft-addr 127.0.0.1:9523 --mem-bind 127.0.0.1:9946 --mgmt-addr 127.0.0.1:19946 --join 127.0.0.1:7946 --data {tmp}/cluster-n3
+coterie run --id n1 --raft-addr 127.0.0.1:9521 --mem-bind 127.0.0.1:7946 --mgmt-addr 127.0.0.1:17946 --bootstrap --data {tmp}/cluster-n1
+coterie run --id n2 --raft-addr 127.0.0.1:9522 --mem-bind 127.0.0.1:8946 --mgmt-addr 127.0.0.1:18946 --join 127.0.0.1:7946 --data {tmp}/cluster-n2
+coterie run --id n3 --raft-addr 127.0.0.1:9523 --mem-bind 127.0.0.1:9946 --mgmt-addr 127.0.0.1:19946 --join 127.0.0.1:7946 --data {tmp}/cluster-n3
 """
 JOIN_N2 = """curl -sS -XPOST http://127.0.0.1:17946/join -H 'Content-Type: application/json' -d '{"id":"n2","raftAddr":"127.0.0.1:9522"}'"""
-JOIN_N3 = "clusterctl join --id n3 --raft-addr 127.0.0.1:9523 --addr 127.0.0.1:17946"
+JOIN_N3 = "coterie join --id n3 --raft-addr 127.0.0.1:9523 --addr 127.0.0.1:17946"
 STATUS_ON_N2 = "curl -sS http://127.0.0.1:18946/status"
 
 TCP = (9521, 9522, 9523, 7946, 8946, 9946, 17946, 17947, 18946, 18947, 19946, 19947)
@@ -216,7 +216,7 @@ def test_mgmt_proto_grpc_moves_http_to_the_next_port(tmp_path: Path) -> None:
         assert (ran.returncode, json.loads(ran.stdout)["LeaderAddr"]) == (0, f"127.0.0.1:{mgmt}")
         ran = clusterctl("status", "--addr", f"127.0.0.1:{mgmt}", "--timeout", "3s")
         assert (ran.returncode, ran.stdout) == (2, ""), "HTTP on the gRPC port fails"
-        assert re.fullmatch(r"clusterctl: [^\n]+\n", ran.stderr)
+        assert re.fullmatch(r"coterie: [^\n]+\n", ran.stderr)
     finally:
         assert node.stop() == 0, node.text
 
@@ -234,7 +234,7 @@ def test_wrong_usage_exits_with_2_and_prints_one_line(tutorial: Tutorial) -> Non
     ):
         ran = clusterctl(*arguments)
         assert (ran.returncode, ran.stdout) == (2, ""), arguments
-        assert re.fullmatch(r"clusterctl: .+\n", ran.stderr), ran.stderr
+        assert re.fullmatch(r"coterie: .+\n", ran.stderr), ran.stderr
 
 
 @pytest.mark.long
@@ -254,7 +254,7 @@ def test_exit_codes_follow_the_state_of_the_cluster_while_nodes_stop_and_return(
     assert (document["Healthy"], any("no quorum" in w or "no leader" in w for w in document["Warnings"])) == (False, True)
     ran = clusterctl("status", "--addr", MGMT["n2"])
     assert (ran.returncode, ran.stdout) == (2, "")
-    assert re.fullmatch(r"clusterctl: 127.0.0.1:18946 cannot be reached: .*refused.*\n", ran.stderr)
+    assert re.fullmatch(r"coterie: 127.0.0.1:18946 cannot be reached: .*refused.*\n", ran.stderr)
     ran = clusterctl("join", "--id", "n4", "--raft-addr", "127.0.0.1:9524", "--addr", MGMT["n1"], "--timeout", "2s")
     assert ran.returncode in (1, 2)
     assert json.loads(ran.stdout)["accepted"] is False

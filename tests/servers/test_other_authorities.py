@@ -1,4 +1,4 @@
-"""Certificates that `clusterctl tls init` did not make, and a gRPC port that a follower can't reach."""
+"""Certificates that `coterie tls init` did not make, and a gRPC port that a follower can't reach."""
 
 from __future__ import annotations
 

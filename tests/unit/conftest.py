@@ -25,7 +25,7 @@ class Ran(NamedTuple):
 
 @pytest.fixture
 def clusterctl(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Callable[..., Ran]:
-    """Return a function that runs `clusterctl` in this process."""
+    """Return a function that runs `coterie` in this process."""
 
     def run(*arguments: object, columns: int = 200) -> Ran:
         monkeypatch.setenv("COLUMNS", str(columns))

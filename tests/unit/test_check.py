@@ -1,4 +1,4 @@
-"""`clusterctl check` finds and names every kind of damage, and changes nothing."""
+"""`coterie check` finds and names every kind of damage, and changes nothing."""
 
 from __future__ import annotations
 

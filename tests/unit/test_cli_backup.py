@@ -1,4 +1,4 @@
-"""`clusterctl backup`, `restore` and `recover`."""
+"""`coterie backup`, `restore` and `recover`."""
 
 from __future__ import annotations
 

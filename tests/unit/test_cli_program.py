@@ -1,4 +1,4 @@
-"""`clusterctl` as a program: imports, help, completion, and mounting."""
+"""`coterie` as a program: imports, help, completion, and mounting."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def commands() -> dict[str, click.Command]:
 
 @pytest.mark.parametrize("words", [["status"], ["members"], ["topics"], ["publish", "t", "x"], ["write", "op"], ["leave", "--id", "n2"]])
 def test_request_commands_import_no_heavy_modules(addr: str, words: list[str]) -> None:
-    code = f"import sys; from coterie import cli; code = cli._run(cli.commands, {[*words, '--addr', addr]!r}, 'clusterctl');"
+    code = f"import sys; from coterie import cli; code = cli._run(cli.commands, {[*words, '--addr', addr]!r}, 'coterie');"
     code += f"heavy = {HEAVY!r} & set(sys.modules); assert not heavy, heavy; sys.exit(code)"
     ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=False)
     assert ran.returncode == 0, ran.stderr
@@ -74,9 +74,7 @@ def test_request_commands_import_no_heavy_modules(addr: str, words: list[str]) -
 
 
 def test_table_output_imports_only_rich(addr: str) -> None:
-    code = (
-        f"import sys; from coterie import cli; cli._run(cli.commands, ['status', '--output', 'table', '--addr', {addr!r}], 'clusterctl');"
-    )
+    code = f"import sys; from coterie import cli; cli._run(cli.commands, ['status', '--output', 'table', '--addr', {addr!r}], 'coterie');"
     code += f"heavy = {HEAVY - {'rich'}!r} & set(sys.modules); assert not heavy, heavy"
     ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=False)
     assert ran.returncode == 0, ran.stderr
@@ -108,7 +106,7 @@ def test_unwritable_output_causes_no_traceback(addr: str, words: str, redirected
 def test_every_command_has_help_and_a_valid_example(words: str) -> None:
     command = commands()[words]
     assert command.help
-    examples = re.findall(r"^  clusterctl (.+?)(?: [|<>].*)?$", command.epilog or "", re.M)
+    examples = re.findall(r"^  coterie (.+?)(?: [|<>].*)?$", command.epilog or "", re.M)
     assert examples, f"{words}: no example"
     for example in examples:
         given = example.split()
@@ -163,7 +161,7 @@ def test_error_names_the_environment_variable_of_the_invalid_value(
     monkeypatch.setenv(variable, value)
     with pytest.raises(SystemExit) as ended:
         cli.main(words)
-    assert (ended.value.code, capsys.readouterr().err.startswith(f"clusterctl: {expected}")) == (2, True)
+    assert (ended.value.code, capsys.readouterr().err.startswith(f"coterie: {expected}")) == (2, True)
 
 
 # -- completion -------------------------------------------------------------------------------------------------------------------
@@ -175,7 +173,7 @@ def completed(shell: str, words: str) -> list[str]:
     asked = {
         "COMP_WORDS": words,
         "COMP_CWORD": given[-1] if shell == "fish" else str(len(given) - 1),
-        "_CLUSTERCTL_COMPLETE": f"{shell}_complete",
+        "_COTERIE_COMPLETE": f"{shell}_complete",
     }
     ran = subprocess.run(
         [sys.executable, "-m", "coterie.cli"], env=os.environ | asked, capture_output=True, text=True, timeout=60, check=False
@@ -187,11 +185,11 @@ def completed(shell: str, words: str) -> list[str]:
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
 def test_completion_works_in_every_shell(shell: str) -> None:
     script = CliRunner().invoke(cli.commands, ["completion", shell]).stdout
-    assert "_CLUSTERCTL_COMPLETE" in script and f"{shell}_complete" in script
-    assert {"status", "members", "topics"} <= set(completed(shell, "clusterctl "))
-    assert "status" in completed(shell, "clusterctl sta") and "members" not in completed(shell, "clusterctl sta")
-    assert "--raft-addr" in completed(shell, "clusterctl join --ra")
-    assert {"table", "json"} <= set(completed(shell, "clusterctl status --output "))
+    assert "_COTERIE_COMPLETE" in script and f"{shell}_complete" in script
+    assert {"status", "members", "topics"} <= set(completed(shell, "coterie "))
+    assert "status" in completed(shell, "coterie sta") and "members" not in completed(shell, "coterie sta")
+    assert "--raft-addr" in completed(shell, "coterie join --ra")
+    assert {"table", "json"} <= set(completed(shell, "coterie status --output "))
 
 
 # -- in another's command ---------------------------------------------------------------------------------------------------------

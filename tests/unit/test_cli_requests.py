@@ -1,4 +1,4 @@
-"""`clusterctl` commands that ask a node, run against a fake cluster."""
+"""`coterie` commands that ask a node, run against a fake cluster."""
 
 from __future__ import annotations
 
@@ -201,7 +201,7 @@ def test_command_follows_a_redirect_to_the_leader_only_once(servers: Servers, cl
     ran = clusterctl("leave", "--id", "n3", "--addr", servers.addr)
     assert ran.code == 1
     assert ran.json == {"accepted": False, "leader": servers.addr, "error": "not leader"}
-    assert ran.err == "clusterctl: leave n3: not leader\n"
+    assert ran.err == "coterie: leave n3: not leader\n"
 
 
 def test_command_finds_the_http_port_of_a_leader_whose_management_address_serves_grpc(clusterctl: Any) -> None:
@@ -241,7 +241,7 @@ def test_probe_prints_its_result_and_sets_the_exit_code(servers: Servers, cluste
     servers.cluster.answers[Status] = attrs.evolve(STATUS, leader_id="")
     ran = clusterctl("probe", "ready", "--addr", servers.addr)
     assert (ran.code, ran.json) == (1, {"ready": False, "reason": "no leader is known"})
-    assert ran.err == "clusterctl: not ready: no leader is known\n"
+    assert ran.err == "coterie: not ready: no leader is known\n"
     assert clusterctl("probe", "live", "--addr", "127.0.0.1:1").code == 2
 
 
@@ -254,7 +254,7 @@ def test_refusal_is_reported_on_both_outputs_and_by_the_exit_code(
     ran = clusterctl("leave", "--id", "n9", "--addr", servers.addr if proto == "http" else servers.grpc_addr, "--mgmt-proto", proto)
     assert ran.code == code
     assert ran.json == {"accepted": False, "error": str(error), "kind": type(error).__name__}
-    assert ran.err == f"clusterctl: leave n9: {error}\n"
+    assert ran.err == f"coterie: leave n9: {error}\n"
 
 
 # -- the application's data -------------------------------------------------------------------------------------------------------
@@ -282,7 +282,7 @@ def test_publish_reports_which_members_have_not_delivered_the_record(servers: Se
     )
     place = {"topic": "orders", "seq": 7, "index": 12, "missing": ["n2", "n3"]}
     assert (ran.code, ran.json) == (1, {"error": "seq 7 is published", "kind": "NotDelivered", **place})
-    assert ran.err == "clusterctl: publish on orders: seq 7 is published\n"
+    assert ran.err == "coterie: publish on orders: seq 7 is published\n"
 
 
 def test_publish_reads_the_data_from_standard_input(servers: Servers) -> None:
@@ -356,7 +356,7 @@ def test_exit_code_of_a_refused_write_tells_handler_errors_from_cluster_errors(
     servers.cluster.answers[Write] = error
     ran = clusterctl("write", "reserve", "42", "--addr", servers.addr)
     assert (ran.code, ran.json) == (code, {"error": str(error), "kind": type(error).__name__})
-    assert ran.err == f"clusterctl: write reserve: {error}\n"
+    assert ran.err == f"coterie: write reserve: {error}\n"
 
 
 # -- several addresses ------------------------------------------------------------------------------------------------------------
@@ -365,7 +365,7 @@ def test_exit_code_of_a_refused_write_tells_handler_errors_from_cluster_errors(
 def test_next_address_is_tried_when_nobody_listens_at_the_first(servers: Servers, clusterctl: Any) -> None:
     ran = clusterctl("status", "--addr", f"127.0.0.1:1, {servers.addr},127.0.0.1:2")
     assert (ran.code, ran.json["LeaderID"]) == (0, "n1")
-    assert ran.err.startswith("clusterctl: 127.0.0.1:1 cannot be reached")
+    assert ran.err.startswith("coterie: 127.0.0.1:1 cannot be reached")
     assert ran.err.endswith(f"asked {servers.addr} instead\n")
     assert clusterctl("write", "reserve", "42", "--addr", f"127.0.0.1:1,{servers.addr}").code == 0
     ran = clusterctl("status", "--addr", "127.0.0.1:1,127.0.0.1:2")
@@ -496,7 +496,7 @@ def test_port_with_another_protocol_is_reported(servers: Servers, clusterctl: An
     assert ran.code == 2
     assert (
         ran.err
-        == f"clusterctl: {servers.grpc_addr} cannot be reached: the answer is not HTTP; if this is the gRPC port, give --mgmt-proto grpc\n"
+        == f"coterie: {servers.grpc_addr} cannot be reached: the answer is not HTTP; if this is the gRPC port, give --mgmt-proto grpc\n"
     )
 
 

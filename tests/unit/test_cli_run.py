@@ -1,4 +1,4 @@
-"""`clusterctl run`: options, signals, errors and exit codes. The node is a fake."""
+"""`coterie run`: options, signals, errors and exit codes. The node is a fake."""
 
 from __future__ import annotations
 
@@ -129,7 +129,7 @@ def test_invalid_options_end_with_code_2_and_one_line(arguments: tuple[str, ...]
         cli.main(["run", "--id", "n1", *arguments])
     assert ended.value.code == 2
     output = capsys.readouterr().err
-    assert output.startswith("clusterctl: ")
+    assert output.startswith("coterie: ")
     assert output.count("\n") == 1
 
 
@@ -229,13 +229,13 @@ def test_node_that_does_not_start_is_reported_with_an_exit_code(
 ) -> None:
     node.refusal = refusal
     assert run_refused(node) == code
-    assert capsys.readouterr().err == f"clusterctl: node n1 did not start: {refusal}\n"
+    assert capsys.readouterr().err == f"coterie: node n1 did not start: {refusal}\n"
 
 
 def test_unexpected_start_error_is_reported_in_one_line(node: FakeNode, capsys: pytest.CaptureFixture[str]) -> None:
     node.refusal = OSError(24, "Too many open files")
     assert run_refused(node) == 1
-    assert capsys.readouterr().err == "clusterctl: OSError: [Errno 24] Too many open files\n"
+    assert capsys.readouterr().err == "coterie: OSError: [Errno 24] Too many open files\n"
 
 
 def run_refused(node: FakeNode) -> int:
@@ -249,7 +249,7 @@ def test_node_that_fails_later_ends_the_process_with_the_reason(node: FakeNode, 
 
     assert run(node, meanwhile) == 1
     assert node.stopped.is_set()
-    assert "clusterctl: node n1 failed: the disk is full\n" in capsys.readouterr().err
+    assert "coterie: node n1 failed: the disk is full\n" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

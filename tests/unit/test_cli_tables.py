@@ -55,7 +55,7 @@ def test_wide_terminal_shows_one_row_per_member() -> None:
 
 
 def test_status_shows_the_number_of_dead_letters() -> None:
-    assert "dead letters: 2 of orders, 1 of stock; see clusterctl dead-letters" in drawn(
+    assert "dead letters: 2 of orders, 1 of stock; see coterie dead-letters" in drawn(
         STATUS | {"DeadLetters": {"orders": 2, "stock": 1}}, 120
     )
     assert not any("dead letters" in line for line in drawn(STATUS | {"DeadLetters": {}}, 120))

@@ -1,4 +1,4 @@
-"""`clusterctl tls init` makes private files and never replaces any."""
+"""`coterie tls init` makes private files and never replaces any."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tracing in `clusterctl`: exporters and existing providers."""
+"""Tracing in `coterie`: exporters and existing providers."""
 
 from __future__ import annotations
 

@@ -282,7 +282,7 @@ KEY = "00" * 32
 )
 def test_public_address_needs_tls_or_a_gossip_key(host: str, field: str, protection: dict[str, Any]) -> None:
     address = {field: f"{host}:7000"}
-    with pytest.raises(ConfigError, match=rf"^{field}=.*`clusterctl tls init`.*insecure_network=True"):
+    with pytest.raises(ConfigError, match=rf"^{field}=.*`coterie tls init`.*insecure_network=True"):
         Config(node_id="n1", **address)
     with pytest.raises(ConfigError, match=f"^{field}="):
         Config(node_id="n1", **address, **({"gossip_key": KEY} if protection is SECURED else SECURED))

@@ -81,7 +81,7 @@ class Node:
         self._driven.apply(command)
 
     def restore(self, backup: SharedState) -> None:
-        """Replace the state, as `clusterctl restore` does."""
+        """Replace the state, as `coterie restore` does."""
         with self._driven._lock:
             self._driven.core.restore(backup.index, backup, StateSessions())
             self.apply(SkipRevisions())

@@ -325,7 +325,7 @@ def test_tail_shows_all_topics_of_a_pattern_but_not_the_internal_ones() -> None:
 
 def test_tail_never_shows_the_shared_state() -> None:
     setup = Setup()
-    with pytest.raises(InvalidRequest, match="clusterctl map"):
+    with pytest.raises(InvalidRequest, match="coterie map"):
         setup.hub.tail("coterie.state", None)
     tail = setup.hub.tail("coterie.*", None)
     setup.publish("coterie.state", b"1")

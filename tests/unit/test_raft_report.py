@@ -1,4 +1,4 @@
-"""The report of a Raft server, and `clusterctl raft`, which shows it."""
+"""The report of a Raft server, and `coterie raft`, which shows it."""
 
 from __future__ import annotations
 

@@ -115,7 +115,7 @@ def test_log_with_a_damaged_vote_or_identity_is_refused_unchanged(tmp_path, key)
     value = dict(rows(path, "raft", META))[key]
     change(path, "raft", META, key, value[:-1] + bytes((value[-1] ^ 1,)))
     before = (path / "raft" / "data.mdb").read_bytes()
-    with pytest.raises(StorageError, match="clusterctl check"), opened(path):
+    with pytest.raises(StorageError, match="coterie check"), opened(path):
         pass
     assert (path / "raft" / "data.mdb").read_bytes() == before
     assert not aside(path, "raft")
@@ -144,7 +144,7 @@ def test_single_voter_that_lost_entries_stays_down(tmp_path):
     log.close()
     directory.close()
     flip(path, 40)
-    with pytest.raises(StorageError, match=r"the only voter(.|\n)*clusterctl check(.|\n)*clusterctl recover"), opened(path):
+    with pytest.raises(StorageError, match=r"the only voter(.|\n)*coterie check(.|\n)*coterie recover"), opened(path):
         pass
     assert not aside(path, "raft")
 

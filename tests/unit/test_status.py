@@ -194,5 +194,5 @@ def test_voters_in_doubt_are_reported_and_not_counted() -> None:
     seen = status(leading(voter("n1"), voter("n2"), voter("n3", 9.0), silent=frozenset({"n3"}), doubtful=frozenset({"n2"})), ALL)
     assert not seen.healthy
     assert any(warning.startswith("voters that do not vote yet: n2; each started with an empty") for warning in seen.warnings)
-    assert any("clusterctl recover" in warning for warning in seen.warnings)
+    assert any("coterie recover" in warning for warning in seen.warnings)
     assert status(leading(voter("n1"), voter("n2"), voter("n3"), doubtful=frozenset({"n2"})), ALL).healthy

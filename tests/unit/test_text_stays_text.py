@@ -78,7 +78,7 @@ def test_a_value_is_printed_as_the_same_json(node, clusterctl):
 
 def test_an_error_of_a_command_is_escaped(node, clusterctl):
     ran = clusterctl("map", "get", "absent\x1b[2J", "key", "--addr", str(node.ref.addresses()["http"]))
-    assert ran.err == "clusterctl: map absent\\x1b[2J: there is no key 'key'\n"
+    assert ran.err == "coterie: map absent\\x1b[2J: there is no key 'key'\n"
 
 
 @dataclass

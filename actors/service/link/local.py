@@ -118,7 +118,7 @@ class LocalRoute:
         session, launcher, node = self._session, self._launcher, self._config.node_id
         session.addresses, launcher.may_start = welcome.addresses, not (welcome.persistent or self._guest)
         remedy = (
-            "restart it" if welcome.persistent else f"run `clusterctl restart --data {self._config.data_dir}`, or stop the older processes"
+            "restart it" if welcome.persistent else f"run `coterie restart --data {self._config.data_dir}`, or stop the older processes"
         )
         if welcome.version != __version__:
             session.log.warning("the node %s runs version %s, and this process %s; %s", node, welcome.version, __version__, remedy)

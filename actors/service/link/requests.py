@@ -369,7 +369,7 @@ def _memory(message: object) -> int:
 def _too_many(message: object, node: str) -> Overloaded:
     return Overloaded(
         f"{type(_untraced(message)).__name__} was not carried out: {MAX_UNSENT >> 20} MiB of requests already wait for the node {node}. "
-        "Send fewer requests at once, and check the node with `clusterctl status`",
+        "Send fewer requests at once, and check the node with `coterie status`",
         reason="queue_full",
     )
 

@@ -172,7 +172,7 @@ class Invocation:
                 text = _storable(f"Retry(after={error.after!r}): {invalid}")
         if not expected:
             last = isinstance(error, RejectRecord) or call.task.failures >= call.options.retries
-            then = "it is kept for `clusterctl tasks retry`" if last else "it will be retried"
+            then = "it is kept for `coterie tasks retry`" if last else "it will be retried"
             log = self._log.error if last else self._log.warning
             log("%s failed in attempt %d, and %s: %s", str(call), call.attempt, then, text, exc_info=error)
         return Ending("rejected" if isinstance(error, RejectRecord) else "raised", error=text)

@@ -154,7 +154,7 @@ class LockRequests:
         elif isinstance(result, Granted):
             self._granted(item, result.token)
         elif isinstance(result, Taken):
-            self._give_up(item, LockTimeout(f"lock {item.name!r}: a process on {result.node!r} holds it; `clusterctl locks` shows which"))
+            self._give_up(item, LockTimeout(f"lock {item.name!r}: a process on {result.node!r} holds it; `coterie locks` shows which"))
         elif not isinstance(result, Queued):
             self._give_up(item, Overloaded(f"lock {item.name!r}: {getattr(result, 'text', result)}"))
         if item.entered is not None:
@@ -185,7 +185,7 @@ class LockRequests:
     def _keep_waiting(self, item: LockItem, now: float) -> float:
         """Retry or time out a waiting request. Returns when to check it again."""
         if now >= item.gives_up_at:
-            why = item.why or ("" if item.answered else "the cluster has not answered; see `clusterctl status`")
+            why = item.why or ("" if item.answered else "the cluster has not answered; see `coterie status`")
             self._give_up(item, LockTimeout(f"lock {item.name!r}: not free within {item.wait:g} s{why and f': {why}'}"))
             return math.inf
         if item.retry_at <= now:

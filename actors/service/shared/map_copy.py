@@ -409,5 +409,5 @@ class MapCopy:
 
 def undecodable(name: str, key: str, error: UndecodablePayload) -> UndecodablePayload:
     return UndecodablePayload(
-        f"map {name!r}, key {key!r}: {error}; correct it with `clusterctl map put`, or delete it with `clusterctl map delete`"
+        f"map {name!r}, key {key!r}: {error}; correct it with `coterie map put`, or delete it with `coterie map delete`"
     )

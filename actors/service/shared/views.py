@@ -27,7 +27,7 @@ MAX_WAITING_BYTES: Final = 64 << 20  # of their encoded values
 class Values(Mapping[str, T]):
     """The keys and values of a map, read-only.
 
-    A value that doesn't fit the map's type, for example from `clusterctl map put`, doesn't affect the other keys.
+    A value that doesn't fit the map's type, for example from `coterie map put`, doesn't affect the other keys.
     `get` returns the default for it, and `items` and `values` leave it out. Only `values[key]` raises UndecodablePayload.
     A view also logs a warning that says how to correct the value.
     """
