@@ -211,6 +211,7 @@ class StateCore:
             needs = any(op in TASK_OPS and is_upgraded(data) for op, data in request.commands)
             if self._format.hold(message, reply, needs, check_timeout(message.timeout, self._timeout)):
                 return
+        self._tasks.passing(request.commands)
         self._admit(message, reply, request)
 
     def _admit(self, message: StateCommand, reply: LightFuture, request: Request | None = None) -> None:
@@ -294,6 +295,7 @@ class StateCore:
             row.settle(result)
         if own:
             self._processes.settle()
+            self._tasks.knows_from = min(self._tasks.knows_from, self.state.revision)
             waits = self._proposals.applied(command.ticket, outcome_of(index, result))
             if waits and command.op == "acquire" and len(changes) > before and isinstance(changes[-1], LockGranted):
                 changes.pop()  # the answer has the grant

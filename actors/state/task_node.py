@@ -5,23 +5,26 @@ A process ends its attempts itself when their `timeout` has passed. The node ste
 
 from __future__ import annotations
 
+import contextlib
 import math
 from collections.abc import Callable, Iterable
-from typing import Final
+from typing import Final, cast
 
 import attrs
 import msgspec
 
-from coterie.actors.errors import NoQuorum, Overloaded
+from coterie.actors.errors import InvalidRequest, NoQuorum, Overloaded
 from coterie.actors.runtime import LightFuture
-from coterie.actors.state.commands import RETRY
+from coterie.actors.state.commands import RETRY, decode
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.processes import Propose
 from coterie.actors.state.state import Change, SharedState
 from coterie.actors.state.task_commands import ENDED, FROZEN_TIME, EndAttempt, NoteAttempt
 from coterie.actors.state.tasks import TaskAssigned, TaskEnded, TaskTrouble
+from coterie.proto.command import UnknownCommand
 
 HUNG_AFTER: Final = 1.0  # seconds after a `timeout`, and a tenth of it for clocks of different speed
+REPORT_TIME: Final = 30.0  # seconds for which a process's report shows that it is not frozen, while the report waits for a quorum
 MAX_WAITERS: Final = 65_536
 TICK: Final = 0.05  # least seconds between two checks
 
@@ -39,6 +42,7 @@ class _Timer:
     asked: bool = False
     proposed_at: float = -math.inf
     frozen_at: float | None = None
+    reported_at: float = -math.inf
 
 
 class TaskNode:
@@ -50,6 +54,7 @@ class TaskNode:
         self._waiters: dict[str, list[tuple[float, LightFuture]]] = {}  # {id of a task: [(deadline, reply)]}
         self._count = 0
         self._timers: dict[tuple[str, int], _Timer] = {}  # by id and token
+        self.knows_from = math.inf  # about attempts with an earlier token, a process may have asked an earlier start of this node
         self.wake_at = math.inf
 
     def restored(self, state: SharedState) -> None:
@@ -114,6 +119,16 @@ class TaskNode:
             timer.since, timer.asked = self._ports.now(), True
         return timer.proposed_at == -math.inf
 
+    def passing(self, commands: Iterable[tuple[str, bytes]]) -> None:
+        """Note the commands that a process sends through this node."""
+        for op, data in commands if self._timers else ():
+            if op in ("end_attempt", "note_attempt"):
+                with contextlib.suppress(InvalidRequest, UnknownCommand):
+                    command = decode(op, data)
+                    ends = isinstance(command, EndAttempt) or (isinstance(command, NoteAttempt) and command.event == "overdue")
+                    if ends and (timer := self._timers.get(cast(tuple[str, int], command[:2]))) is not None:
+                        timer.reported_at = self._ports.now()
+
     def check(self, now: float) -> None:
         self._answer([task_id for task_id, waiters in self._waiters.items() if any(deadline <= now for deadline, _ in waiters)])
         times = [deadline for waiters in self._waiters.values() for deadline, _ in waiters]
@@ -125,11 +140,11 @@ class TaskNode:
             if not self._is_attached(run.process):  # it can't report since this node restarted, and is not hung; its lease decides
                 timer.since = now
                 times.append(now + HUNG_AFTER / 4)  # so that most of the time is left when it attaches
-            due, cause = timer.since + 1.1 * run.timeout + HUNG_AFTER, "frozen" if timer.asked else ""
+            due, cause = timer.since + 1.1 * run.timeout + HUNG_AFTER, "frozen" if timer.asked or run.token < self.knows_from else ""
             if run.frozen:
                 timer.frozen_at = now if timer.frozen_at is None else timer.frozen_at
                 due, cause = timer.frozen_at + FROZEN_TIME / 1000, "abandoned"
-            due = max(due, timer.proposed_at + RETRY)
+            due = max(due, timer.proposed_at + RETRY, timer.reported_at + REPORT_TIME)
             if now >= due:
                 timer.proposed_at, due = now, now + RETRY
                 if self._state.tasks.upgraded and not run.begun and self._ports.has_begun(run.process, task.id, run.token):

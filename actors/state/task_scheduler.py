@@ -146,11 +146,17 @@ class Scheduler:
             # Half of the processes go on with the usual work.
             if queue.paused or not others or len(workers) - len(others) >= max(1, len(workers) // 2):
                 continue
-            load, worker = min((len(store.occupied.get((each.node, each.process), ())), each) for each in others)
-            closed.add((worker.node, worker.process))
-            ready = (not load or task.due + DRAIN_TIME <= store.clock) and queue.may_start
-            if ready and (free := self.free_slots(queue, worker)) > 0 and choose_worker(task, [(free, worker)]) is not None:
-                self._start(queue, task, worker, alone=ALONE_TIME * 4 ** min(task.deaths - ALONE_AFTER, 8))
+            others = [each for each in others if each.process not in task.decliners] or others
+            if impatient := task.due + DRAIN_TIME <= store.clock:  # it takes the next free slot, and keeps no process waiting for one
+                others = [each for each in others if self._has_slot(queue, task, each)]
+            if others:
+                load, worker = min((len(store.occupied.get((each.node, each.process), ())), each) for each in others)
+                closed.add((worker.node, worker.process))
+                if (impatient or not load) and self._has_slot(queue, task, worker):
+                    self._start(queue, task, worker, alone=ALONE_TIME * 4 ** min(task.deaths - ALONE_AFTER, 8))
+
+    def _has_slot(self, queue: TaskQueue, task: TaskRecord, worker: Worker) -> bool:
+        return queue.may_start and choose_worker(task, [(self.free_slots(queue, worker), worker)]) is not None
 
     def _could_run(self, task: TaskRecord, worker: Worker) -> bool:
         """Return whether a process could run a task if it were empty."""

@@ -1,4 +1,4 @@
-"""How a node begins format 6, and what it does with tasks before that."""
+"""What a node does about tasks: it begins format 6, and watches their processes."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ import pytest
 from coterie.actors.errors import DiskFull, InvalidRequest, NoQuorum
 from coterie.actors.replication.messages import Topology
 from coterie.actors.state.commands import Granted, decode_result
-from coterie.actors.state.messages import NewTaskBatch, TaskBatch, request
-from coterie.actors.state.task_commands import HOOK_PREFIX, LEAVING, ChangeTasks, Enqueue, UpgradeTasks, Work
+from coterie.actors.state.messages import NewTaskBatch, ProcessStarted, TaskBatch, request
+from coterie.actors.state.task_commands import HOOK_PREFIX, LEAVING, ChangeTasks, EndAttempt, Enqueue, UpgradeTasks, Work
 from tests.unit.state_cores import Driven
 
 SERVERS = frozenset({"n1", "n2", "n3"})
@@ -75,3 +75,15 @@ def test_a_process_can_leave_although_the_disk_is_full():
     with pytest.raises(DiskFull):
         send(node, Work("mail", "n1", "p", 2, 10.0))
     assert isinstance(decode_result(send(node, Work("mail", "n1", "p", LEAVING, 10.0)).get(timeout=0).outcomes[0]), Granted)
+
+
+def test_a_process_whose_report_waits_for_a_quorum_is_not_taken_for_frozen():
+    node = leader()
+    node.ask(ProcessStarted("p"))
+    send(node, Work("mail", "n1", "p", 1, 3600.0, timeout=1.0))
+    send(node, Enqueue("a", "mail", b""))
+    node.run(0.5)
+    node.commits = False
+    send(node, EndAttempt("a", node.state.tasks.running["a"].run.token, "succeeded"))
+    node.run(5)
+    assert {each.ending for each in node.proposed if isinstance(each, EndAttempt)} == {"succeeded"}

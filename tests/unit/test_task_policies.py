@@ -167,6 +167,19 @@ def test_a_suspect_holds_up_other_tasks_only_for_a_while(state):
     assert set(state.running) == {"long", "suspect", "next"}
 
 
+def test_a_suspect_that_finds_no_slot_stops_holding_up_other_names(state):
+    make_suspect(state, "suspect")
+    state.work(slots=1)
+    state.work(name="other")
+    state.add("long")
+    state.wait(1000)
+    state.add("next", name="other")
+    state.wait(DRAIN_TIME)
+    assert set(state.running) == {"long", "next"}
+    state.end("long")
+    assert set(state.running) == {"suspect", "next"}
+
+
 def test_suspects_leave_half_of_the_processes_to_other_tasks(state):
     make_suspect(state, "s")
     make_suspect(state, "t")

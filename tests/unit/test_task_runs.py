@@ -140,10 +140,10 @@ class Upgraded(Process):
             return answer
         return super()._ask(message)
 
-    def give(self, task_id, name="task", expires=0, timeout=0.0, **run):
+    def give(self, task_id, name="task", expires=0, timeout=0.0, failures=0, **run):
         self.token = getattr(self, "token", 10) + 1
         assignment = Assignment("n1", "p", self.token, 10.0, timeout, 0, **run)
-        task = TaskRecord(self.token, task_id, name, b"", "running", 0, 0, attempt=1, run=assignment, expires=expires)
+        task = TaskRecord(self.token, task_id, name, b"", "running", 0, 0, attempt=1, run=assignment, expires=expires, failures=failures)
         self.runs.changed(TaskChanges(msgspec.msgpack.encode([task]), (), False, True))
         self.run(0.0)
 
@@ -227,8 +227,8 @@ def test_a_task_that_seems_expired_is_called_only_if_the_leader_sends_it_again()
 
 def test_a_task_that_keeps_hanging_fails_instead_of_taking_the_last_slot():
     process = Upgraded(TaskOptions("task", concurrency=4))
-    for _ in range(3):
-        process.give("hangs", timeout=1.0)
+    for failures in range(3):
+        process.give("hangs", timeout=1.0, failures=failures)
         process.run(1.0)
     assert [each.ending for each in process.ends if isinstance(each, EndAttempt)] == ["raised", "raised", "rejected"]
     assert (process.works[-1].slots, len(process.works[-1].overdue)) == (1, 3)

@@ -124,7 +124,7 @@ class Slots:
                 continue
             if now < registration.retry_at:
                 self.wake_at = min(self.wake_at, registration.retry_at)
-            elif not leaving or registration.item is not None or registration.recalled:
+            elif not leaving or registration.item is not None or registration.recalled or registration.working:
                 resized.discard(pool)
                 self._send(registration, work, sizes.get(pool, 0))
         for outbox in self._outboxes.values():

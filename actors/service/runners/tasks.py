@@ -42,7 +42,7 @@ SHORTEST_COMMIT, LONGEST_COMMIT = 0.01, 0.1  # seconds: the bounds of the time t
 RESERVE_PATIENCE: Final = 10  # commits for which a reserved task waits here for a slot
 SLOT_PATIENCE: Final = 0.2  # seconds for which another task does. Without it, the task would circle until the cluster knows the slots
 FROZE: Final = 0.5  # seconds by which this process must notice a timeout late to conclude that it was frozen
-MAX_COPIES: Final = 3  # threads of one task past their timeout, after which it fails instead of waiting for them
+MAX_COPIES: Final = 3  # threads of one task past their timeout, after which its last retry doesn't wait for them
 TICK: Final = 0.02  # least seconds between two searches for attempts that need a note
 MAX_EXPIRED: Final = 4096  # ids of the tasks that were handed back as expired
 
@@ -363,9 +363,9 @@ class TaskRuns:
         ending, others = attempt.timed_out, [each for each in self.slots.overdue if each is not attempt]
         copies = 1 + sum(each.task.id == attempt.task.id for each in others)
         left = attempt.options.concurrency - 1 - sum(each.registration is attempt.registration for each in others)
-        if copies < MAX_COPIES or left > 1 or attempt.froze:
+        if copies < MAX_COPIES or left > 1 or attempt.froze or attempt.options.retries - attempt.task.failures > 1:
             return ending
-        return Ending("rejected", error=f"{ending.error}. {copies} of its attempts still run, and a retry would take the last slot")
+        return Ending("rejected", error=f"{ending.error}. {copies} of its attempts still run, and the last retry would take the last slot")
 
     def _time_out(self, attempt: Attempt) -> None:
         self._check_frozen(attempt)
