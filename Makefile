@@ -36,12 +36,20 @@ help:
 	@echo "make screenshots  take the documentation's pictures of the status page (needs Chromium)"
 	@echo "make proto      regenerate the protobuf code"
 
-$(VENV)/.installed: pyproject.toml
+$(BIN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit(0 if sys.version_info >= (3, 11) else "coterie needs Python 3.11 or later, got " + sys.version.split()[0] + ". Choose another one: make PYTHON=python3.12 ...")'
-	@test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
-	@echo "installing into $(VENV); this takes a minute, once"
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check -e '.[dev]'
+	@$(PYTHON) -m venv $(VENV)
+
+# The demo needs only the product. The packages for development include it.
+$(VENV)/.product: pyproject.toml | $(BIN)/python
+	@echo "installing coterie into $(VENV), once"
+	@$(BIN)/python -m pip install --quiet --disable-pip-version-check -e .
 	@touch $@
+
+$(VENV)/.installed: pyproject.toml | $(BIN)/python
+	@echo "installing coterie and the packages for development into $(VENV); this takes two minutes, once"
+	@$(BIN)/python -m pip install --quiet --disable-pip-version-check -e '.[dev]'
+	@touch $@ $(VENV)/.product
 
 install: $(VENV)/.installed
 
@@ -123,7 +131,7 @@ stress: install
 bench: install
 	$(BIN)/python -m benchmarks
 
-demo: install
+demo: $(VENV)/.product
 	$(BIN)/python -m examples.demo
 
 wheel: install

@@ -33,41 +33,37 @@ validation:
   links: {not_found: warn, anchors: warn, absolute_links: warn, unrecognized_links: warn}
 nav:
   - Home: index.md
-  - Start:
+  - The first ten pages:
       - Tutorial: tutorial.md
-      - Three nodes by hand: by-hand.md
-      - راه‌اندازی دستی سه نود: fa/by-hand.md
       - Concepts: concepts.md
+      - Tasks: tasks.md
+      - Jobs: jobs.md
+      - Topics: topics.md
+      - Maps: maps.md
+      - Testing: testing.md
       - Guarantees: guarantees.md
-      - Versions and upgrades: upgrades.md
-      - When you outgrow coterie: outgrow.md
-      - Migration from go-cluster: migration.md
+      - Deployment: deployment.md
+      - Operations: operations.md
   - Set up:
+      - Django: setups/django.md
+      - FastAPI: setups/fastapi.md
+      - Flask: setups/flask.md
+      - gunicorn: setups/gunicorn.md
+      - Celery: setups/celery.md
       - Several processes: processes.md
       - Clients: clients.md
-      - FastAPI: setups/fastapi.md
-      - gunicorn: setups/gunicorn.md
-      - Flask: setups/flask.md
-      - Django: setups/django.md
-      - Celery: setups/celery.md
   - Develop:
-      - Tasks: tasks.md
       - Workers: workers.md
-      - From Celery: from-celery.md
-      - Jobs: jobs.md
+      - Hooks and Sentry: hooks.md
       - Stopping: stopping.md
-      - Typed topics: topics.md
-      - Maps: maps.md
-      - Values: values.md
+      - From Celery: from-celery.md
       - Locks: locks.md
+      - Values: values.md
+      - Dead letters: dead-letters.md
       - Actors and messages: actors.md
       - Events: events.md
-      - Replicated commands: replicated-commands.md
-      - Reads: reads.md
-      - Dead letters: dead-letters.md
-      - Testing: testing.md
+      - Replicated commands and reads: replicated-commands.md
   - Recipes:
-      - Jobs instead of APScheduler: recipes/scheduler.md
       - Schedules that admins edit: recipes/editable-schedules.md
       - A follow-up after many tasks: recipes/follow-up.md
       - Autoscaling with KEDA: recipes/autoscaling.md
@@ -76,26 +72,27 @@ nav:
       - WebSocket fan-out: recipes/websockets.md
       - Why not rate limits: recipes/rate-limits.md
   - Operate:
-      - Deployment: deployment.md
-      - Runbooks for replicas: runbooks.md
-      - The quorum: quorum.md
-      - Discovery: discovery.md
-      - TLS and gossip keys: tls.md
       - Status page: status-page.md
       - Operating tasks: operating-tasks.md
-      - Management: management.md
-      - Operations: operations.md
       - Monitoring: monitoring.md
-      - Hooks and Sentry: hooks.md
-      - Tracing: tracing.md
-      - Logging: logging.md
       - Troubleshooting: troubleshooting.md
-  - Reference:
-      - Configuration: configuration.md
-      - Command line: cli.md
-      - API: api.md
-      - Formats: formats.md
-  - Inside:
-      - Architecture: architecture.md
+      - Versions and upgrades: upgrades.md
+      - Logging: logging.md
+      - Tracing: tracing.md
+      - TLS and gossip keys: tls.md
+      - The quorum: quorum.md
+      - Discovery: discovery.md
+      - Three nodes by hand: by-hand.md
+      - راه‌اندازی دستی سه نود: fa/by-hand.md
+  - Choose:
+      - When you outgrow coterie: outgrow.md
       - Benchmarks: benchmarks.md
       - Known failures: known-failures.md
+      - Migration from go-cluster: migration.md
+  - Reference:
+      - API: api.md
+      - Configuration: configuration.md
+      - Command line: cli.md
+      - Management API: management.md
+      - Formats: formats.md
+      - Architecture: architecture.md

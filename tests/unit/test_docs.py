@@ -168,6 +168,7 @@ def test_errors_and_messages_exist(page: Path) -> None:
         "LaTeX",
         "PySyncObj",
         "SemVer",
+        "TaskGroup",
         "ActorDeadError",
         "CronTrigger",
         "IntervalTrigger",
