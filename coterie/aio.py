@@ -95,7 +95,7 @@ class AsyncCluster(ClusterBase):
     It takes the same arguments as `Cluster`.
 
     ```python
-    async with AsyncCluster(node_id="n1", bootstrap=True) as cluster:
+    async with AsyncCluster.from_env() as cluster:
         await cluster.publish("orders.created", {"order": 42})
     ```
     """

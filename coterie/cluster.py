@@ -65,7 +65,7 @@ class Cluster(ClusterBase):
     """A node of the cluster, for this process.
 
     ```python
-    with Cluster(node_id="n1", bootstrap=True) as cluster:
+    with Cluster.from_env() as cluster:
         cluster.publish("orders.created", {"order": 42})
     ```
 

@@ -1,4 +1,6 @@
-"""Reports the errors of tasks, jobs and topic functions to Sentry. It needs sentry-sdk 2 or 3.
+"""Reports the errors of tasks, jobs and topic functions to Sentry.
+
+It needs sentry-sdk 2 or 3.
 
 sentry_sdk.init(dsn=…, integrations=[CoterieIntegration()])
 """

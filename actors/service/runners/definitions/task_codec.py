@@ -388,7 +388,7 @@ class TaskCodec:
 
 
 def _members(hint: Any) -> dict[str, Any]:
-    """Return the members of a union by their classes' names, which all processes share."""
+    """Return the members of a union by class name, which all processes share."""
     shape = Shape(hint)
     return {each.cls.__name__: each.hint for each in reversed(shape.args)} if shape.cls is Union else {}
 
