@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import ctypes
 import logging
 import os
 import re
 import resource
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -110,3 +112,20 @@ def nightly(run: Run) -> None:
     note(os.environ["NOTES"], os.getpid(), run.due.tzinfo)
     run.stopping.wait()
     note(os.environ["NOTES"], "stopping")
+
+
+def log_until_alarms(count: int) -> int:
+    """Let alarms interrupt a loop that logs, as the usual decorators for timeouts do."""
+
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    signal.signal(signal.SIGALRM, interrupt)
+    handler = logging.lastResort
+    assert handler is not None
+    for number in range(count):
+        with contextlib.suppress(KeyboardInterrupt):
+            signal.setitimer(signal.ITIMER_REAL, 0.002)
+            while True:  # `emit`, because an interrupted `handle` may keep the lock of its handler
+                handler.emit(logging.makeLogRecord({"name": "shop", "levelno": 0, "msg": "x" * (300_000 if number % 2 else 1)}))
+    return count

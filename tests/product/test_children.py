@@ -60,6 +60,11 @@ def test_a_crash_fails_only_its_own_attempt(cluster: LocalCluster, how: str, err
     assert following.result(WAIT)[1] == "1"
 
 
+def test_a_task_ends_although_alarms_interrupt_its_logging(cluster: LocalCluster, caplog: pytest.LogCaptureFixture) -> None:
+    assert cluster.task(process=True, retries=0)(functions.log_until_alarms).enqueue(60).result(WAIT) == 60
+    assert "is lost" not in caplog.text
+
+
 def test_a_timeout_kills_the_child_and_its_subprocesses(cluster: LocalCluster, tmp_path: Path) -> None:
     child_of(cluster)
     stuck = cluster.task(process=True, retries=0, timeout=2, grace=0.1)(functions.spin).enqueue(str(notes := tmp_path / "notes"))

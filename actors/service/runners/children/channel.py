@@ -6,7 +6,6 @@ No two children share one, so a kill in the middle of a message harms no other c
 from __future__ import annotations
 
 import collections
-import contextlib
 import pickle
 import selectors
 import socket
@@ -26,22 +25,30 @@ class Channel:
         sock.settimeout(None)  # the application may have called `socket.setdefaulttimeout`
         self._sock = sock
         self._lock = threading.RLock()  # a signal handler may log
-        self._unsent: collections.deque[bytes] = collections.deque()  # the first one is being sent
+        self._unsent: collections.deque[tuple[bytes, list[int]]] = collections.deque()  # with the sizes of the parts that are sent
+        self._sending = False
         self._unread = bytearray()
 
     def send(self, message: object) -> None:
-        """Send a message, and wait while the other end doesn't read."""
+        """Send a message, and wait while the other end doesn't read.
+
+        If a signal handler raises meanwhile, as for an alarm of the application, the next call sends the rest.
+        """
         data = _framed(message)
         with self._lock:
-            self._unsent.append(data)
-            if len(self._unsent) == 1:  # otherwise this call has interrupted another one
-                self._write_all()
+            self._unsent.append((data, []))
+            while self._unsent and not self._sending:  # otherwise this call has interrupted another one
+                try:
+                    self._sending = True
+                    self._write_all()
+                finally:
+                    self._sending = False
 
     def send_soon(self, message: object) -> None:
         """Send a message without waiting. Don't mix this with `send`."""
         data = _framed(message)
         with self._lock:
-            self._unsent.append(data)
+            self._unsent.append((data, []))
             if len(self._unsent) > 1:
                 return
             if len(data) <= SMALL:
@@ -54,8 +61,14 @@ class Channel:
 
     def _write_all(self) -> None:
         while True:
-            with contextlib.suppress(OSError):
-                self._sock.sendall(self._unsent[0], QUIETLY)
+            data, sent = self._unsent[0]
+            try:
+                while (offset := sum(sent)) < len(data):
+                    # One call sends and counts, so no signal handler can run between the two.
+                    sent.extend(map(self._sock.send, [memoryview(data)[offset:]], [QUIETLY]))
+            except OSError as error:
+                if isinstance(error, TimeoutError):  # the socket has no timeout, so a signal handler has raised it
+                    raise
             with self._lock:
                 self._unsent.popleft()
                 if not self._unsent:
@@ -72,9 +85,9 @@ class Channel:
             if not data:
                 return None
             unread += data
-        message = pickle.loads(unread[4:end])
-        del unread[:end]
-        return message
+        frame = unread[4:end]
+        del unread[:end]  # first, so that a frame that is no message costs only itself
+        return pickle.loads(frame)
 
     def is_silent(self, seconds: float) -> bool:
         """Wait until `receive` has something to read. Returns True if it hasn't."""
