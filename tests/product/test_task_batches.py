@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -79,6 +82,50 @@ def test_asking_about_a_task_sends_it_with_its_predecessors_in_the_key(cluster, 
         assert calls == [1, 2, 3, 5]
     wait_for_tasks(cluster)
     assert calls == [1, 2, 3, 5]
+
+
+def test_a_task_is_sent_if_its_batch_ends_during_the_enqueue_of_a_thread(cluster, note, monkeypatch):
+    inside, ended, check = threading.Event(), threading.Event(), deferred.commands.check
+
+    def slow_check(command):
+        inside.set()
+        ended.wait()
+        check(command)
+
+    monkeypatch.setattr(deferred.commands, "check", slow_check)
+    with ThreadPoolExecutor(1) as pool:
+        with cluster.batch():
+            enqueued = pool.submit(contextvars.copy_context().run, note.using(id="late").enqueue, 1)  # as `asyncio.to_thread` does
+            inside.wait()
+        ended.set()
+        enqueued.result()
+    del enqueued  # asking through the handle would send a task that is still held
+    assert cluster.task_result("late").result(60) == 1
+
+
+def test_a_coroutine_sends_no_task_of_another_ones_batch(cluster, note, calls):
+    async def main():
+        held, asked = asyncio.Event(), asyncio.Event()
+
+        async def fails():
+            async with cluster.batch():
+                await note.using(id="dropped", key="shared").aenqueue(1)
+                held.set()
+                await asked.wait()
+                raise KeyError
+
+        failing = asyncio.create_task(fails())
+        await held.wait()
+        with pytest.raises(UnknownTask):
+            await cluster.task_result("dropped").astatus()
+        async with cluster.batch():
+            assert await (await note.using(key="shared").aenqueue(2)).aresult(60) == 2
+        asked.set()
+        with pytest.raises(KeyError):
+            await failing
+
+    asyncio.run(main())
+    assert calls == [2]
 
 
 def test_the_error_of_a_batch_says_which_tasks_are_stored(cluster, note):

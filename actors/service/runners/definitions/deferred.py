@@ -65,8 +65,8 @@ class Deferred:
         self.when_stored: list[Callable[[], object]] = []
         self._node, self._stamp, self._key = node, stamp, command.order_key
         self._newer = needs_upgrade(command)  # a cluster with old nodes refuses the whole request, so it has only such tasks
-        self._thread, self._own_id = threading.get_ident(), own_id
         self._run = _running()
+        self._sender, self._own_id = _sender(), own_id
         self._unsent = [command]  # `pop` is atomic, so one thread takes it, and a signal handler can't deadlock
         self._holds: list[None] = []
         self._settled = LightFuture()
@@ -102,7 +102,12 @@ class Deferred:
             raise self.error
 
     def _ahead(self) -> list[Deferred]:
-        return [each for each in _all_pending() if each._key == self._key and each._number < self._number and each._thread == self._thread]
+        return [each for each in _all_pending() if each._key == self._key and each._number < self._number and each._shares(self._sender)]
+
+    def _shares(self, sender: _Sender) -> bool:
+        """Return whether a caller may send this task, which another one's block could still drop."""
+        own = self._sender
+        return own.batch is sender.batch if own.batch is not None and own.batch._open else own.thread == sender.thread
 
     def _take(self) -> Enqueue | None:
         try:
@@ -123,6 +128,20 @@ def _running() -> object:
     return None if run is None else run._call
 
 
+class _Sender(NamedTuple):
+    """A caller of `enqueue`. Coroutines share their thread, but not their outermost batch."""
+
+    thread: int
+    batch: Batch | None
+
+
+def _sender() -> _Sender:
+    batch = _open_batch()
+    while batch is not None and (outer := _open_among(batch._outer)) is not None:
+        batch = outer
+    return _Sender(threading.get_ident(), batch)
+
+
 def _always() -> bool:
     return True
 
@@ -140,12 +159,12 @@ def _all_pending() -> list[Deferred]:
 def find(task_id: str) -> Deferred | None:
     """Return the held task with this id.
 
-    Another thread's counts only if its id is random.
+    Another caller's counts only if its id is random.
     """
     if not _pending:
         return None
     found = (each for each in _all_pending() if each.id == task_id and each.wanted())
-    return next((each for each in found if not each._own_id or each._thread == threading.get_ident()), None)
+    return next((each for each in found if not each._own_id or each._shares(_sender())), None)
 
 
 # -- holders ----------------------------------------------------------------------------------------------------------------------
@@ -172,6 +191,7 @@ class Batch:
 
     def __init__(self) -> None:
         self._tasks: list[Deferred] = []
+        self._lock = threading.RLock()  # threads may inherit a batch, and enqueue while it ends. So may a signal handler
         self._outer: Batch | None = None
         self._open, self._forks = False, -1
 
@@ -192,18 +212,17 @@ class Batch:
         await arun(self._ending(kind))
 
     def _ending(self, raised: type[BaseException] | None) -> Steps:
-        self._open = False
         _BATCH.set(self._outer)
         forks.notice()
-        tasks, self._tasks = self._tasks, []
         if self._forks != forks.count:  # the parent sends them
             return
+        with self._lock:
+            self._open = False
+            tasks, self._tasks = self._tasks, []
         if raised is not None:
             for task in tasks:
                 task.drop(f"its batch raised {raised.__name__}")
-        elif (outer := _open_batch()) is not None:
-            outer._tasks += tasks
-        else:
+        elif not _join_batch(tasks):
             yield from _releasing(tasks)
 
 
@@ -215,12 +234,25 @@ def _open_batch() -> Batch | None:
 
     An asyncio task or a forked child may outlive the one that it inherits.
     """
-    batch = _BATCH.get()
+    return _open_among(_BATCH.get())
+
+
+def _open_among(batch: Batch | None) -> Batch | None:
     if batch is not None:
         forks.notice()
     while batch is not None and not (batch._open and batch._forks == forks.count):
         batch = batch._outer
     return batch
+
+
+def _join_batch(tasks: list[Deferred]) -> bool:
+    """Give tasks to the caller's batch. Returns False if none is open by now."""
+    while (batch := _open_batch()) is not None:
+        with batch._lock:
+            if batch._open:
+                batch._tasks += tasks
+                return True
+    return False
 
 
 def defer(create: Callable[[], Deferred], on_commit: bool | None) -> Deferred | None:
@@ -237,7 +269,11 @@ def defer(create: Callable[[], Deferred], on_commit: bool | None) -> Deferred | 
         transaction(task)
     if batch is not None:
         task.hold()
-        batch._tasks.append(task)
+        if not _join_batch([task]):  # another thread has ended it
+            task._holds.pop()
+            if transaction is None:
+                task._take()
+                return None
     return task
 
 
