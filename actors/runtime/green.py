@@ -34,6 +34,21 @@ def expected() -> bool:
     return not patcher() and ("gevent-monkey-patch" in options or any(name in sys.modules for name in workers))
 
 
+def in_blocking_master() -> bool:
+    """Return whether the caller is a patched master of gunicorn that will run no greenlets.
+
+    Recent versions wait on a queue that they create before the application can patch.
+    """
+    frames, frame = [], sys._getframe(1) if patcher() else None
+    while frame is not None:
+        if frame.f_globals.get("__name__") == "gunicorn.arbiter":
+            frames.append(frame)
+        frame = frame.f_back
+    if not frames or any(each.f_code.co_name == "spawn_worker" for each in frames):
+        return False
+    return isinstance(getattr(frames[0].f_locals.get("self"), "SIG_QUEUE", None), _queue.SimpleQueue)
+
+
 def soon(work: Callable[[], object]) -> None:
     """Run `work` in a new greenlet, when the current one waits for the next time."""
     sys.modules[patcher()].spawn(work)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -9,6 +10,7 @@ from pathlib import Path
 import httpx
 import pytest
 
+from coterie import Cluster, UnknownTask
 from tests.ports import free_address
 from tests.servers.support import PATIENCE, SETTINGS, running
 from tests.waiting import eventually
@@ -96,3 +98,52 @@ def test_workers_share_locks_maps_topics_and_jobs(tmp_path, server, options, sta
         output = (tmp_path / "output").read_text()
     assert "Traceback" not in output
     assert ("set lazy-apps or py-call-uwsgi-fork-hooks" in output) == (server == UWSGI and not options)
+
+
+PATCHED_MASTER = f"""
+from gevent import monkey
+monkey.patch_all()
+import json, os
+from coterie import Cluster
+
+cluster = Cluster({SETTINGS}, data_dir="data", processes=1)
+
+@cluster.task
+def in_greenlet() -> int:
+    return os.getpid()
+
+@cluster.on("hits")
+def hit(number: int):
+    in_greenlet.using(id=f"hit-{{number}}").enqueue()
+
+cluster.start()
+
+@cluster.task(process=True)
+def in_child() -> int:
+    return os.getpid()
+
+def application(environ, start_response):
+    cluster.publish("hits", 1)
+    tasks = [task.enqueue() for task in (in_greenlet, in_child) * 6]
+    start_response("200 OK", [])
+    return [json.dumps([task.result(30) for task in tasks]).encode()]
+"""
+
+
+def test_a_patched_master_leaves_all_work_to_its_workers(tmp_path):
+    (tmp_path / "service.py").write_text(PATCHED_MASTER)
+    address, home = free_address(), str(tmp_path)
+
+    def get():
+        with contextlib.suppress(httpx.ConnectError):
+            return httpx.get(f"http://{address}/", timeout=PATIENCE, trust_env=False).json()
+
+    def handled():
+        with contextlib.suppress(UnknownTask):
+            return script.task_result("hit-1").result(PATIENCE)
+
+    with running(tmp_path, *GUNICORN.split(), address, "--preload", HOME=home, XDG_RUNTIME_DIR=home):
+        assert len(eventually(get, within=PATIENCE)) == 12
+        with Cluster(data_dir=tmp_path / "data", worker=False) as script:
+            eventually(handled, within=PATIENCE)
+        assert "Traceback" not in (tmp_path / "output").read_text()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
+import os
 import sys
 import weakref
 from collections.abc import Callable, Coroutine, Iterable, Sequence
@@ -22,7 +23,7 @@ import pykka
 from coterie.actors.config import Config
 from coterie.actors.errors import InvalidRequest, describe
 from coterie.actors.messages import Each, GetFailure, RegisterHandler, StartAt
-from coterie.actors.runtime import LightFuture, Ref, forks, gather, run_in_thread
+from coterie.actors.runtime import LightFuture, Ref, forks, gather, green, run_in_thread
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service import reminders
 from coterie.actors.service.link import Link, in_thread
@@ -72,6 +73,7 @@ def _after_fork() -> None:
 def _start_in_child() -> None:
     for functions in tuple(_begun):
         functions.take_turns_in_child()
+        functions.work_for_master()
 
 
 forks.reset_after_fork(_after_fork)
@@ -109,6 +111,7 @@ class Functions:
         self._config: Config | None = None  # of the latest start
         self._children: Children | None = None
         self._insists = False  # see `insist_on_work`
+        self._master = 0  # the id of a process that leaves its work to its forks. See `work_for_master`
         self._node = ""
         self._ref: Link | None = None  # of the node, while it runs
         self._runner: Ref[RunnerMessage] | None = None  # runs the jobs and tasks of this process
@@ -170,6 +173,13 @@ class Functions:
             for function in tuple(self.topics.values()):
                 if function.each == "cluster" and function.handler_name not in self._turns:
                     self._register(function)
+
+    def work_for_master(self) -> None:
+        """Run all functions after a fork, if the parent would have taken work and never done it."""
+        if self._master and self._master == os.getppid() and self._ref is not None and self._ref.is_alive():
+            self._master, self.works, self.forked = 0, True, False
+            self._register_others()
+            self._run_jobs_and_tasks()
 
     def _await_beginning(self, functions: Iterable[TopicFunction]) -> None:
         """Count functions with `each="cluster"` as registering until they have positions."""
@@ -310,6 +320,9 @@ class Functions:
             function.prepare()
         self._config = config
         self._application()
+        self._master = os.getpid() if self.works and green.in_blocking_master() else 0
+        if self._master:
+            self.works, self._configured = False, []
         if not self._configured:
             return config
         return attrs.evolve(config, app_handlers=[*self._given, *self._configured])
