@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import sys
 import threading
 import types
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from coterie import Cluster, current_run
-from coterie.actors.service.runners import hogs, places
+from coterie import Cluster, TaskTimeout, current_run
+from coterie.actors.service.runners import actor, hogs, places
+from coterie.actors.service.runners.definitions import task_results
 from coterie.testing import FREE_PORT
 from tests.waiting import eventually
 
@@ -70,6 +73,73 @@ def test_parents_that_wait_leave_their_threads_to_their_children(cluster):
 
     assert [task.result(60) for task in [parent.enqueue(number) for number in range(12)]] == list(range(12))
     assert countdown.enqueue(7).result(60) == 7
+
+
+def test_functions_may_wait_for_each_other(cluster):
+    @cluster.task
+    def ping(depth: int) -> int:
+        return pong.enqueue(depth - 1).result() + 1 if depth else 0
+
+    @cluster.task
+    def pong(depth: int) -> int:
+        return ping.enqueue(depth - 1).result() + 1 if depth else 0
+
+    with cluster.batch():
+        tasks = [ping.enqueue(3) for _ in range(6)]
+    assert [task.result(30) for task in tasks] == [3] * 6
+
+
+def by_status(task):
+    eventually(lambda: task.status() == "succeeded")
+    return task.result()
+
+
+def by_timeouts(task):
+    while True:
+        with contextlib.suppress(TaskTimeout):
+            return task.result(0)
+
+
+def in_another_thread(task):
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(task.result, 40).result()
+
+
+@pytest.mark.parametrize("wait", [by_status, by_timeouts, in_another_thread])
+def test_parents_may_wait_in_other_ways(cluster, monkeypatch, wait):
+    monkeypatch.setattr(actor, "STALL", 0.1)
+    monkeypatch.setattr(task_results, "LONGEST_WAIT", 0.2)
+    together = threading.Barrier(3)
+
+    @cluster.task
+    def leaf(number: int) -> int:
+        return number
+
+    @cluster.task(retries=0, grace=0)
+    def parent(number: int) -> int:
+        together.wait()
+        return wait(leaf.enqueue(number))
+
+    assert [task.result(30) for task in [parent.enqueue(number) for number in range(3)]] == [0, 1, 2]
+
+
+def test_a_parent_continues_although_all_places_wait_for_it(cluster, monkeypatch):
+    monkeypatch.setattr(task_results, "RETURN_PATIENCE", 0.1)
+    others, child_may_end = Gate(), threading.Event()
+
+    @cluster.task(concurrency=1)
+    def child() -> None:
+        child_may_end.wait()
+
+    @cluster.task
+    def parent() -> None:  # as if it held a lock that the others need
+        child.enqueue().result()
+        others.open.set()
+
+    tasks = [parent.enqueue()] + [cluster.task(name=f"other-{number}", grace=0)(others).enqueue() for number in range(3)]
+    eventually(lambda: others.inside == 3)
+    child_may_end.set()
+    assert [task.result(30) for task in tasks] == [None] * 4
 
 
 def test_the_cluster_gets_the_latest_of_many_reports(cluster):

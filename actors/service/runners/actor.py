@@ -24,6 +24,7 @@ from coterie.actors.service.runners.jobs import JobRuns
 from coterie.actors.service.runners.loop import EventLoop
 from coterie.actors.service.runners.options import TaskOptions
 from coterie.actors.service.runners.places import OnEventLoop, OwnThreads, Place, ThreadPool
+from coterie.actors.service.runners.run import ON_FOREIGN_WAIT
 from coterie.actors.service.runners.tasks import TaskRuns
 from coterie.actors.state.messages import OwnedChanges, TaskChanges, WatchOwned
 from coterie.actors.state.task_commands import CHILDREN, THREADS, Progress
@@ -32,6 +33,7 @@ from coterie.transport.logs import Log
 if TYPE_CHECKING:
     from coterie.actors.service.runners.children.children import Children
 
+STALL: Final = 4.0  # seconds for which all shared threads are busy before `_ForeignWait` has an effect
 LEAVE_TIMEOUT: Final = 3.0  # seconds to report the endings when the process stops, in addition to the grace periods
 
 
@@ -75,6 +77,13 @@ class _Resumes(NamedTuple):
     reply: LightFuture
 
 
+class _ForeignWait(NamedTuple):
+    """A thread without a `Run` waits for a task that is `stuck` in its queue, or no longer."""
+
+    wait: object
+    stuck: bool
+
+
 class _Reporter:
     """Passes on a function's progress, as a message that is queued at most once."""
 
@@ -99,7 +108,9 @@ class _Confirm(NamedTuple):
     item: Item
 
 
-RunnerMessage = Add | Leave | HandOver | TaskChanges | OwnedChanges | _Ended | _Resized | _Confirm | _Waits | _Resumes | _Reporter
+RunnerMessage = (
+    Add | Leave | HandOver | TaskChanges | OwnedChanges | _Ended | _Resized | _Confirm | _Waits | _Resumes | _Reporter | _ForeignWait
+)
 
 
 class RunnerActor(Actor[RunnerMessage]):
@@ -116,6 +127,7 @@ class RunnerActor(Actor[RunnerMessage]):
     def __init__(self, node: str, ref: Link, loop: EventLoop, task_threads: int = 8, serves_web: bool = False) -> None:
         super().__init__(node)
         self._task_threads = task_threads
+        self._foreign_waits: set[object] = set()  # each adds one to `task_threads`
         self._node_ref = ref
         self._definitions: dict[tuple[str, str], Definition] = {}  # by kind and name
         holder = HolderPorts(clock.now, lambda message: ref.ask(message, block=False), self.when_done)
@@ -132,6 +144,8 @@ class RunnerActor(Actor[RunnerMessage]):
         """Continue with the same executions."""
 
     def on_stop(self) -> None:
+        with contextlib.suppress(ValueError):
+            ON_FOREIGN_WAIT.remove(self._waits_elsewhere)
         self._runner.stop()
         for place in self._places.values():
             place.close()
@@ -149,7 +163,7 @@ class RunnerActor(Actor[RunnerMessage]):
                 self._add_pool(definition, message.children)
         elif isinstance(message, _Resized) and self._tasks is not None:
             self._tasks.set_pool(CHILDREN, message.slots)
-        elif isinstance(message, (_Waits, _Resumes, _Reporter)):
+        elif isinstance(message, (_Waits, _Resumes, _Reporter, _ForeignWait)):
             self._note(message)
         elif isinstance(message, _Confirm):
             self._runner.holder.confirm(message.item, self.reply_to or LightFuture())
@@ -163,12 +177,19 @@ class RunnerActor(Actor[RunnerMessage]):
             return LATER
         return None
 
-    def _note(self, message: _Waits | _Resumes | _Reporter) -> None:
+    def _note(self, message: _Waits | _Resumes | _Reporter | _ForeignWait) -> None:
         assert self._tasks is not None
         if isinstance(message, _Waits):
             self._tasks.waits(*message)
         elif isinstance(message, _Resumes):
             self._tasks.resumes(*message)
+        elif isinstance(message, _ForeignWait):
+            # The thread may work for one of the functions, as that of a `ThreadPoolExecutor` does. Then none of them would ever end.
+            if not message.stuck:
+                self._foreign_waits.discard(message.wait)
+            elif self._tasks.long_running(STALL) >= self._task_threads:
+                self._foreign_waits.add(message.wait)
+            self._tasks.set_pool(THREADS, self._task_threads + len(self._foreign_waits))
         else:
             self._tasks.progress(message.attempt, message.take())
 
@@ -188,6 +209,7 @@ class RunnerActor(Actor[RunnerMessage]):
             if self._tasks is None:
                 self._tasks = TaskRuns(*self._source("task"))
                 self._tasks.set_pool(THREADS, self._task_threads)
+                ON_FOREIGN_WAIT.append(self._waits_elsewhere)
             self._definitions["task", definition.name] = definition
             self._tasks.add(_in_this_process(definition.options, children))
 
@@ -240,6 +262,10 @@ class RunnerActor(Actor[RunnerMessage]):
         if not self.ref.started_before_fork:  # the function has forked, and its place is in the parent
             self.ref.send(_Waits(attempt, name))
         return resume
+
+    def _waits_elsewhere(self, wait: object, stuck: bool) -> None:
+        if not self.ref.started_before_fork:
+            self.ref.send(_ForeignWait(wait, stuck))
 
     def _confirm(self, item: Item) -> bool:
         with contextlib.suppress(pykka.ActorDeadError):

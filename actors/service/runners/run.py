@@ -22,6 +22,9 @@ if TYPE_CHECKING:
 # Gives up a function's place while it waits for a task of the given name. Returns a function that asks for the place again.
 OnWait = Callable[[str], Callable[[], LightFuture]]
 
+# The runners of this process. Each gets a wait by a thread without a `Run`, and whether its task has still not started.
+ON_FOREIGN_WAIT: Final[list[Callable[[object, bool], object]]] = []
+
 
 class _Stopping(Flag):
     """A flag that remembers whether somebody has found it set."""
@@ -68,6 +71,7 @@ class Run:
         self._call: Call | None = None  # None in a plain call of a task
         self._on_progress: Callable[[Progress], object] = lambda progress: None
         self._on_wait: OnWait | None = None  # None: the function has no place to give up
+        self._polled: dict[str, Callable[[], LightFuture] | None] = {}  # {id of a task: what `_on_wait` has returned for it}
         self._cancelled = False
         self._cancel_function: Callable[[], object] | None = None  # of an `async` function
         self._notes = b""  # stored with the task if this attempt raises; the backend for Django keeps tracebacks there

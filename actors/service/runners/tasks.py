@@ -60,6 +60,7 @@ class TaskRuns:
         self._queued: dict[Attempt, None] = {}  # that wait for a slot, oldest first
         self._running: dict[Attempt, None] = {}
         self._resuming: dict[Attempt, list[LightFuture]] = {}  # that have waited for another task, and need a slot again
+        self._awaited: dict[str, set[str]] = {}  # {name: the names of the tasks for which its functions have waited}
         self._expired: dict[str, None] = {}
         self._newest = 0  # the highest token in the messages so far
         self._unsent: list[EndAttempt | NoteAttempt] = []  # to send again
@@ -277,19 +278,43 @@ class TaskRuns:
         """Free the place of a function that waits for a task. See `resumes`.
 
         Args:
-            name: The name of that task, if known. Only a task of its own name needs the slot of its name. Otherwise a backlog of
-                parents would all get a thread.
+            name: The name of that task, if known. The function gives up the slot of its own name only if that task may need it,
+                directly or through others. Otherwise a backlog of parents would all get a thread.
         """
         attempt.waits += 1
+        if name not in (awaited := self._awaited.setdefault(attempt.task.name, set())):
+            awaited.add(name)
+            self._lend_in_cycles()
         if attempt.pool != THREADS or not attempt.working:
             return
         if attempt in self._resuming:  # another of its threads has stopped waiting
             self._resume(attempt)
         if attempt.lends is None:
-            attempt.lends = own = name in ("", attempt.task.name)
+            attempt.lends = own = self._needs_itself(attempt.task.name)
             self.slots.lend(attempt, own)
             self.slots.vacate(attempt, own)
             self._freed = True
+
+    def _needs_itself(self, name: str) -> bool:
+        """Return whether a chain of waits has led from a name back to it, or to an unknown one."""
+        seen, reached = set[str](), self._awaited.get(name, set())
+        while reached := reached - seen:
+            seen |= reached
+            reached = {further for each in reached for further in self._awaited.get(each, ())}
+        return name in seen or "" in seen
+
+    def _lend_in_cycles(self) -> None:
+        """Let functions that wait already give up the slot of their name too."""
+        for attempt in self._running:
+            if attempt.lends is False and attempt not in self._resuming and self._needs_itself(attempt.task.name):
+                for own, count in ((False, -1), (True, 1)):
+                    self.slots.lend(attempt, own, count)
+                    self.slots.vacate(attempt, own, count)
+                attempt.lends = self._freed = True
+
+    def long_running(self, seconds: float) -> int:
+        """Return how many functions have used their shared threads for this long."""
+        return sum(each.pool == THREADS and each.lends is None and each.since + seconds <= self._now() for each in self._running)
 
     def resumes(self, attempt: Attempt, reply: LightFuture) -> None:
         """Resolve `reply` when a function that has waited has its place again."""

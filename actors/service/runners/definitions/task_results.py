@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import threading
 import time
 from collections.abc import Callable, Iterator
 from datetime import timedelta
@@ -28,14 +29,14 @@ from coterie.actors.errors import (
     describe,
 )
 from coterie.actors.messages import Request
-from coterie.actors.runtime import LightFuture
+from coterie.actors.runtime import LightFuture, gather
 from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.durations import seconds
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.link import Link
 from coterie.actors.service.runners.definitions import deferred
 from coterie.actors.service.runners.definitions.deferred import Deferred
-from coterie.actors.service.runners.run import CURRENT
+from coterie.actors.service.runners.run import CURRENT, ON_FOREIGN_WAIT
 from coterie.actors.state.commands import Counted, check, decode_result
 from coterie.actors.state.messages import AppliedBatch, StateCommand, StateRead, request
 from coterie.actors.state.task_commands import ENDED, ChangeTasks, Enqueue, Progress, TaskRecord, TaskState, decode_task
@@ -45,6 +46,7 @@ R = TypeVar("R", covariant=True)
 
 LONGEST_WAIT: Final = 5.0  # seconds that the node holds one request for a result
 LEADER_PATIENCE: Final = 2.0  # seconds that a read may take, even if the caller waits for less
+RETURN_PATIENCE: Final = 5.0  # seconds for which a task waits for its place after a wait. Then it continues, and takes the next one
 PAUSE: Final = 0.1  # seconds before a read that has failed is repeated
 # The errors of a read while nodes start, stop, hang or elect a leader.
 _PASSING: Final = (NoQuorum, NotLeader, Indeterminate, Overloaded, Unreachable, StorageError, pykka.ActorDeadError)
@@ -78,24 +80,74 @@ async def ask_async(node: Link, message: Request[object]) -> LightFuture:
 
 
 class _Absence:
-    """Lets a task give up its place while it waits for another one."""
+    """Lets a task give up its place while it waits for another one.
 
-    def __init__(self) -> None:
+    Args:
+        in_thread: The caller blocks its thread. Without a `Run`, that thread may still work for a task.
+    """
+
+    def __init__(self, in_thread: bool) -> None:
         run = CURRENT.get(None)
         self._leave = None if run is None else run._on_wait
         self._return: Callable[[], LightFuture] | None = None
+        self._foreign, self._reported = in_thread and run is None and threading.current_thread() is not threading.main_thread(), False
 
     def limit(self, until: float) -> float:
         """Return until when to wait now. A task first looks whether it must wait."""
         return until if self._leave is None else -math.inf
 
-    def begin(self, name: str) -> None:
+    def begin(self, task: TaskRecord) -> None:
         if self._leave is not None:
-            self._return, self._leave = self._leave(name), None
+            self._return, self._leave = self._leave(task.name), None
+        elif self._foreign and task.state == "waiting":
+            self._report(True)
 
-    def end(self) -> LightFuture | None:
-        """Return a future that is resolved when the task has its place again."""
-        return None if self._return is None else self._return()
+    def end(self) -> list[LightFuture]:
+        """Return a future that is resolved when the task has its place again, if it has left."""
+        if self._reported:
+            self._report(False)
+        return [] if self._return is None else [self._return()]
+
+    def _report(self, stuck: bool) -> None:
+        self._reported = stuck
+        for report in tuple(ON_FOREIGN_WAIT):
+            report(self, stuck)
+
+
+def _polled(task: TaskRecord) -> list[LightFuture]:
+    """Note that the caller has seen a task. Returns the same as `_Absence.end`.
+
+    A function that finds a task waiting for the second time waits for it, until it sees its end. `django.tasks` has no other way to wait.
+    """
+    run = CURRENT.get(None)
+    if run is None or run._on_wait is None:
+        return []
+    if task.state in ENDED:
+        return [resume()] if (resume := run._polled.pop(task.id, None)) is not None else []
+    if task.state == "waiting" and run._polled.get(task.id) is None:
+        run._polled[task.id] = run._on_wait(task.name) if task.id in run._polled else None
+    return []
+
+
+def _patience(until: float) -> float:
+    return max(0.0, min(until - time.monotonic(), RETURN_PATIENCE))
+
+
+def _take_place(returns: list[LightFuture], until: float = math.inf) -> None:
+    """Wait for a task's place, but not for long: the others may need a lock that it holds."""
+    if returns:
+        with contextlib.suppress(pykka.Timeout):
+            gather(returns).get(timeout=_patience(until))
+
+
+async def _atake_place(returns: list[LightFuture], until: float = math.inf) -> None:
+    if returns:
+        import asyncio  # the caller has imported it, and `_aask` the next module
+
+        from coterie.actors.service.futures import resolved
+
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(resolved(gather(returns)), _patience(until))
 
 
 class TaskResult(Generic[R]):
@@ -131,7 +183,7 @@ class TaskResult(Generic[R]):
         """
         until = _deadline(timeout)
         self._send()
-        absence = _Absence()
+        absence, returns = _Absence(in_thread=True), []
         try:
             while True:
                 try:
@@ -140,11 +192,11 @@ class TaskResult(Generic[R]):
                     time.sleep(self._pause_after(error, until))
                 else:
                     if task.state in ENDED or time.monotonic() >= until:
+                        returns = _polled(task)
                         return self._value(task)
-                    absence.begin(task.name)
+                    absence.begin(task)
         finally:
-            if (returned := absence.end()) is not None:
-                returned.get()
+            _take_place(returns + absence.end(), until)
 
     async def aresult(self, timeout: str | float | timedelta | None = None) -> R:
         """Wait until the task has ended, and return its result. See `result`."""
@@ -152,7 +204,7 @@ class TaskResult(Generic[R]):
 
         until = _deadline(timeout)
         await self._asend()
-        absence = _Absence()
+        absence, returns = _Absence(in_thread=False), []
         try:
             while True:
                 try:
@@ -161,13 +213,11 @@ class TaskResult(Generic[R]):
                     await asyncio.sleep(self._pause_after(error, until))
                 else:
                     if task.state in ENDED or time.monotonic() >= until:
+                        returns = _polled(task)
                         return self._value(task)
-                    absence.begin(task.name)
+                    absence.begin(task)
         finally:
-            if (returned := absence.end()) is not None:
-                from coterie.actors.service.futures import resolved  # `_aask` has imported it
-
-                await resolved(returned)
+            await _atake_place(returns + absence.end(), until)
 
     def status(self) -> TaskState:
         """Return `delayed`, `waiting`, `running`, `succeeded`, `failed` or `cancelled`.
@@ -178,7 +228,9 @@ class TaskResult(Generic[R]):
 
     def _record(self) -> TaskRecord:
         self._send()
-        return self._found(self._ask(StateRead("task", pack((self.id,)))))
+        task = self._found(self._ask(StateRead("task", pack((self.id,)))))
+        _take_place(_polled(task))
+        return task
 
     async def astatus(self) -> TaskState:
         """Return the state of the task. See `status`."""
@@ -186,7 +238,9 @@ class TaskResult(Generic[R]):
 
     async def _arecord(self) -> TaskRecord:
         await self._asend()
-        return self._found(await self._aask(StateRead("task", pack((self.id,)))))
+        task = self._found(await self._aask(StateRead("task", pack((self.id,)))))
+        await _atake_place(_polled(task))
+        return task
 
     def progress(self) -> Progress | None:
         """Return what the latest attempt has last passed to `Run.report`, or None.
