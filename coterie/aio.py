@@ -53,6 +53,7 @@ from coterie.actors.service.link import Link, R
 from coterie.actors.service.link.start import ClusterSupervisor
 from coterie.actors.service.runners.children import role
 from coterie.actors.service.runners.functions import REGISTER_PATIENCE
+from coterie.caches import AsyncCache, Caches
 from coterie.cluster import all_to_bytes, to_bytes
 from coterie.deprecated import renamed
 from coterie.locks import AsyncLock, Locks
@@ -104,6 +105,7 @@ class AsyncCluster(ClusterBase):
         super().__init__(config, handler, fields, blocking=False)
         self._ref: Link | None = None
         self.__maps: Maps[AsyncMap[Any]] = Maps(lambda: self.ref, AsyncMap)
+        self.__caches: Caches[AsyncCache[Any]] = Caches(lambda: self.ref, lambda: self._node_config().request_timeout, AsyncCache)
         self.__locks = Locks(lambda: self.ref, self._node_config().node_id)
 
     @property
@@ -320,6 +322,19 @@ class AsyncCluster(ClusterBase):
         See `Cluster.map` and `coterie.maps.AsyncMap`.
         """
         return self.__maps.get(name, type)
+
+    @overload
+    def cache(self, name: str) -> AsyncCache[Any]: ...
+
+    @overload
+    def cache(self, name: str, type: type[T]) -> AsyncCache[T]: ...
+
+    def cache(self, name: str, type: Any = None) -> AsyncCache[Any]:  # noqa: A002 - as in `map`
+        """Return a cache that all processes share.
+
+        See `Cluster.cache` and `coterie.caches.AsyncCache`.
+        """
+        return self.__caches.get(name, type)
 
     def lock(self, name: str, wait: Any = None, ttl: Any = 10.0) -> AsyncLock:
         """Return a lock that only one process of the cluster holds at a time.

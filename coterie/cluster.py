@@ -55,6 +55,7 @@ if TYPE_CHECKING:
     from uuid import UUID
 
     from coterie.actors.event_bus import EventStream
+    from coterie.caches import Cache, Caches
     from coterie.locks import Lock, Locks
     from coterie.maps import Map, Maps
 
@@ -85,6 +86,7 @@ class Cluster(ClusterBase):
         self._ref: Link | None = None
         self.__maps: Maps[Map[Any]] | None = None  # created at the first use, because the import takes long
         self.__locks: Locks | None = None
+        self.__caches: Caches[Cache[Any]] | None = None
         self.__starting = ProcessLock()
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -398,6 +400,24 @@ class Cluster(ClusterBase):
 
                 self.__maps = self.__maps or Maps(lambda: self.ref, Map)
         return self.__maps.get(name, type)
+
+    @overload
+    def cache(self, name: str) -> Cache[Any]: ...
+
+    @overload
+    def cache(self, name: str, type: type[T]) -> Cache[T]: ...
+
+    def cache(self, name: str, type: Any = None) -> Cache[Any]:  # noqa: A002 - as in `map`
+        """Return a cache that all processes share, for values and counters that may be lost.
+
+        See `coterie.caches.Cache`. The arguments are the same as for `map`.
+        """
+        if self.__caches is None:
+            with IMPORTING:
+                from coterie.caches import Cache, Caches
+
+                self.__caches = self.__caches or Caches(lambda: self.ref, lambda: self._node_config().request_timeout, Cache)
+        return self.__caches.get(name, type)
 
     def lock(self, name: str, wait: Any = None, ttl: Any = 10.0) -> Lock:
         """Return a lock that only one process of the cluster holds at a time.

@@ -113,6 +113,8 @@ OURS: dict[str, Shape] = {
     "coterie_task_wait_seconds_total": ("counter", ("task",)),
     "coterie_task_run_seconds_total": ("counter", ("task",)),
     "coterie_task_outcomes_total": ("counter", ("outcome", "task")),
+    **dict.fromkeys(("coterie_cache_keys", "coterie_cache_bytes", "coterie_cache_limit_bytes"), ("gauge", ())),
+    **{f"coterie_cache_{name}_total": ("counter", ()) for name in ("hits", "misses", "evictions", "expired")},
     "coterie_job_last_success_timestamp_seconds": ("gauge", ("job_name",)),
     "coterie_job_running_since_timestamp_seconds": ("gauge", ("job_name",)),
     "coterie_job_failures": ("gauge", ("job_name",)),

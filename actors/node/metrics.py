@@ -15,6 +15,7 @@ from typing import Any, Final
 from coterie.actors.errors import StorageError
 from coterie.actors.event_bus import GetMissed
 from coterie.actors.membership.messages import GetMembership
+from coterie.actors.memory.cache_actor import GetCacheStatus
 from coterie.actors.metrics.metrics import SAMPLE_EVERY
 from coterie.actors.node.start import Components
 from coterie.actors.node.status import living_voters
@@ -86,6 +87,7 @@ class MetricsUpdater:
         self._show(components.events.ask(GetMissed(), block=False), metrics.events_missed)
         self._show(components.replication.state.ask(GetTasks(), block=False), self._show_tasks)
         self._show(components.replication.state.ask(GetJobs(), block=False), metrics.jobs.show)
+        self._show(components.cache.ask(GetCacheStatus(), block=False), metrics.cache.show)
 
     def _show_tasks(self, report: TaskReport) -> None:
         """Update the metrics. The leader also logs the troubles that have begun."""

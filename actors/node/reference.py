@@ -14,6 +14,8 @@ from prometheus_client import Counter
 
 from coterie.actors.delivery.commands import CommandsMessage
 from coterie.actors.errors import CoterieError, DeadlineExceeded
+from coterie.actors.memory.cache_actor import CacheMessage
+from coterie.actors.memory.cache_messages import CacheChange, CacheRead
 from coterie.actors.messages import Apply, GetAddresses, GetFailure, Publish, PublishMany, Read
 from coterie.actors.node.messages import SupervisorMessage
 from coterie.actors.replication.publisher import PublisherMessage
@@ -39,6 +41,7 @@ class ClusterRef(Ref[SupervisorMessage]):
     commands: Ref[CommandsMessage] | None = None
     reads: Ref[Read | Traced] | None = None
     state: Ref[StateMessage] | None = None
+    cache: Ref[CacheMessage] | None = None
     refused_connections: Counter
     metrics: Metrics
     patience: float = 10.0
@@ -106,6 +109,8 @@ class ClusterRef(Ref[SupervisorMessage]):
         actor: Ref[Any] | TracedPublisher | None = None
         if kind is Publish or kind is PublishMany:
             actor = self.publisher
+        elif kind is CacheRead or kind is CacheChange:
+            actor = self.cache
         elif kind is Apply:
             actor = self.commands
         elif kind is Read and message.consistency is not None:

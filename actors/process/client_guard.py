@@ -19,6 +19,7 @@ from coterie.actors import messages
 from coterie.actors.errors import AccessDenied, CoterieError, HandlerFailed, InvalidRequest, Overloaded, PayloadTooLarge, VersionMismatch
 from coterie.actors.handler import CommandSupport, Deliver, Delivered, GetTurn
 from coterie.actors.management.access import describe_caller, shown_error, shown_status
+from coterie.actors.memory.cache_messages import CacheChange, CacheRead
 from coterie.actors.process.client_input import Forbidden
 from coterie.actors.process.messages import Attach, ClientHello, CloseWatch, OfferHandler, OpenWatch, StartTracing
 from coterie.actors.process.telemetry import Losses
@@ -56,7 +57,7 @@ MAX_TEXT: Final = 1 << 16  # characters of a name or a pattern in an internal me
 _COMMANDS: Final = (StateCommand, StateBatch, TaskBatch, NewTaskBatch)
 _FOR_PORT: Final = frozenset({ClientHello, Attach, OfferHandler, OpenWatch, CloseWatch, Losses, StartTracing})
 _FREQUENT: Final = frozenset(
-    {messages.Publish, messages.PublishMany, messages.Apply, messages.Write, messages.Read, StateRead, *_COMMANDS}
+    {messages.Publish, messages.PublishMany, messages.Apply, messages.Write, messages.Read, StateRead, CacheRead, CacheChange, *_COMMANDS}
     | {OpenWatch, CloseWatch}  # a client that moves opens all its watches at once
 )
 # {request: the lowest role that may send it}
@@ -64,6 +65,8 @@ ROLES: Final[dict[type, Role]] = {
     **dict.fromkeys((messages.Status, messages.GetFailure, messages.GetAddresses, messages.Read, StateRead), Role.READ),
     **dict.fromkeys((ClientHello, Attach, OpenWatch, CloseWatch, Losses, StartTracing), Role.READ),
     **dict.fromkeys((messages.Publish, PublishRun, messages.PublishMany, messages.Apply, messages.Write, *_COMMANDS), Role.OPERATE),
+    CacheRead: Role.READ,  # the leader checks their data, and refuses a change in a `CacheRead`
+    CacheChange: Role.OPERATE,
     **dict.fromkeys((OfferHandler, messages.DeadLetters, messages.Requeue), Role.OPERATE),
     **dict.fromkeys((messages.Join, messages.Leave, messages.TransferLeadership, messages.SetRetention, messages.DeleteTopics), Role.ADMIN),
 }

@@ -44,6 +44,7 @@ from coterie.actors.handler import (
     SnapshotCommands,
     StateFile,
 )
+from coterie.actors.memory.cache_messages import CacheChange, CacheRead
 from coterie.actors.messages import ElectionEnd, ElectionStart, Event, Publish, RegisterHandler, Subscribe
 from coterie.actors.node.messages import CheckTracer, SetProblem
 from coterie.actors.node.reference import ClusterRef
@@ -145,7 +146,16 @@ class ServiceProcess:
             return None  # while publishes are traced, each comes alone
         elif (kind is StateCommand or kind is TaskBatch) and self.connection.alone and (state := self._node.state) is not None:
             state.run_for(message, reply)
-        elif kind is ConfirmLeadership:
+        elif (kind is CacheRead or kind is CacheChange) and (cache := self._node.cache) is not None:
+            cache.run_for(message, reply)
+        else:
+            return self._respond_elsewhere(message, reply)
+        return LATER
+
+    def _respond_elsewhere(self, message: Any, reply: LightFuture) -> Any:
+        """Respond to a request that no actor handles in this thread."""
+        kind = message.__class__
+        if kind is ConfirmLeadership:
             check = self._checks.get(message.check)
             if check is None:
                 raise HandlerFailed("the write has ended, or the node has given it up")

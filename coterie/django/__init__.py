@@ -2,7 +2,7 @@
 
     from coterie.django import cluster
 
-`cluster` is the project's `Cluster`. `TaskBackend` is a backend for `django.tasks`.
+`cluster` is the project's `Cluster`. `TaskBackend` is a backend for `django.tasks`, and `Cache` one for `CACHES`.
 """
 
 from __future__ import annotations
@@ -13,11 +13,16 @@ from coterie.django.project import cluster
 
 if TYPE_CHECKING:
     from coterie.django.backend import TaskBackend
+    from coterie.django.cache import Cache
 
-__all__ = ["TaskBackend", "cluster"]
+__all__ = ["Cache", "TaskBackend", "cluster"]
 
 
 def __getattr__(name: str) -> Any:
+    if name == "Cache":
+        from coterie.django.cache import Cache
+
+        return Cache
     if name != "TaskBackend":
         raise AttributeError(f"module 'coterie.django' has no attribute {name!r}")
     from coterie.django.backend import TaskBackend  # only now, because it needs Django 6 or the backport
