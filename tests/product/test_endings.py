@@ -67,7 +67,17 @@ def by_check(run):
             threading.Event().wait(0.01)
 
 
-WAYS_TO_NOTICE = {"check": by_check, "lost": lambda run: run.lost.wait(), "stopping": lambda run: run.stopping.wait()}
+def by_rejecting(run):
+    by_check(run)
+    raise RejectRecord("like every error that it doesn't know")
+
+
+WAYS_TO_NOTICE = {
+    "check": by_check,
+    "rejecting": by_rejecting,
+    "lost": lambda run: run.lost.wait(),
+    "stopping": lambda run: run.stopping.wait(),
+}
 
 
 @pytest.mark.parametrize("way", WAYS_TO_NOTICE)
@@ -251,6 +261,95 @@ def test_a_task_whose_event_loop_ends_uses_no_retry(settings):
         assert asyncio.run(main()).result(30) == "done"
     finally:
         cluster.stop()
+
+
+@pytest.mark.parametrize("reaction", ["cleans_up", "returns", "raises", "wrapped"])
+def test_a_task_that_the_application_cancels_with_all_others_runs_again_at_no_cost(settings, reaction):
+    began = threading.Event()
+
+    async def upload() -> str:
+        if began.is_set():
+            return "all"
+        began.set()
+        try:
+            await asyncio.Event().wait()
+        except asyncio.CancelledError:
+            await asyncio.create_task(asyncio.sleep(0))
+            if reaction == "raises":
+                raise ConnectionError("the upload was aborted") from None
+            if reaction != "returns":
+                raise
+        return "half"
+
+    async def main():
+        async with AsyncCluster(**settings) as cluster:
+            before = asyncio.all_tasks()
+            function = (lambda: upload()) if reaction == "wrapped" else upload  # noqa: PLW0108 - a plain wrapper, as of a decorator
+            task = await cluster.task(name=f"upload-{reaction}", retries=0)(function).aenqueue()
+            await asyncio.to_thread(began.wait, 30)
+            for other in asyncio.all_tasks() - before:  # as many handlers of SIGTERM do
+                other.cancel()
+            return await task.aresult(30)
+
+    assert asyncio.run(main()) == "all"
+
+
+def test_a_task_that_stops_the_event_loop_fails_no_other(cluster):
+    began, may_end = threading.Event(), threading.Event()
+
+    @cluster.task(retries=0)
+    async def innocent() -> str:
+        began.set()
+        await asyncio.to_thread(may_end.wait, 30)
+        return "all"
+
+    @cluster.task(retries=0)
+    async def stops() -> None:
+        asyncio.get_running_loop().stop()
+
+    task = innocent.enqueue()
+    assert began.wait(30)
+    stops.enqueue().result(30)
+    may_end.set()
+    assert task.result(30) == "all"
+
+
+def test_a_coroutine_whose_timeout_passes_before_its_call_uses_no_retry(cluster):
+    began, may_end, calls = threading.Event(), threading.Event(), []
+
+    @cluster.task
+    async def blocks() -> None:
+        began.set()
+        may_end.wait(60)
+
+    @cluster.task(retries=0, timeout=1)
+    async def behind() -> int:
+        calls.append(current_run().attempt)
+        return len(calls)
+
+    blocks.enqueue()
+    assert began.wait(30)
+    task = behind.enqueue()
+    try:
+        first = eventually(lambda: task._record().run).token
+        eventually(lambda: (run := task._record().run) is None or run.token != first)
+    finally:
+        may_end.set()
+    assert (task.result(30), calls) == (1, [1])
+
+
+def test_a_task_for_which_the_system_refuses_a_thread_uses_no_retry(cluster, monkeypatch):
+    start, refused = threading.Thread.start, []
+
+    def refuse_once(thread):
+        if thread.name.endswith("/task") and not refused:
+            refused.append(thread)
+            raise RuntimeError("can't start new thread")
+        start(thread)
+
+    monkeypatch.setattr(threading.Thread, "start", refuse_once)
+    assert cluster.task(name="no-thread", retries=0)(lambda: "all").enqueue().result(30) == "all"
+    assert refused
 
 
 # -- whatever the plain function could --------------------------------------------------------------------------------------------------

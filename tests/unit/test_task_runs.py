@@ -2,6 +2,7 @@
 
 import msgpack
 import msgspec
+import pytest
 
 from coterie.actors.runtime import LightFuture
 from coterie.actors.service.holder import HolderPorts
@@ -225,12 +226,24 @@ def test_a_task_that_seems_expired_is_called_only_if_the_leader_sends_it_again()
     assert process.called == ["late"]
 
 
-def test_a_task_that_keeps_hanging_fails_instead_of_taking_the_last_slot():
-    process = Upgraded(TaskOptions("task", concurrency=4))
+def test_a_coroutine_has_begun_only_when_its_event_loop_has_called_it():
+    """Otherwise a process that is killed for its blocked loop would cost the task a retry."""
+    process = Upgraded(TaskOptions("task", on_loop=True))
+    process.give("a")
+    process.run(1.0)
+    assert process.ends == []
+    assert process.begun[0].enter()
+    process.run(0.1)
+    assert process.ends == [NoteAttempt("a", 11, "begun")]
+
+
+@pytest.mark.parametrize(("retries", "third"), [(3, "rejected"), (4, "raised")])
+def test_a_task_that_keeps_hanging_gives_up_only_its_last_retry(retries, third):
+    process = Upgraded(TaskOptions("task", concurrency=4, retries=retries))
     for failures in range(3):
         process.give("hangs", timeout=1.0, failures=failures)
         process.run(1.0)
-    assert [each.ending for each in process.ends if isinstance(each, EndAttempt)] == ["raised", "raised", "rejected"]
+    assert [each.ending for each in process.ends if isinstance(each, EndAttempt)] == ["raised", "raised", third]
     assert (process.works[-1].slots, len(process.works[-1].overdue)) == (1, 3)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
 import random
 import time
 from collections.abc import Callable, Sequence
@@ -211,7 +212,8 @@ class RunnerActor(Actor[RunnerMessage]):
                 self._tasks.set_pool(THREADS, self._task_threads)
                 ON_FOREIGN_WAIT.append(self._waits_elsewhere)
             self._definitions["task", definition.name] = definition
-            self._tasks.add(_in_this_process(definition.options, children))
+            options = _in_this_process(definition.options, children)
+            self._tasks.add(options._replace(on_loop=inspect.iscoroutinefunction(definition.defined) and not options.process))
 
     def _add_pool(self, definition: Definition, children: Children | None) -> None:
         kind = "job" if isinstance(definition, Job) else "task"
@@ -234,9 +236,11 @@ class RunnerActor(Actor[RunnerMessage]):
             invocation.run._on_progress = _Reporter(execution, self.ref)
             invocation.run._on_wait = partial(self._waits, execution) if execution.pool == THREADS else None
         try:
-            self._place_of(invocation).start(execution, invocation, partial(self._ended, execution))
+            if (place := self._place_of(invocation)) is not self._places["async"]:  # that one asks when the loop gets to the call
+                execution.enter()
+            place.start(execution, invocation, partial(self._ended, execution))
         except Exception as error:  # noqa: BLE001 - for example, the system refused to create a thread
-            self._ended(execution, invocation.failed(error))
+            self._ended(execution, invocation.not_started(error))
 
     def _place_of(self, invocation: Invocation) -> Place:
         if _wants_child(invocation.definition) and (pool := self._places.get(f"child {invocation.call.kind}")) is not None:

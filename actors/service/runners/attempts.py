@@ -8,7 +8,7 @@ from typing import Final
 
 import attrs
 
-from coterie.actors.runtime import LightFuture
+from coterie.actors.runtime import LightFuture, presence
 from coterie.actors.service.holder import Item
 from coterie.actors.service.runners.core import Call, Execution, Source
 from coterie.actors.service.runners.options import TaskOptions
@@ -80,7 +80,7 @@ class Attempt(Execution):
         since: When it came to wait for a slot, and later when its function was called.
         outstays: It is past its timeout, and ends only when its function does.
         crowded: Another attempt has run beside it. `froze`: and its timeout has passed while this process was frozen.
-        begun: The cluster knows that it has begun, or will.
+        begun: The cluster knows that it has begun, or will. `proves`: it leaves proof of that for its node.
         progress: The latest report, until it is sent. The next may go at `note_at`.
         waits: How many of its threads wait for another task.
         lends: While it has given up its slot: whether that includes the slot of its name. See `Slots.lend`.
@@ -95,7 +95,22 @@ class Attempt(Execution):
         self.reserved, self.confirm = run.reserved, run.confirm
         self.forced = LightFuture()
         self.since = self.note_at = -math.inf
-        self.outstays = self.begun = self.crowded = self.froze = False
+        self.outstays = self.begun = self.proves = self.crowded = self.froze = False
         self.progress: Progress | None = None
         self.waits = 0
         self.lends: bool | None = None
+        self._entry: dict[None, bool] = {}  # the first of `enter` and `refuse_entry` decides, and `setdefault` is atomic
+
+    @property
+    def awaits_loop(self) -> bool:
+        """Whether it has started, but the event loop has not yet got to its call."""
+        return self.options.on_loop and self.working and not self._entry
+
+    def enter(self) -> bool:
+        if not self._entry and self._entry.setdefault(None, True) and self.proves:
+            presence.note_begun(self.owned.process, self.task.id, self.token)
+        return self._entry[None]
+
+    def refuse_entry(self) -> bool:
+        """Keep the event loop from calling the function. Returns whether that worked."""
+        return self.awaits_loop and not self._entry.setdefault(None, False)

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from functools import partial
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeAlias
 
 from coterie.actors.errors import CoterieError, RejectRecord, Retry, UndecodablePayload, describe
 from coterie.actors.runtime import forks
@@ -32,6 +32,8 @@ from coterie.transport.logs import Log
 
 if TYPE_CHECKING:
     from coterie.actors.service.runners.definitions.task import Task
+
+START_PAUSE: Final = 1.0  # seconds until a task that could not be called is tried again
 
 Definition: TypeAlias = "Job | Task[..., Any, Any]"
 
@@ -104,7 +106,9 @@ class Invocation:
         except BaseException as error:  # a cancellation ends the task anyway
             if loop.coroutines().current_task() is not task:  # the garbage collector closes the coroutine of a loop that has ended
                 raise
-            return self.failed(error if isinstance(error, Exception) or not loop.coroutines().is_closing() else LoopEnded())
+            if loop.coroutines().is_closing():  # the call ends with LoopEnded
+                raise
+            return self.failed(error)
         return self._succeeded(value)
 
     async def _await(self) -> object:
@@ -142,6 +146,14 @@ class Invocation:
             return self.failed(error.with_traceback(None))  # these frames would only mislead
 
         return contextvars.Context().run(report)
+
+    def not_started(self, error: Exception) -> Ending:
+        """Like `failed`, if this process could not call the function. That uses no retry."""
+        if self.call.task is None:
+            return self.failed(error)
+        text = _storable(f"its function could not be called: {explain(error)}")
+        self._log.warning("%s is handed back, because %s", str(self.call), text)
+        return Ending("postponed", error=text, after=START_PAUSE)
 
     def failed(self, error: BaseException) -> Ending:
         """Log an error of the call, and return its ending. Never raises."""

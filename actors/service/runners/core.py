@@ -86,6 +86,10 @@ class Execution(Item):
         self.called = self.working = self.reported = False
         self.grace_until = math.inf
 
+    def enter(self) -> bool:
+        """Return whether to call the function. Its place asks just before, in any thread."""
+        return True
+
     def warn(self) -> None:
         """Ask the function to end soon."""
         if not self.stopping.done:
@@ -219,6 +223,8 @@ class Runner:
 
     def ended(self, execution: Execution, ending: Ending) -> None:
         """Process the end of a function."""
+        if not execution.called:  # see `withdraw`
+            return
         execution.working, execution.over = False, True
         execution.source.returned(execution)
         if ending.ending == "succeeded" and ending.warned and (execution.interrupted.done or not execution.valid):
@@ -229,7 +235,15 @@ class Runner:
             ending = execution.timed_out
         elif execution.stopping.done and ending.ending == "raised":  # it was asked to stop, so the error is not its fault
             ending = STOPPED
+        elif execution.lost.is_set() and ending.ending == "rejected":  # it may have taken RunLost for a final error
+            ending = STOPPED
         self.finish(execution, ending)
+
+    def withdraw(self, execution: Execution) -> None:
+        """End a started execution whose `enter` will refuse the call."""
+        execution.called = execution.working = False
+        execution.source.returned(execution)
+        self.finish(execution, STOPPED)
 
     def give_up(self, execution: Execution, ending: Ending) -> None:
         """End an execution whose function may still run."""

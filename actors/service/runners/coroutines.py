@@ -29,6 +29,7 @@ LOOP_POLL: Final = 0.02  # seconds between checks of a stopped event loop
 T = TypeVar("T")
 
 _OURS: Final = contextvars.ContextVar("coterie_function", default=False)  # inherited by the asyncio tasks that a function creates
+_WITNESS: Final = contextvars.ContextVar["asyncio.Task[None] | None"]("coterie_witness", default=None)  # see `Running`
 
 
 class _Contained(Coroutine[object, object, object]):
@@ -84,6 +85,9 @@ class _TaskFactory:
 class Running:
     """An awaitable on an event loop.
 
+    An application that ends cancels all tasks of its loop. The call then ends with LoopEnded, however its function reacts.
+    An idle task is the witness of that, since nobody else has a reason to cancel it.
+
     Args:
         borrowed: The loop belongs to the application, which may end it.
 
@@ -93,32 +97,42 @@ class Running:
 
     def __init__(self, loop: asyncio.AbstractEventLoop, borrowed: bool, awaitable: Awaitable[object], began: Began) -> None:
         self.loop, self._borrowed, self.ended = loop, borrowed, Future[object]()
-        self._task: asyncio.Future[None] | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._witness: asyncio.Task[None] | None = None
         self._beginning = loop.call_soon_threadsafe(self._begin, awaitable, began)
 
     def _begin(self, awaitable: Awaitable[object], began: Began) -> None:
         _TaskFactory.install(self.loop)
         task = self._task = self.loop.create_task(self._await(awaitable))
         task.add_done_callback(partial(self._cancelled, awaitable))
+        if self._borrowed:
+            self._witness = asyncio.Task(_outlast(task), loop=self.loop)  # past the factory, which may trace each task
+            self._witness._log_destroy_pending = False  # type: ignore[attr-defined]
         began(partial(self.loop.call_soon_threadsafe, task.cancel))
 
     async def _await(self, awaitable: Awaitable[object]) -> None:
         _OURS.set(True)
+        _WITNESS.set(self._witness)
         with contextlib.suppress(InvalidStateError):  # it was abandoned
             try:
                 result = await awaitable
             except (asyncio.CancelledError, GeneratorExit):
                 raise
             except BaseException as error:  # noqa: BLE001 - asyncio would raise a SystemExit out of the loop, and end the server
-                self.ended.set_exception(error)
+                self.ended.set_exception(LoopEnded() if _all_cancelled(self._task, self._witness) else error)
             else:
-                self.ended.set_result(result)
+                if _all_cancelled(self._task, self._witness):
+                    self.ended.set_exception(LoopEnded())
+                else:
+                    self.ended.set_result(result)
 
     def _cancelled(self, awaitable: Awaitable[object], task: asyncio.Future[None]) -> None:
         if asyncio.iscoroutine(awaitable):  # otherwise Python warns about one that was cancelled before its first step
             awaitable.close()
         with contextlib.suppress(InvalidStateError):  # it has ended by itself
-            if task.cancelled():
+            if _all_cancelled(self._task, self._witness):
+                self.ended.set_exception(LoopEnded())
+            elif task.cancelled():
                 self.ended.cancel()
             elif (error := task.exception()) is not None:
                 self.ended.set_exception(error)
@@ -130,7 +144,16 @@ class Running:
             with contextlib.suppress(RuntimeError):  # the loop is closed
                 self.loop.call_soon_threadsafe(self._task.cancel)
         with contextlib.suppress(InvalidStateError):
-            self.ended.set_exception(LoopEnded() if self._borrowed else RuntimeError("a function has stopped the event loop"))
+            self.ended.set_exception(LoopEnded())
+
+
+async def _outlast(task: asyncio.Task[None]) -> None:
+    if not task.done():
+        await asyncio.wait((task,))
+
+
+def _all_cancelled(task: asyncio.Task[Any] | None, witness: asyncio.Task[None] | None) -> bool:
+    return task is not None and witness is not None and task.cancelling() > 0 and witness.cancelling() > 0
 
 
 class CoroutineRunner:
@@ -163,12 +186,13 @@ class CoroutineRunner:
             return asyncio.current_task()
         return None
 
-    def is_closing(self) -> bool:
-        """Return whether the application cancels all tasks of the running loop.
+    @staticmethod
+    def is_closing() -> bool:
+        """Return whether the application has cancelled this call with all other tasks.
 
         `asyncio.run` does that at its end.
         """
-        return asyncio.get_running_loop() is self._given and all(task.cancelling() for task in asyncio.all_tasks())
+        return _all_cancelled(asyncio.current_task(), _WITNESS.get())
 
     def run(self, awaitable: Awaitable[T], began: Began) -> T:
         """Wait until `awaitable` has finished, and return its result."""
@@ -189,10 +213,10 @@ class CoroutineRunner:
             if self._given is not None and (self._given.is_running() or (self._own is None and not has_ended(self._given))):
                 return self._given
             if self._own is None or self._own.is_closed():
-                self._own, running = asyncio.new_event_loop(), threading.Event()
+                self._own, running, unused = asyncio.new_event_loop(), threading.Event(), threading.Event()
                 self._own.call_soon(running.set)
-                forks.own_thread("coterie/async-functions", partial(_run, self._own)).start()
-                weakref.finalize(self, _end, self._own).atexit = False
+                forks.own_thread("coterie/async-functions", partial(_run, self._own, unused)).start()
+                weakref.finalize(self, _end, self._own, unused).atexit = False
                 running.wait()
             return self._own
 
@@ -208,14 +232,15 @@ def has_ended(loop: asyncio.AbstractEventLoop) -> bool:
     return not loop.is_running()
 
 
-def _run(loop: asyncio.AbstractEventLoop) -> None:
+def _run(loop: asyncio.AbstractEventLoop, unused: threading.Event) -> None:
     with contextlib.closing(loop):
-        while True:
-            with contextlib.suppress(SystemExit, KeyboardInterrupt):  # from a function's callback; the other functions go on
-                return loop.run_forever()
+        while not unused.is_set():  # if a function stops the loop, or its callback exits, the other functions go on
+            with contextlib.suppress(SystemExit, KeyboardInterrupt):
+                loop.run_forever()
 
 
-def _end(loop: asyncio.AbstractEventLoop) -> None:
+def _end(loop: asyncio.AbstractEventLoop, unused: threading.Event) -> None:
+    unused.set()
     with contextlib.suppress(RuntimeError):  # it is closed
         loop.call_soon_threadsafe(loop.stop)
 

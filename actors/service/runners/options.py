@@ -12,6 +12,7 @@ class TaskOptions(NamedTuple):
         process: The function runs in a child process.
         shared: It is a plain function without its own `concurrency`, so it shares `task_threads` with the others.
         function, hooks: See `Work`.
+        on_loop: Its calls wait for an event loop of this process, which other code may block. The runner sets this.
     """
 
     name: str
@@ -28,3 +29,4 @@ class TaskOptions(NamedTuple):
     shared: bool = False
     function: str = ""
     hooks: tuple[str, ...] = ()
+    on_loop: bool = False

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 from coterie.actors.runtime import forks, green
 from coterie.actors.runtime.databases import close_old_connections
 from coterie.actors.service.runners.calls import Invocation
-from coterie.actors.service.runners.core import Ending, Execution
+from coterie.actors.service.runners.core import STOPPED, Ending, Execution
 from coterie.actors.service.runners.hogs import HogWatch
 from coterie.actors.service.runners.loop import EventLoop
 
@@ -111,7 +111,7 @@ class OnEventLoop:
 
     def __init__(self, name: str, loop: EventLoop) -> None:
         self._name, self._loop = name, loop
-        self._calls: queue.SimpleQueue[tuple[Invocation, Ended] | None] = green.new_queue()
+        self._calls: queue.SimpleQueue[tuple[Execution, Invocation, Ended] | None] = green.new_queue()
         self._running: set[Running] = set()
         self._started = False
 
@@ -119,7 +119,7 @@ class OnEventLoop:
         if not self._started:
             forks.own_thread(self._name, self._serve).start()
             self._started = True
-        self._calls.put((invocation, ended))
+        self._calls.put((execution, invocation, ended))
 
     def _serve(self) -> None:
         self._loop.coroutines()  # imports the module
@@ -141,12 +141,15 @@ class OnEventLoop:
                         each.abandon()
                 check_at = time.monotonic() + LOOP_CHECK / 2
 
-    def _begin(self, invocation: Invocation, ended: Ended) -> None:
+    async def _perform(self, execution: Execution, invocation: Invocation) -> Ending:
+        return await invocation.perform_async(self._loop) if execution.enter() else STOPPED
+
+    def _begin(self, execution: Execution, invocation: Invocation, ended: Ended) -> None:
         try:
             self._loop.wait_until_open()
-            running = self._loop.coroutines().start(invocation.perform_async(self._loop), invocation.run._began_async)
+            running = self._loop.coroutines().start(self._perform(execution, invocation), invocation.run._began_async)
         except Exception as error:  # noqa: BLE001 - the loop has just closed, or the system refused a thread for a new one
-            ended(invocation.failed(error))
+            ended(invocation.not_started(error))
         else:
             self._running.add(running)
             running.ended.add_done_callback(partial(self._ended, running, invocation, ended))

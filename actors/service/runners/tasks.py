@@ -11,7 +11,7 @@ from functools import partial
 from typing import Final, cast
 
 from coterie.actors.errors import InvalidRequest, VersionMismatch, describe
-from coterie.actors.runtime import LightFuture, presence
+from coterie.actors.runtime import LightFuture
 from coterie.actors.service.holder import HolderLease
 from coterie.actors.service.link.batching import Outbox, Outcome
 from coterie.actors.service.runners.attempts import Attempt, Registration
@@ -155,6 +155,8 @@ class TaskRuns:
         self._newest = max([self._newest, *(token for _, token in running)])
 
     def _cancel(self, attempt: Attempt, force: bool) -> None:
+        if attempt.refuse_entry():
+            self.runner.withdraw(attempt)
         attempt.stop()
         if not attempt.called:
             self.runner.finish(attempt, STOPPED)
@@ -237,8 +239,9 @@ class TaskRuns:
         self._running[attempt] = None
         self._wake(now + BEGUN_AFTER)
         self.slots.occupy(attempt)
-        if len(self._attempts) == 1:  # a death is never charged to one of several, so they can save the system call
-            presence.note_begun(attempt.owned.process, attempt.task.id, attempt.token)
+        attempt.proves = len(self._attempts) == 1  # a death is never charged to one of several, so they can save the system call
+        if not attempt.options.on_loop:
+            attempt.enter()
         self.runner.start(attempt)
 
     def _start_queued(self) -> None:
@@ -359,7 +362,7 @@ class TaskRuns:
         if attempt.reported or not self.slots.upgraded or (attempt.begun and attempt.progress is None):
             return
         due = attempt.note_at if attempt.progress is not None else attempt.since + BEGUN_AFTER
-        if now < due:
+        if now < due or attempt.awaits_loop:
             self._wake(max(due, now + TICK))
         else:
             self._send_note(attempt)
@@ -393,6 +396,9 @@ class TaskRuns:
         return Ending("rejected", error=f"{ending.error}. {copies} of its attempts still run, and the last retry would take the last slot")
 
     def _time_out(self, attempt: Attempt) -> None:
+        if attempt.refuse_entry():
+            self.runner.withdraw(attempt)
+            return
         self._check_frozen(attempt)
         if not (attempt.working and (attempt.task.key or attempt.options.process or self.runner.leaving)):
             self.runner.give_up(attempt, self._timed_out(attempt))
