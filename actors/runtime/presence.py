@@ -17,6 +17,7 @@ from typing import Final
 from coterie.actors.runtime.forks import reset_after_fork
 
 FOLDER: Final = "processes"
+STOP: Final = ("", 0)  # stands for an attempt in `note_begun` and `has_begun`: the process has begun to stop gracefully
 
 _held: Final[dict[str, int]] = {}  # {process: the descriptor of its file}
 

@@ -11,13 +11,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from coterie.actors.runtime import LightFuture, gather
+from coterie.actors.runtime import LightFuture, gather, presence
 from coterie.actors.state.commands import BeginTerm, Command, EndProcess
 from coterie.actors.state.leases import NodeLease
 from coterie.actors.state.ownership import ASK_BEFORE, RENEWALS, Owned
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.state import SharedState
-from coterie.actors.state.task_commands import NoteAttempt
+from coterie.actors.state.task_commands import EndAttempt, NoteAttempt
 
 RENEWAL_TIMEOUT: Final = 2.0  # seconds to wait for the leader's answer
 PAUSE: Final = 0.1  # seconds before the next attempt after a renewal or a command has failed
@@ -186,14 +186,21 @@ class Processes:
 
     def _end(self, process: str, session: str) -> None:
         """Propose an `EndProcess` until it is applied. It takes effect only once."""
-        tasks = self.state.tasks
-        running = tasks.occupied.get((self._node, process), ())
-        if tasks.upgraded and len(running) == 1:  # it may have killed the process before that could record its start
-            (task_id,) = running
-            if (run := tasks.running[task_id].run) is not None and not run.begun and self._ports.has_begun(process, task_id, run.token):
-                self._propose(NoteAttempt(task_id, run.token, "begun"), None)
-        proposed = self._propose(EndProcess(self._node, process, int(self._ports.wall() * 1000)), session)
+        time = int(self._ports.wall() * 1000)
+        self._speak_for(process, time)
+        proposed = self._propose(EndProcess(self._node, process, time), session)
         self._ports.when_done(proposed, partial(self._end_answered, process, session))
+
+    def _speak_for(self, process: str, time: int) -> None:
+        """Propose what a process has noted about its tasks, but could not send."""
+        tasks = self.state.tasks
+        runs = {each: run for each in sorted(tasks.occupied.get((self._node, process), ())) if (run := tasks.running[each].run)}
+        stopped = bool(runs) and self._ports.has_begun(process, *presence.STOP)
+        for task_id, run in runs.items():
+            if stopped and not run.overdue:
+                self._propose(EndAttempt(task_id, run.token, "stopped", time=time, cause="cut_off" if run.begun else ""), None)
+            elif tasks.upgraded and len(runs) == 1 and not run.begun and self._ports.has_begun(process, task_id, run.token):
+                self._propose(NoteAttempt(task_id, run.token, "begun"), None)  # it may have killed the process at once
 
     def _end_answered(self, process: str, session: str, proposed: LightFuture) -> None:
         if proposed.error is None:

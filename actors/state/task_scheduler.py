@@ -124,7 +124,7 @@ class Scheduler:
         if worker.timeout or worker.overdue or (worker.node, worker.process) in self._closed:
             return False
         for each in self._store.pools[worker.node, worker.process, worker.pool].queues.values() if worker.pool else (queue,):
-            if "prioritized" in each.totals or (each.ready and each is not queue and self._lacks_pool(each, worker)):
+            if "prioritized" in each.totals or each.suspects or (each.ready and each is not queue and self._lacks_pool(each, worker)):
                 return False
         return True
 

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import threading
 import time
+from functools import partial
 
 from coterie.actors.raft.messages import Leadership, ReadPoint
 from coterie.actors.replication.messages import ReadFrom, Topology
-from coterie.actors.runtime import LightFuture
+from coterie.actors.runtime import LightFuture, presence
 from coterie.actors.state.commands import decode, decode_result, encode
 from coterie.actors.state.core import StateCore
 from coterie.actors.state.messages import request
@@ -50,7 +51,7 @@ class Driven:
         dead: The processes whose death is proven.
     """
 
-    def __init__(self, leader="n2", clock=None):
+    def __init__(self, leader="n2", clock=None, directory=None):
         self.time, self.commits, self.ahead, self.can_store, self.all_read = 100.0, True, 0, True, True
         self.held, self.proposed, self.renewals, self.dead, self.bulk = [], [], [], set(), []
         self._later, self._lock, self.now = [], threading.RLock(), clock or (lambda: self.time)
@@ -67,6 +68,7 @@ class Driven:
             all_read=lambda form: self.all_read,
             can_store=lambda: self.can_store,
             has_ended=self.dead.__contains__,
+            has_begun=partial(presence.has_begun, directory),
         )
         self.core = StateCore("n1", b"origin-1", 10.0, ports)
         self.ask(Topology(term=1, leader_id=leader, leads=leader == "n1"))

@@ -6,10 +6,12 @@ import pytest
 
 from coterie.actors.errors import DiskFull, InvalidRequest, NoQuorum
 from coterie.actors.replication.messages import Topology
+from coterie.actors.runtime import presence
 from coterie.actors.state.commands import Granted, decode_result
-from coterie.actors.state.messages import NewTaskBatch, ProcessStarted, TaskBatch, request
-from coterie.actors.state.task_commands import HOOK_PREFIX, LEAVING, ChangeTasks, EndAttempt, Enqueue, UpgradeTasks, Work
+from coterie.actors.state.messages import NewTaskBatch, ProcessStarted, ReleaseEnded, TaskBatch, request
+from coterie.actors.state.task_commands import HOOK_PREFIX, LEAVING, ChangeTasks, EndAttempt, Enqueue, NoteAttempt, UpgradeTasks, Work
 from tests.unit.state_cores import Driven
+from tests.unit.test_task_runs import Upgraded
 
 SERVERS = frozenset({"n1", "n2", "n3"})
 NEW = [
@@ -87,3 +89,20 @@ def test_a_process_whose_report_waits_for_a_quorum_is_not_taken_for_frozen():
     send(node, EndAttempt("a", node.state.tasks.running["a"].run.token, "succeeded"))
     node.run(5)
     assert {each.ending for each in node.proposed if isinstance(each, EndAttempt)} == {"succeeded"}
+
+
+@pytest.mark.parametrize(("stops", "state"), [(True, "waiting"), (False, "failed")], ids=["it stops", "it dies"])
+def test_a_stop_that_finds_no_quorum_is_no_death(tmp_path, stops, state):
+    """When all replicas stop, the last one can't report anything."""
+    presence.announce(tmp_path, "p")
+    process = Upgraded()
+    process.give("a")
+    if stops:
+        process.runner.leave()
+    presence.withdraw("p")
+
+    node = Driven(directory=tmp_path)
+    node.apply(UpgradeTasks(), Work("task", "n1", "p", 1, 10.0, retries=0, function="shop.task"), Enqueue("a", "task", b""))
+    node.apply(NoteAttempt("a", node.state.tasks.running["a"].run.token, "begun"))
+    node.ask(ReleaseEnded("p"))
+    assert node.state.tasks.records["a"].state == state

@@ -180,6 +180,27 @@ def test_a_suspect_that_finds_no_slot_stops_holding_up_other_names(state):
     assert set(state.running) == {"suspect", "next"}
 
 
+def test_a_suspect_avoids_a_process_that_cannot_decode_it(state):
+    make_suspect(state, "suspect")
+    state.work("old")
+    state.work("upgraded")
+    state.wait(1000)
+    state.end("suspect", "postponed", "undecodable")
+    state.wait(1000)
+    assert state.running == {"suspect": "upgraded"}
+
+
+def test_no_reserve_keeps_the_slots_from_a_suspect(state):
+    make_suspect(state, "suspect")
+    state.work(ahead=4)
+    state.add("long")
+    state.wait(1000)
+    state.wait(DRAIN_TIME)
+    state.add(*"abcdef")
+    state.end("long")
+    assert set(state.running) == {"suspect"}
+
+
 def test_suspects_leave_half_of_the_processes_to_other_tasks(state):
     make_suspect(state, "s")
     make_suspect(state, "t")

@@ -233,10 +233,8 @@ class Runner:
             ending = STOPPED  # its own grace period decides, and not whether the process happens to wait for another function
         if self.now() >= execution.limit and ending.ending != "succeeded":
             ending = execution.timed_out
-        elif execution.stopping.done and ending.ending == "raised":  # it was asked to stop, so the error is not its fault
-            ending = STOPPED
-        elif execution.lost.is_set() and ending.ending == "rejected":  # it may have taken RunLost for a final error
-            ending = STOPPED
+        elif (execution.stopping.done and ending.ending == "raised") or (execution.lost.is_set() and ending.ending == "rejected"):
+            ending = STOPPED  # it was asked to stop, so the error is not its fault. It may have taken RunLost for a final one
         self.finish(execution, ending)
 
     def withdraw(self, execution: Execution) -> None:

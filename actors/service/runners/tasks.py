@@ -11,7 +11,7 @@ from functools import partial
 from typing import Final, cast
 
 from coterie.actors.errors import InvalidRequest, VersionMismatch, describe
-from coterie.actors.runtime import LightFuture
+from coterie.actors.runtime import LightFuture, presence
 from coterie.actors.service.holder import HolderLease
 from coterie.actors.service.link.batching import Outbox, Outcome
 from coterie.actors.service.runners.attempts import Attempt, Registration
@@ -52,6 +52,7 @@ class TaskRuns:
 
     def __init__(self, node: str, process: str, runner: Runner, log: Log) -> None:
         self.runner, self.holder, self.log, self._now = runner, runner.holder, log, runner.now
+        self._process = process
         runner.sources.append(self)
         self.slots = Slots(node_of(process, node), process, runner, log)
         # A node that can't apply the log refuses `Work`, so the reports stay apart from it.
@@ -116,6 +117,9 @@ class TaskRuns:
 
     def leave(self) -> None:
         self.slots.stirred = True
+        for attempt in self._running:
+            attempt.proves = False
+        presence.note_begun(self._process, *presence.STOP)  # without a quorum, the log learns nothing before this process ends
         for attempt in tuple(self._queued):
             self.runner.finish(attempt, STOPPED)
 
@@ -239,7 +243,8 @@ class TaskRuns:
         self._running[attempt] = None
         self._wake(now + BEGUN_AFTER)
         self.slots.occupy(attempt)
-        attempt.proves = len(self._attempts) == 1  # a death is never charged to one of several, so they can save the system call
+        # A death is never charged to one of several, so they can save the system call.
+        attempt.proves = len(self._attempts) == 1 and not self.runner.leaving
         if not attempt.options.on_loop:
             attempt.enter()
         self.runner.start(attempt)
