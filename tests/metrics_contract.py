@@ -224,6 +224,7 @@ def full() -> Metrics:
 RARE = {
     *(name for name, (_, labels) in OURS.items() if {"task", "job_name", "queue"} & set(labels)),
     "coterie_actor_restarts_total",
+    "coterie_clock_offset_seconds",  # only on a leader, after its first comparison; test_warnings.py checks its value
     "coterie_dead_letters_total",
     "coterie_dropped_total",
     "coterie_publish_refused_total",

@@ -65,11 +65,11 @@ def of_project() -> bool:
 
 async def _in_thread(on_commit: bool | None, defer: Callable[[], T]) -> T:
     """Call `defer` in the thread that has the connections of a coroutine."""
-    return await sync_to_async(defer)() if on_commit or (on_commit is None and of_project()) else defer()
+    return await sync_to_async(defer)() if settings.configured and (on_commit or (on_commit is None and of_project())) else defer()
 
 
 def _begin(on_commit: bool | None) -> Callable[[Deferred], None] | None:
-    if not (on_commit or of_project()):
+    if not settings.configured or not (on_commit or of_project()):  # a program may import this package, and use no Django
         return None
     # Without autocommit, the end of a block commits nothing, and Django may never run the callbacks.
     inside = [each for each in connections.all(initialized_only=True) if each.in_atomic_block and each.commit_on_exit]

@@ -39,3 +39,19 @@ print(len(os.listdir("metrics")))
 def test_the_metrics_of_a_node_stay_out_of_the_directory_for_the_applications_workers(tmp_path):
     (tmp_path / "metrics").mkdir()
     assert output_of(tmp_path, METRICS, PROMETHEUS_MULTIPROC_DIR="metrics") == "[3.0, 7.0, 0.5]\n[0.0, 0.0, 0.0]\n[]\n1\n"
+
+
+UNCONFIGURED = """
+from coterie import Cluster
+from coterie.django import transactions
+
+transactions.install()  # as importing the backend does
+cluster = Cluster(SETTINGS)
+add = cluster.task(lambda a, b: a + b, name="add")
+with cluster:
+    print("sum", add.enqueue(1, 2).result(timeout=30))
+"""
+
+
+def test_tasks_work_in_a_program_that_imports_the_django_app_and_never_configures_django(tmp_path):
+    assert "sum 3" in output_of(tmp_path, UNCONFIGURED)
