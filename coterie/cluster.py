@@ -11,6 +11,7 @@ from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack, overload
 
 from coterie.actors.config import Config
+from coterie.actors.config.development import apart_from_tests
 from coterie.actors.config.keywords import ConfigKeywords
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.messages import (
@@ -91,7 +92,7 @@ class Cluster(ClusterBase):
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Let `multiprocessing` pass this object to a process that shares the node."""
-        return Cluster, (self._node_config(),)
+        return Cluster, (apart_from_tests(self._node_config()),)
 
     @property
     def ref(self) -> Link:

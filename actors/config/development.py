@@ -31,6 +31,7 @@ from coterie.transport.escaping import escaped
 # Not a `Log`: a short script must not end before the line is written.
 LOG: Final = logging.getLogger("coterie.cluster")
 PORTS_FILE: Final = "ports.json"
+_OF_TESTS: Final = "coterie-tests-"
 _PURPOSES: Final = {"raft_addr": "raft", "mem_bind": "gossip", "mgmt_addr": "mgmt"}  # {setting: its key in the node's addresses}
 
 
@@ -69,7 +70,9 @@ def apart_from_tests(config: Config) -> Config:
 
 @functools.cache  # the directory is empty only at the first start
 def _is_made_by_a_test(directory: Path) -> bool:
-    """Return whether a directory is in `tmp_path`, or fresh from `mkdtemp`."""
+    """Return whether a directory is in `tmp_path`, fresh from `mkdtemp`, or ours."""
+    if directory.name.startswith(_OF_TESTS):
+        return True
     of_pytest = getattr(getattr(frames.pytest_config(), "_tmp_path_factory", None), "_basetemp", None)
     if of_pytest is not None and directory.is_relative_to(of_pytest):
         return True
@@ -78,7 +81,7 @@ def _is_made_by_a_test(directory: Path) -> bool:
 
 @functools.cache
 def _directory_of_tests(replaced: str) -> str:
-    directory, owner = tempfile.mkdtemp(prefix="coterie-tests-"), os.getpid()
+    directory, owner = tempfile.mkdtemp(prefix=_OF_TESTS), os.getpid()
     atexit.register(lambda: shutil.rmtree(directory, ignore_errors=True) if os.getpid() == owner else None)  # not in a fork
     return directory
 

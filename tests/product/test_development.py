@@ -171,10 +171,15 @@ cluster = Cluster.from_env(request_timeout=60, linger=0.01)
 @cluster.task
 def where() -> int:
     return os.getpid()
+
+def owner(given: Cluster = cluster) -> str:
+    return given.map("flags").get("owner")
+
+in_child = cluster.task(process=True)(owner)
 """
 ITS_TESTS = """
-import os, unittest
-from shop import cluster, where
+import multiprocessing, os, unittest
+from shop import cluster, in_child, owner, where
 
 class Tests(unittest.TestCase):
     def test_alone(self):
@@ -183,7 +188,9 @@ class Tests(unittest.TestCase):
             assert {task.result(60) for task in [where.enqueue() for _ in range(12)]} == {os.getpid()}
             cluster.map("flags").put("owner", "test")
         with cluster:
-            assert cluster.map("flags").get("owner") == "test"
+            assert owner() == in_child.enqueue().result(60) == "test"
+            with multiprocessing.get_context("spawn").Pool(1) as pool:
+                assert pool.apply(owner, [cluster]) == "test"
 """
 
 

@@ -21,6 +21,7 @@ import attrs
 import pykka
 
 from coterie.actors.config import Config
+from coterie.actors.config.development import apart_from_tests
 from coterie.actors.errors import InvalidRequest, describe
 from coterie.actors.messages import Each, GetFailure, RegisterHandler, StartAt
 from coterie.actors.runtime import LightFuture, Ref, forks, gather, green, run_in_thread
@@ -318,7 +319,7 @@ class Functions:
         self._configured = self._on_each_host() if self.works else []
         for function in self.topics.values() if self.works else ():
             function.prepare()
-        self._config = config
+        self._config = apart_from_tests(config)  # a child can't tell that it belongs to a test
         self._application()
         self._master = os.getpid() if self.works and green.in_blocking_master() else 0
         if self._master:

@@ -411,9 +411,10 @@ def _warning_once(codec: _Codec, where: str) -> _Codec:
     def encode(value: Any) -> bytes:
         nonlocal warned
         data = codec.encode(value)
-        if not warned and codec.decode(data) != value:
-            warned = True
-            LOG.warning("%s: its contents arrive as plain JSON, such as text for a date or a key; annotate their types", where)
+        with contextlib.suppress(Exception):  # the `__eq__` of the application may raise
+            if not warned and codec.decode(data) != value:
+                warned = True
+                LOG.warning("%s: its contents arrive as plain JSON, such as text for a date or a key; annotate their types", where)
         return data
 
     return _Codec(encode, codec.decode)
