@@ -125,14 +125,16 @@ def _send(callbacks: list[_Send]) -> None:
         each.committed = each.released = True
     try:
         deferred.release(tasks)
-    except BatchFailed:
+    except BaseException as raised:  # also the SystemExit with which gunicorn ends a worker that waits too long
         for task in tasks:
-            if task.error is not None:
+            if not task.held and not task.stored:
                 LOG.error(
                     "the task %s (%s) %s: its transaction has committed, but sending it failed with %s. "
                     "Enqueue it again; an outbox table avoids such losses",
                     task.name,
                     task.id,
-                    "may be lost" if isinstance(task.error, Indeterminate) else "is lost",
-                    describe(task.error),
+                    "may be lost" if task.error is None or isinstance(task.error, Indeterminate) else "is lost",
+                    describe(raised if task.error is None else task.error),
                 )
+        if not isinstance(raised, BatchFailed):
+            raise

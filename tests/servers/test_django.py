@@ -318,7 +318,7 @@ def test_the_backend_for_django_tasks(project: Project) -> None:
 
 
 def test_tasks_wait_for_the_commit(project: Project) -> None:
-    assert "Ran 15 tests" in project.manage("test", "shop.commits")
+    assert "Ran 16 tests" in project.manage("test", "shop.commits")
 
 
 @pytest.mark.skipif(not (find_spec("django.tasks") and find_spec("django_tasks")), reason="needs Django 6 and django-tasks")

@@ -186,6 +186,14 @@ class Commits(Observing, TransactionTestCase):
         assert (later, self.sent) == (["ran"], [])
         self.assertRaises(NoQuorum, results[1].result, 60)
 
+    def test_a_task_whose_sending_is_interrupted_is_named(self):
+        cluster.start()
+        interrupted = mock.patch.object(type(cluster), "ref", mock.PropertyMock(side_effect=SystemExit))
+        with self.assertLogs("coterie.django", "ERROR") as logged, self.assertRaises(SystemExit), interrupted, transaction.atomic():
+            result = tasks.echo.enqueue()
+        (line,) = logged.output
+        assert f"shop.tasks.echo ({result.id}) may be lost" in line
+
 
 class InTheTransactionOfATest(Observing, TestCase):
     @classmethod

@@ -79,6 +79,11 @@ class Deferred:
         """Whether the task is neither sent nor dropped."""
         return bool(self._unsent)
 
+    @property
+    def stored(self) -> bool:
+        """Whether the cluster has confirmed the task."""
+        return self._settled.done and self.error is None
+
     def hold(self) -> None:
         """Keep the task back until one more `release`."""
         self._holds.append(None)
