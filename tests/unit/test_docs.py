@@ -168,7 +168,6 @@ def test_errors_and_messages_exist(page: Path) -> None:
         "LaTeX",
         "PySyncObj",
         "SemVer",
-        "TaskGroup",
         "ActorDeadError",
         "CronTrigger",
         "IntervalTrigger",
