@@ -30,20 +30,21 @@ from tests.sim.membership_world import run_membership
 from tests.sim.raft_world import RaftWorld, size_of
 from tests.sim.registers import Registers
 from tests.sim.smaller import smaller
+from tests.sim.state import task_world
 from tests.sim.state import world as state
 from tests.sim.state.clients import ClientWorld
-from tests.sim.state.task_world import TaskWorld
 
 APPLICATIONS = {"raft": Registers, "publish": AllAcked}
-ON_RAFT = {"state": state.StateWorld, "clients": ClientWorld, "tasks": TaskWorld, "joining": joining_world.JoiningWorld}
+ON_RAFT = {"state": state.StateWorld, "clients": ClientWorld, "tasks": task_world.TaskWorld, "joining": joining_world.JoiningWorld}
 WORLDS = ("raft", "publish", "state", "clients", "tasks", "membership", "founding", "joining")
 SIZES = {
-    "tasks": state.size_of,
+    "tasks": task_world.size_of,
     "state": state.size_of,
     "clients": state.size_of,
     "founding": founding_world.size_of,
     "joining": joining_world.size_of,
 }
+EVERY = {"clients": 5, "joining": 9, "tasks": 3}  # among all worlds, these run only some seeds: others share most of their code
 REPORT_EVERY = 15.0  # seconds
 
 
@@ -155,7 +156,7 @@ def jobs(options: argparse.Namespace) -> Iterator[Job]:
     worlds = WORLDS if options.world == "all" else (options.world,)
     for seed in range(first, first + options.seeds):
         for world in worlds:
-            if world in ("clients", "joining") and len(worlds) > 1 and seed % 5:  # most of their code runs in other worlds too
+            if len(worlds) > 1 and seed % EVERY.get(world, 1):
                 continue
             size = SIZES.get(world, size_of)(seed)
             yield Job(world, seed, options.nodes or size, options.bug, options.trace, options.smaller)

@@ -151,6 +151,8 @@ class Thread:
         owner.world.time.clock = owner.clock
         while inbox:
             inbox.popleft()()
+            if self.ended:  # the call has killed the process
+                return
         self._planned = False
         if owner.clock.local(kernel.now) >= self._wake_at:
             self._wake()

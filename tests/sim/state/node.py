@@ -100,6 +100,10 @@ class StateNode(SimNode):
         """Whether Raft or the replica takes this node for the leader."""
         return self.up and (self.core.role is RaftRole.LEADER or self.run.leads)
 
+    def has_file(self, process: str) -> bool:
+        """Return whether a process has its file in this node's directory."""
+        return process in self.proven_dead or any(each.id == process for each in self.processes)
+
     def crash(self) -> None:
         super().crash()
         self.run.thread.ended = True
@@ -132,7 +136,7 @@ class NodeRun:
             all_read=lambda form: True,
             can_store=lambda: not node.full,
             has_ended=node.proven_dead.__contains__,
-            has_begun=lambda process, *attempt: process in node.proven_dead and self.world.begun.get(process) == attempt,
+            has_begun=lambda process, *attempt: node.has_file(process) and self.world.begun.get(process) == attempt,
         )
         self.core = StateCore(node.id, self.kernel.random.randbytes(ORIGIN_BYTES), TIMEOUT, ports)
         self.core.progress.stored = self.stored_at_start = len(self.buffer.commands)

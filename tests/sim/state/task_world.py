@@ -17,7 +17,6 @@ from tests.sim.state.faults import StateFaults
 from tests.sim.state.node import StateNode
 from tests.sim.state.process import Process
 from tests.sim.state.workload import FEATURES, Plan, Workload
-from tests.sim.state.world import size_of
 
 SHORTENED = (
     *((module, "FROZEN_TIME", 4000) for module in (tasks, task_node)),
@@ -31,6 +30,11 @@ WORKER_FAULTS = ("kill", "pause_process", "stop_worker", "stop_worker", "stop_wi
 CONDITIONS = {"clients": 0.3, "format 5": 0.15, "small budgets": 0.25, "jobs": 0.3, "lasting fault": 0.4}  # with their probabilities
 SMALL_BUDGET = 2000  # bytes of results, and of failed tasks: four of each
 PROMPTLY = 1.5  # seconds in which a healthy cluster runs a few tiny tasks
+
+
+def size_of(seed: int) -> int:
+    """Return the number of nodes. One is three times as cheap, and has the same rules for tasks."""
+    return 3 if seed % 5 == 0 else 1
 
 
 class TaskFaults(StateFaults):
@@ -71,7 +75,10 @@ class TaskWorld(ClientWorld):
         self._focus = focus = focus or self._draw_focus()
         self._views, self._tasks, self._jobs, self._locks, self.ttls = False, True, "jobs" in focus, (), (1.0, 2.0)
         self._lasts = "lasting fault" in focus
-        self.client_share, self.lost_forwards = 0.5 * ("clients" in focus), self.kernel.random.choice((0.0, 0.0, 0.1))
+        self.client_share, self.lost_forwards = (
+            0.5 * ("clients" in focus or ("step_clock" in focus and nodes == 1)),
+            self.kernel.random.choice((0.0, 0.0, 0.1)),
+        )
         self.workload = Workload(self, focus)
         self.behind = frozenset({"old"} if "format 5" in focus and "step_clock" not in focus else ())  # it trusts the clocks
         self.chaos = TaskFaults(self, [each for each in focus if each in NODE_FAULTS + WORKER_FAULTS])
@@ -108,7 +115,7 @@ class TaskWorld(ClientWorld):
 
     def _calm(self) -> list[Process]:
         """Wait until all tasks have ended, and return two new workers."""
-        workers = [self.spawn(node) for node in list(self.nodes.values())[:2]]
+        workers = [self.spawn(node) for node in self.kernel.random.choices(list(self.nodes.values()), k=2)]
         self._await(lambda: self._problem() or self._unfinished())
         return [each for each in workers if each.alive]
 
@@ -140,6 +147,6 @@ class TaskWorld(ClientWorld):
 
 def run(seed: int, focus: Collection[str] = ()) -> TaskWorld:
     """Run one seed; raises InvariantViolated if a promise is broken."""
-    world = TaskWorld(seed, size_of(seed), focus)
+    world = TaskWorld(seed, 3 if {"isolate", "freeze"} & set(focus) else size_of(seed), focus)
     world.run()
     return world

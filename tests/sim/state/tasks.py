@@ -18,7 +18,7 @@ from typing import Any
 
 from coterie.actors.runtime import LightFuture
 from coterie.actors.state import task_node, tasks
-from coterie.actors.state.commands import NOTHING, STOPPED, SUCCEEDED, Counted, Finish
+from coterie.actors.state.commands import NOTHING, STOPPED, SUCCEEDED, Counted, ExpireLeases, Finish
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.task_commands import CHILDREN, ENDED, THREADS, AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, TaskRecord
 from tests.sim.state.task_order import TaskOrder
@@ -142,7 +142,9 @@ class TaskChecks:
         if freezers and (isinstance(command, EndAttempt) or not process.reachable()):
             kernel.fail(f"harm: {how}, but {freezers[0]} has frozen its process")
         timed_out = task.run.timeout and (isinstance(command, EndAttempt) or task.run.overdue)
-        if worker.leaving and not timed_out and not process.crashed:
+        # If its lease ends before the cluster hears of the stop, the process looks like one that has died.
+        unheard = isinstance(command, ExpireLeases)
+        if worker.leaving and not (timed_out or process.crashed or unheard):
             kernel.fail(f"deploy: {how}, but {process.id} stops gracefully")
         if isinstance(command, EndAttempt) and not timed_out:
             kernel.fail(f"task lost: {how}, but {function} has not failed")

@@ -16,6 +16,7 @@ from coterie.actors.raft.settings import Settings
 from coterie.actors.service.runners.definitions.job import Job
 from coterie.actors.state.commands import Delete, PutKey
 from coterie.actors.state.state import SharedState
+from coterie.actors.state.task_commands import CHILDREN
 from coterie.proto.raft_messages import Configuration, Server
 from tests.sim.clocks import Clock
 from tests.sim.kernel import Kernel
@@ -115,7 +116,7 @@ class StateWorld(RaftWorld):
         self.bootstrap_if_first(self.nodes["n1"])
         self._await(self._problem)
         for node in self.nodes.values():
-            for _ in range(kernel.random.randint(1, 2)):
+            for _ in range(kernel.random.randint(1, 2) if self.size > 1 else kernel.random.randint(1, 4)):
                 self.spawn(node)
         if kernel.chance(0.3):
             faults.reset, faults.spike = kernel.between(0, 0.01), kernel.between(0, 0.03)
@@ -261,7 +262,8 @@ class StateWorld(RaftWorld):
             return f"{process.id} has not registered its job"
         for name, options in worker.options.items():
             registered = state.tasks.queues[name].workers.get(place) if name in state.tasks.queues else None
-            if registered is None or registered.slots != options.concurrency or registered.overdue:
+            usable = min(options.concurrency, worker.pools[CHILDREN]) if options.process else options.concurrency
+            if registered is None or not usable <= registered.slots <= options.concurrency or registered.overdue:
                 return f"{process.id} has the registration {registered} for {name}"
             if registered.pool and (slots := state.tasks.pools[*place, registered.pool].slots) != worker.pools[registered.pool]:
                 return f"{process.id} has {slots} slots in its pool {registered.pool}"
