@@ -203,4 +203,22 @@ PROMISES: dict[Callable[[], Patch], str] = {
     limit_counts_each_process: "task limit",
 }
 PROMISES_TO_CLIENTS: dict[Callable[[], Patch], str] = {leader_overlooks_clients: "rule 1", watch_resumes_without_changes: "view"}
+# With these features and faults, a run finds a bug soon. The others need only locks and maps, so no change of tasks affects their seeds.
+FOCUS: dict[Callable[[], Patch], tuple[str, ...]] = {
+    silence_counts_as_death: ("restart",),
+    node_promises_too_much: ("isolate",),
+    renewal_covers_absent_processes: ("restart",),
+    acquired_with_a_full_disk: ("fill_disk",),
+    suspension_not_counted: ("suspend",),
+    restores_skip_the_same_tokens: ("restore_or_recover",),
+    age_counts_from_any_message: ("views", "lag", "isolate"),
+    view_shows_the_replay: ("views", "restart"),
+    view_accepts_an_older_copy: ("views", "restart"),
+    interrupted_task_dropped: ("tasks", "kill"),
+    attempt_begins_without_a_lease: ("tasks", "freeze", "isolate"),
+    retry_loses_its_turn: ("tasks", "kill"),
+    overdue_function_frees_its_slot: ("tasks", "isolate"),
+    limit_counts_each_process: ("tasks", "transfer"),
+    watch_resumes_without_changes: ("views",),
+}
 STATE_BUGS = {bug.__name__: bug for bug in PROMISES | PROMISES_TO_CLIENTS}

@@ -5,6 +5,7 @@ A stand-in replaces the client's port and connection. A node still carries out t
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from functools import partial
 from typing import Any
 
@@ -149,8 +150,10 @@ class ClientWorld(StateWorld):
             node.run.thread.post(partial(node.run.receive, ClientsHeard({}), LightFuture()))
 
 
-def run(seed: int) -> ClientWorld:
+def run(seed: int, focus: Collection[str] | None = None) -> ClientWorld:
     """Run one seed; raises InvariantViolated if a guarantee is violated."""
     world = ClientWorld(seed, size_of(seed))
+    if focus is not None:
+        world.aim(focus)
     world.run()
     return world

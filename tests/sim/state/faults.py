@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 from coterie.actors.maintenance.configuration import forced_entries, forced_state
@@ -26,6 +27,10 @@ class StateFaults(FaultInjector):
         self._actions = self._kernel.random.sample(actions, self._kernel.random.choice((3, 6, len(actions))))
         if self._kernel.chance(0.2):
             self._actions += [self._restore_or_recover] * (1 + len(self._actions) // 2)
+
+    def use(self, names: Iterable[str]) -> None:
+        """Inject only the faults with these names."""
+        self._actions = [getattr(self, f"_{name}") for name in names]
 
     def _next(self) -> None:
         if not self._world.healing:

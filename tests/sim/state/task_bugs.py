@@ -46,7 +46,11 @@ def timeout_frees_the_key() -> Patch:
 def frozen_process_loses_its_task() -> Patch:
     """A retry starts elsewhere while the process of a hung attempt doesn't answer."""
     original = TaskTable._hung
-    return TaskTable, "_hung", lambda self, task, run, cause, *rest: original(self, task, run, cause and "abandoned", *rest)
+
+    def hung(self: TaskTable, task: Any, run: Any, command: Any, index: int) -> bool:
+        return original(self, task, run, command._replace(cause=command.cause and "abandoned"), index)
+
+    return TaskTable, "_hung", hung
 
 
 def neighbours_are_charged() -> Patch:

@@ -6,7 +6,7 @@ Periods of minutes are shortened to seconds, so that a run reaches their ends.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection
 from contextlib import ExitStack
 from unittest import mock
 
@@ -40,9 +40,9 @@ def size_of(seed: int) -> int:
 class TaskFaults(StateFaults):
     """Mostly faults of workers. A restore would void most promises, so there is none."""
 
-    def __init__(self, world: TaskWorld, names: Iterable[str]) -> None:
+    def __init__(self, world: TaskWorld, names: Collection[str]) -> None:
         super().__init__(world)
-        self._actions = [getattr(self, f"_{name}") for name in names] or [self._transfer]
+        self.use(names or ("transfer",))
 
     def on_new_leader(self, node: StateNode) -> None:
         node.clock.wall_offset = 0.0  # only the clocks of workers may be wrong

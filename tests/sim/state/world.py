@@ -7,7 +7,7 @@ The lasting fault has deadlines, which random faults would excuse.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from datetime import UTC
 
 import attrs
@@ -74,6 +74,12 @@ class StateWorld(RaftWorld):
         self.all_processes: dict[str, Process] = {}
         self._schedule = kernel.random.choice(("every 1s", "always"))
         self._locks = ("a", "b")[: kernel.random.randint(1, 2)]
+
+    def aim(self, focus: Collection[str]) -> None:
+        """Use only these features ("views", "jobs", "tasks") and faults, besides locks and maps."""
+        self._views, self._jobs, self._tasks = "views" in focus, "jobs" in focus, "tasks" in focus
+        if faults := [each for each in focus if each not in ("views", "jobs", "tasks")]:
+            self.chaos.use(faults)
 
     def processes(self) -> list[Process]:
         return [process for node in self.nodes.values() for process in node.processes]
@@ -279,8 +285,10 @@ def _content(state: SharedState) -> object:
     return list(state.snapshot()), state.ownership.nodes
 
 
-def run(seed: int, nodes: int = 0) -> StateWorld:
+def run(seed: int, nodes: int = 0, focus: Collection[str] | None = None) -> StateWorld:
     """Run one seed; raises InvariantViolated if a guarantee is violated."""
     world = StateWorld(seed, nodes or size_of(seed))
+    if focus is not None:
+        world.aim(focus)
     world.run()
     return world
