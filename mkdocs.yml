@@ -58,6 +58,7 @@ nav:
       - Stopping: stopping.md
       - From Celery: from-celery.md
       - Locks: locks.md
+      - Broadcasts: broadcasts.md
       - Values: values.md
       - Dead letters: dead-letters.md
       - Actors and messages: actors.md

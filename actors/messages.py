@@ -854,6 +854,23 @@ class CacheStatus:
 
 
 @attrs.define(frozen=True)
+class BroadcastStatus:
+    """The broadcasts of one node, since it started.
+
+    Attributes:
+        listeners: Pairs of a process and a name to which it listens.
+        sent, delivered: Messages from the node's processes, and copies for them.
+        dropped: Copies that the node or its processes have dropped.
+    """
+
+    node: str
+    listeners: int = 0
+    sent: int = 0
+    delivered: int = 0
+    dropped: int = 0
+
+
+@attrs.define(frozen=True)
 class ClusterStatus:
     """The state of the cluster as the node `answered_by` sees it.
 
@@ -874,6 +891,7 @@ class ClusterStatus:
         tasks: The queue of each task, sorted by name.
         notices: Past events that leave nothing to wait for, such as the restart of a killed node. Each stays for 15 minutes.
         cache: The cache. None if a node of an older version has answered.
+        broadcasts: The nodes that have used broadcasts. Only the leader knows the others, a second late.
     """
 
     healthy: bool
@@ -902,6 +920,7 @@ class ClusterStatus:
     tasks: tuple[TaskQueueStatus, ...] = ()
     notices: tuple[str, ...] = ()
     cache: CacheStatus | None = None
+    broadcasts: tuple[BroadcastStatus, ...] = ()
 
 
 NO_LEADER: Final = "no leader is known"  # the reason why a node without a leader is not ready

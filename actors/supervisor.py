@@ -33,6 +33,7 @@ from coterie.actors.management.messages import TakeBackup
 from coterie.actors.membership.messages import GetMembership, MembershipView, SetMeta
 from coterie.actors.memory.cache_actor import Offered
 from coterie.actors.memory.cache_messages import CacheChange, CacheRead
+from coterie.actors.memory.live_messages import LIVE_REQUESTS
 from coterie.actors.messages import (
     NO_LEADER,
     Apply,
@@ -236,6 +237,7 @@ class Supervisor(Actor[SupervisorMessage]):
         self._metrics = MetricsUpdater(components, observed, ref, self.when_done)
         ref.commands, ref.reads = components.commands, components.reads
         ref.state, ref.cache = components.replication.state, components.cache
+        ref.live = components.live
         ref.process = f"{os.getpid()}-{secrets.token_hex(6)}"
         if components.data_path is not None:
             presence.announce(components.data_path, ref.process)
@@ -667,6 +669,7 @@ _REQUESTS: Final[dict[type, Callable[[Supervisor, Any, LightFuture], object]]] =
     **dict.fromkeys((StateCommand, StateBatch, TaskBatch, NewTaskBatch, StateRead), _ask(lambda components: components.replication.state)),
     **dict.fromkeys((WatchMap, WatchOwned, StopWatch, ProcessStarted, ProcessEnded), _ask(lambda components: components.replication.state)),
     **dict.fromkeys((CacheRead, CacheChange), _ask(lambda components: components.cache)),
+    **dict.fromkeys(LIVE_REQUESTS, _ask(lambda components: components.live)),
     Publish: _ask(lambda components: components.publisher),
     PublishMany: _ask(lambda components: components.publisher),
     DeadLetters: _ask(lambda components: components.replication.dead_letters),

@@ -20,6 +20,7 @@ from coterie.actors.messages import (
     Acks,
     Applied,
     Apply,
+    BroadcastStatus,
     CacheStatus,
     CacheUsage,
     ClusterStatus,
@@ -353,6 +354,7 @@ _KEYS: Final[dict[type, dict[str, str]]] = {
         TaskQueueStatus,
         CacheStatus,
         CacheUsage,
+        BroadcastStatus,
         RaftReport,
         ServerReport,
     )
@@ -412,6 +414,7 @@ def parse_status(document: Document) -> ClusterStatus:
             **{name: _parse(Durations, document.get(name) or {}) for name in ("Commits", "Syncs")},
             "Jobs": tuple(map(_parse_job, document.get("Jobs") or ())),
             "Tasks": tuple(_parse(TaskQueueStatus, row) for row in document.get("Tasks") or ()),
+            "Broadcasts": tuple(_parse(BroadcastStatus, row) for row in document.get("Broadcasts") or ()),
             "Cache": _parse_cache(document["Cache"]) if document.get("Cache") else None,
         }
         return _parse(ClusterStatus, document | rows)

@@ -75,6 +75,8 @@ class MetricsUpdater:
         metrics.component_counters("reads", components.replication.read_counters())
         metrics.log_records_dropped(logs.backlog.dropped)
         self._show_storage()
+        if (live := components.live.actor) is not None:
+            metrics.broadcasts.show(live.router.listeners, live.router.sent, live.router.delivered, live.router.dropped)
         for name, end in components.tls.expiries().items() if components.tls is not None else ():
             metrics.certificates.labels(name).set(end)
         files = components.tls.state.files if components.tls is not None else None

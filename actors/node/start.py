@@ -38,6 +38,7 @@ from coterie.actors.membership.actor import MembershipActor, MembershipMessage
 from coterie.actors.membership.discovery import configured_discovery, has_seeds
 from coterie.actors.membership.messages import GetMembership, LeaveGossip, MembershipEvent, MembershipView
 from coterie.actors.memory.cache_actor import AwaitHandover, CacheActor, CacheMessage
+from coterie.actors.memory.live_actor import LiveActor, LiveActorMessage
 from coterie.actors.memory.mesh import Mesh
 from coterie.actors.messages import Condition, Here, Read, Subscribe, TransferLeadership
 from coterie.actors.metrics.metrics import Metrics
@@ -103,6 +104,7 @@ class Components:
     peers: Peers
     mesh: Mesh
     cache: Ref[CacheMessage]
+    live: Ref[LiveActorMessage]
     client: NodeClient
     interop: Interop
 
@@ -230,6 +232,8 @@ class Components:
         self._closing.append(self.peers.close)
         self.mesh = Mesh(config.node_id, self.tls, self.peers.direct.accept)
         self._closing.append(self.mesh.close)
+        # Before Raft, whose port takes the streams of other members.
+        self.live = self._others[LiveActor.concern] = self._start(LiveActor, config.node_id, self.mesh, self.on_crash)
         self._stream_limits = StreamLimits(per_host=None if self.tls is not None and self.tls.mutual else CLIENT_STREAMS // 2)
         service = ClusterService(
             lambda message: supervisor.ask(message, block=False),
@@ -401,6 +405,7 @@ class Components:
         self.peers.tidy()  # if this node has just lost the leadership, the next leader needs the subscribers' positions
         self.replication.set_topology(topology)
         self.cache.send(topology)
+        self.live.send(topology)
         self.interop.tell(topology)
 
     def set_handler(self, handler: Any) -> None:

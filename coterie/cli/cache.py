@@ -20,7 +20,8 @@ from coterie.cli.output import REFUSED, CommandError, Document, print_result
 def cache(context: click.Context, target: Target, output: str | None) -> None:
     """Show the caches of a cluster, and remove keys.
 
-    Shows the memory in use, the leader's hits, misses and evictions, and the 100 largest caches.
+    Shows the memory in use, the leader's hits, misses and evictions, and the 100 largest caches. For broadcasts, it shows the
+    listeners and drops of each node.
     """
     if context.invoked_subcommand is None:
         status = fetch_status(target.require_http("the cache is available"))
@@ -28,7 +29,7 @@ def cache(context: click.Context, target: Target, output: str | None) -> None:
             raise CommandError(f"the cache needs coterie 0.3.0 on all nodes; upgrade {status.get('AnsweredBy') or 'them'}", REFUSED)
         if not status["LeaderID"] or status["AnsweredBy"] != status["LeaderID"]:
             raise CommandError("the leader has the cache, and no leader has answered; see `coterie status`", REFUSED)
-        print_answer(status["Cache"], "cache_view", output)
+        print_answer(status["Cache"] | {"Broadcasts": status.get("Broadcasts", [])}, "cache_view", output)
 
 
 @cache.command("delete", epilog=examples("cache delete", "logins 10.1.2.3", "django :1:homepage"))
