@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import os
 import pickle
 import sys
 from collections.abc import Callable, Iterator
@@ -147,9 +148,12 @@ def _log(record: logging.LogRecord, handled: tuple[str, ...]) -> None:
 class _Forwarder(logging.Handler):
     def __init__(self, send: Callable[[object], object]) -> None:
         super().__init__()
-        self._send = send
+        self._send, self._pid = send, os.getpid()
 
     def emit(self, record: logging.LogRecord) -> None:
+        if os.getpid() != self._pid:  # a fork of a function has no channel to the worker
+            logging.StreamHandler().emit(record)
+            return
         try:
             fields = logs.span_fields() | vars(record) | {"args": None, "exc_info": None}
             if not isinstance(record.msg, dict) or record.args:  # structlog's formatter needs its dict
