@@ -35,7 +35,7 @@ def expected() -> bool:
 
 
 def in_blocking_master() -> bool:
-    """Return whether the caller is a patched master of gunicorn that will run no greenlets.
+    """Return whether this is a patched gunicorn master that runs no greenlets.
 
     Recent versions wait on a queue that they create before the application can patch.
     """

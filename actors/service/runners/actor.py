@@ -79,7 +79,7 @@ class _Resumes(NamedTuple):
 
 
 class _ForeignWait(NamedTuple):
-    """A thread without a `Run` waits for a task that is `stuck` in its queue, or no longer."""
+    """A thread without a `Run` waits for a `stuck` task, or no longer."""
 
     wait: object
     stuck: bool

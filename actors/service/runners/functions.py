@@ -176,7 +176,7 @@ class Functions:
                     self._register(function)
 
     def work_for_master(self) -> None:
-        """Run all functions after a fork, if the parent would have taken work and never done it."""
+        """Run all functions after a fork, if the parent has left them to us."""
         if self._master and self._master == os.getppid() and self._ref is not None and self._ref.is_alive():
             self._master, self.works, self.forked = 0, True, False
             self._register_others()

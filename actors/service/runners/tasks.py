@@ -304,7 +304,7 @@ class TaskRuns:
             self._freed = True
 
     def _needs_itself(self, name: str) -> bool:
-        """Return whether a chain of waits has led from a name back to it, or to an unknown one."""
+        """Return whether waits lead from a name back to it, or to an unknown one."""
         seen, reached = set[str](), self._awaited.get(name, set())
         while reached := reached - seen:
             seen |= reached
@@ -321,7 +321,7 @@ class TaskRuns:
                 attempt.lends = self._freed = True
 
     def long_running(self, seconds: float) -> int:
-        """Return how many functions have used their shared threads for this long."""
+        """Return how many functions have used a shared thread for this long."""
         return sum(each.pool == THREADS and each.lends is None and each.since + seconds <= self._now() for each in self._running)
 
     def resumes(self, attempt: Attempt, reply: LightFuture) -> None:

@@ -110,7 +110,7 @@ class Deferred:
         return [each for each in _all_pending() if each._key == self._key and each._number < self._number and each._shares(self._sender)]
 
     def _shares(self, sender: _Sender) -> bool:
-        """Return whether a caller may send this task, which another one's block could still drop."""
+        """Return whether this task belongs to the batch or thread of a caller."""
         own = self._sender
         return own.batch is sender.batch if own.batch is not None and own.batch._open else own.thread == sender.thread
 
@@ -134,7 +134,7 @@ def _running() -> object:
 
 
 class _Sender(NamedTuple):
-    """A caller of `enqueue`. Coroutines share their thread, but not their outermost batch."""
+    """A caller of `enqueue`: its thread, and its outermost batch."""
 
     thread: int
     batch: Batch | None

@@ -103,7 +103,7 @@ class _Absence:
             self._report(True)
 
     def end(self) -> list[LightFuture]:
-        """Return a future that is resolved when the task has its place again, if it has left."""
+        """Return the future of the place, if the task has given it up."""
         if self._reported:
             self._report(False)
         return [] if self._return is None else [self._return()]
@@ -134,7 +134,7 @@ def _patience(until: float) -> float:
 
 
 def _take_place(returns: list[LightFuture], until: float = math.inf) -> None:
-    """Wait for a task's place, but not for long: the others may need a lock that it holds."""
+    """Wait briefly for a place: the other tasks may need a lock of this one."""
     if returns:
         with contextlib.suppress(pykka.Timeout):
             gather(returns).get(timeout=_patience(until))
