@@ -58,7 +58,6 @@ nav:
       - Stopping: stopping.md
       - From Celery: from-celery.md
       - Locks: locks.md
-      - Broadcasts: broadcasts.md
       - Values: values.md
       - Dead letters: dead-letters.md
       - Actors and messages: actors.md
