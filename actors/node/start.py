@@ -37,7 +37,6 @@ from coterie.actors.management.standard_services import HealthBoard
 from coterie.actors.membership.actor import MembershipActor, MembershipMessage
 from coterie.actors.membership.discovery import configured_discovery, has_seeds
 from coterie.actors.membership.messages import GetMembership, LeaveGossip, MembershipEvent, MembershipView
-from coterie.actors.memory.mesh import Mesh
 from coterie.actors.messages import Condition, Here, Read, Subscribe, TransferLeadership
 from coterie.actors.metrics.metrics import Metrics
 from coterie.actors.node.interop import Interop
@@ -99,7 +98,6 @@ class Components:
     events: Ref[Emit | Subscribe | GetMissed]
     replication: Replication
     peers: Peers
-    mesh: Mesh
     client: NodeClient
     interop: Interop
 
@@ -225,8 +223,6 @@ class Components:
         self._closing.append(self.interop.close)
         self.peers = Peers(config.node_id, self.client, self.data_path, self.tls)
         self._closing.append(self.peers.close)
-        self.mesh = Mesh(config.node_id, self.tls, self.peers.direct.accept)
-        self._closing.append(self.mesh.close)
         self._stream_limits = StreamLimits(per_host=None if self.tls is not None and self.tls.mutual else CLIENT_STREAMS // 2)
         service = ClusterService(
             lambda message: supervisor.ask(message, block=False),
@@ -309,7 +305,7 @@ class Components:
             tls=self.tls,
             observe=lambda view, events: self._supervisor.send(RaftChanged(view, events)),
             on_stored=self.metrics.fsync_seconds.observe if self.stores else None,
-            on_stream=self.mesh.accept,
+            on_stream=self.peers.direct.accept,
             admit=local_users.is_of_owner if self._owner_only else None,
             room=self.reserve.look,
             foreign_snapshots=self.interop.snapshots(),
@@ -390,7 +386,7 @@ class Components:
         return self.replication.reads_log(node)
 
     def set_topology(self, topology: Topology) -> None:
-        self.peers.topology = self.mesh.topology = topology
+        self.peers.topology = topology
         self.health.topology(bool(topology.leader_id), topology.leads)
         self.peers.tidy()  # if this node has just lost the leadership, the next leader needs the subscribers' positions
         self.replication.set_topology(topology)
