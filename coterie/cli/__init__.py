@@ -20,7 +20,7 @@ from coterie.cli import cluster, data, jobs, maintenance, state, tasks, tls_expo
 from coterie.cli.choice import ask_node, development_directory, one_secret
 from coterie.cli.flags import LOG, OUTPUT, PATH, PATH_TEXT, SETTINGS, command, examples, flag, typed_flags, variable_of
 from coterie.cli.invocation import Program, hide_secret
-from coterie.cli.output import FAILED, REFUSED, CommandError, as_table, print_json, print_note, program
+from coterie.cli.output import COMMAND_NAMES, FAILED, REFUSED, CommandError, as_table, print_json, print_note, program
 
 __all__ = ["app", "commands", "main"]
 
@@ -198,6 +198,7 @@ for each in (
     completion,
 ):
     commands.add_command(each)
+COMMAND_NAMES.extend(commands.commands)
 
 
 # -- main -------------------------------------------------------------------------------------------------------------------------

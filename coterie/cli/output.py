@@ -21,6 +21,7 @@ from coterie.transport.escaping import escaped, escaped_json
 
 Document = dict[str, Any]
 
+COMMAND_NAMES: Final[list[str]] = []  # the package fills it, since it imports this module
 OK: Final = 0
 REFUSED: Final = 1  # the request was refused, or the cluster is degraded
 FAILED: Final = 2  # no quorum, no answer, wrong usage or configuration
@@ -61,10 +62,8 @@ def named(text: str) -> str:
     """
     if program() == "coterie":
         return re.sub(r"(?<![\w'\"/.-])clusterctl(?=\s+[a-z-])", "coterie", text)
-    from coterie.cli import commands
-
     # Without a command or a flag after it, `coterie` is the library.
-    call = rf"(?<![\w'\"/.-])coterie(?=\s+(?:--|(?:{'|'.join(commands.commands)})\b))"
+    call = rf"(?<![\w'\"/.-])coterie(?=\s+(?:--|(?:{'|'.join(COMMAND_NAMES)})\b))"
     return re.sub(rf"{call}|(?<=/completions/)coterie", "clusterctl", text)
 
 
