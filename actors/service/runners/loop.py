@@ -10,8 +10,6 @@ import threading
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
-from opentelemetry import context as tracing
-
 from coterie.actors.runtime.databases import FreshConnections, like_a_request
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.runners.interruptions import Began
@@ -51,6 +49,8 @@ class EventLoop:
 
         The call leaves no context variables and no old database connections behind. Of the caller's variables, it sees only the span.
         """
+        from opentelemetry import context as tracing  # the start has loaded it; creating a cluster must not
+
         self.wait_until_open()
         context = contextvars.Context()  # a copy would share what libraries change in place, such as Sentry's user
         if current := tracing.get_current():
