@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class Call(NamedTuple):
-    """What to call, as plain data that can go to another process.
+    """A call, as plain data that can go to another process.
 
     Attributes:
         name: The name of the job or the task.

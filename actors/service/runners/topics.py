@@ -25,7 +25,7 @@ LOG: Final = Log("coterie.functions")
 _NO_TYPE: Final = Parameter.empty
 MAX_CLUSTER_NAME: Final = 244  # bytes; with its prefix, it names a lock and a map
 
-# What libraries such as Sentry put around each call. Each gets the name of the function, and the record.
+# Libraries such as Sentry put these around each call. Each gets the name of the function, and the record.
 SCOPES: Final[list[Callable[[str, Record], AbstractContextManager[object]]]] = []
 
 

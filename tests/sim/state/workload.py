@@ -16,7 +16,7 @@ MAX_HARMFUL = 3  # tasks in a run that kill or freeze processes; each takes seco
 
 
 class Plan(NamedTuple):
-    """What the function does for one task.
+    """The function's behaviour for one task.
 
     Attributes:
         kind: "usual", "tiny", "slow", "parents" (it waits for another task), or one of `HARMFUL`.

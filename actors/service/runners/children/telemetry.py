@@ -40,7 +40,7 @@ class Sentry(NamedTuple):
 
 
 class Observers(NamedTuple):
-    """What a worker has set up.
+    """The setup of a worker.
 
     Attributes:
         levels: {name of a logger: its level}.
