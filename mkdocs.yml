@@ -57,7 +57,9 @@ nav:
       - Hooks and Sentry: hooks.md
       - Stopping: stopping.md
       - From Celery: from-celery.md
+      - Cache: cache.md
       - Locks: locks.md
+      - Broadcasts: broadcasts.md
       - Values: values.md
       - Dead letters: dead-letters.md
       - Actors and messages: actors.md
@@ -70,7 +72,7 @@ nav:
       - Feature flags: recipes/feature-flags.md
       - Cache invalidation: recipes/cache-invalidation.md
       - WebSocket fan-out: recipes/websockets.md
-      - Why not rate limits: recipes/rate-limits.md
+      - Rate limits: recipes/rate-limits.md
   - Operate:
       - Status page: status-page.md
       - Operating tasks: operating-tasks.md

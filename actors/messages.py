@@ -821,6 +821,56 @@ class TaskQueueStatus:
 
 
 @attrs.define(frozen=True)
+class CacheUsage:
+    """One cache in the status, with its number of keys and their bytes."""
+
+    name: str
+    keys: int = 0
+    used: int = 0
+
+
+@attrs.define(frozen=True)
+class CacheStatus:
+    """All caches together, on the node that has answered. Only the leader has keys.
+
+    Attributes:
+        used: Bytes of keys, values and bookkeeping.
+        limit: The setting `cache_size`.
+        hits, misses: Keys that reads have found or not, since this node started.
+        evictions, expired: Keys that were removed for lack of space, or by their `ttl`, since this node started.
+        caches: The 100 largest caches.
+        old_nodes: The nodes whose version keeps the cache off.
+    """
+
+    keys: int = 0
+    used: int = 0
+    limit: int = 0
+    hits: int = 0
+    misses: int = 0
+    evictions: int = 0
+    expired: int = 0
+    caches: tuple[CacheUsage, ...] = ()
+    old_nodes: tuple[str, ...] = ()
+
+
+@attrs.define(frozen=True)
+class BroadcastStatus:
+    """The broadcasts of one node, since it started.
+
+    Attributes:
+        listeners: Pairs of a process and a name to which it listens.
+        sent, delivered: Messages from the node's processes, and copies for them.
+        dropped: Copies that the node or its processes have dropped.
+    """
+
+    node: str
+    listeners: int = 0
+    sent: int = 0
+    delivered: int = 0
+    dropped: int = 0
+
+
+@attrs.define(frozen=True)
 class ClusterStatus:
     """The state of the cluster as the node `answered_by` sees it.
 
@@ -840,6 +890,8 @@ class ClusterStatus:
         jobs: All jobs, as the node that received the request knows them.
         tasks: The queue of each task, sorted by name.
         notices: Past events that leave nothing to wait for, such as the restart of a killed node. Each stays for 15 minutes.
+        cache: The cache. None if a node of an older version has answered.
+        broadcasts: The nodes that have used broadcasts. Only the leader knows the others, a second late.
     """
 
     healthy: bool
@@ -867,6 +919,8 @@ class ClusterStatus:
     jobs: tuple[JobStatus, ...] = ()
     tasks: tuple[TaskQueueStatus, ...] = ()
     notices: tuple[str, ...] = ()
+    cache: CacheStatus | None = None
+    broadcasts: tuple[BroadcastStatus, ...] = ()
 
 
 NO_LEADER: Final = "no leader is known"  # the reason why a node without a leader is not ready

@@ -31,6 +31,9 @@ from coterie.actors.errors import BindFailed, CoterieError, InvalidRequest, Stor
 from coterie.actors.event_bus import Emit
 from coterie.actors.management.messages import TakeBackup
 from coterie.actors.membership.messages import GetMembership, MembershipView, SetMeta
+from coterie.actors.memory.cache_actor import Offered
+from coterie.actors.memory.cache_messages import CacheChange, CacheRead
+from coterie.actors.memory.live_messages import LIVE_REQUESTS
 from coterie.actors.messages import (
     NO_LEADER,
     Apply,
@@ -233,7 +236,8 @@ class Supervisor(Actor[SupervisorMessage]):
         )
         self._metrics = MetricsUpdater(components, observed, ref, self.when_done)
         ref.commands, ref.reads = components.commands, components.reads
-        ref.state = components.replication.state
+        ref.state, ref.cache = components.replication.state, components.cache
+        ref.live = components.live
         ref.process = f"{os.getpid()}-{secrets.token_hex(6)}"
         if components.data_path is not None:
             presence.announce(components.data_path, ref.process)
@@ -487,6 +491,8 @@ class Supervisor(Actor[SupervisorMessage]):
         for event in events:
             if isinstance(event, ElectionStarted):
                 self._components.metrics.elections.inc()
+                if event.transfer:
+                    self._components.cache.send(Offered(event.term))
                 self._emit(*self._elections.campaigning(time.time(), view.term))
         self._refresh_topology()
 
@@ -626,7 +632,7 @@ class Supervisor(Actor[SupervisorMessage]):
         components.health.failed()
         ref = self._ref
         # From now on, the supervisor answers these requests with the reason.
-        ref.publisher = ref.commands = ref.reads = ref.state = None
+        ref.publisher = ref.commands = ref.reads = ref.state = ref.cache = None
         components.raft.stop(block=False)
         components.publisher.stop(block=False)
         self._router.close()
@@ -662,6 +668,8 @@ _REQUESTS: Final[dict[type, Callable[[Supervisor, Any, LightFuture], object]]] =
     Apply: _ask(lambda components: components.commands),
     **dict.fromkeys((StateCommand, StateBatch, TaskBatch, NewTaskBatch, StateRead), _ask(lambda components: components.replication.state)),
     **dict.fromkeys((WatchMap, WatchOwned, StopWatch, ProcessStarted, ProcessEnded), _ask(lambda components: components.replication.state)),
+    **dict.fromkeys((CacheRead, CacheChange), _ask(lambda components: components.cache)),
+    **dict.fromkeys(LIVE_REQUESTS, _ask(lambda components: components.live)),
     Publish: _ask(lambda components: components.publisher),
     PublishMany: _ask(lambda components: components.publisher),
     DeadLetters: _ask(lambda components: components.replication.dead_letters),

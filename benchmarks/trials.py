@@ -41,6 +41,8 @@ TRIALS: Final = (
     System("tasks", ("benchmarks.tasks",)),
     System("reads", ("benchmarks.reads",)),
     System("maps", ("benchmarks.maps",)),
+    System("cache", ("benchmarks.cache",)),
+    System("channels", ("benchmarks.channel_layers",)),
     System("state", ("benchmarks.state",), long=True),
     System("backlog", ("benchmarks.backlog",), seconds=600.0, long=True),
     System("isolation", ("benchmarks.isolation",), seconds=600.0, long=True),

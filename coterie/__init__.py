@@ -41,8 +41,8 @@ _NAMES = {
     "coterie.actors.event_bus": "EventStream",
     "coterie.actors.handler": "HandlerActor Record",
     "coterie.actors.messages": (
-        "Applied Apply ClusterStatus DeadLetter DeadLettered DeadLetters DeleteTopics ElectionEnd ElectionStart Event EventsMissed Failing JobRun "
-        "JobStatus Join Joined "
+        "Applied Apply BroadcastStatus CacheStatus CacheUsage ClusterStatus DeadLetter DeadLettered DeadLetters DeleteTopics ElectionEnd ElectionStart "
+        "Event EventsMissed Failing JobRun JobStatus Join Joined "
         "LeaderChanged LeaderInfo Leave Left LetterPage MemberEvent MemberFailed MemberJoin MemberLeave MemberStatus Publish PublishMany Published PublishedMany "
         "Read RegisterHandler ReplicationGap Requeue Retention RosterMember SetRetention Status Subscribe "
         "TaskQueueStatus TopicStatus TransferLeadership Write"

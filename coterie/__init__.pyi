@@ -38,6 +38,9 @@ from coterie.actors.handler import HandlerActor as HandlerActor
 from coterie.actors.handler import Record as Record
 from coterie.actors.messages import Applied as Applied
 from coterie.actors.messages import Apply as Apply
+from coterie.actors.messages import BroadcastStatus as BroadcastStatus
+from coterie.actors.messages import CacheStatus as CacheStatus
+from coterie.actors.messages import CacheUsage as CacheUsage
 from coterie.actors.messages import ClusterStatus as ClusterStatus
 from coterie.actors.messages import DeadLetter as DeadLetter
 from coterie.actors.messages import DeadLettered as DeadLettered

@@ -53,6 +53,8 @@ from coterie.actors.service.link import Link, R
 from coterie.actors.service.link.start import ClusterSupervisor
 from coterie.actors.service.runners.children import role
 from coterie.actors.service.runners.functions import REGISTER_PATIENCE
+from coterie.broadcasts import AsyncListener, Broadcasts
+from coterie.caches import AsyncCache, Caches
 from coterie.cluster import all_to_bytes, to_bytes
 from coterie.deprecated import renamed
 from coterie.locks import AsyncLock, Locks
@@ -104,7 +106,9 @@ class AsyncCluster(ClusterBase):
         super().__init__(config, handler, fields, blocking=False)
         self._ref: Link | None = None
         self.__maps: Maps[AsyncMap[Any]] = Maps(lambda: self.ref, AsyncMap)
+        self.__caches: Caches[AsyncCache[Any]] = Caches(lambda: self.ref, lambda: self._node_config().request_timeout, AsyncCache)
         self.__locks = Locks(lambda: self.ref, self._node_config().node_id)
+        self.__broadcasts = Broadcasts(lambda: self.ref)
 
     @property
     def ref(self) -> Link:
@@ -168,6 +172,7 @@ class AsyncCluster(ClusterBase):
         self._functions.end()
         self.__maps.close()
         self.__locks.close()
+        self.__broadcasts.close()
         self.ref.stop()
         self._functions.close()
 
@@ -207,6 +212,26 @@ class AsyncCluster(ClusterBase):
         if self._functions.registering:
             await self._registered()
         return await self._ask(Publish(topic, to_bytes(data, topic, self._functions), acks, message_id, headers, timeout))
+
+    async def broadcast(self, name: str, message: Any, *, timeout: Duration | None = None) -> None:
+        """Send a message to all processes that listen to `name` now.
+
+        See `Cluster.broadcast`.
+        """
+        await resolved(self.__broadcasts.send(name, message, timeout))
+
+    @overload
+    def listen(self, name: str, *, capacity: int = ..., max_age: Duration = ...) -> AsyncListener[Any]: ...
+
+    @overload
+    def listen(self, name: str, type: type[T], *, capacity: int = ..., max_age: Duration = ...) -> AsyncListener[T]: ...
+
+    def listen(self, name: str, type: Any = None, *, capacity: int = 1000, max_age: Duration = 60.0) -> AsyncListener[Any]:  # noqa: A002 - as in `map`
+        """Return the messages that any process broadcasts to `name`.
+
+        Use it as `async with cluster.listen("room.7") as messages`. See `Cluster.listen` and `coterie.broadcasts.AsyncListener`.
+        """
+        return AsyncListener(self.__broadcasts, name, type, capacity, max_age)
 
     async def apply(
         self, op: str, data: bytes = b"", *, session: str | UUID | None = None, number: int | None = None, timeout: Duration | None = None
@@ -320,6 +345,19 @@ class AsyncCluster(ClusterBase):
         See `Cluster.map` and `coterie.maps.AsyncMap`.
         """
         return self.__maps.get(name, type)
+
+    @overload
+    def cache(self, name: str) -> AsyncCache[Any]: ...
+
+    @overload
+    def cache(self, name: str, type: type[T]) -> AsyncCache[T]: ...
+
+    def cache(self, name: str, type: Any = None) -> AsyncCache[Any]:  # noqa: A002 - as in `map`
+        """Return a cache that all processes share.
+
+        See `Cluster.cache` and `coterie.caches.AsyncCache`.
+        """
+        return self.__caches.get(name, type)
 
     def lock(self, name: str, wait: Any = None, ttl: Any = 10.0) -> AsyncLock:
         """Return a lock that only one process of the cluster holds at a time.

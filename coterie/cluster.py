@@ -56,6 +56,8 @@ if TYPE_CHECKING:
     from uuid import UUID
 
     from coterie.actors.event_bus import EventStream
+    from coterie.broadcasts import Broadcasts, Listener
+    from coterie.caches import Cache, Caches
     from coterie.locks import Lock, Locks
     from coterie.maps import Map, Maps
 
@@ -86,6 +88,8 @@ class Cluster(ClusterBase):
         self._ref: Link | None = None
         self.__maps: Maps[Map[Any]] | None = None  # created at the first use, because the import takes long
         self.__locks: Locks | None = None
+        self.__caches: Caches[Cache[Any]] | None = None
+        self.__broadcasts: Broadcasts | None = None
         self.__starting = ProcessLock()
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -182,6 +186,51 @@ class Cluster(ClusterBase):
             NotDelivered: The record was published, but the handlers of some members have not processed it. Only with `acks="all"`.
         """
         return self.ref.ask(Publish(topic, to_bytes(data, topic, self._functions), acks, message_id, headers, timeout))
+
+    def broadcast(self, name: str, message: Any, *, timeout: Duration | None = None) -> None:
+        """Send a message to all processes that listen to `name` now.
+
+        Each listener gets it at most once. Nothing is stored, no quorum is needed, and the call waits for no listener.
+
+        Args:
+            name: 1 to 255 bytes of UTF-8.
+            message: A value as for `publish`, of up to 1 MiB.
+
+        Raises:
+            InvalidRequest, PayloadTooLarge, VersionMismatch, AccessDenied: The message was not sent.
+            NoQuorum, Indeterminate: This process has not reached a node within `timeout`.
+        """
+        self.__live().send(name, message, timeout).get()
+
+    @overload
+    def listen(self, name: str, *, capacity: int = ..., max_age: Duration = ...) -> Listener[Any]: ...
+
+    @overload
+    def listen(self, name: str, type: type[T], *, capacity: int = ..., max_age: Duration = ...) -> Listener[T]: ...
+
+    def listen(self, name: str, type: Any = None, *, capacity: int = 1000, max_age: Duration = 60.0) -> Listener[Any]:  # noqa: A002 - as in `map`
+        """Return the messages that any process broadcasts to `name` from now on.
+
+        Use it as `with cluster.listen("room.7") as messages`. See `coterie.broadcasts.Listener`.
+
+        Args:
+            type: The type of the messages, as for `map`. None means any JSON.
+            capacity: How many messages can wait until you read them. Beyond that, the oldest are dropped and counted in `missed`.
+            max_age: Seconds after which a waiting message is dropped and counted.
+
+        Raises:
+            InvalidRequest: An argument is invalid.
+            VersionMismatch: Some nodes are too old. The error names them.
+        """
+        return self.__live().listen(name, type, capacity, max_age)
+
+    def __live(self) -> Broadcasts:
+        if self.__broadcasts is None:
+            with IMPORTING:
+                from coterie.broadcasts import Broadcasts
+
+                self.__broadcasts = self.__broadcasts or Broadcasts(lambda: self.ref)
+        return self.__broadcasts
 
     def apply(
         self, op: str, data: bytes = b"", *, session: str | UUID | None = None, number: int | None = None, timeout: Duration | None = None
@@ -400,6 +449,24 @@ class Cluster(ClusterBase):
                 self.__maps = self.__maps or Maps(lambda: self.ref, Map)
         return self.__maps.get(name, type)
 
+    @overload
+    def cache(self, name: str) -> Cache[Any]: ...
+
+    @overload
+    def cache(self, name: str, type: type[T]) -> Cache[T]: ...
+
+    def cache(self, name: str, type: Any = None) -> Cache[Any]:  # noqa: A002 - as in `map`
+        """Return a shared cache, for values and counters that may be lost.
+
+        See `coterie.caches.Cache`. The arguments are the same as for `map`.
+        """
+        if self.__caches is None:
+            with IMPORTING:
+                from coterie.caches import Cache, Caches
+
+                self.__caches = self.__caches or Caches(lambda: self.ref, lambda: self._node_config().request_timeout, Cache)
+        return self.__caches.get(name, type)
+
     def lock(self, name: str, wait: Any = None, ttl: Any = 10.0) -> Lock:
         """Return a lock that only one process of the cluster holds at a time.
 
@@ -428,6 +495,8 @@ class Cluster(ClusterBase):
         if self._ref is not None:
             self._functions.end()
         self._close_maps_and_locks()
+        if self.__broadcasts is not None:
+            self.__broadcasts.close()
         if self._ref is not None:
             self._ref.stop()
             self._functions.close()

@@ -43,6 +43,8 @@ from coterie.actors.state.commands import Counted, decode_result
 from coterie.actors.state.messages import StateRead, request
 from coterie.actors.state.task_commands import MAX_STEP, ChangeTasks
 from coterie.aio import AsyncCluster
+from coterie.broadcasts import Listener
+from coterie.caches import Cache
 from coterie.cluster import Cluster
 from coterie.locks import Lock
 from coterie.maps import Map
@@ -237,9 +239,21 @@ class LocalCluster(Decorators):
         """
         return self._any_node().publish_many(topic, data, **more)
 
+    def broadcast(self, name: str, message: Any, **more: Any) -> None:
+        """Send a broadcast through any running node. See `Cluster.broadcast`."""
+        self._any_node().broadcast(name, message, **more)
+
+    def listen(self, name: str, type: Any = None, **more: Any) -> Listener[Any]:  # noqa: A002 - as in `Cluster`
+        """Listen on any running node, until that node stops. See `Cluster.listen`."""
+        return self._any_node().listen(name, type, **more)
+
     def map(self, name: str, type: Any = None) -> Map[Any]:  # noqa: A002 - as in `Cluster`
         """Return a map through any running node. See `Cluster.map`."""
         return self._any_node().map(name, type)
+
+    def cache(self, name: str, type: Any = None) -> Cache[Any]:  # noqa: A002 - as in `Cluster`
+        """Return a cache through any running node. See `Cluster.cache`."""
+        return self._any_node().cache(name, type)
 
     def lock(self, name: str, wait: Any = None, ttl: Any = 10.0) -> Lock:
         """Return a lock, which any running node takes. See `Cluster.lock`."""

@@ -159,6 +159,7 @@ class Config:
             without a snapshot.
         trailing_bytes: Bytes of applied entries that the Raft log keeps. The log drops entries when any of the limits is exceeded.
         trailing_age: Age above which the Raft log drops applied entries, counted from when this process received them. 0: no limit.
+        cache_size: Bytes that all caches together may use in the leader's memory. Above that, the least recently used keys go.
         metric_topics: Number of topics with their own metric series. The metrics show all others together as `(other topics)`.
         take_over_from_go: If publishes wait because a go-cluster node leads, start an election, at most every 5 s. Off: publishes wait
             until a coterie node is elected.
@@ -258,6 +259,7 @@ class Config:
     trailing_bytes: int = attrs.field(default=64 << 20, validator=fields.size(1, 1 << 40), converter=fields.to_size)
     trailing_age: float = attrs.field(default=0.0, converter=fields.duration)
 
+    cache_size: int = attrs.field(default=128 << 20, validator=fields.size(2 << 20, 1 << 40), converter=fields.to_size)
     metric_topics: int = attrs.field(default=256, validator=fields.integer(1, 1 << 20), converter=fields.to_integer)
 
     take_over_from_go: bool = attrs.field(default=True, validator=fields.flag, converter=fields.to_flag)

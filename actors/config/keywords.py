@@ -87,6 +87,7 @@ class ConfigKeywords(TypedDict, total=False):
     trailing_entries: object
     trailing_bytes: object
     trailing_age: object
+    cache_size: object
     metric_topics: object
     take_over_from_go: object
     heartbeat_timeout: object

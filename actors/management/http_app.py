@@ -22,6 +22,7 @@ from starlette.routing import Route
 from coterie.actors.errors import InvalidRequest, NotLeader, Overloaded, PayloadTooLarge
 from coterie.actors.management.access import Access, NoToken, describe_caller, role_of, shown_error, shown_status
 from coterie.actors.management.audit import log_act
+from coterie.actors.management.cache_api import CACHE_OPERATIONS, CacheRemoval, remove
 from coterie.actors.management.failures import http_status, to_coterie_error
 from coterie.actors.management.http_streams import Backups, EventFeed, RecordFeed
 from coterie.actors.management.jobs_api import JOB_OPERATIONS
@@ -107,7 +108,7 @@ def http_app(
         route("/backup", Role.ADMIN, endpoints.backup),
         *(
             route(f"/{name}", operation.role, traced_endpoint(service.node_id, f"/{name}", endpoints.post(name, operation)), "POST")
-            for name, operation in (OPERATIONS | STATE_OPERATIONS | TASK_OPERATIONS | JOB_OPERATIONS).items()
+            for name, operation in (OPERATIONS | STATE_OPERATIONS | TASK_OPERATIONS | JOB_OPERATIONS | CACHE_OPERATIONS).items()
         ),
     ]
     return Starlette(routes=routes, middleware=[Middleware(RefuseWebPages, hosts=hosts)], exception_handlers={HTTPException: _http_error})
@@ -207,6 +208,9 @@ class Endpoints:
             return StreamingResponse(iter(()), media_type="application/octet-stream")
         return await self._backups.answer()
 
+    async def _carry_out(self, message: Any) -> Any:
+        return await (remove(self._service, message) if isinstance(message, CacheRemoval) else self._service.answer(message))
+
     def post(self, name: str, operation: Operation) -> Endpoint:
         if name == "map-put":
             bodies, limit = self._map_bodies, f"a map takes up to {MAX_VALUE} bytes per key"
@@ -221,7 +225,7 @@ class Endpoints:
                     message = _with_caller(_message(name, operation, parse_object(body), request), request)
                     message = keep_trace(message, request.headers, self._service.max_payload)
                 del body
-                answer = operation.answer(await self._service.answer(message))
+                answer = operation.answer(await self._carry_out(message))
             except BodyTooLarge as error:
                 return _json(operation.refuse(PayloadTooLarge(f"{error}: {limit}")), 413)
             except BodyTooSlow as error:

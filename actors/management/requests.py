@@ -20,6 +20,9 @@ from coterie.actors.messages import (
     Acks,
     Applied,
     Apply,
+    BroadcastStatus,
+    CacheStatus,
+    CacheUsage,
     ClusterStatus,
     Consistency,
     DeadLetters,
@@ -349,6 +352,9 @@ _KEYS: Final[dict[type, dict[str, str]]] = {
         JobRun,
         JobStatus,
         TaskQueueStatus,
+        CacheStatus,
+        CacheUsage,
+        BroadcastStatus,
         RaftReport,
         ServerReport,
     )
@@ -408,6 +414,8 @@ def parse_status(document: Document) -> ClusterStatus:
             **{name: _parse(Durations, document.get(name) or {}) for name in ("Commits", "Syncs")},
             "Jobs": tuple(map(_parse_job, document.get("Jobs") or ())),
             "Tasks": tuple(_parse(TaskQueueStatus, row) for row in document.get("Tasks") or ()),
+            "Broadcasts": tuple(_parse(BroadcastStatus, row) for row in document.get("Broadcasts") or ()),
+            "Cache": _parse_cache(document["Cache"]) if document.get("Cache") else None,
         }
         return _parse(ClusterStatus, document | rows)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
@@ -419,6 +427,11 @@ def parse_status(document: Document) -> ClusterStatus:
 def _parse_topic(row: Document) -> TopicStatus:
     limits = row.get("Retention")
     return _parse(TopicStatus, {**row, "Retention": limits and _parse(Retention, {"Pattern": "", **limits})})
+
+
+def _parse_cache(row: Document) -> CacheStatus:
+    caches = tuple(_parse(CacheUsage, cache) for cache in row.get("Caches") or ())
+    return _parse(CacheStatus, {**row, "Caches": caches, "OldNodes": tuple(row.get("OldNodes") or ())})
 
 
 def _parse_job(row: Document) -> JobStatus:

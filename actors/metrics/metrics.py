@@ -17,6 +17,8 @@ from prometheus_client.core import Metric
 
 from coterie.actors.membership.messages import MembershipView
 from coterie.actors.messages import Durations
+from coterie.actors.metrics.broadcasts import BroadcastMetrics
+from coterie.actors.metrics.cache import CacheMetrics
 from coterie.actors.metrics.inboxes import Inboxes
 from coterie.actors.metrics.jobs import JobMetrics
 from coterie.actors.metrics.peers import MOST_TOPICS
@@ -64,6 +66,10 @@ class Metrics(ReplicationSeries):
         self.registry.register(self.tasks)
         self.jobs = JobMetrics()
         self.registry.register(self.jobs)
+        self.cache = CacheMetrics()
+        self.registry.register(self.cache)
+        self.broadcasts = BroadcastMetrics()
+        self.registry.register(self.broadcasts)
         ProcessCollector(registry=self.registry)
 
     def text(self) -> bytes:

@@ -15,6 +15,7 @@ from typing import Any, Final
 from coterie.actors.errors import StorageError
 from coterie.actors.event_bus import GetMissed
 from coterie.actors.membership.messages import GetMembership
+from coterie.actors.memory.cache_actor import GetCacheStatus
 from coterie.actors.metrics.metrics import SAMPLE_EVERY
 from coterie.actors.node.start import Components
 from coterie.actors.node.status import living_voters
@@ -74,6 +75,8 @@ class MetricsUpdater:
         metrics.component_counters("reads", components.replication.read_counters())
         metrics.log_records_dropped(logs.backlog.dropped)
         self._show_storage()
+        if (live := components.live.actor) is not None:
+            metrics.broadcasts.show(live.router.listeners, live.router.sent, live.router.delivered, live.router.dropped)
         for name, end in components.tls.expiries().items() if components.tls is not None else ():
             metrics.certificates.labels(name).set(end)
         files = components.tls.state.files if components.tls is not None else None
@@ -86,6 +89,7 @@ class MetricsUpdater:
         self._show(components.events.ask(GetMissed(), block=False), metrics.events_missed)
         self._show(components.replication.state.ask(GetTasks(), block=False), self._show_tasks)
         self._show(components.replication.state.ask(GetJobs(), block=False), metrics.jobs.show)
+        self._show(components.cache.ask(GetCacheStatus(), block=False), metrics.cache.show)
 
     def _show_tasks(self, report: TaskReport) -> None:
         """Update the metrics. The leader also logs the troubles that have begun."""

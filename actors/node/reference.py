@@ -14,6 +14,10 @@ from prometheus_client import Counter
 
 from coterie.actors.delivery.commands import CommandsMessage
 from coterie.actors.errors import CoterieError, DeadlineExceeded
+from coterie.actors.memory.cache_actor import CacheMessage
+from coterie.actors.memory.cache_messages import CacheChange, CacheRead
+from coterie.actors.memory.live_actor import LiveActorMessage
+from coterie.actors.memory.live_messages import LIVE_REQUESTS
 from coterie.actors.messages import Apply, GetAddresses, GetFailure, Publish, PublishMany, Read
 from coterie.actors.node.messages import SupervisorMessage
 from coterie.actors.replication.publisher import PublisherMessage
@@ -39,6 +43,8 @@ class ClusterRef(Ref[SupervisorMessage]):
     commands: Ref[CommandsMessage] | None = None
     reads: Ref[Read | Traced] | None = None
     state: Ref[StateMessage] | None = None
+    cache: Ref[CacheMessage] | None = None
+    live: Ref[LiveActorMessage] | None = None
     refused_connections: Counter
     metrics: Metrics
     patience: float = 10.0
@@ -106,12 +112,16 @@ class ClusterRef(Ref[SupervisorMessage]):
         actor: Ref[Any] | TracedPublisher | None = None
         if kind is Publish or kind is PublishMany:
             actor = self.publisher
+        elif kind is CacheRead or kind is CacheChange:
+            actor = self.cache
         elif kind is Apply:
             actor = self.commands
         elif kind is Read and message.consistency is not None:
             actor = self.reads
         elif kind is StateCommand or kind is StateBatch or kind is TaskBatch or kind is StateRead or kind is NewTaskBatch:
             actor = self.state
+        elif kind in LIVE_REQUESTS:
+            actor = self.live
         return actor if actor is not None and not actor.actor_stopped.happened else None
 
     def addresses(self) -> dict[str, str]:

@@ -37,6 +37,9 @@ from coterie.actors.management.standard_services import HealthBoard
 from coterie.actors.membership.actor import MembershipActor, MembershipMessage
 from coterie.actors.membership.discovery import configured_discovery, has_seeds
 from coterie.actors.membership.messages import GetMembership, LeaveGossip, MembershipEvent, MembershipView
+from coterie.actors.memory.cache_actor import AwaitHandover, CacheActor, CacheMessage
+from coterie.actors.memory.live_actor import LiveActor, LiveActorMessage
+from coterie.actors.memory.mesh import Mesh
 from coterie.actors.messages import Condition, Here, Read, Subscribe, TransferLeadership
 from coterie.actors.metrics.metrics import Metrics
 from coterie.actors.node.interop import Interop
@@ -74,6 +77,7 @@ from coterie.transport.tokens import TokenFile
 
 STOP_PATIENCE = 5.0  # seconds for each component to stop
 TRANSFER_PATIENCE: Final = 2.0  # seconds for transferring the leadership
+HANDOVER_PATIENCE: Final = 10.0  # seconds for handing the cache over, as long as that makes progress
 RELEASE_PATIENCE: Final = 1.0  # seconds for releasing the locks of processes that have ended
 
 
@@ -98,6 +102,9 @@ class Components:
     events: Ref[Emit | Subscribe | GetMissed]
     replication: Replication
     peers: Peers
+    mesh: Mesh
+    cache: Ref[CacheMessage]
+    live: Ref[LiveActorMessage]
     client: NodeClient
     interop: Interop
 
@@ -223,6 +230,10 @@ class Components:
         self._closing.append(self.interop.close)
         self.peers = Peers(config.node_id, self.client, self.data_path, self.tls)
         self._closing.append(self.peers.close)
+        self.mesh = Mesh(config.node_id, self.tls, self.peers.direct.accept)
+        self._closing.append(self.mesh.close)
+        # Before Raft, whose port takes the streams of other members.
+        self.live = self._others[LiveActor.concern] = self._start(LiveActor, config.node_id, self.mesh, self.on_crash)
         self._stream_limits = StreamLimits(per_host=None if self.tls is not None and self.tls.mutual else CLIENT_STREAMS // 2)
         service = ClusterService(
             lambda message: supervisor.ask(message, block=False),
@@ -305,7 +316,7 @@ class Components:
             tls=self.tls,
             observe=lambda view, events: self._supervisor.send(RaftChanged(view, events)),
             on_stored=self.metrics.fsync_seconds.observe if self.stores else None,
-            on_stream=self.peers.direct.accept,
+            on_stream=self.mesh.accept,
             admit=local_users.is_of_owner if self._owner_only else None,
             room=self.reserve.look,
             foreign_snapshots=self.interop.snapshots(),
@@ -365,6 +376,9 @@ class Components:
             self._closing.append(partial(ref.stop, timeout=STOP_PATIENCE))
         self.peers.replication = replication
         self.raft.tell(SetSink(self.publisher))
+        self.cache = self._others["cache"] = self._start(
+            CacheActor, self.config.node_id, self.config.cache_size, self.mesh, self.raft, self.on_crash
+        )
 
     def add_client_port(self, port: Ref[Any], address: str, send_away: Callable[[], object]) -> None:
         """Add the port for clients, which opens last."""
@@ -386,10 +400,12 @@ class Components:
         return self.replication.reads_log(node)
 
     def set_topology(self, topology: Topology) -> None:
-        self.peers.topology = topology
+        self.peers.topology = self.mesh.topology = topology
         self.health.topology(bool(topology.leader_id), topology.leads)
         self.peers.tidy()  # if this node has just lost the leadership, the next leader needs the subscribers' positions
         self.replication.set_topology(topology)
+        self.cache.send(topology)
+        self.live.send(topology)
         self.interop.tell(topology)
 
     def set_handler(self, handler: Any) -> None:
@@ -454,13 +470,20 @@ class Components:
         """
         self._try(lambda: self.replication.state.ask(ReleaseEnded(self._supervisor.process), timeout=RELEASE_PATIENCE), "releasing locks")
         others = self._other_voters(raft) if self.peers.topology.in_quorum else []
+        self._await_cache(transferred=False)  # it may be arriving, or leaving after an earlier transfer
         if raft.role == "leader" and others:
-            heir = self.peers.topology.heir(others)
-            self._try(lambda: self.raft.ask(TransferLeadership(heir), timeout=TRANSFER_PATIENCE), "transferring the leadership")
+            self._try(partial(self._hand_over, self.peers.topology.heir(others)), "transferring the leadership")
         if self.config.leave_on_stop and not returns:
             if others:
                 self._try(self._leave_quorum, "leaving the quorum")
             self._try(lambda: self.membership.ask(LeaveGossip(), timeout=STOP_PATIENCE), "leaving gossip")
+
+    def _hand_over(self, heir: str | None) -> None:
+        self.raft.ask(TransferLeadership(heir), timeout=TRANSFER_PATIENCE)
+        self._await_cache(transferred=True)
+
+    def _await_cache(self, transferred: bool) -> None:
+        self._try(lambda: self.cache.ask(AwaitHandover(transferred), timeout=HANDOVER_PATIENCE), "handing the cache over")
 
     def _other_voters(self, raft: RaftView) -> list[str]:
         """Return the other voters of this node's quorum, [] if it is in none."""

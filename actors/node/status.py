@@ -16,6 +16,8 @@ import attrs
 
 from coterie.actors.event_bus import MISSED, GetMissed
 from coterie.actors.membership.messages import GetMembership, Member, MembershipView
+from coterie.actors.memory.cache_actor import GetCacheStatus
+from coterie.actors.memory.live_actor import GetBroadcasts
 from coterie.actors.messages import ClusterStatus, JobStatus, MemberStatus, Status
 from coterie.actors.node import clocks
 from coterie.actors.node.leader_probe import LeaderProbe, cut_off_members
@@ -82,7 +84,7 @@ REPORT_TIMEOUT: Final = 2.0  # seconds for sending them
 
 # The parts of a status, as the warning about an incomplete one names them.
 _RAFT, _MEMBERS, _TOPICS, _HANDLERS, _EVENTS, _JOBS = "Raft state", "members", "topics", "handlers", "missed events", "jobs"
-_TASKS = "tasks"
+_TASKS, _CACHE, _BROADCASTS = "tasks", "cache", "broadcasts"
 
 
 def combine(
@@ -450,6 +452,8 @@ class StatusReporter:
             _EVENTS: components.events.ask(GetMissed(), block=False),
             _JOBS: components.replication.state.ask(GetJobs(), block=False),
             _TASKS: components.replication.state.ask(GetTasks(), block=False),
+            _CACHE: components.cache.ask(GetCacheStatus(), block=False),
+            _BROADCASTS: components.live.ask(GetBroadcasts(), block=False),
         }
 
         def answer(views: Mapping[str, Any], late: list[str]) -> None:
@@ -477,6 +481,7 @@ class StatusReporter:
             commits, syncs = components.metrics.commits(), components.metrics.syncs()
             tasks: TaskReport = views.get(_TASKS, TaskReport())
             warnings, queues = (*status.warnings, *reported, *tasks.warnings), tuple(sorted(tasks.queues, key=lambda queue: queue.name))
+            status = attrs.evolve(status, cache=views.get(_CACHE), broadcasts=views.get(_BROADCASTS, ()))
             reply.set(with_notices(attrs.evolve(status, warnings=warnings, commits=commits, syncs=syncs, tasks=queues)))
 
         self._collect(asks, answer)

@@ -19,6 +19,8 @@ from coterie.actors import messages
 from coterie.actors.errors import AccessDenied, CoterieError, HandlerFailed, InvalidRequest, Overloaded, PayloadTooLarge, VersionMismatch
 from coterie.actors.handler import CommandSupport, Deliver, Delivered, GetTurn
 from coterie.actors.management.access import describe_caller, shown_error, shown_status
+from coterie.actors.memory import live_messages as live
+from coterie.actors.memory.cache_messages import CacheChange, CacheRead
 from coterie.actors.process.client_input import Forbidden
 from coterie.actors.process.messages import Attach, ClientHello, CloseWatch, OfferHandler, OpenWatch, StartTracing
 from coterie.actors.process.telemetry import Losses
@@ -41,6 +43,7 @@ from coterie.actors.tracing import Traced
 from coterie.proto.command import UnknownCommand
 from coterie.proto.errors import WireError, brief
 from coterie.proto.packing import unpack
+from coterie.proto.record_batch import MAX_NAME
 from coterie.transport.quota import Quota
 from coterie.transport.tokens import Role, TokenFile
 
@@ -54,17 +57,24 @@ MAX_QUERY: Final = 1 << 18  # bytes
 MAX_TEXT: Final = 1 << 16  # characters of a name or a pattern in an internal message
 
 _COMMANDS: Final = (StateCommand, StateBatch, TaskBatch, NewTaskBatch)
-_FOR_PORT: Final = frozenset({ClientHello, Attach, OfferHandler, OpenWatch, CloseWatch, Losses, StartTracing})
+_FOR_PORT: Final = frozenset(
+    {ClientHello, Attach, OfferHandler, OpenWatch, CloseWatch, Losses, StartTracing, live.Listen, live.StopListening}
+)
 _FREQUENT: Final = frozenset(
-    {messages.Publish, messages.PublishMany, messages.Apply, messages.Write, messages.Read, StateRead, *_COMMANDS}
+    {messages.Publish, messages.PublishMany, messages.Apply, messages.Write, messages.Read, StateRead, CacheRead, CacheChange, *_COMMANDS}
     | {OpenWatch, CloseWatch}  # a client that moves opens all its watches at once
+    | live.LIVE_REQUESTS
 )
 # {request: the lowest role that may send it}
 ROLES: Final[dict[type, Role]] = {
     **dict.fromkeys((messages.Status, messages.GetFailure, messages.GetAddresses, messages.Read, StateRead), Role.READ),
     **dict.fromkeys((ClientHello, Attach, OpenWatch, CloseWatch, Losses, StartTracing), Role.READ),
     **dict.fromkeys((messages.Publish, PublishRun, messages.PublishMany, messages.Apply, messages.Write, *_COMMANDS), Role.OPERATE),
+    CacheRead: Role.READ,  # the leader checks their data, and refuses a change in a `CacheRead`
+    CacheChange: Role.OPERATE,
     **dict.fromkeys((OfferHandler, messages.DeadLetters, messages.Requeue), Role.OPERATE),
+    **dict.fromkeys((live.Listen, live.StopListening, live.LiveDropped), Role.READ),
+    **dict.fromkeys((live.Broadcast, live.SendToOne, live.DiscardKept), Role.OPERATE),
     **dict.fromkeys((messages.Join, messages.Leave, messages.TransferLeadership, messages.SetRetention, messages.DeleteTopics), Role.ADMIN),
 }
 CLASSES: Final = frozenset({*ROLES, Traced, WatchMap, WatchOwned, messages.RegisterHandler, messages.Retention, CommandSupport, Delivered})
@@ -82,6 +92,14 @@ _OPS: Final = frozenset(
 
 def _text(value: object) -> bool:
     return value.__class__ is str and len(value) <= MAX_TEXT
+
+
+def _name(value: object) -> bool:
+    return value.__class__ is str and value.isprintable() and 0 < len(value.encode()) <= MAX_NAME
+
+
+def _names(value: object) -> bool:
+    return value.__class__ is tuple and len(value) <= live.NAMES_AT_ONCE and all(map(_name, value))
 
 
 def _number(value: Any) -> bool:
@@ -126,6 +144,12 @@ _FIELDS: Final[dict[type, dict[str, Callable[[Any], bool]]]] = {
     },
     messages.SetRetention: {"retention": _one_of(messages.Retention)},
     Losses: {"publishes": _counts, "events": _number},
+    live.Broadcast: {"name": _name, "data": _one_of(bytes), "sender": _name, "number": _number},
+    live.SendToOne: {"name": _name, "data": _one_of(bytes), "capacity": _number, "ttl": _time},
+    live.DiscardKept: {"prefix": _name},
+    live.Listen: {"names": _names, "again": _flag},
+    live.StopListening: {"name": _optional(_name)},
+    live.LiveDropped: {"count": lambda count: _number(count) and count < 1 << 32},
 }
 
 
@@ -230,6 +254,8 @@ class Guard:
         kind = request.__class__
         needed = ROLES[kind]
         if (kind is StateRead and request.op not in _QUERIES_OF_READERS) or (kind is OpenWatch and request.request.__class__ is WatchOwned):
+            needed = Role.OPERATE
+        if kind is live.Listen and any(name.startswith(live.RESERVED) for name in request.names):  # it could take a worker's messages
             needed = Role.OPERATE
         if self.role < needed:
             role, wanted = self.role.name.lower(), needed.name.lower()

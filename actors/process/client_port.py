@@ -333,6 +333,7 @@ class ClientPort(Actor[ClientPortMessage]):
     def _closed(self, client: Client, unanswered: Unanswered) -> None:
         self._limit.remove(client.slot)
         self._new.remove(client.slot)
+        client.stop_listening()
         self._clients.pop(client, None)
         self._heard_changed |= client.attached
         self._end_handlers(client)  # first, so that the node sends the failed calls to nobody else

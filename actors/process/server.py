@@ -28,7 +28,7 @@ import coterie
 from coterie import __version__
 from coterie.actors.config import Config
 from coterie.actors.disk.os_errors import storage_errors
-from coterie.actors.errors import ConfigError, HandlerFailed, Indeterminate, InvalidRequest
+from coterie.actors.errors import ConfigError, CoterieError, HandlerFailed, Indeterminate, InvalidRequest
 from coterie.actors.event_bus import MOST_PAST, CurrentState
 from coterie.actors.handler import (
     NAMED,
@@ -44,6 +44,8 @@ from coterie.actors.handler import (
     SnapshotCommands,
     StateFile,
 )
+from coterie.actors.memory.cache_messages import CacheChange, CacheRead
+from coterie.actors.memory.live_messages import LIVE_REQUESTS, MAX_QUEUED, Listen, LiveMessage, LiveMissed, StopListening
 from coterie.actors.messages import ElectionEnd, ElectionStart, Event, Publish, RegisterHandler, Subscribe
 from coterie.actors.node.messages import CheckTracer, SetProblem
 from coterie.actors.node.reference import ClusterRef
@@ -145,7 +147,20 @@ class ServiceProcess:
             return None  # while publishes are traced, each comes alone
         elif (kind is StateCommand or kind is TaskBatch) and self.connection.alone and (state := self._node.state) is not None:
             state.run_for(message, reply)
-        elif kind is ConfirmLeadership:
+        elif kind in LIVE_REQUESTS and (live := self._node.live) is not None:
+            if kind is Listen or kind is StopListening:
+                message.receiver = self
+            live.run_for(message, reply)
+        elif (kind is CacheRead or kind is CacheChange) and (cache := self._node.cache) is not None:
+            cache.run_for(message, reply)
+        else:
+            return self._respond_elsewhere(message, reply)
+        return LATER
+
+    def _respond_elsewhere(self, message: Any, reply: LightFuture) -> Any:
+        """Respond to a request that no actor handles in this thread."""
+        kind = message.__class__
+        if kind is ConfirmLeadership:
             check = self._checks.get(message.check)
             if check is None:
                 raise HandlerFailed("the write has ended, or the node has given it up")
@@ -169,6 +184,23 @@ class ServiceProcess:
         else:
             self._node.ask(message, block=False).pass_to(reply)
         return LATER
+
+    def deliver(self, message: LiveMessage | LiveMissed) -> bool:
+        """Send a broadcast to this process, unless too much waits for it."""
+        if self.connection.unsent > MAX_QUEUED:
+            return False
+        if self.connection.local and isinstance(message, LiveMessage):  # a paused client loses its connection instead
+            message = LiveMessage(message.name, message.data, message.sender, message.number, time.time())
+        self.connection.tell(message, at_once=True)
+        return True
+
+    def end(self, error: CoterieError) -> None:
+        """Do nothing, because the process listens again at the next node."""
+
+    def stop_listening(self) -> None:
+        """Forget the listeners of this process, whose connection has ended."""
+        if self._node.live is not None:
+            self._node.live.send(StopListening(None, self))
 
     def _start_tracing(self) -> bool:
         """Trace the node before this thread reads the next request of the process."""
@@ -526,6 +558,7 @@ class ServiceServer(Actor[ServiceServerMessage]):
         return self._retire_at is None and self._attendance.expects_service(now)
 
     def _closed(self, process: ServiceProcess, unanswered: Unanswered) -> None:
+        process.stop_listening()
         hello = self._processes.pop(process, None)
         detached = self._detaching.pop(process, None) is not None
         self._refuse(process, "")

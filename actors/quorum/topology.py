@@ -92,6 +92,7 @@ def topology(
         voters=tuple(_voter(server, membership) for server in raft.servers if server.suffrage == "voter"),
         makes={m.id: META_GRPC in m.meta for m in membership.members if m.state != "left" and (META_GRPC in m.meta or is_foreign(m.meta))},
         servers=frozenset(servers),
+        raft_addr={name: meta[META_RAFT] for name, meta in reachable.items() if META_GRPC in meta and META_RAFT in meta},
     )
 
 

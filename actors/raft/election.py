@@ -97,7 +97,8 @@ def _end_round(node: Node) -> None:
 
 def _ask_all(node: Node, term: int) -> None:
     node.election_deadline = node.now + node.spread(node.settings.election_timeout)
-    node.events.append(ElectionStarted(term, pre_vote=node.role is RaftRole.PRE_CANDIDATE))
+    pre_vote = node.role is RaftRole.PRE_CANDIDATE
+    node.events.append(ElectionStarted(term, pre_vote, transfer=node.transferring_to_me and not pre_vote))
     for peer in node.other_voters():
         ask(node, peer)
 

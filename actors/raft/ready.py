@@ -112,6 +112,7 @@ class LeaderKnown:
 class ElectionStarted:
     term: int
     pre_vote: bool
+    transfer: bool = False  # the leader has asked this server to campaign
 
 
 @attrs.define(frozen=True)

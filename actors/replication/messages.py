@@ -254,6 +254,7 @@ class Topology:
         leader_id: "" if no leader is known.
         leads: This node leads, and has committed an entry of its term.
         grpc_addr: The gRPC addresses of live members, by id.
+        raft_addr: The Raft addresses of the same members. Those of version 0.2.0 or earlier accept no streams of `memory` there.
         in_quorum: This node is in the Raft configuration, so it gets entries through Raft and not over a stream.
         foreign: Live members that run go-cluster.
         older: Live members that run version 0.1.0 or earlier, according to gossip.
@@ -278,6 +279,7 @@ class Topology:
     voters: tuple[RosterMember, ...] = ()
     makes: dict[str, bool] = attrs.field(factory=dict)
     servers: frozenset[str] = frozenset()
+    raft_addr: dict[str, str] = attrs.field(factory=dict)
 
     @property
     def foreign_leader(self) -> str:

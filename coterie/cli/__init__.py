@@ -16,7 +16,7 @@ from typing import Any, TextIO
 import click
 
 from coterie import __version__
-from coterie.cli import cluster, data, jobs, maintenance, state, tasks, tls_export, ui
+from coterie.cli import cache, cluster, data, jobs, maintenance, state, tasks, tls_export, ui
 from coterie.cli.choice import ask_node, development_directory, one_secret
 from coterie.cli.flags import LOG, OUTPUT, PATH, PATH_TEXT, SETTINGS, command, examples, flag, typed_flags, variable_of
 from coterie.cli.invocation import Program, hide_secret
@@ -193,6 +193,7 @@ for each in (
     *state.COMMANDS,
     tasks.tasks,
     jobs.jobs,
+    cache.cache,
     *maintenance.COMMANDS,
     version,
     completion,

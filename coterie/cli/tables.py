@@ -350,6 +350,23 @@ def map_view(document: Document) -> RenderableType:
     return table
 
 
+def cache_view(document: Document) -> RenderableType:
+    """Format the document of `coterie cache`."""
+    if document["OldNodes"]:
+        return Text(
+            f"the cache and broadcasts are off: they need coterie 0.3.0 on all nodes; upgrade {', '.join(document['OldNodes'])}", "yellow"
+        )
+    counts = [(name.lower(), f"{document[name]:,}") for name in ("Keys", "Hits", "Misses", "Evictions", "Expired")]
+    facts = _facts([("memory", f"{_size(document['Used'])} of {_size(document['Limit'])}"), *counts])
+    table = _table("cache", "keys", "memory")
+    for cache in document["Caches"]:
+        table.add_row(Text(cache["Name"], "bold"), f"{cache['Keys']:,}", _size(cache["Used"]))
+    nodes = _table("broadcasts of", "listeners", "sent", "delivered", "dropped")
+    for node in document["Broadcasts"]:
+        nodes.add_row(Text(node["Node"], "bold"), *(f"{node[name]:,}" for name in ("Listeners", "Sent", "Delivered", "Dropped")))
+    return Group(facts, *(part for each in (table, nodes) if each.rows for part in (Text(), each)))
+
+
 def locks_view(document: Document) -> RenderableType:
     """Format the answer of GET /locks."""
     if not document["locks"]:

@@ -2,7 +2,7 @@
 
     from coterie.django import cluster
 
-`cluster` is the project's `Cluster`. `TaskBackend` is a backend for `django.tasks`.
+`cluster` is the project's `Cluster`. `TaskBackend`, `Cache` and `ChannelLayer` are the backends for `TASKS`, `CACHES` and `CHANNEL_LAYERS`.
 """
 
 from __future__ import annotations
@@ -13,11 +13,21 @@ from coterie.django.project import cluster
 
 if TYPE_CHECKING:
     from coterie.django.backend import TaskBackend
+    from coterie.django.cache import Cache
+    from coterie.django.channel_layer import ChannelLayer
 
-__all__ = ["TaskBackend", "cluster"]
+__all__ = ["Cache", "ChannelLayer", "TaskBackend", "cluster"]
 
 
 def __getattr__(name: str) -> Any:
+    if name == "Cache":
+        from coterie.django.cache import Cache
+
+        return Cache
+    if name == "ChannelLayer":
+        from coterie.django.channel_layer import ChannelLayer  # only now, because it needs Channels
+
+        return ChannelLayer
     if name != "TaskBackend":
         raise AttributeError(f"module 'coterie.django' has no attribute {name!r}")
     from coterie.django.backend import TaskBackend  # only now, because it needs Django 6 or the backport

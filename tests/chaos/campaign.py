@@ -12,6 +12,7 @@ from typing import Final
 
 import attrs
 
+from tests.chaos.cache import check_cache
 from tests.chaos.cluster import ChaosCluster, chaos_cluster
 from tests.chaos.faults import GROUPS, Fault, FaultSequence
 from tests.chaos.histories import check_lists, read_operations
@@ -47,6 +48,7 @@ class Figures:
     locks: Counter[str] = attrs.field(factory=Counter)
     runs: Counter[str] = attrs.field(factory=Counter)
     keys: Counter[str] = attrs.field(factory=Counter)
+    cache: Counter[str] = attrs.field(factory=Counter)
     snapshots: int = 0
 
     def lines(self) -> list[str]:
@@ -57,6 +59,7 @@ class Figures:
             f"  writes with a lock: {dict(self.locks)}",
             f"  writes of a job: {dict(self.runs)}",
             f"  new keys: {dict(self.keys)}",
+            f"  calls of the cache: {dict(self.cache)}",
             f"  from the repair until every node has accepted a write: {spread(self.healed)}",
             "  from the last step of a fault to the next acknowledged write, if a quorum was left:",
             *rows,
@@ -124,6 +127,7 @@ class Campaign:
         if not cluster.mixed:
             cluster.runs.wait_holders(1)
             self.figures.keys = check_keys(cluster.wait_same_maps(60), operations)
+        self.figures.cache = check_cache(cluster.directory)
         self.figures.locks, self.figures.runs = cluster.locks.check(), cluster.runs.check()
         self.checked_at = time.monotonic_ns()
         self.figures.snapshots = sum(len(node.snapshots()) for node in cluster.nodes)

@@ -12,6 +12,7 @@ from typing import Any
 import coterie
 from coterie import Cluster, Status
 from tests.chaos import registers
+from tests.chaos.cache import SUFFIX, CacheClient
 from tests.chaos.clients import Client, Flood, History, Publisher, Retrier, left_open
 from tests.chaos.keys import MAP, KeyClient
 from tests.chaos.locks import JOB_SOCKET, LOCK_SOCKET, JobClient, LockClient
@@ -28,7 +29,7 @@ class ChaosWorker(Worker):
     def do_clients_begin(self, path: str, pause: float, shared_state: bool = True, job: bool = True) -> Any:
         """Start the clients: three that append and two that use registers. One of each kind retries.
 
-        With `shared_state`, there are also two clients with maps, one with a lock, and with `job` a job.
+        With `shared_state`, there are also two clients with maps, one with a lock, one with the cache, and with `job` a job.
 
         Returns the number of open appends of an earlier process that are continued.
         """
@@ -48,6 +49,8 @@ class ChaosWorker(Worker):
                 KeyClient(service, history, worker, 0, 3 * pause),
                 LockClient(service, history, worker, 0, pause, Path(path).with_name(LOCK_SOCKET)),
             )
+            if hasattr(service, "cache"):  # since 0.3.0
+                self.clients += (CacheClient(service, History(path + SUFFIX), worker, 0, pause),)
             if job and self.job is None:
                 self.job = JobClient(service, history, worker, 0, pause, Path(path).with_name(JOB_SOCKET))
                 self.job.register()

@@ -15,9 +15,9 @@ from tests.guides.shell import ROOT
 class Browser:
     """A WebSocket connection to an ASGI application."""
 
-    def __init__(self, app: Any) -> None:
+    def __init__(self, app: Any, room: int = 1) -> None:
         self._sent, self._received = asyncio.Queue[Any](), asyncio.Queue[Any]()
-        scope = {"type": "websocket", "path": "/chat", "headers": [], "query_string": b"", "subprotocols": []}
+        scope = {"type": "websocket", "path": f"/chat/{room}", "headers": [], "query_string": b"", "subprotocols": []}
         self._sent.put_nowait({"type": "websocket.connect"})
         self._connection = asyncio.ensure_future(app(scope, self._sent.get, self._received.put))
 
@@ -47,11 +47,15 @@ def test_all_websockets_get_a_message(tmp_path: Path) -> None:
     async def main() -> None:
         async with chat.lifespan(chat.app):
             alice, bob = await Browser(chat.app).accepted(), await Browser(chat.app).accepted()
+            carol = await Browser(chat.app, room=2).accepted()
             alice.send("hello")
             assert (await alice.receive(), await bob.receive()) == ("hello", "hello")
             await bob.close()
             alice.send("still there?")
             assert await alice.receive() == "still there?"
+            carol.send("alone")
+            assert await carol.receive() == "alone"
+            await carol.close()
             await alice.close()
 
     with in_memory(chat.cluster):

@@ -19,6 +19,7 @@ from coterie.actors import messages
 from coterie.actors.errors import AccessDenied, CoterieError, InvalidRequest, Overloaded, PayloadTooLarge, StorageError, VersionMismatch
 from coterie.actors.handler import CommandSupport, Deliver, Delivered
 from coterie.actors.management.access import HIDDEN
+from coterie.actors.memory import cache_messages, live_messages
 from coterie.actors.process import client_guard, client_port
 from coterie.actors.process import messages as own
 from coterie.actors.process.codec import encode
@@ -170,6 +171,28 @@ def test_each_role_may_do_what_it_may_over_http(port: Port) -> None:
         admin.ref.ask(messages.DeleteTopics(("roles",)))
 
 
+def test_a_reader_can_t_change_the_cache(port: Port) -> None:
+    with port.client(TOKENS["read"]) as reader, port.client(TOKENS["operate"]) as operator:
+        operator.cache("roles").put("a", 1)
+        cache = reader.cache("roles")
+        for refused in (lambda: cache.put("a", 2), lambda: cache.incr("a"), lambda: cache.delete("a"), cache.clear):
+            with pytest.raises(AccessDenied, match=r"the role read does not allow.*operate"):
+                refused()
+        disguised = reader.ref.ask(cache_messages.CacheRead(pack([cache_messages.Operation(cache_messages.CLEAR, "roles", [])])))
+        assert msgpack.unpackb(disguised)[0] == cache_messages.INVALID
+        assert cache.get("a") == 1
+
+
+def test_a_reader_may_listen_but_not_broadcast(port: Port) -> None:
+    with port.client(TOKENS["read"]) as reader, port.client(TOKENS["operate"]) as operator, reader.listen("roles") as messages:
+        with pytest.raises(AccessDenied, match=r"the role read does not allow.*operate"):
+            reader.broadcast("roles", "refused")
+        with pytest.raises(AccessDenied, match=r"the role read does not allow.*operate"):
+            reader.ref.ask(live_messages.Listen(("coterie.channels asgi channel mail",), messages._inbox.hub))
+        operator.broadcast("roles", "allowed")
+        assert messages.get(60) == "allowed"
+
+
 def test_a_reader_sees_no_error_texts(port: Port) -> None:
     operator = port.client(TOKENS["operate"])
 
@@ -249,6 +272,9 @@ VALID = [
     *(request(commands.PutKey("m", "k", b"1")), StateBatch("batch", pack([commands.encode(commands.Delete("m", "k"))]), "s", 1)),
     *(StateRead("get", pack(["m", "k"])), own.CloseWatch(1), Losses(), own.OpenWatch(1, WatchMap("m", None))),
     own.OfferHandler(1, HANDLER, CommandSupport()),
+    *(cache_messages.CacheRead(pack([[0, "c", [b"k"]]])), cache_messages.CacheChange(b"")),
+    *(live_messages.Broadcast("b", b"1", "s", 1), live_messages.SendToOne("b", b"1", 1, 1.0), live_messages.DiscardKept("b")),
+    *(live_messages.Listen(("b",)), live_messages.StopListening("b"), live_messages.LiveDropped(1)),
 ]
 ODD = (None, -1, 2**64 - 1, float("nan"), "x", b"\x91", ((),), {"a": {}}, True)
 

@@ -3,7 +3,7 @@
 Each seed runs in these worlds: `raft` (elections, replication, quorum changes, snapshots, and clients with linearizable histories),
 `publish` (the replicated state machine and its publishers on top of Raft), `state` (maps, locks, jobs and tasks on top of Raft),
 `clients` (the same with processes that move between the nodes), `tasks` (tasks that misbehave, and workers that differ),
-`membership` (gossip), `founding` (identical replicas with partial DNS answers) and `joining` (their replacement).
+`membership` (gossip), `founding` (identical replicas with partial DNS answers), `joining` (their replacement) and `cache`.
 A failing seed prints the end of its trace and the command that repeats it; `--smaller` removes faults as long as the seed still fails.
 At the end, a campaign counts how often each feature occurred, and fails if one never did in 1000 seeds.
 """
@@ -21,7 +21,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import nullcontext
 from typing import NamedTuple
 
-from tests.sim import founding_world, joining_world
+from tests.sim import cache_world, founding_world, joining_world
 from tests.sim.acks_world import AllAcked
 from tests.sim.bugs import ALL_BUGS, planted
 from tests.sim.coverage import ENOUGH, groups, missing
@@ -36,9 +36,10 @@ from tests.sim.state.clients import ClientWorld
 
 APPLICATIONS = {"raft": Registers, "publish": AllAcked}
 ON_RAFT = {"state": state.StateWorld, "clients": ClientWorld, "tasks": task_world.TaskWorld, "joining": joining_world.JoiningWorld}
-WORLDS = ("raft", "publish", "state", "clients", "tasks", "membership", "founding", "joining")
+WORLDS = ("raft", "publish", "state", "clients", "tasks", "membership", "founding", "joining", "cache")
 SIZES = {
     "tasks": task_world.size_of,
+    "cache": cache_world.size_of,
     "state": state.size_of,
     "clients": state.size_of,
     "founding": founding_world.size_of,
@@ -99,7 +100,7 @@ def arguments() -> argparse.Namespace:
 def attempt(job: Job) -> Outcome:
     """Run one seed in one world, and explain a failure."""
     with planted(job.bug) if job.bug else nullcontext():
-        return {"membership": membership, "founding": founding}.get(job.world, raft)(job)
+        return {"membership": membership, "founding": without_raft, "cache": without_raft}.get(job.world, raft)(job)
 
 
 def membership(job: Job) -> Outcome:
@@ -111,8 +112,8 @@ def membership(job: Job) -> Outcome:
     return Outcome(job, False)
 
 
-def founding(job: Job) -> Outcome:
-    world = founding_world.FoundingWorld(job.seed, job.nodes)
+def without_raft(job: Job) -> Outcome:
+    world = (cache_world.CacheWorld if job.world == "cache" else founding_world.FoundingWorld)(job.seed, job.nodes)
     try:
         world.run()
     except Exception as problem:  # noqa: BLE001 - any exception is a finding

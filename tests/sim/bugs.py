@@ -19,6 +19,7 @@ from coterie.actors.raft.log import Configurations, HardState, LogCache
 from coterie.actors.raft.node import Node, RaftRole
 from coterie.actors.raft.ready import AppendToken, ReadConfirmed, Ready
 from coterie.actors.raft.settings import Settings
+from tests.sim.cache_bugs import CACHE_BUGS
 from tests.sim.founding_bugs import FOUNDING_BUGS
 from tests.sim.joining_bugs import JOINING_BUGS
 from tests.sim.reads import ReadRequest, ReadRequests
@@ -393,7 +394,7 @@ BUGS: dict[str, Callable[[], Patch]] = {
 }
 
 
-ALL_BUGS = BUGS | STATE_BUGS | TASK_BUGS | FOUNDING_BUGS | JOINING_BUGS
+ALL_BUGS = BUGS | STATE_BUGS | TASK_BUGS | FOUNDING_BUGS | JOINING_BUGS | CACHE_BUGS
 
 
 @contextmanager

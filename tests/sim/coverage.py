@@ -204,9 +204,16 @@ JOINING: Final = {
 RARE: Final = {"publish": frozenset({"servers rolled back"}), "founding": frozenset({"waits for a lost founder"})}
 
 
+CACHE: Final = {
+    "leaders": ("elections", "transfers", "parts handed over", "handovers broken off", "proofs that arrive after the term"),
+    "faults": ("pauses", "partitions", "crashes", "streams broken off", "calls interrupted", "answers after their call"),
+    "calls": ("hits", "evictions", "calls refused for old nodes", *(f"calls with the outcome {name}" for name in ("ok", "no", "unknown"))),
+}
+
+
 def groups(world: str) -> Iterator[tuple[str, tuple[str, ...]]]:
     """Return the features of a world by subject."""
-    own = {"state": STATE, "clients": MOVING, "tasks": TASKS, "founding": FOUNDING, "joining": JOINING}
+    own = {"state": STATE, "clients": MOVING, "tasks": TASKS, "founding": FOUNDING, "joining": JOINING, "cache": CACHE}
     yield from (own.get(world) or {**COMMON, "clients": CLIENTS[world]}).items()
 
 

@@ -1,4 +1,4 @@
-"""The application's actors that a shared node calls: handlers and watches.
+"""The application's actors that a shared node calls: handlers, watches and listeners.
 
 The node knows each of them by a number. They outlive the node, so `Session` announces them again on each new connection.
 The `call` methods run in the connection's thread, and the others in the thread of `Session`.
@@ -6,6 +6,7 @@ The `call` methods run in the connection's thread, and the others in the thread 
 
 from __future__ import annotations
 
+import itertools
 import time
 import weakref
 from collections.abc import Callable
@@ -14,8 +15,9 @@ from typing import Final, NamedTuple, Never
 
 import attrs
 
-from coterie.actors.errors import HandlerFailed, InvalidRequest, Overloaded
+from coterie.actors.errors import AccessDenied, CoterieError, HandlerFailed, InvalidRequest, Overloaded, VersionMismatch
 from coterie.actors.handler import BeginRecords, Deliver, Delivered, ObjectHandler, RestoreCommands, StateFile, complete
+from coterie.actors.memory.live_messages import EVERY_NAME, NAMES_AT_ONCE, Listen, LiveMessage, LiveMissed, Receiver, StopListening, too_old
 from coterie.actors.messages import RegisterHandler
 from coterie.actors.process.connection import Connection
 from coterie.actors.process.messages import (
@@ -331,3 +333,73 @@ class Watches:
                 watch = self._watches.get(number)
                 if isinstance(watch, WatchMap) and watch.group == group and watch.map not in behind:
                     revisions[number] = confirmed.revision
+
+
+class Listeners:
+    """The receivers of broadcasts in this process. The node knows them as one.
+
+    Args:
+        request: Sends a request to the node, or keeps it until there is one.
+    """
+
+    def __init__(self, node: str, request: Callable[[object, LightFuture], None]) -> None:
+        self._node, self._request = node, request
+        self._receivers: dict[str, tuple[Receiver, ...]] = {}  # by name
+        self._accepted: set[str] = set()  # by some node. The requests for the others are still under way
+        self._turns = itertools.count()
+
+    def update(self, message: Listen | StopListening, reply: LightFuture) -> None:
+        """Add or remove a receiver."""
+        if (receiver := message.receiver) is None:
+            raise InvalidRequest(f"{type(message).__name__} needs a receiver; use Cluster.listen")
+        if isinstance(message, Listen):
+            for name in message.names:
+                self._receivers[name] = (*self._others(name, receiver), receiver)
+            reply.on_done(lambda: self._accepted.update(message.names if reply.error is None else ()))
+            self._request(Listen(message.names), reply)
+            return
+        for name in tuple(self._receivers) if message.name is None else [message.name]:
+            if others := self._others(name, receiver):
+                self._receivers[name] = others
+            elif self._receivers.pop(name, None):
+                self._accepted.discard(name)
+                self._request(StopListening(name), LightFuture())
+        reply.set()
+
+    def _others(self, name: str, receiver: Receiver) -> tuple[Receiver, ...]:
+        return tuple(other for other in self._receivers.get(name, ()) if other is not receiver)
+
+    def listen_again(self, connection: Connection) -> None:
+        """Register all names with a new node."""
+        names = tuple(name for name in self._receivers if name in self._accepted)
+        for start in range(0, len(names), NAMES_AT_ONCE):
+            some, answer = names[start : start + NAMES_AT_ONCE], LightFuture[None]()
+            answer.on_done(partial(self._resumed, some, answer))
+            connection.ask(Listen(some, again=True), answer)
+
+    def _resumed(self, names: tuple[str, ...], answer: LightFuture[None]) -> None:
+        """Report the gap only now, so that a listener that reloads its state misses nothing."""
+        if isinstance(answer.error, VersionMismatch):
+            self.end(too_old(self._node))
+        elif isinstance(answer.error, (AccessDenied, Overloaded, InvalidRequest)):
+            self.end(answer.error)
+        else:  # after any other error, the next node gets the names
+            self.call(LiveMissed(dict.fromkeys(names, 1)))
+
+    def call(self, message: LiveMessage | LiveMissed) -> None:
+        """Pass a message of the node on."""
+        if isinstance(message, LiveMessage):
+            for receiver in message.takers(self._receivers.get(message.name, ()), self._turns):
+                receiver.deliver(message)
+            return
+        for name, count in message.counts.items():
+            for receiver in self._all() if name == EVERY_NAME else self._receivers.get(name, ()):
+                receiver.deliver(LiveMissed({name: count}))
+
+    def end(self, error: CoterieError) -> None:
+        """Tell all receivers that no further message will come."""
+        for receiver in self._all():
+            receiver.end(error)
+
+    def _all(self) -> set[Receiver]:
+        return {receiver for receivers in tuple(self._receivers.values()) for receiver in receivers}

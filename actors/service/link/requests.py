@@ -27,6 +27,7 @@ from coterie.actors.errors import (
     VersionMismatch,
     describe,
 )
+from coterie.actors.memory.cache_messages import CacheChange, CacheRead
 from coterie.actors.messages import (
     Apply,
     Publish,
@@ -234,8 +235,10 @@ class Requests:
     def _with_context(self, message: object) -> object:
         """Add the current span, so that the node's spans belong to it."""
         context = current_context()
-        # A `StateCommand` has no span. Inside `Traced`, an older node would refuse a `StateBatch` with the wrong error.
-        return Traced(message, context) if context is not None and not isinstance(message, StateCommand) else message
+        # These have no span. Inside `Traced`, an older node would refuse those that it doesn't know with the wrong error.
+        return (
+            Traced(message, context) if context is not None and not isinstance(message, (StateCommand, CacheRead, CacheChange)) else message
+        )
 
     def _timeout(self, message: object) -> float:
         return timeout_of(_untraced(message), self._request_timeout)

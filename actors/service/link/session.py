@@ -23,6 +23,7 @@ from coterie.actors.errors import (
 )
 from coterie.actors.event_bus import Callbacks, Emit, EventBus, ForgetState, GetMissed
 from coterie.actors.handler import start_handlers
+from coterie.actors.memory.live_messages import Listen, LiveMessage, LiveMissed, StopListening
 from coterie.actors.messages import (
     Event,
     RegisterHandler,
@@ -38,7 +39,7 @@ from coterie.actors.process.messages import (
     Leaving,
 )
 from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, gather, presence
-from coterie.actors.service.link.receivers import HandlerEnded, Handlers, Positions, Watches
+from coterie.actors.service.link.receivers import HandlerEnded, Handlers, Listeners, Positions, Watches
 from coterie.actors.service.link.requests import AGE_INTERVAL, Requests
 from coterie.actors.state.messages import StopWatch, WatchMap, WatchOwned
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
@@ -101,7 +102,7 @@ class _Lost(NamedTuple):
 
 
 # Requests that name an actor of this process. The session keeps them, and repeats them to each new node.
-Registration = RegisterHandler | Subscribe | WatchMap | WatchOwned | StopWatch
+Registration = RegisterHandler | Subscribe | WatchMap | WatchOwned | StopWatch | Listen | StopListening
 SessionMessage = Registration | _Lost | HandlerEnded
 
 
@@ -131,6 +132,7 @@ class Session(Actor[SessionMessage]):
         self.requests = requests = Requests(self, self.route, config.request_timeout, self.route.moves)
         self.handlers = Handlers(lambda: requests.latest, self.ref, inherited or {}, os.path.realpath(config.data_dir))
         self.watches = Watches(lambda: requests.latest)
+        self.listeners = Listeners(self.node, requests.request)
         self.handlers.moves = self.watches.moves = self.route.moves
         self._events_came = False  # since the last check for missed events
         self._missed = 0  # missed events that were already reported to the node
@@ -154,6 +156,7 @@ class Session(Actor[SessionMessage]):
     def on_stop(self) -> None:
         """Detach from the node, and stop the application's actors."""
         self.requests.close()
+        self.listeners.end(Unreachable(f"this process has stopped using the node {self.node}, so no further message comes"))
         if self._attempt is not None:
             self._attempt.on_done(partial(self.route.abandon, self._attempt))
         if (connection := self.requests.latest) is not None:
@@ -181,6 +184,9 @@ class Session(Actor[SessionMessage]):
             return LATER
         if isinstance(message, (WatchMap, WatchOwned, StopWatch)):
             return self.watches.update(message)
+        if isinstance(message, (Listen, StopListening)):
+            self.listeners.update(message, self.reply_to or LightFuture())
+            return LATER
         return self._events.ask(message)  # Subscribe
 
     def flush(self) -> None:
@@ -235,6 +241,7 @@ class Session(Actor[SessionMessage]):
         connection = self.route.connected(attempt)
         self.requests.connected(connection)
         self.watches.open_all(connection)
+        self.listeners.listen_again(connection)
         registered = self.handlers.offer_all(connection)
         if self.forked and not self.started.done:  # a child sends requests before its handlers have started
             registered.append(self.started)
@@ -299,7 +306,9 @@ class Session(Actor[SessionMessage]):
             self.requests.hold()
             self.requests.all_answered().pass_to(reply)
             return LATER
-        if isinstance(message, telemetry.Logged):
+        if isinstance(message, (LiveMessage, LiveMissed)):
+            self.listeners.call(message)
+        elif isinstance(message, telemetry.Logged):
             telemetry.log(message)
         elif isinstance(message, telemetry.Spanned):
             telemetry.export(message)

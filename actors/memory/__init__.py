@@ -1,0 +1,1 @@
+"""The path that stays in memory: from a process through the nodes, past the log."""

@@ -1,0 +1,525 @@
+"""The cache of one node, without threads, sockets or clocks.
+
+The leader's `Keeper` has the only copy, and answers only with a proof that it still leads. So there is nothing to invalidate.
+A new term begins empty, unless the leader of the term just before it is the same node, or stops answering and hands its entries over.
+On the other nodes, a `Relay` passes requests on. Nobody here retries: that is up to the `Caller` (`cache_calls`).
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+import random
+import re
+import struct
+from collections import OrderedDict, deque
+from collections.abc import Callable
+from typing import Final, NamedTuple, Protocol
+
+from coterie.actors.memory import cache_messages as wire
+from coterie.actors.memory.cache_messages import BUSY, DONE, INVALID, NO_LEADER, OLD_NODES, STALE, UNKNOWN, Fence, Operation, refusal
+from coterie.actors.memory.cache_store import Store
+from coterie.actors.messages import CacheStatus, CacheUsage
+from coterie.proto.errors import WireError
+from coterie.proto.packing import pack, unpack
+
+REQUESTS, HANDOVER = "Cache", "CacheHandover"  # the methods of the streams
+TICK: Final = 0.25  # seconds
+SILENCE: Final = 3.0  # seconds without progress after which a stream or a handover is given up
+LONGEST_HANDOVER: Final = 8.0  # seconds; changes wait for it, and time out after 10 s by default
+REDIAL: Final = 0.05  # seconds between the end of a stream and the next one
+WINDOW: Final = 24  # unanswered requests on a stream. They fit into its backlog, and so do their answers
+MAX_WAITING: Final = 64 << 20  # bytes of requests that wait for the window, or for the proof of leadership
+REQUEST_BYTES: Final = 1024  # memory that a waiting request takes besides its data
+MAX_SESSIONS: Final = 1 << 16
+STEP: Final = 2000  # entries that are handed over or freed at a time
+PARTS_AHEAD: Final = 4  # of a handover, so that both nodes work at the same time
+MOST_LISTED: Final = 100  # caches in the status
+
+_HEAD: Final = struct.Struct(">Q?")  # the number of a request on its stream, and whether it is a change
+_TERM: Final = struct.Struct(">Q")
+_COUNT: Final = re.compile(rb"-?\d{1,19}")
+_NO_LEADER: Final = refusal(NO_LEADER, "no leader with a quorum is known")
+_FULL: Final = refusal(BUSY, "too many requests wait for the leader")
+_ARRIVING: Final = refusal(BUSY, "the new leader is taking over the cache")
+_ENDED: Final = (INVALID, "the call has ended")
+
+Answer = Callable[[bytes], object]
+Result = tuple[int, object]  # an outcome and its value
+
+
+class Stream(Protocol):
+    def send(self, message: bytes) -> bool: ...
+
+    def close(self) -> None: ...
+
+
+class Ports(Protocol):
+    """What the cache needs from its node. Neither method calls back at once."""
+
+    def open(
+        self, method: str, member: str, on_message: Callable[[bytes, float], None], on_closed: Callable[[bool, float], None]
+    ) -> Stream | None:
+        """Open a stream, or return None.
+
+        The callbacks also get the time, and none follows `close`. `on_closed` learns whether the member may have received anything.
+        """
+
+    def confirm(self) -> None:
+        """Have Raft prove that this node leads now, and call `Keeper.confirmed`."""
+
+
+class View(NamedTuple):
+    """What a node knows about the cluster.
+
+    Attributes:
+        leads: This node leads, and has committed an entry of its term.
+        old: The nodes whose version has no cache.
+    """
+
+    term: int = 0
+    leader: str = ""
+    leads: bool = False
+    old: tuple[str, ...] = ()
+
+
+class _Request(NamedTuple):
+    answer: Answer
+    changes: bool
+    data: bytes
+
+
+class _Session:
+    """The results of a caller's changes from `floor` on, for their further attempts."""
+
+    __slots__ = ("floor", "results", "until")
+
+    def __init__(self, floor: int, results: dict[int, Result], until: float) -> None:
+        self.floor, self.results, self.until = floor, results, until
+
+    def advance(self, fence: Fence, now: float) -> None:
+        self.until = max(self.until, now + fence.keep)
+        if fence.floor > self.floor:
+            if fence.floor - self.floor <= len(self.results):
+                for number in range(self.floor, fence.floor):
+                    self.results.pop(number, None)
+            else:
+                self.results = {number: result for number, result in self.results.items() if number >= fence.floor}
+            self.floor = fence.floor
+        for number in fence.abandoned:
+            if number >= self.floor:
+                self.results[number] = _ENDED
+
+
+class Keeper:
+    """Keeps the entries while this node leads, and hands them to the next leader."""
+
+    def __init__(self, size: int, ports: Ports, rng: random.Random) -> None:
+        self.store, self._ports, self._rng = Store(size), ports, rng
+        self.hits = self.misses = 0
+        self._view = View()
+        self._before = View()  # the latest view that had a leader, of an earlier term than `_view`
+        self._term = 0  # the term to which the entries belong
+        self._epoch = 0  # changes with the clock, and whenever the sessions are lost
+        self._sessions: OrderedDict[int, _Session] = OrderedDict()
+        self._sealed = False  # from then on, the entries of this term never change and answer nothing
+        self._given_at: float | None = None  # when the next leader first asked for them
+        self._give_until = 0.0  # until when the next leader may ask for more entries
+        self._transfer_term = 0  # the term for which the previous leader has asked this node to campaign
+        self._source: Stream | None = None  # to the previous leader, while its entries arrive
+        self._asked_at = self._heard_at = 0.0  # of that stream
+        self._proving: list[_Request] | None = None  # these arrived before the proof that is under way was requested
+        self._waiting: list[_Request] = []  # these need the next proof
+        self._waiting_bytes = 0
+
+    # -- leadership -----------------------------------------------------------------------------------------------------------
+
+    def offered(self, term: int) -> None:
+        """Note that this node campaigns in `term` because the leader has asked it to."""
+        self._transfer_term = term
+
+    def set_view(self, view: View, now: float) -> None:
+        before, self._view = self._view, view
+        if before.leader and before.term < view.term:
+            self._before = before
+        if view.leads and view.term > self._term:
+            if view.term > self._term + 1 or view.old or not self._epoch:  # another node may have led in between
+                self._forget()
+            self._term, self._sealed, self._given_at, self._give_until = view.term, False, None, 0.0
+            # After any other election, the previous leader is probably dead, and calls would wait for it in vain.
+            if self._transfer_term == view.term and not view.old and self._before.leader != view.leader:
+                self._ask_for_entries(self._before.leader, now)
+        elif view.old and not before.old:  # the processes of old nodes can't delete anything, so nothing may stay
+            self._forget()
+        elif before.term <= self._term < view.term:
+            self.expect_heir(now)
+        if not view.leads:
+            self._refuse_waiting()
+
+    def _forget(self) -> None:
+        self._stop_receiving()
+        self.store.clear_all()
+        self._sessions.clear()
+        self._epoch = (self._rng.getrandbits(42) + 1) << wire.HANDOVER_BITS
+
+    def _serves(self) -> bool:
+        return self._view.leads and self._view.term == self._term and not self._sealed
+
+    def request(self, answer: Answer, changes: bool, data: bytes, now: float, lease: int) -> None:
+        """Answer a request, now or after the next proof of leadership.
+
+        Args:
+            lease: The term whose lease this node has held at some time since the request arrived, or 0.
+        """
+        if not self._serves():
+            answer(_NO_LEADER)
+        elif lease == self._term:
+            answer(self._answer(changes, data, now))
+        elif self._waiting_bytes > MAX_WAITING:
+            answer(_FULL)
+        else:
+            self._waiting.append(_Request(answer, changes, data))
+            self._waiting_bytes += len(data) + REQUEST_BYTES
+            self._prove()
+
+    def _prove(self) -> None:
+        if self._proving is None and self._waiting:
+            self._proving, self._waiting, self._waiting_bytes = self._waiting, [], 0
+            self._ports.confirm()
+
+    def confirmed(self, term: int, now: float) -> None:
+        """Continue after `Ports.confirm`. `term` is 0 if this node does not lead."""
+        proven, self._proving = self._proving or [], None
+        serves = term == self._term and self._serves()
+        for answer, changes, data in proven:
+            answer(self._answer(changes, data, now) if serves else _NO_LEADER)
+        self._prove()
+
+    def _refuse_waiting(self) -> None:
+        waiting, self._waiting, self._waiting_bytes = [*(self._proving or ()), *self._waiting], [], 0
+        if self._proving:
+            self._proving = []
+        for request in waiting:
+            request.answer(_NO_LEADER)
+
+    # -- operations -----------------------------------------------------------------------------------------------------------
+
+    def _answer(self, changes: bool, data: bytes, now: float) -> bytes:
+        if self._view.old:
+            return old_nodes(self._view.old)
+        try:
+            operation, fence = wire.decode_request(data, changes)
+        except WireError as error:
+            return refusal(INVALID, str(error))
+        # An entry that has arrived is final, so reads of it need not wait for the rest.
+        if self._source is not None and (changes or not all(self.store.get(operation.cache, key, now) for key in operation.keys)):
+            return _ARRIVING
+        outcome, value = self._get(operation, now) if fence is None else self._change_once(operation, fence, now)
+        return pack((outcome, value, self._epoch, now))
+
+    def _get(self, operation: Operation, now: float) -> Result:
+        """Return the values of the first keys, as many as fit into an answer."""
+        values: list[bytes | None] = []
+        size = 0
+        for key in operation.keys:
+            if (entry := self.store.get(operation.cache, key, now)) is None:
+                self.misses += 1
+                values.append(None)
+                continue
+            self.hits += 1
+            values.append(entry[0])
+            if (size := size + len(entry[0])) > wire.BATCH_BYTES:
+                break
+        return DONE, values
+
+    def _change_once(self, operation: Operation, fence: Fence, now: float) -> Result:
+        if fence.epoch != self._epoch or not now < fence.deadline:
+            return STALE, "the leader got the request too late"
+        session = self._sessions.get(fence.caller)
+        if session is None:
+            if len(self._sessions) >= MAX_SESSIONS:
+                return BUSY, f"{MAX_SESSIONS:,} processes are changing the cache"
+            session = self._sessions[fence.caller] = _Session(fence.floor, {}, now)
+        self._sessions.move_to_end(fence.caller)
+        session.advance(fence, now)
+        if fence.number < session.floor:
+            return _ENDED
+        if (result := session.results.get(fence.number)) is None:
+            result = session.results[fence.number] = self._change(operation, now)
+        return result
+
+    def _change(self, operation: Operation, now: float) -> Result:
+        kind, cache, keys, values, ttl, by = operation
+        store, expiry = self.store, math.inf if ttl is None else now + ttl
+        if kind == wire.PUT:
+            for key, value in zip(keys, values or (), strict=True):
+                store.put(cache, key, value, expiry, now)
+            return DONE, None
+        if kind == wire.DELETE:
+            return DONE, sum(store.delete(cache, key, now) for key in keys)
+        if kind == wire.CLEAR:
+            store.clear(cache)
+            return DONE, None
+        entry = store.get(cache, keys[0], now)
+        if kind == wire.ADD:
+            if entry is None and values:
+                store.put(cache, keys[0], values[0], expiry, now)
+            return DONE, entry is None
+        if kind == wire.TOUCH:
+            if entry is not None:
+                store.put(cache, keys[0], entry[0], expiry, now)
+            return DONE, entry is not None
+        if entry is None and kind == wire.INCR_EXISTING:
+            return DONE, None
+        if entry is not None:
+            if not _COUNT.fullmatch(entry[0]):
+                return INVALID, "its value is not a whole number of 64 bits; delete it, or count under another key"
+            by, expiry = by + int(entry[0]), entry[1]
+        if by not in wire.COUNTS:
+            return INVALID, "the count would need more than 64 bits"
+        store.put(cache, keys[0], b"%d" % by, expiry, now)
+        return DONE, by
+
+    # -- the handover ---------------------------------------------------------------------------------------------------------
+
+    def _ask_for_entries(self, leader: str, now: float) -> None:
+        self._source = self._ports.open(HANDOVER, leader, self._receive, lambda _reached, _now: self._stop_receiving())
+        self._asked_at = self._heard_at = now
+        self._ask_for_parts(PARTS_AHEAD)
+
+    def _ask_for_parts(self, count: int) -> None:
+        for _ in range(count):
+            if self._source is not None:
+                # Only the term just before this one: a leader in between could have changed any key.
+                self._source.send(_TERM.pack(self._term - 1))
+
+    def _receive(self, part: bytes, now: float) -> None:
+        """Take a part. Sessions come first, so a handover may break off anywhere."""
+        sessions, epoch, entries, more = unpack(part, "part of the cache")
+        self._heard_at = now
+        if epoch:  # all sessions are here. Nobody has seen the epoch that this replaces
+            self._epoch = epoch + 1
+        for caller, floor, results, left in sessions:
+            self._sessions[caller] = _Session(floor, {number: (outcome, value) for number, outcome, value in results}, now + left)
+        for cache, key, value, left, used in entries:
+            # `left` counts from the arrival of the first request, which was after `_asked_at`. So no entry lives longer than its ttl.
+            self.store.put(cache, key, value, self._asked_at + left, now, used)
+        if more and now < self._asked_at + LONGEST_HANDOVER:
+            self._ask_for_parts(1)
+        else:
+            self._stop_receiving()
+
+    def _stop_receiving(self) -> None:
+        if self._source is not None:
+            self._source.close()
+            self._source = None
+
+    def expect_heir(self, now: float) -> None:
+        """Keep the entries for a while, because another node leads now."""
+        if not self._sealed and self._term:
+            self._seal()
+            self._give_until = now + SILENCE
+
+    def _seal(self) -> None:
+        self._stop_receiving()
+        self._sealed = True
+
+    def give(self, request: bytes, now: float) -> bytes:
+        """Remove the next part of the sessions and entries, and return it."""
+        if request != _TERM.pack(self._term):
+            return pack(((), 0, (), False))
+        self._seal()
+        if self._given_at is None:
+            self._given_at = now
+        self._give_until = now + SILENCE
+        sessions: list[object] = []
+        entries: list[object] = []
+        count = size = 0
+        while self._sessions and count < STEP:
+            caller, session = self._sessions.popitem(last=False)
+            sessions.append((caller, session.floor, [(number, *result) for number, result in session.results.items()], session.until - now))
+            count += 1 + len(session.results)
+        while self.store.spaces and count < STEP and size <= wire.BATCH_BYTES:
+            cache, key, (value, expiry, _, used) = self.store.take()
+            entries.append((cache, key, value, expiry - self._given_at, used))
+            count, size = count + 1, size + len(key) + len(value)
+        return pack((sessions, 0 if self._sessions else self._epoch, entries, bool(self._sessions or self.store.spaces)))
+
+    def given(self) -> None:
+        """Note that the next leader has closed its stream."""
+        if self._given_at is not None:
+            self._give_until = 0.0
+
+    def hands_over(self, now: float) -> bool:
+        """Return whether entries are arriving or leaving, which delays a stop."""
+        return self._source is not None or (now < self._give_until and bool(self.store.spaces or self._given_at))
+
+    # -- upkeep ---------------------------------------------------------------------------------------------------------------
+
+    @property
+    def idle(self) -> bool:
+        return not (self.store.bytes or self._sessions or self._source or self._give_until)
+
+    def tick(self, now: float) -> bool:
+        """Give up a silent handover, and free memory. Returns whether to call again soon."""
+        if now > self._heard_at + SILENCE:
+            self._stop_receiving()
+        if self._sealed and now >= self._give_until:
+            self._give_until = 0.0
+            self._forget()
+        # They are in the order of use, so one with a long timeout only delays the others.
+        while self._sessions and next(iter(self._sessions.values())).until < now:
+            self._sessions.popitem(last=False)
+        return self.store.reclaim(now, STEP)
+
+    def status(self) -> CacheStatus:
+        store = self.store
+        largest = heapq.nlargest(MOST_LISTED, store.spaces.values(), key=lambda space: space.bytes)
+        return CacheStatus(
+            keys=sum(len(space.entries) for space in store.spaces.values()),
+            used=store.bytes,
+            limit=store.size,
+            hits=self.hits,
+            misses=self.misses,
+            evictions=store.evictions,
+            expired=store.expired,
+            caches=tuple(CacheUsage(space.name, len(space.entries), space.bytes) for space in largest),
+            old_nodes=self._view.old,
+        )
+
+    def close(self) -> None:
+        self._stop_receiving()
+        self._refuse_waiting()
+
+
+class Relay:
+    """Passes requests to the leader, over one stream."""
+
+    def __init__(self, ports: Ports) -> None:
+        self._ports, self._view = ports, View()
+        self._stream: Stream | None = None
+        self._dial_at = self._heard_at = 0.0
+        self._refused = False  # whether the leader has not accepted the latest stream
+        self._number = 0
+        self._sent: dict[int, Answer] = {}
+        self._waiting: deque[_Request] = deque()
+        self._waiting_bytes = 0
+
+    def set_view(self, view: View) -> None:
+        before, self._view = self._view, view
+        if (view.term, view.leader) != (before.term, before.leader):
+            self.close()
+            self._dial_at, self._refused = 0.0, False
+
+    def request(self, answer: Answer, changes: bool, data: bytes, now: float) -> None:
+        if self._stream is None and not self._dial(now):
+            answer(self._refusal())
+        elif len(self._sent) < WINDOW:
+            self._send(answer, changes, data, now)
+        elif self._waiting_bytes > MAX_WAITING:
+            answer(_FULL)
+        else:
+            self._waiting.append(_Request(answer, changes, data))
+            self._waiting_bytes += len(data) + REQUEST_BYTES
+
+    def _dial(self, now: float) -> bool:
+        if self._view.leader and now >= self._dial_at and not self._leader_is_old():
+            self._stream = self._ports.open(REQUESTS, self._view.leader, self._answered, self._closed)
+            self._refused = self._stream is None
+        return self._stream is not None
+
+    def _leader_is_old(self) -> bool:
+        """Gossip alone is no proof, because it may not know of an upgrade yet."""
+        return self._refused and self._view.leader in self._view.old
+
+    def _refusal(self) -> bytes:
+        if self._leader_is_old():
+            return old_nodes(self._view.old)
+        return refusal(NO_LEADER, f"the Raft port of the leader {self._view.leader} does not answer") if self._refused else _NO_LEADER
+
+    def _send(self, answer: Answer, changes: bool, data: bytes, now: float) -> None:
+        assert self._stream is not None
+        if not self._sent:
+            self._heard_at = now
+        self._number += 1
+        self._sent[self._number] = answer
+        self._stream.send(_HEAD.pack(self._number, changes) + data)  # if that fails, `_closed` follows
+
+    def _answered(self, message: bytes, now: float) -> None:
+        self._heard_at = now
+        answer = self._sent.pop(_HEAD.unpack_from(message)[0], None)
+        if self._waiting:
+            request = self._waiting.popleft()
+            self._waiting_bytes -= len(request.data) + REQUEST_BYTES
+            self._send(*request, now)
+        if answer is not None:
+            answer(message[_HEAD.size :])
+
+    def _closed(self, reached: bool, now: float) -> None:
+        self._dial_at, self._refused = now + REDIAL, not reached
+        self.close(reached)
+
+    @property
+    def idle(self) -> bool:
+        return not self._sent
+
+    def tick(self, now: float) -> None:
+        if self._sent and now > self._heard_at + SILENCE:
+            self._closed(True, now)
+
+    def close(self, reached: bool = True) -> None:
+        """End the stream, and answer its requests."""
+        if self._stream is not None:
+            self._stream.close()
+        sent, waiting = self._sent, self._waiting
+        self._stream, self._sent, self._waiting, self._waiting_bytes = None, {}, deque(), 0
+        for answer in sent.values():
+            answer(refusal(UNKNOWN, "the leader did not answer") if reached else self._refusal())
+        for request in waiting:
+            request.answer(self._refusal())
+
+
+class CacheCore:
+    """The cache of the node `me`. See `Keeper.request` for `lease`."""
+
+    def __init__(self, me: str, size: int, ports: Ports, rng: random.Random) -> None:
+        self.keeper, self.relay = Keeper(size, ports, rng), Relay(ports)
+        self._me, self._leader = me, ""
+
+    def set_view(self, view: View, now: float) -> None:
+        self._leader = view.leader
+        self.keeper.set_view(view, now)
+        self.relay.set_view(view)
+
+    def request(self, answer: Answer, changes: bool, data: bytes, now: float, lease: int) -> None:
+        """Answer a process of this node."""
+        if self._leader == self._me:
+            self.keeper.request(answer, changes, data, now, lease)
+        else:
+            self.relay.request(answer, changes, data, now)
+
+    def serve(self, method: str, message: bytes, send: Answer, now: float, lease: int) -> None:
+        """Answer a message on the stream of another node."""
+        if method == HANDOVER:
+            send(self.keeper.give(message, now))
+        elif len(head := message[: _HEAD.size]) == _HEAD.size:
+            self.keeper.request(lambda answer: send(head + answer), bool(head[-1]), message[_HEAD.size :], now, lease)
+
+    @property
+    def idle(self) -> bool:
+        """Whether `tick` has nothing to do."""
+        return self.keeper.idle and self.relay.idle
+
+    def tick(self, now: float) -> float:
+        """Do the timed work. Returns the seconds until the next call."""
+        self.relay.tick(now)
+        return TICK / 50 if self.keeper.tick(now) else TICK
+
+    def close(self) -> None:
+        """Answer all waiting requests."""
+        self.keeper.close()
+        self.relay.close()
+
+
+def old_nodes(names: tuple[str, ...]) -> bytes:
+    return refusal(OLD_NODES, f"the cache needs coterie 0.3.0 on all nodes; upgrade {', '.join(names)}")

@@ -1,0 +1,218 @@
+"""The calls of one process to the cache, without threads or sockets.
+
+A call is a generator. It yields a request and gets the answer or the link's error, or it yields seconds to sleep.
+A change whose outcome is unknown is repeated under the same number, and its call raises only when no attempt can take effect any longer.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections import OrderedDict
+from collections.abc import Callable, Generator, Iterator, Sequence
+from typing import Any, Final, TypeVar
+
+import msgpack
+
+from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, NoQuorum, Overloaded, StorageError, VersionMismatch, describe
+from coterie.actors.memory import cache_messages as wire
+from coterie.actors.memory.cache_messages import (
+    BUSY,
+    DONE,
+    INVALID,
+    NO_LEADER,
+    OLD_NODES,
+    STALE,
+    UNKNOWN,
+    CacheChange,
+    CacheRead,
+    Operation,
+)
+from coterie.actors.runtime.arguments import plain
+from coterie.proto.packing import pack
+
+T = TypeVar("T")
+Steps = Generator[CacheRead | CacheChange | float, bytes | Exception | None, T]
+
+READ_TIMEOUT: Final = 3.0  # seconds
+READ_OUTAGE: Final = 1.5  # seconds without a leader after which reads miss at once
+PROBE_TIMEOUT: Final = 0.25  # seconds for a read while the node itself does not answer
+OUTAGE_GAP: Final = 10.0  # a failure that comes more seconds after the previous one begins a new outage
+FIRST_PAUSE, LONGEST_PAUSE = 0.005, 0.1  # seconds between two attempts
+SLOWER: Final = 0.9  # the leader's clock runs at least at this share of the speed of ours, as Raft's lease assumes
+FASTER: Final = 1.25  # and at most at this multiple
+
+_REFUSED: Final = -1  # the link has refused the attempt, and would refuse the next one
+
+
+class Caller:
+    """Makes the calls of one process. Thread-safe.
+
+    Args:
+        name: A random number of 63 bits.
+    """
+
+    def __init__(self, name: int, clock: Callable[[], float]) -> None:
+        self._name, self._clock = name, clock
+        self._stamp = (0, 0.0, 0.0)  # the leader's epoch, a time of its clock, and a time of ours at which that one had passed
+        self._outage = (0.0, -math.inf, False)  # the first and the latest failure since an answer, and whether that was a timeout
+        self._lock = threading.RLock()  # guards the fields below; a signal handler may make a call
+        self._number = 0
+        self._open: OrderedDict[int, float] = OrderedDict()  # {number: when its call ends}
+        self._abandoned: list[int] = []  # interrupted changes, of which an attempt may be under way
+        self._latest_end = 0.0  # of all changes so far
+
+    def get(self, cache: str, keys: list[bytes], timeout: float | None = None) -> Steps[list[bytes | None]]:
+        """Return the value of each key, or None. Without a leader, all keys are absent."""
+        values: list[bytes | None] = []
+        while len(values) < len(keys):
+            part = keys if len(keys) == 1 else next(batches(keys[len(values) : len(values) + wire.MAX_KEYS]))[0]
+            if (found := (yield from self._read(Operation(wire.GET, cache, part), timeout or READ_TIMEOUT))) is None:
+                return values + [None] * (len(keys) - len(values))
+            values += found
+        return values
+
+    def _read(self, operation: Operation, timeout: float) -> Steps[list[bytes | None] | None]:
+        data, now, pause = pack((operation,)), self._clock(), FIRST_PAUSE
+        end = now + (min(timeout, PROBE_TIMEOUT) if self._outage[2] and now < self._outage[1] + OUTAGE_GAP else timeout)
+        while now < end:
+            outcome, value = self._outcome((yield CacheRead(data, end - now)))
+            if outcome == DONE:
+                values: list[bytes | None] = value
+                return values
+            if outcome in (INVALID, OLD_NODES, _REFUSED):
+                raise _error(outcome, value, operation)
+            if self._outage_exceeds(READ_OUTAGE):
+                break
+            yield max(0.0, min(pause, end - self._clock()))
+            now, pause = self._clock(), min(2 * pause, LONGEST_PAUSE)
+        return None
+
+    def change(self, operation: Operation, timeout: float) -> Steps[Any]:
+        """Carry out a change once, and return its result.
+
+        Raises:
+            Indeterminate: The change may have taken effect. If not, it never will.
+            NoQuorum, Overloaded, InvalidRequest, VersionMismatch, AccessDenied: It had no effect.
+        """
+        timeout = min(timeout, wire.LONGEST_CALL)
+        now, pause = self._clock(), FIRST_PAUSE
+        end, unknown, under_way = now + timeout, False, False
+        doubted = 0  # the first epoch in which an attempt may have taken effect
+        with self._lock:
+            number = self._number = self._number + 1
+            self._open[number], self._latest_end = end, max(self._latest_end, end)
+        try:
+            while True:
+                under_way, fence = True, self._fence(number, now, end)
+                if doubted and (doubted ^ fence.epoch) >> wire.HANDOVER_BITS and operation.kind in (wire.PUT, wire.ADD):
+                    # Others may have read this value and replaced it, which this leader can't know. So let it expire at once.
+                    operation = operation._replace(ttl=0.0)
+                outcome, value = self._outcome((yield CacheChange(pack((operation, fence)), end - now)))
+                if outcome == DONE:
+                    under_way = False
+                    return value
+                if outcome == UNKNOWN:
+                    unknown, doubted = True, doubted or fence.epoch
+                under_way = unknown
+                if not unknown and (outcome in (OLD_NODES, _REFUSED) or self._outage_exceeds(timeout)):
+                    break
+                if outcome == INVALID:
+                    raise _error(outcome, value, operation)
+                if outcome != STALE:
+                    yield max(0.0, min(pause, end - self._clock()))
+                    pause = min(2 * pause, LONGEST_PAUSE)
+                if (now := self._clock()) >= end:
+                    break
+            under_way = False
+            if unknown:
+                raise Indeterminate(
+                    f"cache {operation.cache!r}: no answer within {timeout:g} s, and the change may have taken effect: {value}"
+                )
+            raise _error(outcome, value, operation)
+        finally:
+            with self._lock:
+                self._open.pop(number, None)
+                if under_way:
+                    self._abandoned.append(number)
+
+    def _fence(self, number: int, now: float, end: float) -> wire.Fence:
+        epoch, theirs, ours = self._stamp
+        with self._lock:
+            while (floor := next(iter(self._open), number)) < number and self._open[floor] < now:
+                del self._open[floor]  # its coroutine never continues, and the leader would keep all later results
+            floor = min(floor, number)
+            if self._abandoned:
+                self._abandoned = [each for each in self._abandoned if each > floor]
+            abandoned, keep = self._abandoned[-wire.MAX_KEYS :], min(self._latest_end - now, wire.LONGEST_CALL) * FASTER
+        return wire.Fence(epoch, theirs + (end - ours) * SLOWER, self._name, number, floor, abandoned, keep)
+
+    def _outcome(self, answer: bytes | Exception | None) -> tuple[int, Any]:
+        """Return the outcome of an attempt and its value, and learn from them."""
+        now = self._clock()
+        if isinstance(answer, bytes):
+            outcome, value, epoch, theirs = msgpack.unpackb(answer)
+            if epoch:
+                self._stamp = epoch, theirs, now
+        elif isinstance(answer, Indeterminate):
+            outcome, value = UNKNOWN, str(answer)
+        elif isinstance(answer, Overloaded):
+            outcome, value = BUSY, str(answer)
+        elif isinstance(answer, (NoQuorum, StorageError)):
+            outcome, value = NO_LEADER, str(answer)
+        else:
+            return _REFUSED, answer
+        if outcome in (NO_LEADER, UNKNOWN):
+            began, latest, _ = self._outage
+            self._outage = began if now < latest + OUTAGE_GAP else now, now, isinstance(answer, Exception)
+        else:
+            self._outage = 0.0, -math.inf, False
+        return outcome, value
+
+    def _outage_exceeds(self, seconds: float) -> bool:
+        began, latest, _ = self._outage
+        return latest - began >= seconds
+
+
+def _error(outcome: int, value: object, operation: Operation) -> Exception:
+    if isinstance(value, Exception):
+        return value
+    if outcome == OLD_NODES:
+        return VersionMismatch(value)
+    if outcome == INVALID:
+        key = f", key {operation.keys[0].decode(errors='replace')!r:.80}" if len(operation.keys) == 1 else ""
+        return InvalidRequest(f"cache {operation.cache!r}{key}: {value}")
+    kind: type[CoterieError] = NoQuorum if outcome == NO_LEADER else Overloaded
+    return kind(f"cache {operation.cache!r}: nothing was changed, because {value}; see `coterie status`")
+
+
+def batches(keys: Sequence[bytes], values: Sequence[bytes] = ()) -> Iterator[tuple[list[bytes], list[bytes]]]:
+    """Split keys, and their values if there are any, into the contents of requests."""
+    first = size = 0
+    for end, key in enumerate(keys, 1):
+        size += len(key) + (len(values[end - 1]) if values else 0)
+        if size > wire.BATCH_BYTES or end - first == wire.MAX_KEYS or end == len(keys):
+            yield list(keys[first:end]), list(values[first:end])
+            first, size = end, 0
+
+
+def checked_name(name: object) -> str:
+    """Return the name of a cache. Raises InvalidRequest."""
+    return _encoded("name of a cache", name, wire.MAX_NAME).decode()
+
+
+def checked_key(key: object) -> bytes:
+    """Encode a key. Raises InvalidRequest."""
+    return _encoded("key", key, wire.MAX_KEY)
+
+
+def _encoded(what: str, text: object, most: int) -> bytes:
+    if not isinstance(text, str):
+        raise InvalidRequest(f"the {what} must be a string, got {type(text).__name__}; use str()")
+    try:
+        data = plain(text).encode()
+    except UnicodeEncodeError as error:
+        raise InvalidRequest(f"the {what} {text!r:.80} is not valid Unicode: {describe(error)}") from None
+    if not 0 < len(data) <= most:
+        raise InvalidRequest(f"the {what} {text[:40]!r} has {len(data)} bytes; give 1 to {most} bytes, such as a hash of it")
+    return data

@@ -1,0 +1,185 @@
+"""The entries of all caches: their size, their order of use, and their expiry.
+
+No call takes time in proportion to the number of entries, because Raft runs in the same interpreter.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections import OrderedDict
+from typing import Final
+
+ENTRY_BYTES: Final = 384  # memory that an entry takes besides its key and value
+SPACE_BYTES: Final = 1024  # the same for a cache that has entries
+MOST_ENTRIES: Final = 1 << 20  # a dict that grows blocks all threads, for about 0.1 s at this size
+PREFIX: Final = 6  # bytes
+
+Entry = tuple[bytes, float, int, int]  # value, expiry, its slot in `Store._expiring` or 0, time of use. The collector ignores such tuples
+
+
+class Space:
+    """The entries of one cache, the least recently used first.
+
+    Attributes:
+        prefix: Begins each key. A cache gets a new space when it is cleared.
+    """
+
+    __slots__ = ("bytes", "entries", "name", "prefix")
+
+    def __init__(self, name: str, prefix: bytes) -> None:
+        self.name, self.prefix, self.bytes = name, prefix, SPACE_BYTES
+        self.entries: OrderedDict[bytes, Entry] = OrderedDict()
+
+
+class Store:
+    """Keeps at most `size` bytes.
+
+    Attributes:
+        spaces: The caches that have entries, by name.
+        bytes: The memory in use. It includes cleared and expired entries until `reclaim` has freed them.
+    """
+
+    def __init__(self, size: int) -> None:
+        self.size, self.bytes = size, 0
+        self.evictions = self.expired = 0
+        self.spaces: OrderedDict[str, Space] = OrderedDict()
+        self._by_prefix: dict[bytes, Space] = {}  # also the cleared ones
+        self._cleared: OrderedDict[bytes, Space] = OrderedDict()
+        self._oldest: list[tuple[int, bytes]] = []  # a heap with each space's prefix, under a time of use that none of its entries precedes
+        self._expiring: dict[int, set[bytes]] = {}  # {time: keys that have expired by then}
+        self._due: list[int] = []  # those times that have passed
+        self._entries = self._uses = self._prefixes = 0
+
+    def get(self, cache: str, key: bytes, now: float) -> Entry | None:
+        """Return an entry, and count that as a use."""
+        space = self.spaces.get(cache)
+        if space is None or (entry := space.entries.get(key := space.prefix + key)) is None:
+            return None
+        if entry[1] <= now:
+            self.expired += 1
+            self._remove(space, key)
+            return None
+        self._uses += 1
+        space.entries[key] = entry[0], entry[1], entry[2], self._uses
+        space.entries.move_to_end(key)
+        return entry
+
+    def put(self, cache: str, key: bytes, value: bytes, expiry: float, now: float, used: int = 0) -> None:
+        """Store an entry, and evict others if necessary.
+
+        Args:
+            used: The time of use that another store has given it. The entries of a cache must come with the latest first.
+        """
+        self.delete(cache, key, now)
+        if expiry <= now:
+            return
+        self._uses = max(self._uses, used) + 1
+        space = self.spaces.get(cache) or self._new_space(cache)
+        key, slot = space.prefix + key, _slot(expiry, now)
+        space.entries[key] = value, expiry, slot, used or self._uses
+        if used:
+            space.entries.move_to_end(key, last=False)
+        if slot:
+            self._expiring.setdefault(slot, set()).add(key)
+        size = len(key) + len(value) + ENTRY_BYTES
+        space.bytes += size
+        self.bytes += size
+        self._entries += 1
+        while self.bytes > self.size or self._entries > MOST_ENTRIES:
+            if not self._reclaim_one():
+                self._evict(now)
+
+    def delete(self, cache: str, key: bytes, now: float) -> bool:
+        """Remove an entry. Returns whether there was one that had not expired."""
+        space = self.spaces.get(cache)
+        if space is None or (key := space.prefix + key) not in space.entries:
+            return False
+        return self._remove(space, key)[1] > now
+
+    def clear(self, cache: str) -> None:
+        """Make the entries of a cache unreachable. `reclaim` frees them."""
+        if (space := self.spaces.pop(cache, None)) is not None:
+            self._cleared[space.prefix] = space
+
+    def clear_all(self) -> None:
+        self._cleared |= {space.prefix: space for space in self.spaces.values()}
+        self.spaces.clear()
+
+    def take(self) -> tuple[str, bytes, Entry]:
+        """Remove and return the most recently used entry, of each cache in turn."""
+        space = next(iter(self.spaces.values()))
+        self.spaces.move_to_end(space.name)
+        key = next(reversed(space.entries))
+        return space.name, key[PREFIX:], self._remove(space, key)
+
+    def reclaim(self, now: float, most: int) -> bool:
+        """Free up to `most` cleared or expired entries. Returns whether more may remain."""
+        self._due = [slot for slot in self._expiring if slot <= now]
+        return all(self._reclaim_one() for _ in range(most))
+
+    def _reclaim_one(self) -> bool:
+        if self._cleared:
+            space = next(reversed(self._cleared.values()))
+            self._remove(space, next(iter(space.entries)))
+            return True
+        while self._due:
+            if keys := self._expiring.get(self._due[-1]):
+                key = keys.pop()
+                self.expired += 1
+                self._remove(self._by_prefix[key[:PREFIX]], key)
+                return True
+            self._due.pop()
+        return False
+
+    def _evict(self, now: float) -> None:
+        """Remove the least recently used entry of all caches."""
+        while True:
+            noted, prefix = self._oldest[0]
+            if (space := self._by_prefix.get(prefix)) is None:
+                heapq.heappop(self._oldest)
+                continue
+            key = next(iter(space.entries))
+            if (used := space.entries[key][3]) <= noted:
+                break
+            heapq.heapreplace(self._oldest, (used, prefix))
+        if self._remove(space, key)[1] > now:
+            self.evictions += 1
+        else:
+            self.expired += 1
+
+    def _new_space(self, cache: str) -> Space:
+        if len(self._oldest) > 2 * len(self._by_prefix) + 16:  # most items belong to spaces that have gone
+            self._oldest = sorted(item for item in self._oldest if item[1] in self._by_prefix)
+        self._prefixes += 1
+        prefix = self._prefixes.to_bytes(PREFIX)
+        space = self.spaces[cache] = self._by_prefix[prefix] = Space(cache, prefix)
+        heapq.heappush(self._oldest, (0, prefix))
+        self.bytes += SPACE_BYTES
+        return space
+
+    def _remove(self, space: Space, key: bytes) -> Entry:
+        entry = space.entries.pop(key)
+        size = len(key) + len(entry[0]) + ENTRY_BYTES
+        space.bytes -= size
+        self.bytes -= size
+        self._entries -= 1
+        if slot := entry[2]:
+            keys = self._expiring[slot]
+            keys.discard(key)
+            if not keys:
+                del self._expiring[slot]
+        if not space.entries:
+            self.bytes -= SPACE_BYTES
+            del self._by_prefix[space.prefix]
+            if self._cleared.pop(space.prefix, None) is None:
+                del self.spaces[space.name]
+        return entry
+
+
+def _slot(expiry: float, now: float) -> int:
+    """Round an expiry up, by at most 1 s or a sixteenth, so that slots are few."""
+    if expiry == math.inf:
+        return 0
+    step = 1 << (int(expiry - now) >> 5).bit_length()
+    return (int(expiry) // step + 1) * step

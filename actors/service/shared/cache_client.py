@@ -1,0 +1,152 @@
+"""Runs the calls of `Caller` over a link, in a thread or on an event loop.
+
+Keys and values are bytes here. `coterie.caches` and the backend for Django encode them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections.abc import Callable, Mapping
+from typing import TypeVar
+
+import pykka
+
+from coterie.actors.errors import CoterieError, DeadlineExceeded, InvalidRequest, NoQuorum, PayloadTooLarge, VersionMismatch
+from coterie.actors.memory import cache_messages as wire
+from coterie.actors.memory.cache_calls import Caller, Steps, batches
+from coterie.actors.memory.cache_messages import Operation
+from coterie.actors.runtime import clock, forks
+from coterie.actors.service.futures import resolved
+from coterie.actors.service.link import Link
+
+T = TypeVar("T")
+
+
+class CacheClient:
+    """The way of one `Cluster` to all caches. Thread-safe.
+
+    Args:
+        link: Returns the link, and may start the node.
+        timeout: Returns the default timeout of a change.
+    """
+
+    def __init__(self, link: Callable[[], Link], timeout: Callable[[], float]) -> None:
+        self._link, self._timeout = link, timeout
+        self._own: tuple[int, Link, Caller] | None = None
+
+    def _caller(self) -> Caller:
+        """Return the caller. A forked child needs its own, and so does a new start."""
+        forks.notice()
+        own, link = self._own, self._link()
+        if own is None or own[0] != forks.count or own[1] is not link:
+            own = self._own = forks.count, link, Caller(random.SystemRandom().getrandbits(63), clock.now)
+        return own[2]
+
+    # -- calls ----------------------------------------------------------------------------------------------------------------
+
+    def get(self, cache: str, keys: list[bytes], timeout: float | None = None) -> Steps[list[bytes | None]]:
+        return self._caller().get(cache, keys, timeout)
+
+    def put(self, cache: str, items: Mapping[bytes, bytes], ttl: float | None, timeout: float | None = None) -> Steps[None]:
+        """Store values. Deletes the keys of large ones, then raises PayloadTooLarge."""
+        large = [key for key, value in items.items() if len(value) > wire.MAX_VALUE]
+        fitting = {key: value for key, value in items.items() if len(value) <= wire.MAX_VALUE} if large else items
+        if large:
+            yield from self.delete(cache, large, timeout)
+        for keys, values in batches([*fitting], [*fitting.values()]):
+            yield from self._caller().change(Operation(wire.PUT, cache, keys, values, ttl), timeout or self._timeout())
+        if large:
+            raise _too_large(cache, large[0], items[large[0]], "the key is now absent")
+
+    def add(self, cache: str, key: bytes, value: bytes, ttl: float | None, timeout: float | None = None) -> Steps[bool]:
+        if len(value) > wire.MAX_VALUE:
+            raise _too_large(cache, key, value, "nothing was added")
+        return self._caller().change(Operation(wire.ADD, cache, [key], [value], ttl), timeout or self._timeout())
+
+    def touch(self, cache: str, key: bytes, ttl: float | None, timeout: float | None = None) -> Steps[bool]:
+        return self._caller().change(Operation(wire.TOUCH, cache, [key], None, ttl), timeout or self._timeout())
+
+    def delete(self, cache: str, keys: list[bytes], timeout: float | None = None) -> Steps[int]:
+        deleted = 0
+        for part, _ in batches(keys):
+            deleted += yield from self._caller().change(Operation(wire.DELETE, cache, part), timeout or self._timeout())
+        return deleted
+
+    def clear(self, cache: str, timeout: float | None = None) -> Steps[None]:
+        return self._caller().change(Operation(wire.CLEAR, cache, []), timeout or self._timeout())
+
+    def incr(self, cache: str, key: bytes, by: int, ttl: float | None, timeout: float | None = None) -> Steps[int]:
+        return self._caller().change(Operation(wire.INCR, cache, [key], None, ttl, _checked(by)), timeout or self._timeout())
+
+    def incr_existing(self, cache: str, key: bytes, by: int) -> Steps[int | None]:
+        return self._caller().change(Operation(wire.INCR_EXISTING, cache, [key], None, None, _checked(by)), self._timeout())
+
+    # -- running them ---------------------------------------------------------------------------------------------------------
+
+    def run(self, steps: Steps[T]) -> T:
+        """Run a call in this thread."""
+        link = self._link()
+        answer: bytes | Exception | None = None
+        try:
+            while True:
+                step, answer = steps.send(answer), None
+                if isinstance(step, float):
+                    time.sleep(step)
+                    continue
+                try:
+                    answer = link.ask(step, timeout=step.timeout)
+                except (CoterieError, pykka.ActorDeadError) as error:
+                    answer = _explained(error, link)
+        except StopIteration as end:
+            result: T = end.value
+            return result
+        finally:
+            steps.close()  # at once, so that the next change knows that this one was interrupted
+
+    async def run_async(self, steps: Steps[T]) -> T:
+        """Run a call on the running event loop."""
+        link = self._link()
+        answer: bytes | Exception | None = None
+        try:
+            while True:
+                step, answer = steps.send(answer), None
+                if isinstance(step, float):
+                    await asyncio.sleep(step)
+                    continue
+                asked = link.ask(step, block=False)
+                try:
+                    try:
+                        async with asyncio.timeout(step.timeout):
+                            answer = await resolved(asked)
+                    except TimeoutError:  # perhaps only because the loop was blocked
+                        answer = asked.get() if asked.done else DeadlineExceeded("the node did not answer")
+                except (CoterieError, pykka.ActorDeadError) as error:
+                    answer = _explained(error, link)
+        except StopIteration as end:
+            result: T = end.value
+            return result
+        finally:
+            steps.close()
+
+
+def _explained(error: Exception, link: Link) -> Exception:
+    if isinstance(error, pykka.ActorDeadError) and link.is_alive():
+        return NoQuorum("the node is stopping")
+    if isinstance(error, VersionMismatch):
+        return VersionMismatch(f"the cache needs coterie 0.3.0 on all nodes; upgrade the node of this process, {link.node}")
+    return error
+
+
+def _checked(by: int) -> int:
+    if not isinstance(by, int) or int(by) not in wire.COUNTS:
+        raise InvalidRequest(f"an increment must be a whole number of 64 bits, got a {type(by).__name__} that is none")
+    return int(by)
+
+
+def _too_large(cache: str, key: bytes, value: bytes, effect: str) -> PayloadTooLarge:
+    return PayloadTooLarge(
+        f"cache {cache!r}, key {key.decode(errors='replace')!r:.80}: the value has {len(value):,} bytes, and the limit is {wire.MAX_VALUE:,}, "
+        f"so {effect}; compress or split the value"
+    )

@@ -1,0 +1,230 @@
+"""Listeners for broadcasts: `cluster.listen(name)` returns one."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+import weakref
+from collections.abc import AsyncIterator, Callable, Generator, Iterator
+from typing import Any, Final, Generic, Self, TypeVar
+
+import pykka
+
+from coterie.actors.errors import InvalidRequest, PayloadTooLarge, UndecodablePayload
+from coterie.actors.memory.live_messages import MAX_MESSAGE, RESERVED
+from coterie.actors.runtime import LightFuture
+from coterie.actors.runtime.arguments import plain, whole
+from coterie.actors.runtime.durations import LONGEST, Duration, seconds
+from coterie.actors.service.futures import resolved
+from coterie.actors.service.payloads import decoder, encode
+from coterie.actors.service.shared.listeners import Hubs, Inbox
+from coterie.proto.record_batch import MAX_NAME
+from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
+from coterie.transport.logs import Log
+
+__all__ = ["AsyncListener", "Listener"]
+
+T = TypeVar("T")
+N = TypeVar("N", int, float)
+
+_LOG: Final = Log("coterie.broadcasts")
+
+
+def _name(name: object) -> str:
+    text = plain(name)
+    if not isinstance(text, str) or not text.isprintable() or not 1 <= len(text.encode()) <= MAX_NAME:
+        raise InvalidRequest(f"name={name!r:.80}: give printable text with 1 to {MAX_NAME} bytes of UTF-8")
+    if "*" in text:
+        raise InvalidRequest(f"name={text!r:.80}: broadcasts have no patterns; listen to each name, or use a topic")
+    if text.startswith(RESERVED):
+        raise InvalidRequest(f"name={text!r:.80}: names that begin with {RESERVED!r} are reserved; choose another one")
+    return text
+
+
+def _positive(argument: str, value: object, parse: Callable[[object], N]) -> N:
+    try:
+        if not 0 < (number := parse(value)) <= LONGEST:
+            raise ValueError(f"give more than 0, and at most {LONGEST:,.0f}")
+    except ValueError as error:
+        raise InvalidRequest(f"{argument}={value!r:.80}: {error}") from None
+    return number
+
+
+class Broadcasts(Hubs):
+    """The broadcasts of one cluster object."""
+
+    def send(self, name: str, value: object, timeout: Duration | None) -> LightFuture[bool]:
+        """Check a broadcast, and begin it. Raises InvalidRequest, PayloadTooLarge."""
+        name, data = _name(name), encode(value)
+        if len(data) > MAX_MESSAGE:
+            raise PayloadTooLarge(f"the message has {len(data)} bytes, and the limit is {MAX_MESSAGE}; send a key instead of the data")
+        limit = None if timeout is None else _positive("timeout", timeout, seconds)
+        return self.current().broadcast(name, data, limit)
+
+    def listen(self, name: str, kind: Any, capacity: int, max_age: Duration) -> Listener[Any]:
+        return Listener(self, name, kind, capacity, max_age)
+
+
+class _ListenerBase(Generic[T]):
+    def __init__(self, hubs: Hubs, name: str, kind: Any, capacity: int, max_age: Duration) -> None:
+        self.name = _name(name)
+        self._decode: Callable[[bytes], T] = decoder(kind)
+        limits = _positive("capacity", capacity, whole), _positive("max_age", max_age, seconds)
+        self._inbox = Inbox(hubs.current(), *limits)
+        self._registered: LightFuture[None] | None = None
+        self._failures = Repeats(FAILURES_EVERY)
+        self._finalizer = weakref.finalize(self, self._inbox.hub.abandoned.append, (self.name, self._inbox))
+
+    @property
+    def missed(self) -> int:
+        """The number of messages that this listener has missed so far.
+
+        An interruption, such as the restart of a node, counts as one, because nobody knows what it has cost.
+        """
+        self._inbox.expire()
+        return self._inbox.missed
+
+    @property
+    def closed(self) -> bool:
+        """Whether no further message will come."""
+        return self._inbox.ended
+
+    def close(self) -> None:
+        """Stop listening, and end any loop over the messages. Any thread may call this."""
+        self._finalizer.detach()
+        self._inbox.close(self.name)
+
+    def _register(self) -> LightFuture[None]:
+        if self._registered is None:
+            self._registered = self._inbox.hub.add(self.name, self._inbox)
+            if self._inbox.ended:
+                self.close()
+        return self._registered
+
+    def _next(self) -> tuple[T] | LightFuture[None] | None:
+        """Like `Inbox.take`, but decodes. One bad sender must not end the loop."""
+        while isinstance(found := self._inbox.take(), bytes):
+            try:
+                return (self._decode(found),)
+            except UndecodablePayload as error:
+                self._inbox.drop(1)
+                if (held := self._failures.held_back("undecodable")) is not None:
+                    _LOG.warning("a listener of %r skips a message that doesn't fit its type: %s%s", self.name, error, not_logged(held))
+        return found
+
+    def _deadline(self, timeout: Duration | None) -> float | None:
+        try:
+            return None if timeout is None else time.monotonic() + min(seconds(timeout), LONGEST)
+        except ValueError as error:
+            raise InvalidRequest(f"timeout={timeout!r:.80}: {error}") from None
+
+    def _timed_out(self, timeout: Duration | None) -> TimeoutError:
+        return TimeoutError(f"no message for {self.name!r} within timeout={timeout!r}")
+
+    def _is_closed(self) -> InvalidRequest:
+        return InvalidRequest(f"the listener of {self.name!r} is closed; listen again")
+
+
+class Listener(_ListenerBase[T], Iterator[T]):
+    """The messages of one name, from now on: `for message in listener`.
+
+    At the end, call `close()`, or use `with`. The loop ends after `close()` or `Cluster.stop()`.
+    If the listener ends for any other reason, the loop raises a `CoterieError`.
+    """
+
+    def __init__(self, hubs: Hubs, name: str, kind: Any, capacity: int, max_age: Duration) -> None:
+        super().__init__(hubs, name, kind, capacity, max_age)
+        try:
+            self._register().get()
+        except BaseException:
+            self.close()
+            raise
+
+    def get(self, timeout: Duration | None = None) -> T:
+        """Return the next message.
+
+        Args:
+            timeout: Maximum seconds to wait. None: forever.
+
+        Raises:
+            TimeoutError: No message has come. The listener continues.
+            InvalidRequest: The listener is closed.
+        """
+        if (found := self._wait(timeout)) is None:
+            raise self._is_closed()
+        return found[0]
+
+    def _wait(self, timeout: Duration | None) -> tuple[T] | None:
+        until = self._deadline(timeout)
+        while isinstance(found := self._next(), LightFuture):
+            try:
+                found.get(timeout=None if until is None else until - time.monotonic())
+            except pykka.Timeout:
+                raise self._timed_out(timeout) from None
+            finally:
+                self._inbox.give_up(found)
+        return found
+
+    def __next__(self) -> T:
+        if (found := self._wait(None)) is None:
+            raise StopIteration
+        return found[0]
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class AsyncListener(_ListenerBase[T], AsyncIterator[T]):
+    """A `Listener` for asyncio: `async for message in listener`.
+
+    It begins to listen with `async with`, with `await`, or when you request the first message. Cancelling a read loses no message.
+    """
+
+    def __await__(self) -> Generator[object, None, Self]:
+        return self.__aenter__().__await__()
+
+    async def get(self, timeout: Duration | None = None) -> T:
+        """Return the next message. See `Listener.get`."""
+        until = self._deadline(timeout)
+        await self._opened()
+        try:
+            async with asyncio.timeout(None if until is None else until - time.monotonic()):
+                return await anext(self)
+        except TimeoutError:
+            raise self._timed_out(timeout) from None
+        except StopAsyncIteration:
+            raise self._is_closed() from None
+
+    async def _opened(self) -> None:
+        registered = self._register()
+        if not self.closed and (not registered.done or registered.error is not None):
+            try:
+                await resolved(registered)
+            except Exception:
+                self.close()
+                raise
+
+    async def __anext__(self) -> T:
+        await self._opened()
+        while isinstance(found := self._next(), LightFuture):
+            try:
+                await resolved(found)
+            finally:
+                self._inbox.give_up(found)
+        if found is None:
+            raise StopAsyncIteration
+        return found[0]
+
+    async def __aenter__(self) -> Self:
+        try:
+            await self._opened()
+        except BaseException:  # also if it is cancelled, since `__aexit__` won't run
+            self.close()
+            raise
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.close()

@@ -1,0 +1,382 @@
+"""A channel layer for Django Channels, on top of broadcasts.
+
+A process keeps the queues and the groups of its own channels, so they end with it. It listens to one name for all its channels, and to one
+for each group. Nothing here belongs to an event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import secrets
+import threading
+import time
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+import msgpack
+from channels.exceptions import ChannelFull, MessageTooLarge
+from channels.layers import BaseChannelLayer
+from django.core.exceptions import ImproperlyConfigured
+
+from coterie.actors.errors import CoterieError, InvalidRequest, Overloaded, Unreachable
+from coterie.actors.memory.live_messages import MAX_MESSAGE, RESERVED, DiscardKept, SendToOne
+from coterie.actors.runtime import LightFuture, run_in_thread
+from coterie.actors.runtime.arguments import whole
+from coterie.actors.runtime.durations import LONGEST, Duration, seconds
+from coterie.actors.service.futures import resolved
+from coterie.actors.service.shared.listeners import Hub, Hubs, Inbox
+from coterie.django.project import cluster
+from coterie.proto.packing import pack
+from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
+from coterie.transport.logs import Log
+
+LOG: Final = Log("coterie.django")
+SWEEP_EVERY: Final = 5.0  # seconds between searches for expired messages and abandoned channels
+OWNER_PATIENCE: Final = 5.0  # seconds for another process to confirm a change of its channel's groups
+TOKEN: Final = 16  # characters that name the owner of a channel, before the "!"
+
+# What a process asks of the owner of a channel: [kind, channel or request, …]
+SEND, ADD, DISCARD, DONE, FLUSH = range(5)
+
+_hubs: Final = Hubs(lambda: cluster.ref)
+
+
+class _Channel(Inbox):
+    """A channel from which this process receives.
+
+    Attributes:
+        task: The task that has created it. A consumer's task lives as long as its socket.
+    """
+
+    def __init__(self, hub: Hub, name: str, capacity: int, expiry: float) -> None:
+        super().__init__(hub, capacity, expiry, keeps_oldest=True)
+        self.name, self.used_at = name, time.monotonic()
+        self.groups: set[str] = set()
+        self.task: asyncio.Task[object] | None = None
+        self.seen_missed = 0  # `missed` at the last `receive`
+        self.neglected = False  # whether it has dropped a message since then
+
+    def drop(self, count: int) -> None:
+        self.neglected = True
+        super().drop(count)
+
+
+class _Route:
+    """A `Sink` for a name that serves several channels, such as a group."""
+
+    def __init__(self, put: Callable[[bytes, float], None], channels: dict[str, _Channel], to_all: bool = False) -> None:
+        self._put, self.channels, self._to_all = put, channels, to_all
+
+    @property
+    def readers(self) -> int:
+        return len(self.channels) if self._to_all else 1
+
+    def put(self, data: bytes, born: float) -> None:
+        self._put(data, born)
+
+    def miss(self, count: int) -> None:
+        for channel in tuple(self.channels.values()):
+            channel.miss(count)
+
+    def end(self, error: CoterieError | None) -> None:
+        for channel in tuple(self.channels.values()):
+            channel.end(error)
+
+
+class _Process:
+    """The channels and groups of one layer in this process. Thread-safe."""
+
+    def __init__(self, layer: ChannelLayer, hub: Hub) -> None:
+        self.hub, self.token, self._layer = hub, secrets.token_hex(TOKEN // 2), layer
+        self.channels: dict[str, _Channel] = {}
+        self.asked: dict[str, LightFuture[None]] = {}  # the requests that other processes have not confirmed
+        self._groups: dict[str, _Route] = {}
+        self._lock = threading.RLock()
+        self._route = _Route(self._received, self.channels)
+        self._flushes = _Route(self._received, {})
+        self._swept_at = time.monotonic()
+
+    async def listen(self) -> None:
+        """Listen to the messages for this process, if it doesn't yet."""
+        flushes = self.hub.add(self._layer.name_of("all", ""), self._flushes)
+        await _done(self.hub.add(self._layer.name_of("process", self.token), self._route))
+        await _done(flushes)
+
+    def owns(self, name: str) -> bool:
+        return _owner(name) == self.token
+
+    def channel(self, name: str) -> _Channel:
+        with self._lock:
+            if (channel := self.channels.get(name)) is None:
+                channel = self.channels[name] = _Channel(self.hub, name, self._layer.get_capacity(name), self._layer.expiry)
+                if self.hub.ended:
+                    channel.end(None)
+            return channel
+
+    def add(self, group: str, name: str) -> LightFuture[None]:
+        with self._lock:
+            if group not in self._groups:
+                members: dict[str, _Channel] = {}
+                self._groups[group] = _Route(functools.partial(self._to_group, members), members, to_all=True)
+            channel = self._groups[group].channels[name] = self.channel(name)
+            channel.groups.add(group)
+            channel.used_at = time.monotonic()
+            return self.hub.add(self._layer.name_of("group", group), self._groups[group])
+
+    def discard(self, group: str, name: str) -> None:
+        with self._lock:
+            if (route := self._groups.get(group)) is not None and name in route.channels:
+                route.channels.pop(name).groups.remove(group)
+                if not route.channels:
+                    self.hub.remove(self._layer.name_of("group", group), self._groups.pop(group))
+
+    def flush(self) -> None:
+        with self._lock:
+            for channel in self.channels.values():
+                channel.clear()
+                for group in tuple(channel.groups):
+                    self.discard(group, channel.name)
+
+    def _to_group(self, members: dict[str, _Channel], data: bytes, born: float) -> None:
+        for channel in tuple(members.values()):
+            channel.put(data, born)
+        self.sweep()
+
+    def _received(self, data: bytes, born: float) -> None:
+        try:
+            kind, subject, *rest = msgpack.unpackb(data)
+            if kind == SEND:
+                self.channel(subject).put(bytes(rest[0]), born)
+            elif kind in (ADD, DISCARD):
+                group, asker, request = rest
+                confirm = functools.partial(self.hub.broadcast, self._layer.name_of("process", asker), pack((DONE, request)))
+                if kind == ADD:
+                    self.add(group, subject).on_done(confirm)
+                else:
+                    self.discard(group, subject)
+                    confirm()
+            elif kind == DONE and (waiting := self.asked.pop(subject, None)) is not None:
+                waiting.set()
+            elif kind == FLUSH and subject != self.token:
+                self.flush()
+        except (ValueError, TypeError, IndexError, AttributeError):  # it would end the connection to the node
+            self.hub.dropped(1)
+        self.sweep()
+
+    def sweep(self) -> None:
+        """Forget the channels that nobody reads, since Channels never closes one."""
+        now, layer = time.monotonic(), self._layer
+        if now < self._swept_at + SWEEP_EVERY:
+            return
+        with self._lock:
+            self._swept_at = now
+            for channel in tuple(self.channels.values()):
+                empty = channel.empty
+                if channel.awaited or (channel.task is not None and not channel.task.done()) or not (empty or channel.neglected):
+                    continue
+                channel.task = None
+                if now > channel.used_at + (layer.group_expiry if channel.groups and not channel.neglected else layer.expiry):
+                    for group in tuple(channel.groups):
+                        self.discard(group, channel.name)
+                    self.hub.remove(layer.name_of("channel", channel.name), channel)
+                    del self.channels[channel.name]
+
+
+class ChannelLayer(BaseChannelLayer):
+    """The `BACKEND` for `CHANNEL_LAYERS`. The arguments are the keys of `CONFIG`.
+
+    Args:
+        expiry: Seconds for which a message waits in a channel.
+        group_expiry: Seconds for which a channel without a consumer stays in its groups.
+        capacity: The messages that may wait in a channel.
+        channel_capacity: {pattern: capacity} for some channels.
+        prefix: Keeps layers apart that share a cluster.
+    """
+
+    extensions = ["groups", "flush"]  # noqa: RUF012 - the specification wants a list
+
+    def __init__(
+        self,
+        expiry: Duration = 60,
+        group_expiry: Duration = 86400,
+        capacity: int = 100,
+        channel_capacity: Mapping[Any, int] | None = None,
+        prefix: str = "asgi",
+        **unknown: object,
+    ) -> None:
+        if unknown:
+            raise ImproperlyConfigured(
+                f"coterie.django.ChannelLayer has no option {', '.join(unknown)}; remove it from CONFIG. "
+                "The layer uses the project's cluster, and takes expiry, group_expiry, capacity, channel_capacity and prefix"
+            )
+        if not isinstance(prefix, str) or not prefix.isprintable() or len(prefix.encode()) > 100 or " " in prefix:
+            raise ImproperlyConfigured(f"CHANNEL_LAYERS: prefix={prefix!r:.80}: give text of up to 100 bytes, without spaces")
+        super().__init__(_option("expiry", expiry, seconds), _option("capacity", capacity, whole))
+        capacities = {pattern: _option("channel_capacity", value, whole) for pattern, value in (channel_capacity or {}).items()}
+        self.channel_capacity = self.compile_capacities(capacities)
+        self.group_expiry: float = _option("group_expiry", group_expiry, seconds)
+        self.prefix = prefix
+        self._processes: dict[Hub, _Process] = {}  # only the current one
+        self._losses = Repeats(FAILURES_EVERY)
+
+    def name_of(self, kind: str, name: str) -> str:
+        """Return the name of the broadcasts for a group, a process or a named channel."""
+        return f"{RESERVED}channels {self.prefix} {kind} {name}"
+
+    async def _process(self) -> _Process:
+        hub = _hubs.current() if cluster._ref is not None else await resolved(run_in_thread("coterie/start", _hubs.current))
+        if (process := self._processes.get(hub)) is None:
+            process = self._processes.setdefault(hub, _Process(self, hub))
+            for earlier in tuple(self._processes):
+                if earlier is not hub:
+                    self._processes.pop(earlier, None)
+        return process
+
+    async def new_channel(self, prefix: str = "specific") -> str:
+        """Return the name of a new channel, from which only this process can receive."""
+        self.require_valid_channel_name(f"{prefix}.{'0' * TOKEN}!{'0' * TOKEN}")
+        process = await self._process()
+        await process.listen()
+        process.sweep()
+        channel = process.channel(f"{prefix.removesuffix('.')}.{process.token}!{secrets.token_hex(TOKEN // 2)}")
+        channel.task = asyncio.current_task()
+        return channel.name
+
+    async def send(self, channel: str, message: dict[str, Any]) -> None:
+        """Send a message to one channel.
+
+        Raises:
+            ChannelFull: The channel belongs to this process and is full, or it is a named one and too many messages wait for a worker.
+        """
+        self.require_valid_channel_name(channel)
+        data, process = _encode(message), await self._process()
+        if (own := process.channels.get(channel)) is not None and own.full:
+            raise ChannelFull(channel)
+        if "!" in channel:
+            await resolved(process.hub.broadcast(self.name_of("process", _owner(channel)), pack((SEND, channel, data))))
+            return
+        try:
+            await resolved(process.hub.ask(SendToOne(self.name_of("channel", channel), data, self.get_capacity(channel), self.expiry)))
+        except Overloaded as error:
+            raise ChannelFull(channel) from error
+
+    async def receive(self, channel: str) -> Any:
+        """Return the next message of a channel. Cancelling this loses none."""
+        self.require_valid_channel_name(channel)
+        process = await self._process()
+        if "!" in channel and not process.owns(channel):
+            raise InvalidRequest(f"the channel {channel!r} belongs to another process or layer; receive where new_channel was called")
+        own = process.channel(channel)
+        own.used_at = time.monotonic()
+        if "!" not in channel:
+            await _done(process.hub.add(self.name_of("channel", channel), own))
+        while isinstance(found := own.take(), LightFuture):
+            try:
+                await resolved(found)
+            finally:
+                own.used_at = time.monotonic()
+                own.give_up(found)
+        if found is None:
+            raise Unreachable(f"the cluster of this process has stopped, so the channel {channel!r} has ended")
+        if own.missed != own.seen_missed:
+            own.seen_missed, own.neglected = own.missed, False
+            if (held := self._losses.held_back("missed")) is not None:
+                LOG.warning("the channel %s may have missed messages: it was full or slow, or a node has gone%s", channel, not_logged(held))
+        return _decode(found)
+
+    async def group_add(self, group: str, channel: str) -> None:
+        """Add a channel to a group. It gets all that is sent after this has returned."""
+        self.require_valid_group_name(group)
+        self.require_valid_channel_name(channel)
+        if "!" not in channel:
+            raise InvalidRequest(
+                f"the named channel {channel!r} can't join a group, because no process owns it; add a channel from new_channel, or use send"
+            )
+        process = await self._process()
+        if not process.owns(channel):
+            await self._ask_owner(process, ADD, group, channel)
+            return
+        try:
+            await _done(process.add(group, channel))
+        except CoterieError:
+            process.discard(group, channel)
+            raise
+
+    async def group_discard(self, group: str, channel: str) -> None:
+        """Remove a channel from a group, if it is in it."""
+        self.require_valid_group_name(group)
+        self.require_valid_channel_name(channel)
+        process = await self._process()
+        if process.owns(channel):
+            process.discard(group, channel)
+        elif "!" in channel:
+            await self._ask_owner(process, DISCARD, group, channel)
+
+    async def _ask_owner(self, process: _Process, kind: int, group: str, channel: str) -> None:
+        """Change the groups of another process's channel, which may have ended."""
+        await process.listen()
+        request = secrets.token_hex(8)
+        confirmed = process.asked[request] = LightFuture()
+        try:
+            data = pack((kind, channel, group, process.token, request))
+            if await resolved(process.hub.broadcast(self.name_of("process", _owner(channel)), data)):
+                async with asyncio.timeout(OWNER_PATIENCE):
+                    await resolved(confirmed)
+        except TimeoutError:  # no error, since Channels lets a group have channels that have ended
+            LOG.warning(
+                "the process of the channel %s has not confirmed a change of the group %s: it is stuck or has ended", channel, group
+            )
+        finally:
+            process.asked.pop(request, None)
+
+    async def group_send(self, group: str, message: dict[str, Any]) -> None:
+        """Send a message to all channels of a group. Full channels drop it."""
+        self.require_valid_group_name(group)
+        data, process = _encode(message), await self._process()
+        await resolved(process.hub.broadcast(self.name_of("group", group), data))
+
+    async def flush(self) -> None:
+        """Empty all channels and groups: those of this process at once, the others soon."""
+        process = await self._process()
+        await resolved(process.hub.ask(DiscardKept(self.name_of("channel", ""))))
+        await resolved(process.hub.broadcast(self.name_of("all", ""), pack((FLUSH, process.token))))
+        process.flush()
+
+    async def close(self) -> None:
+        """Do nothing, since the layer has no connection of its own."""
+
+
+async def _done(future: LightFuture[None]) -> None:
+    if not future.done or future.error is not None:
+        await resolved(future)
+
+
+def _owner(channel: str) -> str:
+    return channel.partition("!")[0][-TOKEN:] if "!" in channel else ""
+
+
+def _option(name: str, value: object, parse: Callable[[object], float]) -> Any:
+    try:
+        if not 0 < (number := parse(value)) <= LONGEST:
+            raise ValueError(f"give more than 0, and at most {LONGEST:,.0f}")
+    except ValueError as error:
+        raise ImproperlyConfigured(f"CHANNEL_LAYERS: {name}={value!r:.80}: {error}") from None
+    return number
+
+
+def _decode(data: bytes) -> Any:
+    return msgpack.unpackb(data, strict_map_key=False)
+
+
+def _encode(message: object) -> bytes:
+    if not isinstance(message, dict):
+        raise TypeError(f"a message must be a dict, got a {type(message).__name__}")
+    try:
+        data = pack(message)
+        if len(data) <= MAX_MESSAGE:
+            _decode(data)  # a tuple as a key would fail in each receiver
+            return data
+    except (TypeError, ValueError, OverflowError) as error:
+        raise TypeError(f"the message can't be sent: {error}; use dicts, lists, text, bytes, numbers, booleans and None") from None
+    raise MessageTooLarge(f"the message has {len(data)} bytes, and the limit is {MAX_MESSAGE}; send a key instead of the data")

@@ -1,0 +1,202 @@
+"""The cache on real nodes. The simulator's world `cache` has the races."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+
+import pytest
+
+from coterie import AsyncCluster, Cluster, Indeterminate, InvalidRequest, NoQuorum, PayloadTooLarge
+from coterie.actors.memory import cache_calls
+from coterie.testing import LocalCluster
+from coterie.transport.secret import new_secret
+from tests.product.commands import clusterctl
+from tests.waiting import eventually
+
+SECRET = new_secret()
+WAIT = 60.0
+MIB = 1 << 20
+
+
+@dataclass
+class Price:
+    cents: int
+
+
+@pytest.fixture(autouse=True)
+def patient(monkeypatch):
+    """On a slow machine, reads would miss and handovers break off, as they may."""
+    monkeypatch.setattr(cache_calls, "READ_TIMEOUT", WAIT)
+    monkeypatch.setattr(cache_calls, "READ_OUTAGE", WAIT)
+    monkeypatch.setattr("coterie.actors.memory.cache.SILENCE", WAIT)
+
+
+def calm(nodes: int, **more) -> LocalCluster:
+    """Return a cluster that elects nobody just because the machine is slow."""
+    return LocalCluster(nodes, **{"heartbeat_timeout": 5, "election_timeout": 5, "lease_timeout": 5, "request_timeout": WAIT} | more)
+
+
+@pytest.fixture(scope="module")
+def nodes():
+    with calm(3, secret=SECRET, client_addr="127.0.0.1:0") as cluster:
+        yield cluster
+
+
+def client_of(node: Cluster, kind=Cluster):
+    port = int(node.ref.addresses()["client"].rpartition(":")[2])
+    return kind(hosts=f"127.0.0.1:{port - 4}", secret=SECRET, request_timeout=WAIT)
+
+
+def test_all_nodes_and_clients_share_the_values(nodes):
+    with client_of(nodes["n3"]) as client:
+        here, there = nodes["n2"].cache("prices", Price), client.cache("prices", Price)
+        assert (here.get("7"), here.get("7", "none")) == (None, "none")
+        here.put("7", Price(5), ttl="5m")
+        assert (there.get("7"), nodes["n1"].cache("prices").get("7"), nodes.cache("others").get("7")) == (Price(5), {"cents": 5}, None)
+        assert (there.add("7", Price(6)), there.add("8", Price(8))) == (False, True)
+        assert here.get_many(["7", "8", "9"]) == {"7": Price(5), "8": Price(8)}
+        assert (there.touch("7", ttl=None), there.touch("9", ttl=1)) == (True, False)
+        assert (there.delete("7"), there.delete("7"), here.get("7")) == (True, False, None)
+        nodes.cache("others").put("8", None)
+        there.clear()
+        assert (here.get("8"), nodes.cache("others").get("8", "absent")) == (None, None)
+
+
+def test_many_keys_and_large_values_take_several_requests(nodes):
+    cache = nodes["n2"].cache("many", bytes)
+    items = {f"small {number}": b"%d" % number for number in range(2500)} | {
+        f"large {number}": bytes([number]) * MIB for number in range(4)
+    }
+    cache.put_many(items)
+    assert cache.get_many(["absent", *items]) == items
+    assert (cache.delete_many([*items, "absent"]), cache.get_many(items), cache.get_many([])) == (len(items), {}, {})
+
+
+def test_a_value_that_is_too_large_removes_the_old_one(nodes):
+    cache = nodes["n2"].cache("large", bytes)
+    cache.put("a", b"old")
+    with pytest.raises(PayloadTooLarge, match="key 'a': the value has 1,048,577 bytes"):
+        cache.put_many({"a": bytes(MIB + 1), "b": b"new"})
+    assert cache.get_many(["a", "b"]) == {"b": b"new"}
+
+
+def test_each_increment_gets_its_own_count(nodes):
+    caches = [node.cache("counts", int) for node in nodes.nodes.values()] * 2
+    with ThreadPoolExecutor(len(caches)) as pool:
+        counts = pool.map(lambda cache: [cache.incr("a", ttl="1h") for _ in range(50)], caches)
+    assert sorted(count for each in counts for count in each) == list(range(1, 301))
+    assert (caches[0].incr("a", -301), caches[1].get("a")) == (-1, -1)
+
+
+def test_a_later_increment_keeps_the_expiry(nodes):
+    cache = nodes["n2"].cache("logins", int)
+    cache.put("a", 1000, ttl=0.2)
+    eventually(lambda: cache.incr("a", ttl=0.2) == 1)
+    eventually(lambda: cache.incr("a", ttl=0.2) == 1)  # the ttl of the first increment
+
+
+def test_bad_input_is_refused(nodes):
+    cache = nodes["n2"].cache("bad")
+    cache.put_many({"text": "1", "most": 2**63 - 1})
+    for call, text in [
+        (lambda: nodes.cache(""), "name of a cache"),
+        (lambda: cache.get(7), "must be a string, got int"),
+        (lambda: cache.put("k" * 1025, 1), "give 1 to 1024 bytes"),
+        (lambda: cache.get("\ud800"), "not valid Unicode"),
+        (lambda: cache.get_many("key"), "give a list of keys"),
+        (lambda: cache.put("a", 1, ttl=0), "ttl=0"),
+        (lambda: cache.put("a", 1, ttl="soon"), "ttl='soon'"),
+        (lambda: cache.put("a", b""), "got bytes"),
+        (lambda: cache.put("a", object()), "key 'a'"),
+        (lambda: cache.incr("a", 1.5), "whole number"),
+        (lambda: cache.incr("text"), "key 'text': its value is not a whole number"),
+        (lambda: cache.incr("most"), "more than 64 bits"),
+        (lambda: nodes.cache("bad", Price).incr("a"), "another type than int"),
+    ]:
+        with pytest.raises(InvalidRequest, match=text):
+            call()
+    assert cache.get_many(["a", "text", "most"]) == {"text": "1", "most": 2**63 - 1}
+    assert nodes.cache("bad", Price).get("text") is None
+
+
+def test_asyncio_has_the_same_calls(nodes):
+    async def main() -> None:
+        async with client_of(nodes["n2"], AsyncCluster) as client:
+            cache = client.cache("async", int)
+            assert sorted(await asyncio.gather(*(cache.incr("n") for _ in range(200)))) == list(range(1, 201))
+            await cache.put("a", 1)
+            await cache.put_many({"b": 2, "c": 3}, ttl=WAIT)
+            assert (await cache.add("a", 2), await cache.touch("a", ttl=WAIT), await cache.get("a")) == (False, True, 1)
+            assert (await cache.delete("a"), await cache.delete_many(["a", "b"]), await cache.get_many(["a", "b", "c"])) == (
+                True,
+                1,
+                {"c": 3},
+            )
+            await cache.clear()
+            assert await cache.get("c", 0) == 0
+
+    asyncio.run(main())
+
+
+def test_a_member_outside_the_quorum_uses_the_cache():
+    with calm(1) as cluster:
+        here = dict.fromkeys(("raft_addr", "mem_bind", "mgmt_addr"), "127.0.0.1:0")
+        with Cluster(
+            node_id="outside",
+            discovery_kind="static",
+            seeds_csv=cluster["n1"].ref.addresses()["gossip"],
+            request_timeout=WAIT,
+            **here,
+        ) as member:
+            assert (member.cache("c").incr("a"), cluster.cache("c").incr("a"), member.cache("c").get("a")) == (1, 2, 2)
+            assert [row.suffrage for row in cluster["n1"].status().members] == ["voter", "none"]
+
+
+def test_a_rolling_restart_keeps_values_and_counts_each_increment(tmp_path):
+    with calm(3, directory=tmp_path) as cluster:
+        items = {str(number): number for number in range(5000)}
+        cluster.cache("kept").put_many(items, ttl="1h")
+        counts: list[int] = []
+        for _ in range(2):
+            leader, logins = cluster.leader.name, cluster.followers[0].cache("logins", int)
+            with ThreadPoolExecutor(1) as pool:
+                stopped = pool.submit(cluster.stop, leader)
+                while not stopped.done():
+                    counts.append(logins.incr("a"))
+                counts.append(logins.incr("a"))
+            cluster.restart(leader)
+        assert counts == list(range(1, len(counts) + 1))
+        assert cluster.cache("kept").get_many(items) == items
+
+
+def test_a_crash_empties_the_cache_and_without_a_quorum_reads_miss(monkeypatch):
+    with LocalCluster(3, request_timeout=WAIT) as cluster:
+        cluster.cache("c").put("a", "old")
+        cluster.kill(cluster.leader)
+        cache = cluster.cache("c")
+        assert (cache.incr("n"), cache.get("a")) == (1, None)
+        cluster.kill(list(cluster.nodes)[-1])
+        monkeypatch.setattr(cache_calls, "READ_OUTAGE", 0.1)
+        eventually(lambda: cache.get("n") is None)
+        for change in (lambda: cache.delete("n", timeout=0.2), lambda: cache.put("n", "x" * MIB, timeout=0.2)):
+            with pytest.raises((NoQuorum, Indeterminate), match="cache 'c'"):  # PayloadTooLarge would say that the key is gone
+                change()
+
+
+def test_an_operator_sees_the_cache_and_removes_keys():
+    with calm(2, cache_size="2MiB") as cluster:
+        cache, where = cluster.cache("pages", bytes), ("--addr", cluster["n2"].ref.addresses()["http"])
+        for key in "abc":
+            cache.put(key, bytes(800_000))
+            cache.get("a")
+        assert set(cache.get_many(["a", "b", "c"])) == {"a", "c"}
+        shown = json.loads(clusterctl("cache", *where).stdout)
+        assert [shown[name] for name in ("Keys", "Limit", "Hits", "Misses", "Evictions")] == [2, 2 * MIB, 5, 1, 1]
+        assert "pages  2     1.5 MiB" in clusterctl("cache", "--output", "table", *where).stdout
+        assert [clusterctl("cache", "delete", "pages", "a", *where).returncode for _ in range(2)] == [0, 1]
+        assert set(cache.get_many(["a", "c"])) == {"c"}
+        assert clusterctl("cache", "clear", "pages", *where).returncode == 0
+        assert (cache.get("c"), cluster["n2"].status().cache.keys) == (None, 0)

@@ -1,0 +1,189 @@
+"""Checks of the channel layer, which `test_channels.py` runs in a process of their own.
+
+Two layer objects have different channels, so they act like two processes.
+"""
+
+import asyncio
+import datetime
+import sys
+
+import django
+import pytest
+from asgiref.sync import async_to_sync
+from channels.exceptions import ChannelFull, MessageTooLarge
+from channels.generic.websocket import AsyncJsonWebsocketConsumer
+from channels.layers import get_channel_layer
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+
+settings.configure(INSTALLED_APPS=["coterie.django"], CHANNEL_LAYERS={"default": {"BACKEND": "coterie.django.ChannelLayer"}})
+django.setup()
+
+from channels.testing import WebsocketCommunicator  # noqa: E402
+
+from coterie import InvalidRequest  # noqa: E402
+from coterie.django import ChannelLayer, channel_layer, cluster  # noqa: E402
+
+END = {"type": "end"}
+
+
+async def waiting(layer, channel):
+    """Return what waits in a channel."""
+    await layer.send(channel, END)
+    found = []
+    while (message := await layer.receive(channel)) != END:
+        found.append(message)
+    return found
+
+
+async def groups_reach_their_channels_in_all_layers_with_one_prefix():
+    one, other, apart = ChannelLayer(), ChannelLayer(), ChannelLayer(prefix="apart")
+    members = [(layer, await layer.new_channel()) for layer in (one, one, other, apart)]
+    for layer, channel in members:
+        await layer.group_add("room", channel)
+        await layer.group_add("room", channel)
+    await one.group_discard("room", members[1][1])
+    message = {"type": "chat", "data": b"\xff", "by": {7: [None, 1.5]}}
+    await other.group_send("room", message)
+    assert [await waiting(*member) for member in members] == [[message], [], [message], []]
+
+
+async def another_process_changes_the_groups_of_a_channel():
+    owner, view = ChannelLayer(), ChannelLayer()
+    channel = await owner.new_channel()
+    await view.group_add("far", channel)
+    await view.group_send("far", {"type": "one"})
+    await view.group_discard("far", channel)
+    await view.group_send("far", {"type": "two"})
+    await view.send(channel, {"type": "three"})
+    assert await waiting(owner, channel) == [{"type": "one"}, {"type": "three"}]
+    await view.group_add("far", "specific.0123456789abcdef!dead")
+
+
+async def a_full_channel_refuses_sends_and_drops_those_of_groups():
+    layer = ChannelLayer(capacity=2, channel_capacity={"tiny*": 1})
+    channel = await layer.new_channel()
+    await layer.group_add("full", channel)
+    for number in range(3):
+        await layer.group_send("full", {"n": number})
+    with pytest.raises(ChannelFull):
+        await layer.send(channel, END)
+    assert [await layer.receive(channel), *await waiting(layer, channel)] == [{"n": 0}, {"n": 1}]
+    await layer.send("tiny", END)
+    with pytest.raises(ChannelFull):
+        await layer.send("tiny", END)
+
+
+async def a_named_channel_waits_for_a_worker_and_gives_each_message_to_one():
+    sender, worker = ChannelLayer(), ChannelLayer()
+    await sender.send("thumbnails", {"n": 0})
+    assert await worker.receive("thumbnails") == {"n": 0}
+    await sender.send("thumbnails", {"n": 1})
+    assert await worker.receive("thumbnails") == {"n": 1}
+    other = ChannelLayer()
+    first = asyncio.create_task(other.receive("thumbnails"))
+    sent = 2
+    while not first.done():
+        await sender.send("thumbnails", {"n": sent})
+        sent += 1
+    await sender.send("thumbnails", END)
+    await sender.send("thumbnails", END)
+    seen = [first.result()]
+    for layer in (worker, other):
+        while (message := await layer.receive("thumbnails")) != END:
+            seen.append(message)
+    assert sorted(message["n"] for message in seen) == list(range(2, sent))
+
+
+async def flush_empties_channels_and_groups_everywhere():
+    one, other = ChannelLayer(), ChannelLayer()
+    channel = await other.new_channel()
+    await other.group_add("flushed", channel)
+    await one.send(channel, {"type": "old"})
+    await one.send("unread", {"type": "old"})
+    await one.flush()
+    await one.group_send("flushed", {"type": "new"})
+    assert (await waiting(other, channel), await waiting(other, "unread")) == ([], [])
+
+
+async def only_a_channel_without_a_consumer_leaves_its_groups():
+    channel_layer.SWEEP_EVERY = 0
+    layer = ChannelLayer(group_expiry=1e-6)
+    busy, abandoned = await layer.new_channel(), await asyncio.create_task(layer.new_channel())
+    await layer.group_add("swept", busy)
+    await layer.group_add("swept", abandoned)
+    await layer.new_channel()
+    await layer.group_send("swept", {"type": "late"})
+    assert (await waiting(layer, busy), await waiting(layer, abandoned)) == ([{"type": "late"}], [])
+    layer = ChannelLayer(expiry=0.05, prefix="busy")
+    await layer.group_add("busy", await asyncio.create_task(layer.new_channel()))
+    listeners = cluster.status().broadcasts[0].listeners
+    while cluster.status().broadcasts[0].listeners >= listeners:  # the group's messages don't keep it there
+        await layer.group_send("busy", END)
+
+
+async def what_the_layer_cannot_do_is_refused():
+    layer = ChannelLayer()
+    with pytest.raises(InvalidRequest, match="can't join a group"):
+        await layer.group_add("room", "named")
+    with pytest.raises(InvalidRequest, match="another process"):
+        await layer.receive(await ChannelLayer().new_channel())
+    for message in ("text", {"at": datetime.date.min}, {(1, 2): 3}):
+        with pytest.raises(TypeError):
+            await layer.group_send("room", message)
+    with pytest.raises(MessageTooLarge):
+        await layer.group_send("room", {"data": bytes(1 << 20)})
+    with pytest.raises(TypeError, match="Group name"):
+        await layer.group_send("a room", END)
+    with pytest.raises(ImproperlyConfigured, match="no option hosts"):
+        ChannelLayer(hosts=[])
+    with pytest.raises(ImproperlyConfigured, match="capacity=0"):
+        ChannelLayer(capacity=0)
+
+
+class Echo(AsyncJsonWebsocketConsumer):
+    groups = ("news",)
+
+    async def news(self, event):
+        await self.send_json(event["text"])
+
+
+@cluster.task(name="announce")
+def announce(text: str) -> None:
+    async_to_sync(get_channel_layer().group_send)("news", {"type": "news", "text": text})
+
+
+async def a_task_reaches_a_consumer():
+    socket = WebsocketCommunicator(Echo.as_asgi(), "/")
+    await socket.connect(60)
+    await asyncio.to_thread(cluster.work)
+    await announce.aenqueue("done")
+    assert await socket.receive_json_from(60) == "done"
+    await socket.disconnect(timeout=60)
+
+
+def each_call_may_have_its_own_loop():
+    layer = get_channel_layer()
+    channel = async_to_sync(layer.new_channel)()
+    async_to_sync(layer.group_add)("loops", channel)
+    for number in range(20):
+        async_to_sync(layer.group_send)("loops", {"n": number})
+    assert [async_to_sync(layer.receive)(channel)["n"] for _ in range(20)] == list(range(20))
+
+
+if __name__ == "__main__":
+    each_call_may_have_its_own_loop()
+    for check in (
+        groups_reach_their_channels_in_all_layers_with_one_prefix,
+        another_process_changes_the_groups_of_a_channel,
+        a_full_channel_refuses_sends_and_drops_those_of_groups,
+        a_named_channel_waits_for_a_worker_and_gives_each_message_to_one,
+        flush_empties_channels_and_groups_everywhere,
+        what_the_layer_cannot_do_is_refused,
+        a_task_reaches_a_consumer,
+        only_a_channel_without_a_consumer_leaves_its_groups,
+    ):
+        print(check.__name__, file=sys.stderr)
+        asyncio.run(asyncio.wait_for(check(), 60))
+    cluster.stop()
+    print("all have passed")

@@ -1,0 +1,93 @@
+"""Django Channels with coterie as its channel layer."""
+
+import contextlib
+import os
+import signal
+import socket
+import sys
+from pathlib import Path
+
+import pytest
+
+from coterie import Cluster
+from coterie.transport.secret import new_secret
+from tests.browser import CHROMIUM, Browser
+from tests.ports import free_entry, free_port
+from tests.product.nodes import node_of
+from tests.servers.support import running
+from tests.waiting import eventually
+
+pytest.importorskip("channels")
+
+PATIENCE = 180
+
+
+def test_the_layer_follows_the_specification(tmp_path):
+    try:
+        with running(tmp_path, sys.executable, str(Path(__file__).with_name("channel_layer_checks.py"))) as checks:
+            assert checks.wait(PATIENCE) == 0
+    finally:
+        if node := node_of(tmp_path / ".coterie"):
+            os.kill(node, signal.SIGKILL)
+    assert "all have passed" in (tmp_path / "output").read_text()
+
+
+class Replica:
+    """A server of the chat with its node, and a user whose browser is connected to it."""
+
+    def __init__(self, stack, directory, variables):
+        directory.mkdir()
+        self.directory, self.port = directory, free_port()
+        variables = variables | {"COTERIE_DATA": str(directory / "data"), "PYTHONPATH": str(Path(__file__).parents[2])}
+        command = ("-m", "daphne", "-b", "127.0.0.1", "-p", str(self.port), "tests.servers.chat_app:application")
+        self.server = stack.enter_context(running(directory, sys.executable, *command, **variables))
+        self.browser = Browser(directory / "profile")
+        stack.callback(self.browser.close)
+
+    def listens(self):
+        with socket.socket() as sock:
+            return sock.connect_ex(("127.0.0.1", self.port)) == 0
+
+    def join(self, replica):
+        eventually(replica.listens, within=PATIENCE)
+        self.browser.open(f"http://127.0.0.1:{replica.port}/lobby")
+        self.browser.wait_for("open", "#state", PATIENCE)
+
+    def say(self, text, *hearers):
+        self.browser.run(f"text.value = {text!r}; say.click()")
+        for hearer in hearers:
+            hearer.browser.wait_for(text, "#lines", PATIENCE)
+
+    def lines(self):
+        return self.browser.text("#lines").split()
+
+    def status(self):
+        with Cluster(data_dir=self.directory / "data", worker=False) as guest:
+            return guest.status(local=True)
+
+    def kill(self):
+        node = node_of(self.directory / "data")
+        os.killpg(self.server.pid, signal.SIGKILL)
+        os.kill(node, signal.SIGKILL)
+
+
+@pytest.mark.long
+@pytest.mark.skipif(not CHROMIUM, reason="needs Chromium")
+def test_a_chat_on_three_replicas_goes_on_when_the_leader_is_killed(tmp_path):
+    variables = {"COTERIE_HOSTS": ",".join(free_entry() for _ in range(3)), "COTERIE_SECRET": new_secret()}
+    with contextlib.ExitStack() as stack:
+        replicas = [Replica(stack, tmp_path / name, variables) for name in "abc"]
+        for replica in replicas:
+            replica.join(replica)
+        eventually(lambda: all(replica.status().may_fail == 1 for replica in replicas), within=PATIENCE)
+        for number, replica in enumerate(replicas):
+            replica.say(f"hello-{number}", *replicas)
+        doomed, one, other = sorted(replicas, key=lambda replica: replica.status().role != "leader")
+        doomed.kill()
+        one.say("during", one, other)
+        other.say("the-election", one, other)
+        doomed.browser.wait_for("closed", "#state", PATIENCE)
+        doomed.join(one)
+        doomed.say("back", *replicas)
+        assert one.lines() == other.lines() == ["hello-0", "hello-1", "hello-2", "during", "the-election", "back"]
+        assert doomed.lines() == ["back"]

@@ -1,0 +1,66 @@
+"""Django's cache API on a node in memory, in a process of its own."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from tests.servers.support import output_of
+
+PROGRAM = """
+import asyncio, datetime, warnings
+import django, pytest
+from django.conf import settings
+
+BACKEND = {"BACKEND": "coterie.django.Cache"}
+settings.configure(INSTALLED_APPS=["coterie.django"], COTERIE={"REQUEST_TIMEOUT": 60}, CACHES={"default": BACKEND, "other": BACKEND | {"LOCATION": "other"}})
+django.setup()
+django.test.utils.setup_test_environment()
+
+import attrs
+from django.core.cache import cache, caches
+from coterie import PayloadTooLarge
+from coterie.actors.memory import cache_calls
+from coterie.django import cluster
+
+cache_calls.READ_TIMEOUT = 60
+values = {"true": True, "none": None, "one": 1, "huge": 10**30, "text": "1", "date": datetime.date(2024, 2, 29)}
+assert cache.set_many(values) == []
+assert repr(cache.get_many([*values, "absent"])) == repr(values)
+assert (cache.has_key("none"), cache.add("none", 1), cache.get_or_set("new", lambda: 5), cache.decr("new", 7)) == (True, False, 5, -2)
+assert cluster.cache("django").get(":1:new") == -2
+pytest.raises(ValueError, cache.incr, "absent")
+pytest.raises(TypeError, cache.incr, "text")
+cache.set("one", 2, timeout=0)
+assert (cache.touch("true", -1), cache.get_many(["one", "true"])) == (True, {})
+with warnings.catch_warnings(action="ignore"):
+    cache.set_many({"k" * 2000 + "a": 1, "k" * 2000 + "b": 2})
+    assert cache.get("k" * 2000 + "a") == 1
+pytest.raises(PayloadTooLarge, cache.set, "text", "x" * 2**20)
+assert cache.set_many({"date": "x" * 2**20, "small": 0}) == ["date"]
+assert cache.get_many(["text", "date", "small"]) == {"small": 0}
+
+async def count():
+    await cache.aset_many({"n": 0})
+    assert sorted(await asyncio.gather(*(cache.aincr("n") for _ in range(20)))) == list(range(1, 21))
+    await cache.adelete_many(["small"])
+    assert (await cache.aget_many(["n", "small"]), await cache.ahas_key("n"), await cache.adecr("n")) == ({"n": 20}, True, 19)
+
+asyncio.run(count())
+caches["other"].set("n", 7)
+cache.clear()
+assert (cache.get("n"), caches["other"].get("n")) == (None, 7)
+
+topology = cluster.ref.actor._observed.topology
+cluster.ref.cache.tell(attrs.evolve(topology, behind=frozenset({"n7"})))
+pytest.raises(ValueError, cache.incr, "n")
+assert (cache.set("n", 1), cache.get("n", "miss"), cache.add("n", 1), caches["other"].delete("n")) == (None, "miss", True, False)
+assert "upgrade n7" in str(pytest.raises(Exception, cluster.cache("other").get, "n").value)
+cluster.ref.cache.tell(topology)
+assert (caches["other"].get("n"), cache.add("n", 1), cache.get("n")) == (None, True, 1)
+cluster.stop()
+print("done")
+"""
+
+
+def test_the_backend_has_the_whole_api_and_only_misses_beside_old_nodes(tmp_path: Path) -> None:
+    assert output_of(tmp_path, "import django.test.utils\n" + PROGRAM).split()[-1] == "done"

@@ -1,0 +1,127 @@
+"""Deliberate bugs of the cache, which the `cache` world must find.
+
+Each comes with the promise that it breaks. See `tests.sim.bugs` for how to plant one.
+"""
+
+from __future__ import annotations
+
+import math
+from types import SimpleNamespace
+
+from coterie.actors.errors import Indeterminate
+from coterie.actors.memory import cache, cache_calls
+from coterie.actors.memory.cache import Keeper
+from coterie.actors.memory.cache_calls import Caller
+from coterie.actors.memory.cache_store import Store
+from tests.sim.state.bugs import Patch
+
+
+def _with_fence(**fields: object) -> Patch:
+    original = Caller._fence
+    return Caller, "_fence", lambda self, *arguments: original(self, *arguments)._replace(**fields)
+
+
+def cache_answers_without_a_proof() -> Patch:
+    """A node answers as long as it believes that it leads."""
+    original = Keeper.request
+    return Keeper, "request", lambda self, answer, changes, data, now, lease: original(self, answer, changes, data, now, self._term)
+
+
+def cache_request_joins_an_earlier_proof() -> Patch:
+    """A proof also covers the requests that arrived after it was made."""
+    original = Keeper.confirmed
+
+    def confirmed(self, term, now):
+        self._proving, self._waiting = [*self._proving, *self._waiting], []
+        original(self, term, now)
+
+    return Keeper, "confirmed", confirmed
+
+
+def cache_survives_its_term() -> Patch:
+    """A node that leads again still has its entries."""
+    return Store, "clear_all", lambda self: None
+
+
+def cache_answers_after_the_handover() -> Patch:
+    """The old leader carries out a proven change whose key it has already handed over."""
+    return Keeper, "_seal", lambda self: None
+
+
+def cache_of_any_term_is_handed_over() -> Patch:
+    """The new leader takes entries although another one has led in between."""
+    original = Keeper.give
+    return Keeper, "give", lambda self, request, now: original(self, cache._TERM.pack(self._term), now)
+
+
+def cache_is_not_handed_over() -> Patch:
+    return Keeper, "offered", lambda self, term: None
+
+
+def cache_sessions_are_not_handed_over() -> Patch:
+    """An increment whose answer was lost counts again on the new leader."""
+    original = Keeper.give
+    return Keeper, "give", lambda self, request, now: self._sessions.clear() or original(self, request, now)
+
+
+def cache_change_has_no_deadline() -> Patch:
+    """A change takes effect after its call has raised."""
+    original = Keeper._change_once
+
+    def change_once(self, operation, fence, now):
+        return original(self, operation, fence._replace(deadline=math.inf), now)
+
+    return Keeper, "_change_once", change_once
+
+
+def cache_forgets_interrupted_changes() -> Patch:
+    """An interrupted change overtakes a later one of its process."""
+    return _with_fence(floor=0, abandoned=[])
+
+
+def cache_put_is_repeated_after_a_crash() -> Patch:
+    """A value whose answer was lost returns, although others have read and replaced it."""
+    return cache_calls, "wire", SimpleNamespace(**vars(cache_calls.wire) | {"HANDOVER_BITS": 64})
+
+
+def cache_sessions_end_early() -> Patch:
+    return _with_fence(keep=0.0)
+
+
+def cache_call_raises_before_its_deadline() -> Patch:
+    """A call raises as soon as its connection ends, while its request is still on the way."""
+    original = Caller._outcome
+
+    def outcome(self, answer):
+        return (cache_calls._REFUSED, answer) if isinstance(answer, Indeterminate) else original(self, answer)
+
+    return Caller, "_outcome", outcome
+
+
+def cache_keeps_entries_beside_old_nodes() -> Patch:
+    """Entries come back after a time in which Django's deletes did nothing."""
+    original = Keeper.set_view
+
+    def set_view(self, view, now):
+        self._view = self._view._replace(old=view.old)
+        original(self, view, now)
+
+    return Keeper, "set_view", set_view
+
+
+BROKEN = {
+    cache_answers_without_a_proof: "lie",
+    cache_request_joins_an_earlier_proof: "lie",
+    cache_survives_its_term: "lie",
+    cache_answers_after_the_handover: "lie",
+    cache_of_any_term_is_handed_over: "lie",
+    cache_is_not_handed_over: "kept",
+    cache_sessions_are_not_handed_over: "count",
+    cache_change_has_no_deadline: "lie",
+    cache_forgets_interrupted_changes: "lie",
+    cache_put_is_repeated_after_a_crash: "lie",
+    cache_sessions_end_early: "count",
+    cache_call_raises_before_its_deadline: "lie",
+    cache_keeps_entries_beside_old_nodes: "lie",
+}
+CACHE_BUGS = {bug.__name__: bug for bug in BROKEN}

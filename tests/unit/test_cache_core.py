@@ -1,0 +1,143 @@
+"""The store of the cache against a plain model, and its calls in virtual time."""
+
+from __future__ import annotations
+
+import math
+import random
+
+import pytest
+
+from coterie import DeadlineExceeded, Indeterminate, NoQuorum
+from coterie.actors.memory import cache_messages as wire
+from coterie.actors.memory.cache import Keeper, View
+from coterie.actors.memory.cache_calls import PROBE_TIMEOUT, READ_OUTAGE, READ_TIMEOUT, Caller
+from coterie.actors.memory.cache_store import ENTRY_BYTES, PREFIX, SPACE_BYTES, Store
+
+NO_LEADER = wire.refusal(wire.NO_LEADER, "no leader")
+
+
+def size_of(model: dict) -> int:
+    return sum(PREFIX + len(key) + len(value) + ENTRY_BYTES for (_, key), value in model.items()) + SPACE_BYTES * len(
+        {name for name, _ in model}
+    )
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_the_least_recently_used_key_of_all_caches_goes_first(seed):
+    rng, store, model = random.Random(seed), Store(12_000), {}
+    for _ in range(2000):
+        name, key, draw = rng.choice("abcd"), b"%d" % rng.randrange(8), rng.random()
+        value = model.pop((name, key), None)
+        if draw < 0.5:
+            model[name, key] = bytes(rng.randrange(1000))
+            store.put(name, key, model[name, key], rng.choice((math.inf, 50.0, 1e6)), 0.0)
+            while size_of(model) > store.size:
+                del model[next(iter(model))]
+        elif draw < 0.85:
+            assert (store.get(name, key, 0.0) or [None])[0] == value
+            model |= {} if value is None else {(name, key): value}
+        elif draw < 0.95:
+            assert store.delete(name, key, 0.0) is (value is not None)
+        else:
+            store.clear(name)
+            model = {each: value for each, value in model.items() if each[0] != name}
+        assert size_of(model) <= store.bytes <= store.size
+    assert not store.reclaim(0.0, 100)
+    assert store.bytes == size_of(model)
+
+
+def test_expired_keys_are_freed_unread_and_before_a_live_one():
+    store = Store(SPACE_BYTES + 100 * (ENTRY_BYTES + PREFIX + 2))
+    store.put("c", b"xx", b"", math.inf, 0.0)
+    for number in range(99):
+        store.put("c", b"%02d" % number, b"", 600.0, 0.0)
+    assert (store.get("c", b"00", 599.9) is not None, store.get("c", b"00", 600.0)) == (True, None)
+    assert store.reclaim(640.0, 10)
+    for number in range(50):
+        store.put("c", b"%02d" % number, b"", math.inf, 640.0)
+    assert not store.reclaim(640.0, 100)
+    assert (len(store.spaces["c"].entries), store.evictions, store.get("c", b"xx", 640.0) is not None) == (51, 0, True)
+
+
+def test_a_handover_begins_with_the_latest_keys_of_each_cache_and_keeps_the_order():
+    old, new = Store(1 << 20), Store(2 * SPACE_BYTES + 3 * (ENTRY_BYTES + PREFIX + 1))
+    for name, key in ("a1", "b1", "a2", "a3", "b2"):
+        old.put(name, key.encode(), b"", math.inf, 0.0)
+    taken = [old.take() for _ in range(5)]
+    assert [name + key.decode() for name, key, _ in taken] == ["a3", "b2", "a2", "b1", "a1"]
+    for name, key, (value, expiry, _, used) in taken:
+        new.put(name, key, value, expiry, 0.0, used)
+    assert [(name, key) for name, key, _ in taken if new.get(name, key, 0.0)] == [("a", b"3"), ("b", b"2"), ("a", b"2")]
+
+
+def test_a_call_that_never_continues_does_not_make_the_leader_keep_later_results():
+    outage, delete = Outage(None), wire.Operation(wire.DELETE, "c", [b"k"])
+    stuck = outage.caller.change(delete, 5.0)
+    next(stuck)
+    outage.now += 6
+    _, fence = wire.decode_request(next(outage.caller.change(delete, 5.0)).data, changes=True)
+    assert fence.floor == fence.number == 2
+
+
+class Outage:
+    """A caller whose attempts all get the same answer, in virtual time."""
+
+    def __init__(self, answer) -> None:
+        self.now, self.answer = 100.0, answer
+        self.caller = Caller(1, lambda: self.now)
+
+    def seconds(self, steps, result) -> float:
+        began, answer = self.now, None
+        with pytest.raises(StopIteration if isinstance(result, list) else result) as end:
+            while True:
+                step = steps.send(answer)
+                answer = None if isinstance(step, float) else self.answer
+                self.now += step if answer is None else step.timeout if isinstance(answer, DeadlineExceeded) else 0.0
+        assert not isinstance(result, list) or end.value.value == result
+        return self.now - began
+
+    def get(self) -> float:
+        return self.seconds(self.caller.get("c", [b"k"]), [None])
+
+    def delete(self, error) -> float:
+        return self.seconds(self.caller.change(wire.Operation(wire.DELETE, "c", [b"k"]), 5.0), error)
+
+
+def test_an_interrupted_change_can_t_follow_a_later_one_of_its_process():
+    keeper, caller, answers = Keeper(1 << 20, None, random.Random(0)), Caller(1, lambda: 0.0), []
+    keeper.set_view(View(1, "n1", leads=True), 0.0)
+
+    def answer(request) -> bytes:
+        keeper.request(answers.append, isinstance(request, wire.CacheChange), request.data, 0.0, lease=1)
+        return answers.pop()
+
+    def finish(steps):
+        with pytest.raises(StopIteration) as end:
+            steps.send(answer(next(steps)))
+        return end.value.value
+
+    slow, old, new = (caller.change(wire.Operation(wire.PUT, "c", [b"k"], [value]), 5.0) for value in (b"", b"old", b"new"))
+    slow.send(answer(next(slow)))  # it learns the epoch, and stays open
+    late = next(old)
+    old.close()
+    finish(new)
+    answer(late)
+    assert finish(caller.get("c", [b"k"])) == [b"new"]
+
+
+def test_only_the_first_calls_of_an_outage_wait():
+    outage = Outage(NO_LEADER)
+    assert (outage.get(), outage.get()) == (pytest.approx(READ_OUTAGE, abs=0.1), 0)
+    assert (outage.delete(NoQuorum), outage.delete(NoQuorum)) == (pytest.approx(5 - READ_OUTAGE, abs=0.2), 0)
+    outage.now += 60
+    assert outage.get() == pytest.approx(READ_OUTAGE, abs=0.1)
+
+
+def test_reads_wait_only_briefly_for_a_node_that_hangs():
+    outage = Outage(DeadlineExceeded("no answer"))
+    assert (outage.get(), outage.get()) == (READ_TIMEOUT, PROBE_TIMEOUT)
+
+
+def test_a_change_that_may_be_under_way_raises_only_after_its_deadline():
+    outage = Outage(Indeterminate("the connection ended"))
+    assert [outage.delete(Indeterminate) for _ in range(2)] == pytest.approx([5, 5])
