@@ -297,10 +297,11 @@ class Router:
                 if len(self._gone) > MAX_GONE:
                     del self._gone[next(iter(self._gone))]
         for member in sorted({*live, *expected}):
-            if (outlet := self._outlets.get(member)) is None:
-                outlet = self._outlets[member] = Outlet(member)
+            if member not in self._outlets:
+                self._outlets[member] = Outlet(member)
                 if self._sent_at > self._gone.pop(member, now) - UNNOTICED:
-                    outlet.lost[EVERY_NAME] = 1
+                    self._outlets[member].lost[EVERY_NAME] = 1
+            outlet = self._outlets[member]
             if member in live and not outlet.live and member in self._sources:
                 self._sources[member].late = False
             outlet.live = member in live
