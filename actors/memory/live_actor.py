@@ -1,4 +1,4 @@
-"""The actor that connects the `Router` to the processes, the streams and the clock."""
+"""The actor that connects the `Router` to processes, streams and the clock."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Decides where the broadcasts of one node go. It uses no clock, thread or socket.
+"""Routes the broadcasts of one node. It uses no clock, thread or socket.
 
 A node with messages opens a stream to each member, which answers with the names that its processes want. Until then the messages wait.
 So a new listener has to wait only for the nodes whose streams are open, and a cluster without broadcasts has no streams.

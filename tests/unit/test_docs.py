@@ -20,8 +20,9 @@ from tools import generate_api, generate_cli_reference, generate_configuration, 
 ROOT = Path(__file__).parents[2]
 PAGES = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md"))]
 FOLDERS = ("actors", "benchmarks", "coterie", "deploy", "docs", "examples", "proto", "tests", "tools", "transport")
-# These look like paths of the repository, but nodes and commands create them. Four are names of threads.
+# These look like paths of the repository, but nodes and commands create them. Five are names of threads.
 ELSEWHERE = {
+    "coterie/broadcasts",
     "coterie/enqueue",
     "coterie/log",
     "coterie/trace",
@@ -146,6 +147,7 @@ def test_errors_and_messages_exist(page: Path) -> None:
     """A CamelCase name must be defined in the code or listed here."""
     theirs = {
         "KillMode",
+        "ChannelFull",
         "ImproperlyConfigured",
         "InvalidTask",
         "TaskResultDoesNotExist",

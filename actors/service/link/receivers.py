@@ -1,4 +1,4 @@
-"""The application's actors that a shared node calls: handlers, watches and listeners.
+"""The handlers, watches and listeners that a shared node calls.
 
 The node knows each of them by a number. They outlive the node, so `Session` announces them again on each new connection.
 The `call` methods run in the connection's thread, and the others in the thread of `Session`.
@@ -378,7 +378,7 @@ class Listeners:
             connection.ask(Listen(some, again=True), answer)
 
     def _resumed(self, names: tuple[str, ...], answer: LightFuture[None]) -> None:
-        """Report the gap only now, so that a listener that reloads its state misses nothing."""
+        """Report the end of a gap, so that a listener that reloads now misses nothing."""
         if isinstance(answer.error, VersionMismatch):
             self.end(too_old(self._node))
         elif isinstance(answer.error, (AccessDenied, Overloaded, InvalidRequest)):

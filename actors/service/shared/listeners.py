@@ -1,4 +1,4 @@
-"""A process's end of broadcasts: it numbers what it sends, and queues what it gets.
+"""A process's end of broadcasts: numbers what it sends, queues what it gets.
 
 The node sends one copy of a message to the process, and the `Hub` passes it to each listener. No code of the application runs meanwhile.
 """
