@@ -206,7 +206,7 @@ class Keeper:
 
     def _answer(self, changes: bool, data: bytes, now: float) -> bytes:
         if self._view.old:
-            return old_nodes(self._view.old)
+            return refusal(OLD_NODES, wire.too_old(self._view.old))
         try:
             operation, fence = wire.decode_request(data, changes)
         except WireError as error:
@@ -434,7 +434,7 @@ class Relay:
 
     def _refusal(self) -> bytes:
         if self._leader_is_old():
-            return old_nodes(self._view.old)
+            return refusal(OLD_NODES, wire.too_old(self._view.old))
         return refusal(NO_LEADER, f"the Raft port of the leader {self._view.leader} does not answer") if self._refused else _NO_LEADER
 
     def _send(self, answer: Answer, changes: bool, data: bytes, now: float) -> None:
@@ -519,7 +519,3 @@ class CacheCore:
         """Answer all waiting requests."""
         self.keeper.close()
         self.relay.close()
-
-
-def old_nodes(names: tuple[str, ...]) -> bytes:
-    return refusal(OLD_NODES, f"the cache needs coterie 0.3.0 on all nodes; upgrade {', '.join(names)}")

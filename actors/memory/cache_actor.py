@@ -129,7 +129,7 @@ class CacheActor(Actor[CacheMessage]):
         if type(message) is GetCacheStatus:
             return keeper.status()
         if type(message) is Topology:
-            old = message.behind | (message.foreign & message.servers)  # a voter of go-cluster keeps no lease
+            old = message.without_cache | (message.foreign & message.servers)  # a voter of go-cluster keeps no lease
             self._view = View(message.term, message.leader_id, message.leads, tuple(sorted(old)))
             self._core.set_view(self._view, now)
         elif type(message) is Offered:

@@ -6,6 +6,7 @@ A process encodes an operation, and only the leader decodes it. The nodes betwee
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 import attrs
@@ -94,6 +95,11 @@ class Fence(NamedTuple):
 def refusal(outcome: int, text: str) -> bytes:
     """Encode the answer to an attempt that no leader has looked at."""
     return pack((outcome, text, 0, 0.0))
+
+
+def too_old(nodes: Iterable[str]) -> str:
+    """Return the text of the error for nodes that keep the cache off."""
+    return f"some nodes run a version without the cache; upgrade {', '.join(nodes)}"
 
 
 def decode_request(data: bytes, changes: bool) -> tuple[Operation, Fence | None]:

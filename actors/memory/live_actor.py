@@ -83,9 +83,9 @@ class LiveActor(Actor[LiveActorMessage]):
         elif isinstance(message, _FromOutlet):
             router.from_outlet(*message, now)
         elif isinstance(message, Topology):
-            self._old = sorted(message.behind & message.live)
+            self._old = sorted(message.without_cache & message.live)
             router.leader = message.leader_id
-            others = {self.node} | message.behind | message.foreign
+            others = {self.node} | message.without_cache | message.foreign
             router.set_members(message.raft_addr.keys() - others, message.servers - others, now)
         elif isinstance(message, Listen):
             if message.receiver is None:

@@ -137,7 +137,7 @@ class LiveDropped(Request[None]):
 def too_old(*nodes: str) -> VersionMismatch:
     """Return the error for nodes that know no broadcasts."""
     names = ", ".join("the node that this client uses" if node == "client" else node for node in nodes)
-    return VersionMismatch(f"broadcasts need version 0.3.0 on all nodes; upgrade {names}")
+    return VersionMismatch(f"some nodes run a version without broadcasts; upgrade {names}")
 
 
 LiveRequest = Broadcast | SendToOne | DiscardKept | Listen | StopListening | LiveDropped

@@ -24,6 +24,7 @@ META_GRPC = "grpc"
 META_HTTP = "http"
 META_RAFT = "raft"
 META_READS = "reads"  # the newest format of the log that this member reads; missing up to version 0.1.0
+META_CACHE = "cache"  # this member has the cache and broadcasts. META_READS doesn't tell, because they need no log
 META_LEADS = "leads"  # the term in which this member leads; missing if it does not lead
 META_DIRECTORY = "dir"  # the id of the data directory
 META_CLUSTER = "cluster"  # the cluster of this member's log: NO_CLUSTER, SOME_CLUSTER, or an id
@@ -39,7 +40,7 @@ SOME_CLUSTER = "?"
 # Metadata that the roster does not contain.
 TRANSIENT = frozenset(
     {META_READS, META_LEADS, META_DIRECTORY, META_CLUSTER, META_WANTS, META_EXPECT, META_FOUNDER, META_PROMISES, META_CUT_OFF}
-    | {META_GROUP, META_SAW}
+    | {META_GROUP, META_SAW, META_CACHE}
 )
 LIVE = ("alive", "suspect")
 
@@ -73,6 +74,7 @@ def topology(
     # After a short network failure, gossip may still report the leader as failed. This node still needs the leader's addresses to forward
     # publishes.
     reachable = live | {m.id: m.meta for m in membership.members if m.id == leader and m.state != "left"}
+    others = [m for m in membership.members if (m.id in live or m.id in servers) and m.id != me]
     return Topology(
         term=term,
         leader_id=leader,
@@ -88,7 +90,8 @@ def topology(
         silent=raft.silent,
         foreign=frozenset(name for name, meta in live.items() if is_foreign(meta)),
         older=frozenset(name for name, meta in live.items() if META_GRPC in meta and META_READS not in meta),
-        behind=frozenset(m.id for m in membership.members if (m.id in live or m.id in servers) and m.id != me and _is_behind(m.meta)),
+        behind=frozenset(m.id for m in others if _is_behind(m.meta)),
+        without_cache=frozenset(m.id for m in others if META_GRPC in m.meta and META_CACHE not in m.meta),
         voters=tuple(_voter(server, membership) for server in raft.servers if server.suffrage == "voter"),
         makes={m.id: META_GRPC in m.meta for m in membership.members if m.state != "left" and (META_GRPC in m.meta or is_foreign(m.meta))},
         servers=frozenset(servers),
@@ -185,7 +188,8 @@ def own_meta(addresses: Mapping[str, str], leads_in: int | None) -> dict[str, st
         addresses: See `Components.addresses`.
         leads_in: The term in which this node leads, None if it does not.
     """
-    meta = {META_MGMT: addresses["mgmt"], META_GRPC: addresses["grpc"], META_RAFT: addresses["raft"], META_READS: str(FORMAT)}
+    meta = {META_MGMT: addresses["mgmt"], META_GRPC: addresses["grpc"], META_RAFT: addresses["raft"]}
+    meta |= {META_READS: str(FORMAT), META_CACHE: "1"}
     if addresses["http"] != addresses["mgmt"]:  # the management address serves gRPC
         meta[META_HTTP] = addresses["http"]
     if leads_in is not None:

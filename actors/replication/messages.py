@@ -254,11 +254,12 @@ class Topology:
         leader_id: "" if no leader is known.
         leads: This node leads, and has committed an entry of its term.
         grpc_addr: The gRPC addresses of live members, by id.
-        raft_addr: The Raft addresses of the same members. Those of version 0.2.0 or earlier accept no streams of `memory` there.
+        raft_addr: The Raft addresses of the same members.
         in_quorum: This node is in the Raft configuration, so it gets entries through Raft and not over a stream.
         foreign: Live members that run go-cluster.
         older: Live members that run version 0.1.0 or earlier, according to gossip.
         behind: Live members, and servers of the quorum, that run version 0.2.0 or earlier, according to gossip.
+        without_cache: Those of the same members whose version has neither the cache nor broadcasts. It includes `behind`.
         voters: The rows of the quorum's servers in the roster. If gossip does not know a server, its `meta` is None and its `addr` is the
             Raft address.
         makes: For each member in gossip that has not left: True if it runs coterie, False if it runs go-cluster.
@@ -280,6 +281,7 @@ class Topology:
     makes: dict[str, bool] = attrs.field(factory=dict)
     servers: frozenset[str] = frozenset()
     raft_addr: dict[str, str] = attrs.field(factory=dict)
+    without_cache: frozenset[str] = frozenset()
 
     @property
     def foreign_leader(self) -> str:

@@ -352,10 +352,6 @@ def map_view(document: Document) -> RenderableType:
 
 def cache_view(document: Document) -> RenderableType:
     """Format the document of `coterie cache`."""
-    if document["OldNodes"]:
-        return Text(
-            f"the cache and broadcasts are off: they need coterie 0.3.0 on all nodes; upgrade {', '.join(document['OldNodes'])}", "yellow"
-        )
     counts = [(name.lower(), f"{document[name]:,}") for name in ("Keys", "Hits", "Misses", "Evictions", "Expired")]
     facts = _facts([("memory", f"{_size(document['Used'])} of {_size(document['Limit'])}"), *counts])
     table = _table("cache", "keys", "memory")

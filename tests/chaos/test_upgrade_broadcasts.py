@@ -32,7 +32,7 @@ def test_broadcasts_name_the_old_nodes_and_work_once_they_are_gone(tmp_path: Pat
         new = nodes["n1"]
         command = ("-m", "coterie.cli", "run", "--id", "elder", "--data", "data", "--join", new.ref.addresses()["gossip"], *ports)
         with running(tmp_path, sys.executable, *command, PYTHONPATH=str(old)):
-            expected = "VersionMismatch: broadcasts need version 0.3.0 on all nodes; upgrade elder"
+            expected = "VersionMismatch: some nodes run a version without broadcasts; upgrade elder"
             eventually(lambda: refusal(new) == expected, within=WAIT)
             with pytest.raises(VersionMismatch, match="upgrade elder"):
                 new.listen("other")

@@ -89,11 +89,18 @@ def test_any_claim_of_leadership_in_gossip_is_handled(claims: dict[str, str]) ->
 
 def test_only_a_leader_publishes_its_term_in_gossip() -> None:
     addresses = {"mgmt": "a:1", "http": "a:1", "grpc": "a:2", "raft": "a:3", "gossip": "a:4"}
-    assert own_meta(addresses, None) == {"mgmt": "a:1", "grpc": "a:2", "raft": "a:3", "reads": "6"}
+    assert own_meta(addresses, None) == {"mgmt": "a:1", "grpc": "a:2", "raft": "a:3", "reads": "6", "cache": "1"}
     assert own_meta(addresses, 7)["leads"] == "7"
     assert own_meta(addresses | {"mgmt": "a:2"}, None)["http"] == "a:1", (
         "the HTTP address is published if the management address serves gRPC"
     )
+
+
+def test_a_member_lacks_the_cache_unless_it_says_otherwise_whatever_format_it_reads() -> None:
+    members = member("n1"), member("n2", reads="6", cache="1"), member("n3", reads="6"), member("n4", reads="5")
+    gone = member("voter", "failed", reads="6"), member("other", "failed", reads="6")
+    seen = topology("n1", raft("n1", "voter"), MembershipView((*members, *gone)))
+    assert (seen.without_cache, seen.behind) == ({"n3", "n4", "voter"}, {"n4"})
 
 
 def test_roster_consists_of_the_voters_with_their_gossip_metadata() -> None:

@@ -16,7 +16,7 @@ import pykka
 from coterie.actors.errors import CoterieError, DeadlineExceeded, InvalidRequest, NoQuorum, PayloadTooLarge, VersionMismatch
 from coterie.actors.memory import cache_messages as wire
 from coterie.actors.memory.cache_calls import Caller, Steps, batches
-from coterie.actors.memory.cache_messages import Operation
+from coterie.actors.memory.cache_messages import Operation, too_old
 from coterie.actors.runtime import clock, forks
 from coterie.actors.service.futures import resolved
 from coterie.actors.service.link import Link
@@ -135,7 +135,7 @@ def _explained(error: Exception, link: Link) -> Exception:
     if isinstance(error, pykka.ActorDeadError) and link.is_alive():
         return NoQuorum("the node is stopping")
     if isinstance(error, VersionMismatch):
-        return VersionMismatch(f"the cache needs coterie 0.3.0 on all nodes; upgrade the node of this process, {link.node}")
+        return VersionMismatch(too_old(["the node that this client uses" if link.node == "client" else link.node]))
     return error
 
 
