@@ -203,6 +203,7 @@ def full() -> Metrics:
     metrics = leading()
     servers = ServerView("n1", "a:1", "voter", 9), ServerView("n2", "b:1", "voter", 4, 0.25)
     metrics.raft(RaftView(role="leader", servers=servers, last_index=9, counters={"elections": 1, "server: connections now": 2}))
+    metrics.broadcasts.show(1, 2, 3, {"process": 4})
     metrics.position("a/b", 7)
     metrics.delivered("a/b", 7)
     metrics.redelivered("a/b", 1)

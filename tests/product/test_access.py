@@ -62,6 +62,8 @@ HTTP = {
     **{f"POST /{action}-job": OPERATE for action in ("run", "pause", "resume", "cancel", "remove")},
     "POST /map-put": OPERATE,
     "POST /map-delete": OPERATE,
+    "POST /cache-delete": OPERATE,
+    "POST /cache-clear": OPERATE,
     "POST /break-lock": OPERATE,
     "GET /dead-letters": OPERATE,
     "GET /records": OPERATE,
