@@ -6,6 +6,8 @@ A reloader and a master never get there. Under other servers, the first request 
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import functools
 import logging
 import os
@@ -15,6 +17,7 @@ import time
 from importlib import import_module
 from typing import Any, Final
 
+import pykka
 from django.apps import apps
 from django.conf import settings
 from django.core.handlers.asgi import ASGIHandler
@@ -23,14 +26,17 @@ from django.core.management.commands import runserver
 from django.core.signals import request_started
 
 from coterie.actors.errors import CoterieError, describe
-from coterie.actors.runtime import forks
+from coterie.actors.runtime import LightFuture, forks
+from coterie.actors.service.futures import resolved
 from coterie.django import surroundings
 from coterie.django.project import cluster
 
 LOG: Final = logging.getLogger("coterie.django")
 LONGEST_PAUSE: Final = 30.0  # seconds between two attempts to start
+START_PATIENCE: Final = 20.0  # seconds for which a server with the channel layer waits; gunicorn kills a worker after 30
 
-_serving: Final[dict[int, object]] = {}  # by process id, since the next worker may be a fork of this process
+# Resolved after the first attempt to start. By process id, since the next worker may be a fork of this process.
+_serving: Final[dict[int, LightFuture[None]]] = {}
 
 
 @functools.cache
@@ -48,20 +54,30 @@ def watch() -> None:
         _watch_gunicorn(gunicorn.Worker)
     if (uvicorn := sys.modules.get("uvicorn.server")) is not None:
         _watch_uvicorn(uvicorn.Server)
+    if (daphne := sys.modules.get("daphne.server")) is not None:
+        _watch_daphne(daphne.Server)
     if surroundings.uwsgi_worker() is not None:
         _watch_uwsgi(sys.modules["uwsgi"])
 
 
-def serve() -> None:
-    """Start the work of this process, once. Doesn't wait for the cluster."""
-    mine = object()
-    if _serving.setdefault(os.getpid(), mine) is mine and not cluster.in_tests():
+def serve() -> LightFuture[None]:
+    """Start the work of this process, once. Doesn't wait for the cluster.
+
+    Returns a future that resolves when the first attempt has ended, also if it has failed.
+    """
+    mine: LightFuture[None] = LightFuture()
+    if (tried := _serving.setdefault(os.getpid(), mine)) is not mine:
+        return tried
+    if cluster.in_tests():
+        tried.set()
+    else:
         forks.notice()
         cluster._functions.wanted = True  # a request may start the cluster before the thread does
-        forks.own_thread("coterie/django", _start).start()
+        forks.own_thread("coterie/django", functools.partial(_start, tried)).start()
+    return tried
 
 
-def _start() -> None:
+def _start(tried: LightFuture[None]) -> None:
     apps.ready_event.wait()
     try:
         if urls := getattr(settings, "ROOT_URLCONF", None):
@@ -74,8 +90,19 @@ def _start() -> None:
             return cluster.work()
         except CoterieError as error:
             LOG.error("this process runs no tasks or jobs yet: %s; trying again in %g s", describe(error), pause)
+        finally:
+            if not tried.done:
+                tried.set()
         time.sleep(pause)
         pause = min(2 * pause, LONGEST_PAUSE)
+
+
+def _has_channel_layer() -> bool:
+    """Return whether the server must wait for the cluster before it listens.
+
+    A WebSocket's handshake needs the layer, and daphne allows it less time than a node may need to start.
+    """
+    return any(str(layer.get("BACKEND")).startswith("coterie.") for layer in getattr(settings, "CHANNEL_LAYERS", {}).values())
 
 
 def _on_request(sender: object, **_: object) -> None:
@@ -106,11 +133,28 @@ def _watch_uvicorn(server: Any) -> None:
     startup = server.startup
 
     async def start(self: Any, *args: Any, **kwargs: Any) -> None:
+        ours = threading.current_thread() is threading.main_thread()  # a node in a thread has a uvicorn too
+        if ours and _has_channel_layer():
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(resolved(serve()), START_PATIENCE)
         await startup(self, *args, **kwargs)
-        if threading.current_thread() is threading.main_thread() and self.started:  # a node in a thread has a uvicorn too
+        if ours and self.started:
             serve()
 
     server.startup = start
+
+
+def _watch_daphne(server: Any) -> None:
+    run = server.run
+
+    def start(self: Any) -> None:
+        tried = serve()
+        if _has_channel_layer():
+            with contextlib.suppress(pykka.Timeout):
+                tried.get(timeout=START_PATIENCE)  # the event loop doesn't run yet
+        run(self)
+
+    server.run = start
 
 
 def _watch_uwsgi(uwsgi: Any) -> None:

@@ -1,6 +1,7 @@
-"""A chat with Channels, in one file. `test_channels.py` serves it with daphne."""
+"""A chat with Channels, in one file. `test_channels.py` serves it with daphne and uvicorn."""
 
 import json
+import os
 
 from asgiref.sync import async_to_sync
 from channels.generic.websocket import WebsocketConsumer
@@ -13,9 +14,8 @@ from django.urls import path
 settings.configure(
     ALLOWED_HOSTS=["127.0.0.1"],
     ROOT_URLCONF=__name__,
-    INSTALLED_APPS=["coterie.django"],
+    INSTALLED_APPS=[] if os.environ.get("CHAT_WITHOUT_APP") else ["coterie.django"],
     CHANNEL_LAYERS={"default": {"BACKEND": "coterie.django.ChannelLayer"}},
-    COTERIE={"REQUEST_TIMEOUT": 60},
 )
 
 PAGE = """<!doctype html><p id="state">connecting</p><pre id="lines"></pre><input id="text"><button id="say">Say</button>

@@ -1,6 +1,7 @@
 """Django Channels with coterie as its channel layer."""
 
 import contextlib
+import json
 import os
 import signal
 import socket
@@ -16,6 +17,7 @@ from tests.ports import free_entry, free_port
 from tests.product.nodes import node_of
 from tests.servers.support import running
 from tests.waiting import eventually
+from tests.websocket import WebSocket
 
 pytest.importorskip("channels")
 
@@ -32,24 +34,43 @@ def test_the_layer_follows_the_specification(tmp_path):
     assert "all have passed" in (tmp_path / "output").read_text()
 
 
+def listens(port):
+    with socket.socket() as sock:
+        return sock.connect_ex(("127.0.0.1", port)) == 0
+
+
+def chat(directory, server, port, **variables):
+    variables |= {"COTERIE_DATA": str(directory / "data"), "PYTHONPATH": str(Path(__file__).parents[2])}
+    host = "--bind" if server == "daphne" else "--host"
+    command = ("-m", server, host, "127.0.0.1", "--port", str(port), "tests.servers.chat_app:application")
+    return running(directory, sys.executable, *command, **variables)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("server", "has_app"), [("daphne", True), ("uvicorn", True), ("uvicorn", False)])
+def test_the_first_socket_of_the_first_replica_works(tmp_path, server, has_app):
+    pytest.importorskip("wsproto" if server == "uvicorn" else server)
+    hosts, port = ",".join(free_entry() for _ in range(3)), free_port()
+    with chat(tmp_path, server, port, COTERIE_HOSTS=hosts, COTERIE_SECRET=new_secret(), CHAT_WITHOUT_APP="" if has_app else "1"):
+        eventually(lambda: listens(port), within=PATIENCE)
+        assert (tmp_path / "data" / "node.sock").exists() == has_app  # so the handshake has no node to wait for
+        with WebSocket(port, "/ws/lobby", PATIENCE) as user:
+            user.send(json.dumps({"text": "first"}))
+            assert json.loads(user.receive()) == {"text": "first"}
+
+
 class Replica:
     """A server of the chat with its node, and a user whose browser is connected to it."""
 
     def __init__(self, stack, directory, variables):
         directory.mkdir()
         self.directory, self.port = directory, free_port()
-        variables = variables | {"COTERIE_DATA": str(directory / "data"), "PYTHONPATH": str(Path(__file__).parents[2])}
-        command = ("-m", "daphne", "-b", "127.0.0.1", "-p", str(self.port), "tests.servers.chat_app:application")
-        self.server = stack.enter_context(running(directory, sys.executable, *command, **variables))
+        self.server = stack.enter_context(chat(directory, "daphne", self.port, **variables))
         self.browser = Browser(directory / "profile")
         stack.callback(self.browser.close)
 
-    def listens(self):
-        with socket.socket() as sock:
-            return sock.connect_ex(("127.0.0.1", self.port)) == 0
-
     def join(self, replica):
-        eventually(replica.listens, within=PATIENCE)
+        eventually(lambda: listens(replica.port), within=PATIENCE)
         self.browser.open(f"http://127.0.0.1:{replica.port}/lobby")
         self.browser.wait_for("open", "#state", PATIENCE)
 
