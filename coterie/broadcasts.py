@@ -17,7 +17,7 @@ from coterie.actors.runtime.arguments import plain, whole
 from coterie.actors.runtime.durations import LONGEST, Duration, seconds
 from coterie.actors.service.futures import resolved
 from coterie.actors.service.payloads import decoder, encode
-from coterie.actors.service.shared.listeners import Hubs, Inbox
+from coterie.actors.service.shared.listeners import Hubs, Inbox, positive
 from coterie.proto.record_batch import MAX_NAME
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 from coterie.transport.logs import Log
@@ -25,7 +25,6 @@ from coterie.transport.logs import Log
 __all__ = ["AsyncListener", "Listener"]
 
 T = TypeVar("T")
-N = TypeVar("N", int, float)
 
 _LOG: Final = Log("coterie.broadcasts")
 
@@ -41,15 +40,6 @@ def _name(name: object) -> str:
     return text
 
 
-def _positive(argument: str, value: object, parse: Callable[[object], N]) -> N:
-    try:
-        if not 0 < (number := parse(value)) <= LONGEST:
-            raise ValueError(f"give more than 0, and at most {LONGEST:,.0f}")
-    except ValueError as error:
-        raise InvalidRequest(f"{argument}={value!r:.80}: {error}") from None
-    return number
-
-
 class Broadcasts(Hubs):
     """The broadcasts of one cluster object."""
 
@@ -58,7 +48,7 @@ class Broadcasts(Hubs):
         name, data = _name(name), encode(value)
         if len(data) > MAX_MESSAGE:
             raise PayloadTooLarge(f"the message has {len(data)} bytes, and the limit is {MAX_MESSAGE}; send a key instead of the data")
-        limit = None if timeout is None else _positive("timeout", timeout, seconds)
+        limit = None if timeout is None else positive("timeout", timeout, seconds)
         return self.current().broadcast(name, data, limit)
 
     def listen(self, name: str, kind: Any, capacity: int, max_age: Duration) -> Listener[Any]:
@@ -69,7 +59,7 @@ class _ListenerBase(Generic[T]):
     def __init__(self, hubs: Hubs, name: str, kind: Any, capacity: int, max_age: Duration) -> None:
         self.name = _name(name)
         self._decode: Callable[[bytes], T] = decoder(kind)
-        limits = _positive("capacity", capacity, whole), _positive("max_age", max_age, seconds)
+        limits = positive("capacity", capacity, whole), positive("max_age", max_age, seconds)
         self._inbox = Inbox(hubs.current(), *limits)
         self._registered: LightFuture[None] | None = None
         self._failures = Repeats(FAILURES_EVERY)
@@ -79,7 +69,7 @@ class _ListenerBase(Generic[T]):
     def missed(self) -> int:
         """The number of messages that this listener has missed so far.
 
-        An interruption, such as the restart of a node, counts as one, because nobody knows what it has cost.
+        Nobody knows what an interruption has cost, such as the restart of a node. So its start and its end count as one each.
         """
         self._inbox.expire()
         return self._inbox.missed
@@ -101,16 +91,15 @@ class _ListenerBase(Generic[T]):
                 self.close()
         return self._registered
 
-    def _next(self) -> tuple[T] | LightFuture[None] | None:
-        """Like `Inbox.take`, but decodes. One bad sender must not end the loop."""
-        while isinstance(found := self._inbox.take(), bytes):
-            try:
-                return (self._decode(found),)
-            except UndecodablePayload as error:
-                self._inbox.drop(1)
-                if (held := self._failures.held_back("undecodable")) is not None:
-                    _LOG.warning("a listener of %r skips a message that doesn't fit its type: %s%s", self.name, error, not_logged(held))
-        return found
+    def _decoded(self, data: bytes) -> tuple[T] | None:
+        """Decode a message, or skip it. One bad sender must not end the loop."""
+        try:
+            return (self._decode(data),)
+        except UndecodablePayload as error:
+            self._inbox.drop(1)
+            if (held := self._failures.held_back("undecodable")) is not None:
+                _LOG.warning("a listener of %r skips a message that doesn't fit its type: %s%s", self.name, error, not_logged(held))
+            return None
 
     def _deadline(self, timeout: Duration | None) -> float | None:
         try:
@@ -156,14 +145,13 @@ class Listener(_ListenerBase[T], Iterator[T]):
 
     def _wait(self, timeout: Duration | None) -> tuple[T] | None:
         until = self._deadline(timeout)
-        while isinstance(found := self._next(), LightFuture):
-            try:
-                found.get(timeout=None if until is None else until - time.monotonic())
-            except pykka.Timeout:
-                raise self._timed_out(timeout) from None
-            finally:
-                self._inbox.give_up(found)
-        return found
+        try:
+            while (data := self._inbox.get(until)) is not None:
+                if found := self._decoded(data):
+                    return found
+        except pykka.Timeout:
+            raise self._timed_out(timeout) from None
+        return None
 
     def __next__(self) -> T:
         if (found := self._wait(None)) is None:
@@ -209,14 +197,10 @@ class AsyncListener(_ListenerBase[T], AsyncIterator[T]):
 
     async def __anext__(self) -> T:
         await self._opened()
-        while isinstance(found := self._next(), LightFuture):
-            try:
-                await resolved(found)
-            finally:
-                self._inbox.give_up(found)
-        if found is None:
-            raise StopAsyncIteration
-        return found[0]
+        while (data := await self._inbox.next()) is not None:
+            if found := self._decoded(data):
+                return found[0]
+        raise StopAsyncIteration
 
     async def __aenter__(self) -> Self:
         try:

@@ -7,11 +7,12 @@ for each group. Nothing here belongs to an event loop.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import secrets
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 import msgpack
@@ -21,11 +22,11 @@ from django.core.exceptions import ImproperlyConfigured
 
 from coterie.actors.errors import CoterieError, InvalidRequest, Overloaded, Unreachable
 from coterie.actors.memory.live_messages import MAX_MESSAGE, RESERVED, DiscardKept, SendToOne
-from coterie.actors.runtime import LightFuture, run_in_thread
+from coterie.actors.runtime import LightFuture, forks, run_in_thread
 from coterie.actors.runtime.arguments import whole
-from coterie.actors.runtime.durations import LONGEST, Duration, seconds
+from coterie.actors.runtime.durations import Duration, seconds
 from coterie.actors.service.futures import resolved
-from coterie.actors.service.shared.listeners import Hub, Hubs, Inbox
+from coterie.actors.service.shared.listeners import Hub, Hubs, Inbox, positive
 from coterie.django.project import cluster
 from coterie.proto.packing import pack
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
@@ -39,7 +40,23 @@ TOKEN: Final = 16  # characters that name the owner of a channel, before the "!"
 # What a process asks of the owner of a channel: [kind, channel or request, …]
 SEND, ADD, DISCARD, DONE, FLUSH = range(5)
 
-_hubs: Final = Hubs(lambda: cluster.ref)
+
+class _ProjectHubs(Hubs):
+    """Starts the project's cluster in one thread, however many sockets wait."""
+
+    _start: tuple[int, LightFuture[Hub]] | None = None  # with `forks.count`
+
+    async def started(self) -> Hub:
+        if cluster._ref is not None:
+            return self.current()
+        with self._lock():
+            if self._start is None or self._start[0] != forks.count or self._start[1].done:
+                self._start = forks.count, run_in_thread("coterie/start", self.current)
+            start = self._start[1]
+        return await resolved(start)
+
+
+_hubs: Final = _ProjectHubs(lambda: cluster.ref)
 
 
 class _Channel(Inbox):
@@ -47,11 +64,12 @@ class _Channel(Inbox):
 
     Attributes:
         task: The task that has created it. A consumer's task lives as long as its socket.
+        receiving: The calls of `receive` that are under way.
     """
 
     def __init__(self, hub: Hub, name: str, capacity: int, expiry: float) -> None:
         super().__init__(hub, capacity, expiry, keeps_oldest=True)
-        self.name, self.used_at = name, time.monotonic()
+        self.name, self.used_at, self.receiving = name, time.monotonic(), 0
         self.groups: set[str] = set()
         self.task: asyncio.Task[object] | None = None
         self.seen_missed = 0  # `missed` at the last `receive`
@@ -60,6 +78,11 @@ class _Channel(Inbox):
     def drop(self, count: int) -> None:
         self.neglected = True
         super().drop(count)
+
+    @property
+    def abandoned(self) -> bool:
+        """Whether its consumer seems to have ended without `group_discard`."""
+        return self.neglected and (self.task is None or self.task.done())
 
 
 class _Route:
@@ -114,6 +137,20 @@ class _Process:
                     channel.end(None)
             return channel
 
+    @contextlib.contextmanager
+    def receiving(self, name: str) -> Iterator[_Channel]:
+        """Yield a channel, which `sweep` keeps meanwhile."""
+        with self._lock:
+            channel = self.channel(name)
+            channel.receiving += 1
+        try:
+            self.sweep()
+            yield channel
+        finally:
+            with self._lock:
+                channel.used_at = time.monotonic()
+                channel.receiving -= 1
+
     def add(self, group: str, name: str) -> LightFuture[None]:
         with self._lock:
             if group not in self._groups:
@@ -152,7 +189,8 @@ class _Process:
                 group, asker, request = rest
                 confirm = functools.partial(self.hub.broadcast, self._layer.name_of("process", asker), pack((DONE, request)))
                 if kind == ADD:
-                    self.add(group, subject).on_done(confirm)
+                    added = self.add(group, subject)
+                    added.on_done(lambda: added.error or confirm())  # without a confirmation, the asker logs a warning
                 else:
                     self.discard(group, subject)
                     confirm()
@@ -172,11 +210,10 @@ class _Process:
         with self._lock:
             self._swept_at = now
             for channel in tuple(self.channels.values()):
-                empty = channel.empty
-                if channel.awaited or (channel.task is not None and not channel.task.done()) or not (empty or channel.neglected):
+                if channel.receiving or not (channel.empty or channel.abandoned):
                     continue
-                channel.task = None
-                if now > channel.used_at + (layer.group_expiry if channel.groups and not channel.neglected else layer.expiry):
+                # An empty channel without groups has no state: the next message or `receive` creates it again.
+                if now > channel.used_at + (layer.group_expiry if channel.groups and not channel.abandoned else layer.expiry):
                     for group in tuple(channel.groups):
                         self.discard(group, channel.name)
                     self.hub.remove(layer.name_of("channel", channel.name), channel)
@@ -188,7 +225,7 @@ class ChannelLayer(BaseChannelLayer):
 
     Args:
         expiry: Seconds for which a message waits in a channel.
-        group_expiry: Seconds for which a channel without a consumer stays in its groups.
+        group_expiry: Seconds for which a channel stays in its groups while nobody receives from it.
         capacity: The messages that may wait in a channel.
         channel_capacity: {pattern: capacity} for some channels.
         prefix: Keeps layers apart that share a cluster.
@@ -225,7 +262,7 @@ class ChannelLayer(BaseChannelLayer):
         return f"{RESERVED}channels {self.prefix} {kind} {name}"
 
     async def _process(self) -> _Process:
-        hub = _hubs.current() if cluster._ref is not None else await resolved(run_in_thread("coterie/start", _hubs.current))
+        hub = await _hubs.started()
         if (process := self._processes.get(hub)) is None:
             process = self._processes.setdefault(hub, _Process(self, hub))
             for earlier in tuple(self._processes):
@@ -267,16 +304,11 @@ class ChannelLayer(BaseChannelLayer):
         process = await self._process()
         if "!" in channel and not process.owns(channel):
             raise InvalidRequest(f"the channel {channel!r} belongs to another process or layer; receive where new_channel was called")
-        own = process.channel(channel)
-        own.used_at = time.monotonic()
-        if "!" not in channel:
-            await _done(process.hub.add(self.name_of("channel", channel), own))
-        while isinstance(found := own.take(), LightFuture):
-            try:
-                await resolved(found)
-            finally:
-                own.used_at = time.monotonic()
-                own.give_up(found)
+        with process.receiving(channel) as own:
+            if "!" not in channel:
+                await process.listen()  # for `flush`
+                await _done(process.hub.add(self.name_of("channel", channel), own))
+            found = await own.next()
         if found is None:
             raise Unreachable(f"the cluster of this process has stopped, so the channel {channel!r} has ended")
         if own.missed != own.seen_missed:
@@ -358,11 +390,9 @@ def _owner(channel: str) -> str:
 
 def _option(name: str, value: object, parse: Callable[[object], float]) -> Any:
     try:
-        if not 0 < (number := parse(value)) <= LONGEST:
-            raise ValueError(f"give more than 0, and at most {LONGEST:,.0f}")
-    except ValueError as error:
-        raise ImproperlyConfigured(f"CHANNEL_LAYERS: {name}={value!r:.80}: {error}") from None
-    return number
+        return positive(name, value, parse)
+    except InvalidRequest as error:
+        raise ImproperlyConfigured(f"CHANNEL_LAYERS: {error}") from None
 
 
 def _decode(data: bytes) -> Any:

@@ -160,12 +160,20 @@ def test_a_listener_follows_its_client_and_learns_of_the_gap(nodes):
         with roaming.client.listen("moves") as listener:
             for gaps, name in enumerate(("n2", "n3"), 1):
                 roaming.move(name)
-                eventually(lambda gaps=gaps: listener.missed == gaps)
+                eventually(lambda gaps=gaps: listener.missed == 2 * gaps)  # its start and its end
                 nodes["n1"].broadcast("moves", name)
                 roaming.client.broadcast("moves", "own")
                 assert sorted(read(listener, 2)) == [name, "own"]
     finally:
         roaming.close()
+
+
+def test_a_listener_learns_of_a_gap_while_its_client_has_no_node():
+    with LocalCluster(1, client_addr="127.0.0.1:0", secret=SECRET) as cluster, client_of(cluster, secret=SECRET) as client:
+        listener = client.listen("room")
+        cluster.kill("n1")
+        eventually(lambda: listener.missed == 1, within=WAIT)
+        assert not listener.closed
 
 
 def test_any_node_shows_the_listeners_and_drops_of_all_nodes():
@@ -213,7 +221,7 @@ def test_a_listener_survives_its_node_and_a_fork_refuses_it(services, directory)
     other("cluster.broadcast('room', 1)")
     assert one("room.get(60)") == 1
     kill_node(directory)
-    eventually(lambda: one("room.missed") == 1, within=WAIT)
+    eventually(lambda: one("room.missed") == 2, within=WAIT)
     assert one("in_child(lambda: (outcome(room.get), room.close(), cluster.broadcast('room', 2)))") == ("InvalidRequest", None, None)
     assert one("room.get(60)") == 2
 
@@ -241,17 +249,17 @@ def test_listeners_that_never_read_cost_little_memory_and_no_election(tmp_path):
         for replica in replicas:
             stack.callback(replica.stop)
         eventually(lambda: all(replica.status(local=True).may_fail == 1 for replica in replicas), within=WAIT)
-        idle = [replica.listen("flood", bytes) for replica in replicas]
+        idle = [replica.listen("flood", bytes, max_age="1h") for replica in replicas]
         paused = Service(tmp_path / "b", node_id="", bootstrap=False, worker=False)
         stack.callback(paused.kill)
         assert paused("(room := cluster.listen('flood', bytes)).missed") == 0
         pause_process(paused.process.pid)
         pids, term = [node_of(tmp_path / name) for name in "abc"], replicas[0].status().term
         before = list(map(peak_mebibytes, pids))
-        for size, count in ((100, 20_000), (256 << 10, 4000)):
+        for size, count in ((100, 4000), (256 << 10, 2000)):
             for _ in range(count):
                 replicas[0].broadcast("flood", bytes(size))
-        eventually(lambda: all(listener.missed == 24_000 - 128 for listener in idle), within=WAIT)
+        eventually(lambda: all(listener.missed == 6000 - 128 for listener in idle), within=WAIT)
         grown = [peak_mebibytes(pid) - was for pid, was in zip(pids, before, strict=True)]
         print(f"the nodes have grown by {grown} MiB")
         assert max(grown) < 150

@@ -25,6 +25,7 @@ from coterie import InvalidRequest  # noqa: E402
 from coterie.django import ChannelLayer, channel_layer, cluster  # noqa: E402
 
 END = {"type": "end"}
+channel_layer.SWEEP_EVERY = 0
 
 
 async def waiting(layer, channel):
@@ -107,19 +108,39 @@ async def flush_empties_channels_and_groups_everywhere():
 
 
 async def only_a_channel_without_a_consumer_leaves_its_groups():
-    channel_layer.SWEEP_EVERY = 0
     layer = ChannelLayer(group_expiry=1e-6)
-    busy, abandoned = await layer.new_channel(), await asyncio.create_task(layer.new_channel())
+    busy, abandoned = await layer.new_channel(), await layer.new_channel()
+    consumer = asyncio.create_task(layer.receive(busy))
+    await asyncio.sleep(0)  # it begins to receive
     await layer.group_add("swept", busy)
     await layer.group_add("swept", abandoned)
     await layer.new_channel()
     await layer.group_send("swept", {"type": "late"})
-    assert (await waiting(layer, busy), await waiting(layer, abandoned)) == ([{"type": "late"}], [])
+    assert (await consumer, await waiting(layer, abandoned)) == ({"type": "late"}, [])
     layer = ChannelLayer(expiry=0.05, prefix="busy")
     await layer.group_add("busy", await asyncio.create_task(layer.new_channel()))
     listeners = cluster.status().broadcasts[0].listeners
     while cluster.status().broadcasts[0].listeners >= listeners:  # the group's messages don't keep it there
         await layer.group_send("busy", END)
+
+
+async def a_busy_consumer_stays_in_its_groups():
+    layer = ChannelLayer(expiry=0.05, prefix="slow")
+    slow = await layer.new_channel()
+    await layer.group_add("slow", slow)
+    await layer.group_send("slow", {"type": "expires"})
+    await asyncio.sleep(2 * layer.expiry)  # its handler takes that long
+    await layer.new_channel()
+    assert (await layer._process()).channels[slow].groups == {"slow"}
+
+
+async def a_task_that_lives_long_leaves_no_reply_channels():
+    layer = ChannelLayer(expiry=1e-6, prefix="replies")
+    for number in range(50):
+        await layer.new_channel()
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(layer.receive(f"reply.{number}"), 0.001)
+    assert len((await layer._process()).channels) <= 2
 
 
 async def what_the_layer_cannot_do_is_refused():
@@ -182,6 +203,8 @@ if __name__ == "__main__":
         what_the_layer_cannot_do_is_refused,
         a_task_reaches_a_consumer,
         only_a_channel_without_a_consumer_leaves_its_groups,
+        a_busy_consumer_stays_in_its_groups,
+        a_task_that_lives_long_leaves_no_reply_channels,
     ):
         print(check.__name__, file=sys.stderr)
         asyncio.run(asyncio.wait_for(check(), 60))

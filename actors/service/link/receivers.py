@@ -355,7 +355,7 @@ class Listeners:
         if isinstance(message, Listen):
             for name in message.names:
                 self._receivers[name] = (*self._others(name, receiver), receiver)
-            reply.on_done(lambda: self._accepted.update(message.names if reply.error is None else ()))
+            reply.on_done(lambda: self._accepted.update(name for name in message.names if reply.error is None and name in self._receivers))
             self._request(Listen(message.names), reply)
             return
         for name in tuple(self._receivers) if message.name is None else [message.name]:
@@ -368,6 +368,10 @@ class Listeners:
 
     def _others(self, name: str, receiver: Receiver) -> tuple[Receiver, ...]:
         return tuple(other for other in self._receivers.get(name, ()) if other is not receiver)
+
+    def interrupted(self) -> None:
+        """Report the start of a gap, since the next node may be long in coming."""
+        self.call(LiveMissed(dict.fromkeys(tuple(self._accepted), 1)))
 
     def listen_again(self, connection: Connection) -> None:
         """Register all names with a new node."""

@@ -28,6 +28,7 @@ from coterie.actors.errors import (
     describe,
 )
 from coterie.actors.memory.cache_messages import CacheChange, CacheRead
+from coterie.actors.memory.live_messages import LiveRequest
 from coterie.actors.messages import (
     Apply,
     Publish,
@@ -236,9 +237,9 @@ class Requests:
         """Add the current span, so that the node's spans belong to it."""
         context = current_context()
         # These have no span. Inside `Traced`, an older node would refuse those that it doesn't know with the wrong error.
-        return (
-            Traced(message, context) if context is not None and not isinstance(message, (StateCommand, CacheRead, CacheChange)) else message
-        )
+        if context is None or isinstance(message, StateCommand | CacheRead | CacheChange | LiveRequest):
+            return message
+        return Traced(message, context)
 
     def _timeout(self, message: object) -> float:
         return timeout_of(_untraced(message), self._request_timeout)

@@ -267,6 +267,7 @@ class Session(Actor[SessionMessage]):
     def _lost(self, connection: Connection | DirectConnection, unanswered: Unanswered) -> None:
         if connection is self.requests.latest:
             self.watches.mark_stale()
+            self.listeners.interrupted()
             self._events.send(ForgetState())
             self._connect_at = time.monotonic() + self.route.pause(lost=True)
         self.requests.lost(connection, unanswered)

@@ -12,7 +12,7 @@ import threading
 import time
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Mapping
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeVar
 
 from coterie.actors.errors import CoterieError, InvalidRequest
 from coterie.actors.memory.live_messages import (
@@ -28,11 +28,25 @@ from coterie.actors.memory.live_messages import (
 )
 from coterie.actors.messages import Request
 from coterie.actors.runtime import LightFuture, forks
+from coterie.actors.runtime.durations import LONGEST
+from coterie.actors.service.futures import resolved
 from coterie.actors.service.link import Link, R
+
+N = TypeVar("N", int, float)
 
 MAX_SENDERS: Final = 16_384  # whose latest number a process remembers
 FEW_READERS: Final = 8  # of a message that the connection's thread passes on itself
 OVERHEAD: Final = 1024  # bytes that a message in the backlog costs besides its data
+
+
+def positive(argument: str, value: object, parse: Callable[[object], N]) -> N:
+    """Return a parsed limit. Raises InvalidRequest."""
+    try:
+        if not 0 < (number := parse(value)) <= LONGEST:
+            raise ValueError(f"give more than 0, and at most {LONGEST:,.0f}")
+    except ValueError as error:
+        raise InvalidRequest(f"{argument}={value!r:.80}: {error}") from None
+    return number
 
 
 class Sink(Protocol):
@@ -262,11 +276,6 @@ class Inbox:
         self.expire()
         return not self._messages
 
-    @property
-    def awaited(self) -> bool:
-        """Whether a reader waits."""
-        return bool(self._waiters)
-
     def put(self, data: bytes, born: float) -> None:
         with self._lock:
             if self.ended:
@@ -283,11 +292,26 @@ class Inbox:
         for waiter in waiters:
             waiter.set()
 
-    def take(self) -> bytes | LightFuture[None] | None:
-        """Return the next message, or a future to wait for before the next call.
+    def get(self, until: float | None) -> bytes | None:
+        """Return the next message, or None at the end. Raises `error` or pykka.Timeout."""
+        while isinstance(found := self._take(), LightFuture):
+            try:
+                found.get(timeout=None if until is None else until - time.monotonic())
+            finally:
+                self._give_up(found)
+        return found
 
-        Returns None at the end. Nothing is lost if the caller stops waiting, but it must `give_up` the future.
-        """
+    async def next(self) -> bytes | None:
+        """Like `get`, in any event loop. Cancelling it loses no message."""
+        while isinstance(found := self._take(), LightFuture):
+            try:
+                await resolved(found)
+            finally:
+                self._give_up(found)
+        return found
+
+    def _take(self) -> bytes | LightFuture[None] | None:
+        """Return the next message, None, or a future to wait for before the next call."""
         forks.notice()
         if self.hub.forks != forks.count:
             raise InvalidRequest("this listener was opened before the process forked; listen after the fork, in the worker process")
@@ -306,7 +330,7 @@ class Inbox:
             self.drop(dropped)
         return found
 
-    def give_up(self, waiter: LightFuture[None]) -> None:
+    def _give_up(self, waiter: LightFuture[None]) -> None:
         with self._lock:
             if waiter in self._waiters:
                 self._waiters.remove(waiter)
