@@ -29,6 +29,8 @@ from coterie.proto.record_batch import BULK, MAX_RECORDS, Batch, encode_batch, e
 
 FORWARD_PATIENCE: Final = 30.0  # extra seconds for the commit of a forwarded batch, since its follower watches the callers' deadlines
 FEW_COMMANDS: Final = 64  # see `Proposer._gathers_state`
+COMPANY: Final = 8  # state commands in one entry, after which as many are expected again
+COMPANY_TIME: Final = 0.01  # seconds after that entry's commit for which fewer wait for the rest
 MOST_BATCHES: Final = 1024  # in one log entry
 
 
@@ -70,6 +72,7 @@ class Proposer:
 
     Attributes:
         proposals: The entries without an outcome, oldest first.
+        wake_at: When to call `propose` again at the latest.
     """
 
     def __init__(
@@ -87,6 +90,8 @@ class Proposer:
         self.proposals: dict[Proposal, None] = {}
         self._in_flight: dict[str, int] = {}  # number of records in `proposals`, by topic
         self._term = 0  # the term in which `proposals` were proposed
+        self._expected, self._expected_until = 0, 0.0  # see `_gathers_state`
+        self.wake_at: float | None = None
         self._skipped_in = 0  # the last term in which this node has begun with a `SkipTo`
 
     def propose(self, term: int, idle: bool) -> bool:
@@ -101,6 +106,7 @@ class Proposer:
         Returns:
             Whether publishes wait because their windows are full.
         """
+        self.wake_at = None
         if self.proposals and self._term != term:
             return False
         self._term = term
@@ -129,14 +135,21 @@ class Proposer:
         return False
 
     def _gathers_state(self) -> bool:
-        """Return whether only a few state commands wait, behind uncommitted ones.
+        """Return whether only a few state commands wait, and more are likely to follow.
 
-        They wait for that commit. An entry costs every node more than dozens of commands, and their many senders would get one each.
+        An entry costs every node more than dozens of commands, and their many senders would get one each. So commands wait for the commit
+        of earlier ones. After an entry with many, they also wait a moment for what those senders do next.
         """
         active = self._queue.active
-        if STATE_TOPIC not in self._in_flight or len(active) > 1 or STATE_TOPIC not in active:
+        if len(active) > 1 or STATE_TOPIC not in active:
             return False
-        return sum(len(chunk.records) for chunk in islice(active[STATE_TOPIC].chunks, FEW_COMMANDS)) < FEW_COMMANDS
+        if STATE_TOPIC in self._in_flight:
+            enough = FEW_COMMANDS
+        elif time.monotonic() < self._expected_until:
+            enough, self.wake_at = self._expected, self._expected_until
+        else:
+            return False
+        return sum(len(chunk.records) for chunk in islice(active[STATE_TOPIC].chunks, enough)) < enough
 
     def _packed(self) -> Proposal:
         """Create the next entry, with one batch for each topic whose window has room."""
@@ -232,6 +245,8 @@ class Proposer:
         if proposal.spans is not None:
             proposal.spans.ended(error)
         for batch in proposal.batches:
+            if batch.topic == STATE_TOPIC and len(batch.records) >= COMPANY:
+                self._expected, self._expected_until = min(len(batch.records) * 3 // 4, FEW_COMMANDS), time.monotonic() + COMPANY_TIME
             left = self._in_flight[batch.topic] - len(batch.records)
             if left:
                 self._in_flight[batch.topic] = left

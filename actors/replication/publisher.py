@@ -216,7 +216,7 @@ class Publisher(Actor[PublisherMessage]):
     def flush(self) -> None:
         """Propose or forward the queued publishes, then pass on committed records."""
         self._queue.end_burst()
-        window_full = False
+        window_full, gathers_until = False, None
         if self._queue.active:
             # A former leader may still refuse records. Wait for their outcome, so that later records do not overtake them.
             if not self._topology.leads:
@@ -224,6 +224,7 @@ class Publisher(Actor[PublisherMessage]):
                     self._forwarding.forward(time.monotonic())
             elif self._forwarding.drained_by is None:
                 window_full = self._proposer.propose(self._topology.term, not self.actor_inbox.qsize())  # type: ignore[attr-defined]
+                gathers_until = self._proposer.wake_at
         if self._topology.leads and (window_full or self._all_acks.records or self._reports.count):
             self._want_acks(time.monotonic())
         if self._all_acks.records and not self._topology.leads:
@@ -232,7 +233,7 @@ class Publisher(Actor[PublisherMessage]):
             self._pass_on()
         if self._tick_at is None and self._needs_tick():
             self._tick_at = time.monotonic() + TICK
-        self.wake_at(self._tick_at)
+        self.wake_at(gathers_until or self._tick_at)
 
     # -- from Raft to the caller ----------------------------------------------------------------------------------------------
 

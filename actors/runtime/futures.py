@@ -98,6 +98,10 @@ class LightFuture(pykka.Future[T]):
         if self._done:
             self._wake()
 
+    def drop_callbacks(self) -> None:
+        """Forget the callbacks of a future that nobody will resolve."""
+        self._waiters = ()
+
     def pass_to(self, other: LightFuture | None) -> None:
         """Pass this future's value or error on to `other`, unless that is resolved."""
 

@@ -126,7 +126,8 @@ class EndAttempt(NamedTuple):
         data: With the other endings, notes that the task keeps as its `result`, for later attempts. Empty: earlier notes stay.
         cause: Refines the ending. One of these, or "":
             unstarted: With `stopped`: the function was not called.
-            expired: The same, because `expires` has passed on the process's clock. The leader's clock decides.
+            expired: The same, but the task is delayed until the next `AdvanceTasks`. So the leader's clock decides whether `expires` has
+                passed, and other tasks can start before a suspect.
             undecodable: With `postponed`: the function was not called, because this process can't decode the task. Another one may.
             cut_off: With `stopped`: the process stops, and the function has outlasted its grace period.
             frozen: With `hung`: the process may have begun the attempt, and doesn't answer. The task stays with it.

@@ -17,6 +17,7 @@ from opentelemetry.trace import NonRecordingSpan, SpanContext, TraceFlags, use_s
 
 from coterie import AsyncCluster, DiskFull, InvalidRequest, RevisionConflict
 from coterie.actors.commands.sessions import PER_SESSION
+from coterie.actors.replication import proposer
 from coterie.actors.replication.forwarding import Reception
 from coterie.actors.replication.publish_queue import ForwardedChunk, PublishQueue
 from coterie.actors.state.messages import MAX_BATCH, StateBatch, StateCommand
@@ -124,6 +125,21 @@ async def test_a_cancelled_change_leaves_the_others_alone(tmp_path: Path) -> Non
 async def test_changes_before_the_start_say_what_to_do(tmp_path: Path) -> None:
     outcomes = await asyncio.gather(*create(alone(tmp_path).map("numbers", int), 2), return_exceptions=True)
     assert all("has not been started" in str(outcome) for outcome in outcomes)
+
+
+@in_event_loop
+async def test_after_many_changes_the_next_requests_share_an_entry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with alone(tmp_path) as cluster:
+        numbers = cluster.map("numbers", int)
+        await numbers.put("first", 0)
+        monkeypatch.setattr(proposer, "COMPANY_TIME", 600.0)
+        await asyncio.gather(*create(numbers, 16))
+        with mock.patch.object(proposer, "encode_entry", wraps=proposer.encode_entry) as entries:
+            await asyncio.gather(*(numbers.put(f"own request {n}", n, timeout=30 + n) for n in range(12)))
+            monkeypatch.setattr(proposer, "COMPANY_TIME", 0.01)
+            assert entries.call_count == 1
+        await asyncio.gather(*create(cluster.map("more", int), 16))
+        await numbers.put("nobody follows", 0)
 
 
 @in_event_loop

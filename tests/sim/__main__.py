@@ -192,7 +192,7 @@ def main() -> int:
     count = sum(1 for _ in jobs(options))
     totals: dict[str, Total] = {world: Total() for world in WORLDS if options.world in ("all", world)}
     began = last_report = time.perf_counter()
-    with multiprocessing.Pool(min(options.processes, count), tune_garbage_collector) as pool:
+    with multiprocessing.get_context("fork").Pool(min(options.processes, count), tune_garbage_collector) as pool:
         for done, outcome in enumerate(pool.imap_unordered(attempt, jobs(options), chunksize=4), 1):
             totals[outcome.job.world].add(outcome)
             now = time.perf_counter()

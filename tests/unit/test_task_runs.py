@@ -168,6 +168,16 @@ def test_a_suspect_is_called_only_after_the_log_has_its_start():
     assert process.begun == [[NoteAttempt("suspect", 11, "begun")]]
 
 
+def test_a_suspect_that_finds_no_slot_lets_other_tasks_go_first():
+    """Its overdue thread may wait for one of them."""
+    process = Upgraded()
+    process.give("parent", timeout=1.0)
+    process.run(1.0)
+    process.give("parent", alone=60_000)
+    process.run(0.25)
+    assert process.causes == [("parent", "expired")]
+
+
 def test_a_tight_loop_of_reports_costs_few_commands_and_the_last_one_arrives():
     process = Upgraded()
     process.give("a")

@@ -111,6 +111,12 @@ class Attempt(Execution):
             presence.note_begun(self.owned.process, self.task.id, self.token)
         return self._entry[None]
 
+    def untie(self) -> None:
+        """Let an attempt that is over be freed without the garbage collector."""
+        if not self.working:
+            self.gone.drop_callbacks()
+            self.interrupted.drop_callbacks()
+
     def refuse_entry(self) -> bool:
         """Keep the event loop from calling the function. Returns whether that worked."""
         return self.awaits_loop and not self._entry.setdefault(None, False)

@@ -45,6 +45,7 @@ FROZE: Final = 0.5  # seconds by which this process must notice a timeout late t
 MAX_COPIES: Final = 3  # threads of one task past their timeout, after which its last retry doesn't wait for them
 TICK: Final = 0.02  # least seconds between two searches for attempts that need a note
 MAX_EXPIRED: Final = 4096  # ids of the tasks that were handed back as expired
+AFTER_OTHERS: Final = STOPPED._replace(cause="expired")  # the task was not called, and waits until the leader has looked at its clock
 
 
 class TaskRuns:
@@ -195,7 +196,7 @@ class TaskRuns:
     def begin(self, execution: Execution) -> None:
         attempt = cast(Attempt, execution)
         if attempt.task.expires and self._has_expired(attempt.task):
-            self.runner.finish(attempt, STOPPED._replace(cause="expired"))
+            self.runner.finish(attempt, AFTER_OTHERS)
         elif attempt.confirm and not attempt.begun:  # a suspect may kill this process before any later command is sent
             attempt.begun = True
             self._reports.add(NoteAttempt(attempt.task.id, attempt.token, "begun"), partial(self._confirmed, attempt))
@@ -280,7 +281,9 @@ class TaskRuns:
         """Hand back a task that has found no slot here, and stop reserving."""
         registration = attempt.registration
         registration.ahead, registration.samples, registration.seconds, self.slots.stirred = 0, 0, 0.0, True
-        self.runner.finish(attempt, STOPPED)
+        # A suspect keeps all other tasks from this process, and the thread that is in its way may wait for one of them.
+        suspect = attempt.task.run is not None and attempt.task.run.alone
+        self.runner.finish(attempt, AFTER_OTHERS if suspect else STOPPED)
 
     def waits(self, attempt: Attempt, name: str = "") -> None:
         """Free the place of a function that waits for a task. See `resumes`.
@@ -491,5 +494,5 @@ class TaskRuns:
             self._unsent.append(command)
             self._wake(self._now() + RETRY_PAUSE)
         elif isinstance(command, EndAttempt):
-            del self._attempts[command.id, command.token]
+            self._attempts.pop((command.id, command.token)).untie()
             self._commit += (min(max(self._now() - sent, SHORTEST_COMMIT), LONGEST_COMMIT) - self._commit) / 16
