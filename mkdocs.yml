@@ -47,43 +47,37 @@ nav:
   - Set up:
       - Django: setups/django.md
       - FastAPI: setups/fastapi.md
-      - Flask: setups/flask.md
-      - gunicorn: setups/gunicorn.md
-      - Celery: setups/celery.md
+      - Flask, gunicorn and uWSGI: setups/wsgi.md
       - Several processes: processes.md
       - Clients: clients.md
-  - Develop:
+  - More on tasks:
       - Workers: workers.md
       - Hooks and Sentry: hooks.md
       - Stopping: stopping.md
-      - From Celery: from-celery.md
-      - Cache: cache.md
-      - Locks: locks.md
-      - Broadcasts: broadcasts.md
-      - Values: values.md
-      - Dead letters: dead-letters.md
-      - Actors and messages: actors.md
-      - Events: events.md
-      - Replicated commands and reads: replicated-commands.md
-  - Recipes:
-      - Schedules that admins edit: recipes/editable-schedules.md
-      - A follow-up after many tasks: recipes/follow-up.md
+      - Tasks and your database: recipes/database.md
       - Autoscaling with KEDA: recipes/autoscaling.md
-      - Feature flags: recipes/feature-flags.md
+      - From Celery: from-celery.md
+  - Instead of Redis:
+      - Cache: cache.md
+      - Broadcasts: broadcasts.md
+      - Locks: locks.md
+      - Rate limits: recipes/rate-limits.md
       - Cache invalidation: recipes/cache-invalidation.md
       - WebSocket fan-out: recipes/websockets.md
-      - Rate limits: recipes/rate-limits.md
+  - Go deeper:
+      - Values: values.md
+      - Dead letters: dead-letters.md
+      - Actors, handlers and events: actors.md
+      - Replicated commands and reads: replicated-commands.md
   - Operate:
       - Status page: status-page.md
       - Operating tasks: operating-tasks.md
       - Monitoring: monitoring.md
+      - Logs and traces: logging.md
       - Troubleshooting: troubleshooting.md
       - Versions and upgrades: upgrades.md
-      - Logging: logging.md
-      - Tracing: tracing.md
       - TLS and gossip keys: tls.md
-      - The quorum: quorum.md
-      - Discovery: discovery.md
+      - Forming a cluster: quorum.md
       - Three nodes by hand: by-hand.md
       - راه‌اندازی دستی سه نود: fa/by-hand.md
   - Choose:

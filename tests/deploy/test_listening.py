@@ -82,7 +82,7 @@ def check_secured(machines: Machines, ca: Path) -> None:
 @pytest.mark.parametrize("by_hand", [False, True])
 @pytest.mark.parametrize("machine", ["n1"], indirect=True)
 def test_the_first_example_listens_only_on_the_loopback_interface(machine: Machines, tmp_path: Path, by_hand: bool) -> None:
-    example = next(block for block in blocks(ROOT / "README.md") if block.kind == "python")
+    example = next(block for block in blocks(ROOT / "README.md") if block.kind == "python" and not block.title)
     script = tmp_path / "example.py"
     text = example.text.replace("Cluster.from_env()", 'Cluster(node_id="n1", data_dir="n1", bootstrap=True)') if by_hand else example.text
     script.write_text(f"{text}    print('published', flush=True)\n    __import__('threading').Event().wait()\n")

@@ -107,6 +107,21 @@ def test_the_readme_has_commands_to_run() -> None:
     assert ROOT / "README.md" in RUNNING
 
 
+def test_the_readme_has_the_settings_that_the_page_for_django_runs() -> None:
+    readme, django = (
+        [
+            line
+            for block in blocks(ROOT / page)
+            if block.title.endswith("settings.py")
+            for line in block.text.splitlines()
+            if "BACKEND" in line
+        ]
+        for page in ("README.md", "docs/setups/django.md")
+    )
+    assert len(readme) == 3
+    assert readme == django
+
+
 def test_the_tutorial_shows_the_files_of_the_shop() -> None:
     shown = {block.title: block.text for block in blocks(ROOT / "docs/tutorial.md") if block.title}
     assert shown == {name: (ROOT / "examples" / name).read_text() for name in ("shop/app.py", "shop/test_app.py")}

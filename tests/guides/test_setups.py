@@ -16,13 +16,20 @@ from typing import Any
 import httpx
 import pytest
 
-from tests.guides.page import blocks
+from tests.guides.page import Block, blocks
 from tests.guides.shell import ROOT
 from tests.ports import free_port
 from tests.product.nodes import node_of
 from tests.waiting import eventually
 
 PATIENCE = 60.0
+PAGES = {
+    "celery": "from-celery.md",
+    "django": "setups/django.md",
+    "fastapi": "setups/fastapi.md",
+    "flask": "setups/wsgi.md",
+    "gunicorn": "setups/wsgi.md",
+}
 ENVIRONMENT = {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}", "PYTHONPATH": str(ROOT)}
 
 
@@ -34,10 +41,20 @@ def run(directory: Path, command: str, **environment: str) -> str:
     return done.stdout + done.stderr
 
 
+def blocks_of(setup: str) -> list[Block]:
+    """Return the blocks of a setup. Flask and gunicorn share a page, and its blocks before the first section."""
+    page = ROOT / "docs" / PAGES[setup]
+    found = blocks(page)
+    if setup not in ("flask", "gunicorn"):
+        return found
+    headings = [(number, line) for number, line in enumerate(page.read_text().lower().splitlines(), 1) if line.startswith("## ")]
+    return [block for block in found if [line for number, line in headings if number < block.line][-1:] in ([], [f"## {setup}"])]
+
+
 def write_project(directory: Path, setup: str) -> list[str]:
     """Create the project of a page. Returns the page's other commands."""
     commands = []
-    for block in blocks(ROOT / "docs" / "setups" / f"{setup}.md"):
+    for block in blocks_of(setup):
         if block.title:
             (directory / block.title).parent.mkdir(exist_ok=True)
             with (directory / block.title).open("a" if block.title.endswith("settings.py") else "w") as file:
