@@ -25,6 +25,7 @@ from coterie.actors.errors import (
 from coterie.actors.runtime import LightFuture, Ref, forks
 from coterie.actors.runtime.arguments import plain, warn_once
 from coterie.actors.runtime.durations import LONGEST, seconds
+from coterie.actors.runtime.futures import succeeded
 from coterie.actors.service.futures import resolved
 from coterie.actors.service.holder import LostFlag
 from coterie.actors.service.shared.keeper import Confirm, LeaveLock, Locks, Take, TaskLock, taken_here
@@ -105,10 +106,6 @@ class AsyncHeld(_Held):
             raise item.error()
 
 
-def _ask(keeper: Ref[Any], message: Any) -> Any:
-    return keeper.ask(message, block=False).get()
-
-
 def _confirm(keeper: Ref[Any], item: Any) -> bool:
     with contextlib.suppress(pykka.Timeout, pykka.ActorDeadError):  # a callback of `on_loss` would wait for its own thread
         return bool(keeper.ask(Confirm(item), timeout=CONFIRM_PATIENCE))
@@ -167,7 +164,7 @@ class Lock(_Lock[Held]):
         """
         item = self._locks.request(self.name, self._wait, self._ttl, threading.get_ident())
         try:
-            _ask(item.keeper, Take(item))
+            item.keeper.ask(Take(item))
         except BaseException:
             item.over = True
             item.keeper.send(LeaveLock(item))
@@ -184,14 +181,10 @@ class Lock(_Lock[Held]):
             _raise_lost(item, error)
 
 
-def _leave(item: TaskLock) -> LightFuture:
+def _leave(item: TaskLock) -> LightFuture[bool]:
     """Begin to release a lock. The keeper completes that by itself."""
-    item.over, left = True, LightFuture()
-    if item.keeper.started_before_fork:
-        left.set(False)
-        return left
-    item.keeper.ask_for(LeaveLock(item), left)
-    return left
+    item.over = True
+    return succeeded(False) if item.keeper.started_before_fork else item.keeper.ask(LeaveLock(item), block=False)
 
 
 def _raise_lost(item: TaskLock, error: BaseException | None) -> None:

@@ -541,13 +541,9 @@ class StateTransfer:
 
         A `foreign` node gets only the roster. See `dump` for `backup`.
         """
-        threading.Thread(target=self._take, args=(foreign, backup, reply), name=f"{self._node}/snapshot", daemon=True).start()
-
-    def _take(self, foreign: bool, backup: bool, reply: LightFuture) -> None:
-        try:
-            reply.set(self._taken(foreign, backup))
-        except Exception as error:  # noqa: BLE001 - any failure is the answer
-            reply.fail(error)
+        threading.Thread(
+            target=reply.settle, args=(lambda: self._taken(foreign, backup),), name=f"{self._node}/snapshot", daemon=True
+        ).start()
 
     def _taken(self, foreign: bool, backup: bool) -> RaftSnapshot:
         """Create a snapshot file, so that a slow receiver does not pin old buffer pages.
@@ -570,8 +566,7 @@ class StateTransfer:
 
     def make_durable(self, reply: LightFuture) -> None:
         """Sync the buffer, and answer with the last applied entry that is durable."""
-        asked: LightFuture = self._writer.ask(MakeSafe(), block=False)
-        asked.on_done(lambda: reply.fail(asked.error) if asked.error is not None else reply.set(asked.get()))
+        self._writer.ask(MakeSafe(), block=False).pass_to(reply)
 
     def install(self, request: InstallSnapshot, applied: int, reply: LightFuture, post: Callable[[Installed], object]) -> None:
         """Replace the state with a snapshot.

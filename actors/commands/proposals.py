@@ -31,6 +31,7 @@ from coterie.actors.messages import Applied, Apply, Published, PublishedMany
 from coterie.actors.replication.messages import ProposeCommands
 from coterie.actors.replication.publish_queue import check_timeout
 from coterie.actors.runtime import LightFuture
+from coterie.actors.runtime.futures import succeeded
 from coterie.proto.command import Command, encode_command
 from coterie.proto.record_batch import Record
 
@@ -256,9 +257,7 @@ class Proposals:
     # -- errors and retries ---------------------------------------------------------------------------------------------------
 
     def _refused_anywhere(self, request: Request, error: CoterieError) -> None:
-        now = LightFuture()
-        now.set()
-        self._ports.when_done(now, lambda _: self._refused(request, error))
+        self._ports.when_done(succeeded(), lambda _: self._refused(request, error))
 
     def _refused(self, request: Request, error: CoterieError) -> None:
         """Process the publisher's error. If the outcome is open, the caller waits."""

@@ -14,12 +14,12 @@ from coterie.actors.gocluster.json_client import JsonChannels
 from coterie.actors.gocluster.quorum import SharedQuorum
 from coterie.actors.gocluster.snapshots import GoSnapshots, StateSearch
 from coterie.actors.handler import SetHandler
-from coterie.actors.management.service import refused
 from coterie.actors.node.interop import Interop
 from coterie.actors.raft.messages import Propose, TakeOver
 from coterie.actors.raft.snapshot_manager import ForeignSnapshots
 from coterie.actors.replication.messages import GetReplicationView, Topology
 from coterie.actors.runtime import LightFuture, Ref
+from coterie.actors.runtime.futures import refused
 from coterie.transport.logs import Log
 
 if TYPE_CHECKING:

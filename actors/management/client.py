@@ -24,10 +24,10 @@ from coterie.actors.management.grpc_api import FORWARDED
 from coterie.actors.management.messages import StateEnd, StateReach
 from coterie.actors.management.node_api import StoredPosition, decode_cursors, encode_cursors
 from coterie.actors.management.requests import parse_status
-from coterie.actors.management.service import then
 from coterie.actors.messages import Applied, Joined, Left, Published, Retention
 from coterie.actors.replication.messages import HandlerTrouble, ReadFrom
 from coterie.actors.runtime import LightFuture, gather
+from coterie.actors.runtime.futures import then
 from coterie.actors.state.ownership import client_node, is_client
 from coterie.actors.tracing import headers_of
 from coterie.proto import cluster_json

@@ -19,10 +19,11 @@ from coterie.actors.errors import CoterieError, NotLeader
 from coterie.actors.management.failures import to_failure
 from coterie.actors.management.grpc_api import carry_out, decode, describe, refuse_errors, sendable, wait_for
 from coterie.actors.management.requests import check_id, check_op, to_message
-from coterie.actors.management.service import ClusterService, refused
+from coterie.actors.management.service import ClusterService
 from coterie.actors.messages import DeleteTopics, Read, Retention, SetRetention
 from coterie.actors.replication.messages import MOST_TROUBLES, HandlerTrouble
 from coterie.actors.runtime import LightFuture
+from coterie.actors.runtime.futures import refused
 from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.generated import node_pb2 as node
 from coterie.transport.grpc_server import Call, CallRefused, Method

@@ -15,6 +15,7 @@ import attrs
 from coterie.actors.errors import DeadlineExceeded
 from coterie.actors.messages import Condition, Join
 from coterie.actors.runtime import LightFuture
+from coterie.actors.runtime.futures import refused
 
 GRACE: Final = 1.0  # seconds that a server waits after a request's own timeout, so that it can still return the cluster's error
 
@@ -89,27 +90,6 @@ class ClusterService:
     async def answer(self, message: Any) -> Any:
         """Send a message and wait for its reply, without blocking the event loop."""
         return await result_of(self.request(message), self.patience(message))
-
-
-def refused(error: BaseException) -> LightFuture:
-    """Return a future that has already failed with `error`."""
-    future = LightFuture()
-    future.fail(error)
-    return future
-
-
-def then(future: LightFuture, convert: Callable[[Any], Any]) -> LightFuture:
-    """Return a future with `convert` of the result of `future`, or with the error."""
-    converted = LightFuture()
-
-    def done() -> None:
-        try:
-            converted.set(convert(future.get(timeout=0)))
-        except Exception as error:  # noqa: BLE001 - the caller gets any error
-            converted.fail(error)
-
-    future.on_done(done)
-    return converted
 
 
 def threadsafe_setter(event: asyncio.Event) -> Callable[[], None]:

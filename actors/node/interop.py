@@ -11,11 +11,11 @@ from typing import Any, ClassVar
 
 from coterie.actors.errors import Unreachable
 from coterie.actors.handler import SetHandler
-from coterie.actors.management.service import refused
 from coterie.actors.raft.messages import Propose, TakeOver
 from coterie.actors.raft.snapshot_manager import ForeignSnapshots
 from coterie.actors.replication.messages import GetReplicationView, Topology
 from coterie.actors.runtime import LightFuture, Ref
+from coterie.actors.runtime.futures import refused
 
 
 class Interop:

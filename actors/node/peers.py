@@ -20,7 +20,6 @@ from coterie.actors.management.client import AckStream, ForwardLink, NodeClient
 from coterie.actors.management.direct import DirectClient, DirectService, Questions
 from coterie.actors.management.messages import StateReach, WholeState
 from coterie.actors.management.node_api import NodePorts, State, StoredPosition
-from coterie.actors.management.service import refused, then
 from coterie.actors.management.subscriptions import ReplicationPorts, Subscription, Tail
 from coterie.actors.node.replication import PeerLinks, Replication
 from coterie.actors.node.warnings import MemberWarnings
@@ -30,6 +29,7 @@ from coterie.actors.raft.messages import MakeDurable, TakeSnapshot
 from coterie.actors.replication.following import FollowStream
 from coterie.actors.replication.messages import AcksArrived, AcksWanted, ForwardedBatch, HandlerTrouble, SessionClosed, Topology
 from coterie.actors.runtime import LightFuture
+from coterie.actors.runtime.futures import refused, then
 from coterie.actors.state.messages import RenewLease
 from coterie.proto.command import STATE_TOPIC
 from coterie.proto.command_state import decode_block

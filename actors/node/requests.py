@@ -32,7 +32,6 @@ from coterie.actors.errors import (
 from coterie.actors.handler import HandleRead, HandleWrite, complete
 from coterie.actors.maintenance.backup_header import BackupPositions
 from coterie.actors.management.messages import TakenBackup
-from coterie.actors.management.service import refused, then
 from coterie.actors.messages import DeleteTopics, Join, Joined, Leave, Left, Read, RegisterHandler, SetRetention, TransferLeadership, Write
 from coterie.actors.node.start import Components
 from coterie.actors.quorum.topology import (
@@ -59,6 +58,7 @@ from coterie.actors.raft.messages import (
 from coterie.actors.replication.messages import GetReplicationView, ReplicationView, Topology
 from coterie.actors.replication.publish_queue import check_timeout
 from coterie.actors.runtime import LightFuture, Ref, WhenDone, gather, run_in_thread
+from coterie.actors.runtime.futures import refused, then
 from coterie.actors.state.messages import StoreState
 from coterie.actors.tracing import current_context
 from coterie.proto.backup import BackupHeader
@@ -337,15 +337,11 @@ class Requests:
         components = self._components
         asks = [components.raft.ask(GetRaftReport(), block=False), components.publisher.ask(GetReplicationView(most=0), block=False)]
 
-        def complete(_: LightFuture) -> None:
-            failed = next((asked.error for asked in asks if asked.error is not None), None)
-            if failed is not None:
-                reply.fail(failed)
-            else:
-                report, replication = (asked.get(timeout=0) for asked in asks)
-                reply.set(self._completed(report, replication.applied_index))
+        def report() -> RaftReport:
+            raft, replication = (asked.get(timeout=0) for asked in asks)
+            return self._completed(raft, replication.applied_index)
 
-        self._when_done(gather(asks), complete)
+        self._when_done(gather(asks), lambda _: reply.settle(report))
 
     def _completed(self, report: RaftReport, applied_index: int) -> RaftReport:
         """Add to the report what the Raft actor does not know."""

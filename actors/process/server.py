@@ -73,6 +73,7 @@ from coterie.actors.process.telemetry import LogForwarder, Losses, forward_spans
 from coterie.actors.replication.publish_run import PublishRun
 from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, gather, run_in_thread
 from coterie.actors.runtime.actor import StopEvent
+from coterie.actors.runtime.futures import succeeded
 from coterie.actors.state.messages import ProcessEnded, ProcessStarted, StateCommand, StopWatch, TaskBatch
 from coterie.actors.tracing import Traced
 
@@ -262,8 +263,7 @@ class RemoteHandler(Actor[HandlerMessage]):
         self._actor_ref = _RemoteRef(self)
         self.process, self.number, self.command_support = process, number, support
         self._directory = directory
-        self.latest = LightFuture()
-        self.latest.set()
+        self.latest = succeeded()
 
     def call(self, message: Any, answer: LightFuture) -> None:
         """Send a message to the handler. Any thread may call this."""

@@ -79,6 +79,15 @@ class LightFuture(pykka.Future[T]):
         if self._waiters:
             self._wake()
 
+    def settle(self, work: Callable[[], object]) -> None:
+        """Resolve the future with what `work` returns or raises."""
+        try:
+            value = work()
+        except Exception as error:  # noqa: BLE001 - raised where the future is read
+            self.fail(error)
+        else:
+            self.set(value)
+
     def set_exception(self, exc_info: Any = None) -> None:
         error = (exc_info or sys.exc_info())[1]
         self.fail(error if error is not None else RuntimeError("set_exception was called without an exception"))
@@ -150,6 +159,27 @@ class LightFuture(pykka.Future[T]):
                 waiter()
             except Exception:
                 LOG.exception("a callback of a future failed")
+
+
+def succeeded(value: object = None) -> LightFuture:
+    """Return a future that already has `value`."""
+    future = LightFuture()
+    future.set(value)
+    return future
+
+
+def refused(error: BaseException) -> LightFuture:
+    """Return a future that has already failed with `error`."""
+    future = LightFuture()
+    future.fail(error)
+    return future
+
+
+def then(future: LightFuture, convert: Callable[[Any], Any]) -> LightFuture:
+    """Return a future with `convert` of the result of `future`, or with the error."""
+    converted = LightFuture()
+    future.on_done(lambda: converted.settle(lambda: convert(future.get(timeout=0))))
+    return converted
 
 
 def gather(futures: Sequence[LightFuture]) -> LightFuture:

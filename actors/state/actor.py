@@ -27,6 +27,7 @@ from coterie.actors.errors import CoterieError, StorageError, describe
 from coterie.actors.handler import AwaitCommands, StateFile
 from coterie.actors.replication.messages import NewBatches, ProposeCommands, Restored
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref, clock, presence, run_in_thread
+from coterie.actors.runtime.futures import succeeded
 from coterie.actors.state.core import StateCore, StateCoreMessage
 from coterie.actors.state.messages import ProcessEnded, RenewLease, StoreState
 from coterie.actors.state.ports import Ports
@@ -372,9 +373,8 @@ class StateActor(Actor[StateMessage]):
         self._snapshots.refresh()
         self._use_snapshot()
         if not self._busy:
-            fetch, nothing = self._others.fetch_state, LightFuture()
-            nothing.set(None)
-            self.when_done(fetch(last) if fetch is not None else nothing, self._fetched)
+            fetch = self._others.fetch_state
+            self.when_done(fetch(last) if fetch is not None else succeeded(), self._fetched)
 
     def _fetched(self, fetched: LightFuture) -> None:
         found: tuple[StateHead, StateFile] | None = fetched.get() if fetched.error is None else None

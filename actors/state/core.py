@@ -12,7 +12,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 import msgpack
 import msgspec
@@ -348,7 +348,7 @@ class StateCore:
         if message.op == "await_task":
             self._await_task(message.data, reply)
         elif not queries.is_bulk(self.state, message.op, message.data):
-            _resolve(reply, lambda: _finished(self._query(message)))
+            reply.settle(lambda: _finished(self._query(message)))
         elif len(self._bulk_reads) >= MAX_BULK_READS:
             reply.fail(Overloaded(f"read {message.op!r}: {MAX_BULK_READS} such reads wait on this node; use a view for large maps"))
         else:
@@ -367,7 +367,7 @@ class StateCore:
     def _begin_bulk_read(self) -> None:
         """Copy what the next read needs, and let another thread do the rest."""
         prepared = LightFuture()
-        _resolve(prepared, partial(self._query, self._bulk_reads[0][0]))
+        prepared.settle(partial(self._query, self._bulk_reads[0][0]))
         self._ports.when_done(self._ports.in_background(lambda: _finished(prepared.get())), self._end_bulk_read)
 
     def _end_bulk_read(self, answer: LightFuture) -> None:
@@ -399,12 +399,3 @@ def _request(message: StateCommand, reply: LightFuture) -> Request:
 
 def _finished(answer: bytes | Callable[[], bytes]) -> bytes:
     return answer if isinstance(answer, bytes) else answer()
-
-
-def _resolve(reply: LightFuture, work: Callable[[], Any]) -> None:
-    try:
-        value = work()
-    except Exception as error:  # noqa: BLE001 - the caller gets it
-        reply.fail(error)
-    else:
-        reply.set(value)

@@ -25,6 +25,7 @@ from coterie.actors.messages import (
 )
 from coterie.actors.process.launch import with_absolute_paths
 from coterie.actors.runtime import LightFuture, Ref, forks, run_in_thread
+from coterie.actors.runtime.futures import succeeded
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.link.local import LocalRoute
 from coterie.actors.service.link.requests import GRACE, no_answer, timeout_of
@@ -133,9 +134,7 @@ class SharedRef(pykka.ActorRef[Session]):
         self.release()
         if not self._forked:
             return self._node.stop(block=block, timeout=timeout)
-        future = LightFuture()
-        future.set(False)  # this process has not used the node
-        return False if block else future
+        return False if block else succeeded(False)  # this process has not used the node
 
     def is_alive(self) -> bool:
         forks.notice()
