@@ -102,7 +102,7 @@ class Subscriptions:
         """
         with self.lock:
             if self._stopped or not self._topology.leads:
-                raise self._not_leader()
+                raise self._topology.not_leader()
             known = self._remember(node_id) if node_id else None
             if known is not None and known.stream is not None:
                 known.stream.end(AlreadyMember(f"another stream of {node_id!r} has replaced this stream"))
@@ -166,7 +166,7 @@ class Subscriptions:
             led, self._topology = self._topology.leads, topology
             if led and not topology.leads:
                 for stream in list(self._streams):
-                    stream.end(self._not_leader())
+                    stream.end(self._topology.not_leader())
                 for known in self._known.values():
                     known.shown = False  # the metrics drop all subscribers when the node steps down
 
@@ -188,7 +188,7 @@ class Subscriptions:
         """
         with self.lock:
             if not self._topology.leads:
-                raise self._not_leader()
+                raise self._topology.not_leader()
             end = self.ends.get(topic)
             if not node_id or end is None or not seq:
                 self._counters["acks not understood"] += 1
@@ -286,10 +286,6 @@ class Subscriptions:
 
     def _count_streams(self) -> None:
         self._metrics.foreign_subscribers(len(self._streams))
-
-    def _not_leader(self) -> NotLeader:
-        leader = self._topology.leader_id
-        return NotLeader(leader, self._topology.mgmt_addr.get(leader, ""))
 
 
 class _Position:

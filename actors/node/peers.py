@@ -253,12 +253,8 @@ class Peers:
     def _running(self) -> Replication:
         """Return the replication. Raises NotLeader until publishing has started."""
         if self.replication is None:
-            raise self._not_leader()
+            raise self.topology.not_leader()
         return self.replication
-
-    def _not_leader(self) -> NotLeader:
-        leader = self.topology.leader_id
-        return NotLeader(leader, self.topology.mgmt_addr.get(leader, ""))
 
     def _ask_publisher(self, question: Any) -> LightFuture | None:
         return None if self.replication is None else self.replication.publisher.ask(question, block=False)
@@ -281,7 +277,7 @@ class Peers:
     def _follow(self, node_id: str, cursors: dict[str, int]) -> FollowStream:
         replication = self._running()
         if not self.topology.leads:
-            raise self._not_leader()
+            raise self.topology.not_leader()
         return replication.hub.open(cursors)
 
     def _read_from(self, lease: bool, channel: str) -> LightFuture:

@@ -502,7 +502,7 @@ class Router:
         if topology.leads:
             self._attempt(request, request.here)
         elif request.forwarded:
-            request.fail(NotLeader(leader, topology.mgmt_addr.get(leader, "")))
+            request.fail(topology.not_leader())
         elif leader and leader != self._me and leader in topology.grpc_addr and request.may_be_sent(now):
             self._attempt(request, lambda: request.there(topology.grpc_addr[leader], request.deadline - now))
         elif topology.foreign_leader and request.may_be_sent(now) and (foreign := request.foreign) is not None:

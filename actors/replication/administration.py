@@ -9,7 +9,7 @@ from heapq import nsmallest
 from typing import Any, NamedTuple
 
 from coterie.actors.buffer.contract import ReplicationBuffer, RetentionPolicy
-from coterie.actors.errors import CoterieError, InvalidRequest, NoQuorum, NotLeader
+from coterie.actors.errors import CoterieError, InvalidRequest, NoQuorum
 from coterie.actors.messages import DeleteTopics, Retention, RosterMember, SetRetention, TopicStatus
 from coterie.actors.raft.messages import Propose
 from coterie.actors.replication.formats import Formats
@@ -62,7 +62,7 @@ class Administration:
         topology = self.topology
         try:
             if not topology.leads:
-                raise NotLeader(topology.leader_id, topology.mgmt_addr.get(topology.leader_id, ""))
+                raise topology.not_leader()
             command = topic_command(message, self._part().known, len(self._machine.retention or ()))
             self._formats.check_topic_commands()
         except CoterieError as error:

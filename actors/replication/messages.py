@@ -9,6 +9,7 @@ import attrs
 
 from coterie.actors.buffer.contract import StoredBatch
 from coterie.actors.buffer.messages import NewBatch
+from coterie.actors.errors import NotLeader
 from coterie.actors.messages import Failing, Publish, RosterMember, TopicStatus
 from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.record_batch import Record
@@ -297,6 +298,10 @@ class Topology:
             ", because this node is in no quorum: start the first node with bootstrap=True, or join this one to a cluster (coterie join). "
             "With bootstrap_expect, start the other nodes instead, and see `coterie status`"
         )
+
+    def not_leader(self) -> NotLeader:
+        """Return the error that sends a caller to the leader."""
+        return NotLeader(self.leader_id, self.mgmt_addr.get(self.leader_id, ""))
 
     def heir(self, voters: list[str]) -> str | None:
         """Return the voter that should lead next, or None for the most up-to-date one.

@@ -335,8 +335,8 @@ class Publisher(Actor[PublisherMessage]):
         self._all_acks.set_live((topology.live - topology.foreign) | {self.node})
         self._show_subscribers()
         if before.leads and not topology.leads:
-            self._reports.refuse(self._not_leader())
-            self._reception.refuse(self._queue.remove(lambda chunk: chunk.ticket is not None), self._not_leader())
+            self._reports.refuse(self._topology.not_leader())
+            self._reception.refuse(self._queue.remove(lambda chunk: chunk.ticket is not None), self._topology.not_leader())
         self._forwarding.follow(self._other_leader(), time.monotonic())
         for receiver in self._applier.receivers:
             receiver.send(topology)
@@ -345,13 +345,9 @@ class Publisher(Actor[PublisherMessage]):
         leader = self._topology.leader_id
         return leader if leader != self.node else ""
 
-    def _not_leader(self) -> NotLeader:
-        leader = self._topology.leader_id
-        return NotLeader(leader, self._topology.mgmt_addr.get(leader, ""))
-
     def _forwarded(self, message: ForwardedBatch) -> None:
         """Process a follower's batch, or its question about acknowledgements."""
-        refusal = None if self._topology.leads else self._not_leader()
+        refusal = None if self._topology.leads else self._topology.not_leader()
         if is_question(message.data):
             self._neighbours.raft.send(AnnounceCommit())
             self._reports.asked(message, refusal, time.monotonic())
@@ -461,7 +457,7 @@ class Publisher(Actor[PublisherMessage]):
         not_done = NoQuorum("the node is stopping; the publish was not carried out", reason="stopping")
         unknown = Indeterminate("the node stopped before the outcome was known: the publish may or may not take effect")
         for chunk in self._queue.remove(lambda _: True):
-            chunk.fail(not_done if chunk.ticket is None else self._not_leader())
+            chunk.fail(not_done if chunk.ticket is None else self._topology.not_leader())
         for proposal in list(self._proposer.proposals):
             self._proposer.fail(proposal, unknown)
         for chunk in self._forwarding.stop():
