@@ -9,10 +9,14 @@ from __future__ import annotations
 
 import contextlib
 import resource
+import socket
 import threading
 import time
 from collections.abc import Callable
-from typing import Final, Protocol
+from typing import Final, Protocol, cast
+
+from coterie.transport.limits import Complaints, Counters
+from coterie.transport.stream import hang_up
 
 GRACE: Final = 0.25  # seconds before a new connection can be evicted
 # A port uses at most 1/SHARE of the file descriptors, which leaves enough for files, outgoing connections and the application.
@@ -28,6 +32,16 @@ class Evictable(Protocol):
 
         Must not block. The connection may call `ConnectionLimit.remove` later.
         """
+
+
+class Accepted:
+    """An incoming connection from the address `peer`."""
+
+    def __init__(self, sock: socket.socket, peer: str) -> None:
+        self.sock, self.peer = sock, peer
+
+    def evict(self) -> None:
+        hang_up(self.sock)
 
 
 class ConnectionLimit:
@@ -77,6 +91,54 @@ class ConnectionLimit:
         with self._lock:
             self._unproven.pop(connection, None)
             self._proven.discard(connection)
+
+
+class ConnectionThreads(ConnectionLimit):
+    """Gives each connection a thread, which must call `remove` at its end.
+
+    Args:
+        leaving: How many evicted connections may still have a thread, since that takes a moment to end.
+        noun: What the counters call the connections.
+    """
+
+    def __init__(self, most: int, leaving: int, noun: str, counts: Counters, complain: Complaints) -> None:
+        super().__init__(most)
+        self._leaving, self._noun, self._counts, self._complain = leaving, noun, counts, complain
+        self.threads: dict[Evictable, threading.Thread] = {}
+
+    def start(self, connection: Accepted, serve: Callable[[], object], name: str) -> None:
+        """Call `serve` in a new thread, or else close the connection."""
+        full = f"the limit of {self.most} {self._noun} is reached"
+        entered, evicted = self.add(connection) if len(self.threads) < self.most + self._leaving else (False, None)
+        if evicted is not None:
+            self._complain(f"idle {self._noun} evicted", cast(Accepted, evicted).peer, full)
+        if not entered:
+            self._refuse(connection, full)
+            return
+        thread = self.threads[connection] = threading.Thread(target=serve, name=name, daemon=True)
+        self._counts.add(self._noun)
+        try:
+            thread.start()
+        except RuntimeError as error:
+            self._refuse(connection, error)
+
+    def _refuse(self, connection: Accepted, why: object) -> None:
+        self.remove(connection)
+        self._complain(f"{self._noun} refused", connection.peer, why)
+        connection.sock.close()
+
+    def remove(self, connection: Evictable) -> None:
+        super().remove(connection)
+        self.threads.pop(connection, None)
+
+    def close(self) -> None:
+        """End all connections, and wait for all threads but the current one."""
+        threads = self.threads.copy()
+        for connection in threads:
+            connection.evict()
+        for thread in threads.values():
+            if thread is not threading.current_thread():
+                thread.join()
 
 
 def allowed_connections(wanted: int) -> int:

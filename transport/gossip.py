@@ -13,7 +13,8 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import Final, cast
+from functools import partial
+from typing import Final
 
 from coterie.proto.errors import Stranger, WireError
 from coterie.proto.gossip_codec import decode_packet, encode_packet
@@ -23,11 +24,11 @@ from coterie.proto.gossip_stream import StreamDecoder, encode_stream
 from coterie.transport.addresses import Address, advertised, format_address, host_of, parse_address, plain_ip, resolve
 from coterie.transport.background import NodeThread
 from coterie.transport.budget import Budget, Meter
-from coterie.transport.connection_limit import ConnectionLimit, allowed_connections
+from coterie.transport.connection_limit import Accepted, ConnectionThreads, allowed_connections
 from coterie.transport.errors import BindError, StreamError
 from coterie.transport.limits import LOG, Complaints, Counters, seconds_left
 from coterie.transport.listener import Listener, bind_socket
-from coterie.transport.stream import dial, hang_up, tune
+from coterie.transport.stream import dial, tune
 
 STREAM_TIMEOUT: Final = 10.0
 MAX_STREAMS: Final = 128
@@ -82,14 +83,12 @@ class GossipTransport:
         self._on_push_pull = on_push_pull
         self._name = name
         self._stream_timeout = stream_timeout
-        self._limit = ConnectionLimit(allowed_connections(max_streams))
         self._counts = Counters()
         self._complain = Complaints(f"{name}/gossip", self._counts)
+        self._limit = ConnectionThreads(allowed_connections(max_streams), LEAVING, "streams", self._counts, self._complain)
         self.budget = Budget(self._complain)
         # We don't charge encrypted packets. Otherwise, an attacker could replay one from a member's address and use up its budget.
         self._charges_packets = security is None or not security.encrypts
-        self._lock = threading.Lock()
-        self._streams: dict[_Stream, threading.Thread] = {}
         self._closing = threading.Event()
         address = parse_address(bind)
         tcp, self._udp = _bind_both(address)
@@ -111,9 +110,7 @@ class GossipTransport:
 
         Also returns the number of open streams, as `streams now`.
         """
-        with self._lock:
-            now = {"streams now": len(self._streams)}
-        return self._counts.snapshot() | now
+        return self._counts.snapshot() | {"streams now": len(self._limit.threads)}
 
     def close(self) -> None:
         """Close both sockets and all incoming streams, and wait for their threads.
@@ -127,12 +124,7 @@ class GossipTransport:
         self._wake_receiver()
         self._receiver.join()
         self._udp.close()
-        with self._lock:
-            streams = list(self._streams.items())
-        for stream, _ in streams:
-            stream.evict()
-        for _, thread in streams:
-            thread.join()
+        self._limit.close()
 
     # Packets
 
@@ -266,37 +258,13 @@ class GossipTransport:
     # Incoming streams
 
     def _adopt(self, sock: socket.socket, peer: str) -> None:
-        stream = _Stream(sock, peer)
-        with self._lock:
-            # Threads of evicted streams take a moment to end, so limit their number too.
-            refused = self._closing.is_set() or len(self._streams) >= self._limit.most + LEAVING
         if self.budget.owed(host_of(peer)):
             sock.close()
-            return
-        entered, evicted = (False, None) if refused else self._limit.add(stream)
-        if evicted is not None:
-            self._complain("idle streams evicted", cast(_Stream, evicted).peer, f"the limit of {self._limit.most} streams is reached")
-        if not entered:
-            self._complain("streams refused", peer, f"the limit of {self._limit.most} streams is reached")
-            sock.close()
-            return
-        thread = threading.Thread(target=self._serve, args=(stream,), name=f"{self._name}/gossip-stream", daemon=True)
-        with self._lock:
-            self._streams[stream] = thread
-        self._counts.add("streams")
-        try:
-            thread.start()
-        except RuntimeError as error:
-            self._forget(stream)
-            sock.close()
-            self._complain("streams refused", peer, error)
+        else:
+            stream = Accepted(sock, peer)
+            self._limit.start(stream, partial(self._serve, stream), f"{self._name}/gossip-stream")
 
-    def _forget(self, stream: _Stream) -> None:
-        self._limit.remove(stream)
-        with self._lock:
-            self._streams.pop(stream, None)
-
-    def _serve(self, stream: _Stream) -> None:
+    def _serve(self, stream: Accepted) -> None:
         sock, peer = stream.sock, stream.peer
         meter = Meter(self.budget, host_of(peer))
         deadline = time.monotonic() + self._stream_timeout
@@ -321,7 +289,7 @@ class GossipTransport:
         finally:
             meter.settle()
             sock.close()
-            self._forget(stream)
+            self._limit.remove(stream)
 
     def _answer(self, sock: socket.socket, message: StreamMessage, source: tuple[str, int], deadline: float) -> None:
         answer = self._on_stream(message, source)
@@ -341,18 +309,6 @@ class GossipTransport:
             while rest > 0 and (data := sock.recv(READ_BYTES)):
                 rest -= len(data)
                 sock.settimeout(seconds_left(deadline))
-
-
-class _Stream:
-    """An incoming stream, as `ConnectionLimit` needs it."""
-
-    __slots__ = ("peer", "sock")
-
-    def __init__(self, sock: socket.socket, peer: str) -> None:
-        self.sock, self.peer = sock, peer
-
-    def evict(self) -> None:
-        hang_up(self.sock)
 
 
 def check_bind(bind: str) -> None:

@@ -13,7 +13,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable
 from itertools import count
-from typing import Final, NamedTuple, cast
+from typing import Final, NamedTuple
 
 from coterie.proto.direct_stream import BEGIN, Greeting, MessageDecoder, decode_greeting, encode_message
 from coterie.proto.errors import Stranger, WireError
@@ -22,11 +22,11 @@ from coterie.proto.raft_messages import Header, Request, Response, RpcError, Sna
 from coterie.proto.raft_stream import RequestDecoder, SnapshotData
 from coterie.transport.addresses import Address, host_of, parse_address
 from coterie.transport.budget import Budget, Meter
-from coterie.transport.connection_limit import ConnectionLimit, allowed_connections
+from coterie.transport.connection_limit import Accepted, ConnectionThreads, allowed_connections
 from coterie.transport.errors import TlsError
 from coterie.transport.limits import LOG, Complaints, Counters
 from coterie.transport.listener import Listener, bind_socket
-from coterie.transport.stream import BACKLOG_BYTES, OutStream, hang_up, tune
+from coterie.transport.stream import BACKLOG_BYTES, OutStream, tune
 from coterie.transport.tls import HANDSHAKE_TIMEOUT, Tls
 from coterie.transport.tls_stream import TlsReader, accept_tls
 
@@ -60,7 +60,6 @@ class RaftServer:
         on_request(handle, request): Called in the connection's thread, in the order of the requests. Must not block.
         on_snapshot_data(handle, data): Called for each part of the snapshot after a SnapshotRequest. `data` is None if the connection
             ends early. May block, which delays only that connection. Without this callback, the data is dropped.
-        on_closed(header): Called when a connection has ended. `header` is the header of its last request, or None if there was none.
         on_stream(greeting, send): Accepts a direct stream, or raises WireError. Any thread may call `send`, which never blocks.
         admit(sock): Returns False for a connection of another local user, if those are refused.
 
@@ -76,7 +75,6 @@ class RaftServer:
         name: str = "raft",
         setting: str = "raft_addr",
         on_snapshot_data: Callable[[ReplyHandle, SnapshotData | None], None] | None = None,
-        on_closed: Callable[[Header | None], None] | None = None,
         on_stream: AcceptStream | None = None,
         max_connections: int | None = None,
         max_message: int = MAX_MESSAGE,
@@ -92,21 +90,19 @@ class RaftServer:
         self.bind = parse_address(bind) if isinstance(bind, str) else bind
         self.on_request = on_request
         self.on_snapshot_data = on_snapshot_data
-        self.on_closed = on_closed
         self.on_stream = on_stream
         self.max_message = max_message
         self.max_unanswered = max_unanswered
         self.backlog_bytes = backlog_bytes
         self._name = name
-        self.limit = ConnectionLimit(allowed_connections(MAX_CONNECTIONS) if max_connections is None else max_connections)
         self._max_half_bytes = max_half_bytes
         self._half_bytes = self._newcomers_bytes = 0
         self._lock = threading.Lock()
-        self._connections: dict[_Connection, threading.Thread] = {}
         self._numbers = count(1)
-        self._closing = False
         self.counts = Counters()
         self.complain = Complaints(f"{name}/raft-server", self.counts)
+        most = allowed_connections(MAX_CONNECTIONS) if max_connections is None else max_connections
+        self.limit = ConnectionThreads(most, LEAVING, "connections", self.counts, self.complain)
         self.budget = Budget(self.complain, unlimited=tls is not None and tls.mutual)
         sock = bind_socket(self.bind, socket.SOCK_STREAM, setting)
         self.port: int = sock.getsockname()[1]
@@ -117,25 +113,15 @@ class RaftServer:
 
         Also returns the number of connections, and of bytes in incomplete requests, as `connections now` and `half bytes now`.
         """
-        with self._lock:
-            now = {"connections now": len(self._connections), "half bytes now": self._half_bytes}
-        return self.counts.snapshot() | now
+        return self.counts.snapshot() | {"connections now": len(self.limit.threads), "half bytes now": self._half_bytes}
 
     def close(self) -> None:
         """Stop listening, end all connections and wait for their threads.
 
         Does not wait for the thread that calls this.
         """
-        with self._lock:
-            self._closing = True
         self._listener.close()
-        with self._lock:
-            open_now = list(self._connections.items())
-        for connection, _ in open_now:
-            connection.end()
-        for _, thread in open_now:
-            if thread is not threading.current_thread():
-                thread.join()
+        self.limit.close()
 
     def hold(self, more: int, newcomer: bool = False) -> bool:
         """Reserve `more` bytes for an incomplete request.
@@ -150,48 +136,21 @@ class RaftServer:
                     return False
             return more <= 0 or self._half_bytes <= self._max_half_bytes
 
-    def forget(self, connection: _Connection) -> None:
-        self.limit.remove(connection)
-        with self._lock:
-            self._connections.pop(connection, None)
-
     def _adopt(self, sock: socket.socket, peer: str) -> None:
         if self._admit is not None and not self._admit(sock):
             self.complain("calls of other users", peer, "a node for development serves only the user who runs it")
             sock.close()
             return
         connection = _Connection(self, sock, peer, next(self._numbers), self._name)
-        with self._lock:
-            # Threads of evicted connections take a moment to end, so limit their number too.
-            refused = self._closing or len(self._connections) >= self.limit.most + LEAVING
-        entered, evicted = (False, None) if refused else self.limit.add(connection)
-        if evicted is not None:
-            self.complain(
-                "idle connections evicted", cast(_Connection, evicted).peer, f"the limit of {self.limit.most} connections is reached"
-            )
-        if not entered:
-            self.complain("connections refused", peer, f"the limit of {self.limit.most} connections is reached")
-            sock.close()
-            return
-        thread = threading.Thread(target=connection.run, name=f"{self._name}/raft-conn", daemon=True)
-        with self._lock:
-            self._connections[connection] = thread
-        self.counts.add("connections")
-        try:
-            thread.start()
-        except RuntimeError as error:
-            self.forget(connection)
-            sock.close()
-            self.complain("connections refused", peer, error)
+        self.limit.start(connection, connection.run, f"{self._name}/raft-conn")
 
 
-class _Connection:
+class _Connection(Accepted):
     """A connection. Reads from the socket, and passes the bytes to a `Serving`."""
 
     def __init__(self, server: RaftServer, sock: socket.socket, peer: str, number: int, name: str) -> None:
-        self.peer = peer
+        super().__init__(sock, peer)
         self._server = server
-        self._sock = sock
         self._out = OutStream(sock, f"{name}/raft-conn", server.backlog_bytes)
         self._serving = Serving(self._out.send, server.on_request, server.on_snapshot_data, server.counts, peer, number, server.max_message)
         self._stream: _Stream | None = None  # if the connection carries a direct stream instead of requests
@@ -200,8 +159,8 @@ class _Connection:
 
     def run(self) -> None:
         try:
-            tune(self._sock)
-            self._read(self._sock.recv if self._server.tls is None else self._secured(self._server.tls))
+            tune(self.sock)
+            self._read(self.sock.recv if self._server.tls is None else self._secured(self._server.tls))
         except TlsError as error:
             self._server.complain(f"TLS: {error.reason}", self.peer, error)
         except OSError:
@@ -214,18 +173,15 @@ class _Connection:
         finally:
             self._finish()
 
-    def end(self) -> None:
-        """End the connection from another thread."""
+    def evict(self) -> None:
         self._serving.end()
-        hang_up(self._sock)
-
-    evict = end
+        super().evict()
 
     def _secured(self, tls: Tls) -> Callable[[int], bytes]:
-        session = accept_tls(self._sock, tls, self._server.handshake_timeout)
+        session = accept_tls(self.sock, tls, self._server.handshake_timeout)
         certificate = session.certificate
         self._serving.refusal = lambda node_id: tls.refusal(certificate, node_id)
-        return TlsReader(self._sock, session, self._out).recv
+        return TlsReader(self.sock, session, self._out).recv
 
     def _read(self, recv: Callable[[int], bytes]) -> None:
         serving: Serving | _Stream = self._serving
@@ -263,16 +219,14 @@ class _Connection:
         if self._out.overflowed:
             self._server.complain("answers unread", self.peer, "closed the connection because the peer does not read")
         self._out.close()
-        self._sock.close()
+        self.sock.close()
         try:
             if self._stream is not None and self._stream.session is not None:
                 self._stream.session.on_closed()
-            if self._server.on_closed is not None:
-                self._server.on_closed(self._serving.header)
         except Exception:  # noqa: BLE001  # continue, because the connection must still be removed
             self._server.counts.add("callbacks failed")
             LOG.exception("callback for the end of the connection from %s failed", self.peer)
-        self._server.forget(self)
+        self._server.limit.remove(self)
 
 
 class _Stream:

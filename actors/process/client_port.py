@@ -53,13 +53,13 @@ from coterie.proto.packing import pack
 from coterie.proto.record_batch import MAX_NAME
 from coterie.transport.addresses import advertised, host_of, parse_address
 from coterie.transport.budget import Budget, Meter
-from coterie.transport.connection_limit import ConnectionLimit, allowed_connections
+from coterie.transport.connection_limit import Accepted, ConnectionLimit, allowed_connections
 from coterie.transport.errors import AddressError, BindError, TlsError
 from coterie.transport.limits import Complaints
 from coterie.transport.listener import Listener, bind_socket
 from coterie.transport.lobby import Lobby
 from coterie.transport.quota import Quota
-from coterie.transport.stream import hang_up, tune
+from coterie.transport.stream import tune
 from coterie.transport.tls_stream import TlsSession, accept_tls, has_first_record
 from coterie.transport.tokens import Role, TokenFile
 
@@ -85,7 +85,7 @@ class _Limits(NamedTuple):
     complain: Complaints
 
 
-class _Accepted(NamedTuple):
+class _Arrived(NamedTuple):
     client: Client
 
 
@@ -101,16 +101,6 @@ class _Closed(NamedTuple):
     unanswered: Unanswered
 
 
-class _Slot:
-    """A socket's place among the connections of the port."""
-
-    def __init__(self, sock: socket.socket, peer: str) -> None:
-        self.sock, self.peer = sock, peer
-
-    def evict(self) -> None:
-        hang_up(self.sock)
-
-
 class Client(ServiceProcess):
     """One connection of a client, as the node sees it.
 
@@ -122,7 +112,7 @@ class Client(ServiceProcess):
 
     connection: ClientConnection
 
-    def __init__(self, slot: _Slot, session: TlsSession | None, number: int, node: ClusterRef, port: Ref[Any], limits: _Limits) -> None:
+    def __init__(self, slot: Accepted, session: TlsSession | None, number: int, node: ClusterRef, port: Ref[Any], limits: _Limits) -> None:
         self.slot, self.number, self._session, self._limits = slot, number, session, limits
         self.process, self.attached, self.accepted_at = "", False, clock.now()
         self.handlers: dict[str, NamedHandlerRef] = {}
@@ -160,7 +150,7 @@ class Client(ServiceProcess):
         return super()._respond(message, reply)
 
 
-ClientPortMessage = _Accepted | _Received | _Closed | Leaving | Event
+ClientPortMessage = _Arrived | _Received | _Closed | Leaving | Event
 
 
 class ClientPort(Actor[ClientPortMessage]):
@@ -226,7 +216,7 @@ class ClientPort(Actor[ClientPortMessage]):
     # -- connections, in other threads --------------------------------------------------------------------------------------------
 
     def _accept(self, sock: socket.socket, peer: str) -> None:
-        slot = _Slot(sock, peer)
+        slot = Accepted(sock, peer)
         if self._handshakes.owed(host_of(peer)):
             sock.close()
             return
@@ -244,7 +234,7 @@ class ClientPort(Actor[ClientPortMessage]):
         except RuntimeError as error:  # the system refused to create a thread
             self._refuse(slot, "no thread", error)
 
-    def _shake_hands(self, slot: _Slot) -> None:
+    def _shake_hands(self, slot: Accepted) -> None:
         tls = self._components.tls
         try:
             tune(slot.sock)
@@ -255,14 +245,14 @@ class ClientPort(Actor[ClientPortMessage]):
         except OSError as error:
             self._refuse(slot, "connections broken off", error)
         else:
-            if not self.ref.send(_Accepted(Client(slot, session, next(self._numbers), self._node, self.ref, self._limits))):
+            if not self.ref.send(_Arrived(Client(slot, session, next(self._numbers), self._node, self.ref, self._limits))):
                 slot.sock.close()
 
-    def _refuse(self, slot: _Slot, reason: str, detail: object) -> None:
+    def _refuse(self, slot: Accepted, reason: str, detail: object) -> None:
         self._complain(reason, slot.peer, detail)
         self._close(slot)
 
-    def _close(self, slot: _Slot) -> None:
+    def _close(self, slot: Accepted) -> None:
         self._limit.remove(slot)
         self._new.remove(slot)
         slot.sock.close()
@@ -272,7 +262,7 @@ class ClientPort(Actor[ClientPortMessage]):
     def on_receive(self, message: ClientPortMessage) -> Any:
         if isinstance(message, Event):
             return self._pass_on(message)
-        if isinstance(message, _Accepted):
+        if isinstance(message, _Arrived):
             return self._start(message.client)
         if isinstance(message, _Closed):
             return self._closed(*message)

@@ -27,7 +27,7 @@ from coterie.actors.process.messages import CallHandler
 from coterie.actors.replication.publish_run import PublishRun, RunReply
 from coterie.actors.runtime import LATER, LightFuture, forks, green
 from coterie.transport.logs import Log
-from coterie.transport.stream import limit_sends, send_all
+from coterie.transport.stream import hang_up, limit_sends, send_all
 
 HEAD: Final = struct.Struct(">I")
 READ_BYTES: Final = 1 << 18
@@ -201,8 +201,7 @@ class Connection:
 
     def close(self) -> None:
         """End the connection at once."""
-        with contextlib.suppress(OSError):
-            self._sock.shutdown(socket.SHUT_RDWR)
+        hang_up(self._sock)
 
     # -- sending --------------------------------------------------------------------------------------------------------------
 
@@ -516,8 +515,7 @@ class DirectConnection:
     def close(self) -> None:
         """End the connection at once."""
         self.closed = True
-        with contextlib.suppress(OSError):
-            self._sock.shutdown(socket.SHUT_RDWR)
+        hang_up(self._sock)
         if self._lock.acquire(blocking=False):  # otherwise the thread that reads calls this method again
             self._stream.close()
             self._sock.close()

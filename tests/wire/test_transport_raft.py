@@ -377,16 +377,6 @@ def test_reply_after_the_end_of_its_connection_is_counted_and_ignored(serve):
     assert server.counters()["replies too late"] == 1
 
 
-def test_end_of_a_connection_is_reported_with_the_header_of_its_peer(serve):
-    closed = Recorder()
-    server = serve(on_closed=closed)
-    with connected(server.port) as sock:
-        sock.sendall(encode_request(vote(1)))
-        assert sock.recv(1 << 16)
-        reset(sock)
-        assert closed.wait(1) == [ME]
-
-
 def test_failing_callback_closes_only_its_connection(serve, call, caplog):
     def fail(handle, request):
         if request.term == 13:
@@ -551,8 +541,8 @@ def test_requests_get_one_result_despite_resets_and_parallel_senders(serve, call
         sender.start()
     for _ in range(20):
         time.sleep(0.005)
-        for connection in list(server._connections):
-            connection.end()
+        for connection in list(server.limit.threads):
+            connection.evict()
     for sender in senders:
         sender.join()
     wanted = [token for mine in taken for token in mine]
