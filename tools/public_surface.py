@@ -14,7 +14,7 @@ import urllib.request
 import warnings
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args, get_type_hints
 from unittest import mock
 
 import attrs
@@ -25,6 +25,7 @@ import coterie
 from coterie import cli, deprecated
 from coterie.actors.management import http_app, requests
 from coterie.actors.metrics.metrics import Metrics
+from coterie.actors.raft.messages import RaftReport
 from coterie.proto.generated import client_pb2, cluster_pb2
 from coterie.testing import FREE_PORT
 from tools import generate_api
@@ -111,11 +112,21 @@ def commands(command: click.Command = cli.commands, path: str = "clusterctl") ->
         yield from commands(below, f"{path} {name}")
 
 
+def json_keys(*kinds: Any) -> Iterator[str]:
+    """Yield `Class.Key` for the JSON form of the types and of all their parts."""
+    for kind in kinds:
+        if isinstance(kind, type) and attrs.has(kind):
+            yield from (f"{kind.__name__}.{key}" for key in requests._keys(kind).values())
+            yield from json_keys(*get_type_hints(kind).values())
+        else:
+            yield from json_keys(*get_args(kind))
+
+
 def routes() -> Iterator[str]:
     """Yield the HTTP routes, the gRPC methods, and the fields of their messages."""
     app: Any = http_app.http_app(mock.Mock(max_payload=1))
     yield from (f"route {method} {route.path}" for route in app.routes for method in route.methods - {"HEAD"})
-    yield from (f"json {kind.__name__}.{key}" for kind, keys in requests._KEYS.items() for key in keys.values())
+    yield from (f"json {key}" for key in json_keys(coterie.ClusterStatus, RaftReport))
     file: FileDescriptor
     for file in (client_pb2.DESCRIPTOR, cluster_pb2.DESCRIPTOR):
         yield from (f"grpc {method.full_name}" for service in file.services_by_name.values() for method in service.methods)

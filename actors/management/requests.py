@@ -6,9 +6,11 @@ Field names are the same as in go-cluster. On its routes we ignore unknown field
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Callable, Mapping
-from typing import Any, Final, NamedTuple, TypeVar
+from types import UnionType
+from typing import Any, Final, NamedTuple, TypeVar, get_args, get_origin, get_type_hints
 
 import attrs
 from google.protobuf.message import Message
@@ -20,35 +22,24 @@ from coterie.actors.messages import (
     Acks,
     Applied,
     Apply,
-    BroadcastStatus,
-    CacheStatus,
-    CacheUsage,
     ClusterStatus,
     Consistency,
     DeadLetters,
     DeleteTopics,
-    Durations,
-    Failing,
-    JobRun,
-    JobStatus,
     Join,
     Leave,
     LetterPage,
-    MemberStatus,
     Publish,
     Published,
     Read,
     Requeue,
     Retention,
-    RosterMember,
     SetRetention,
     Status,
-    TaskQueueStatus,
-    TopicStatus,
     TransferLeadership,
     Write,
 )
-from coterie.actors.raft.messages import RaftReport, ServerReport
+from coterie.actors.raft.messages import RaftReport
 from coterie.actors.runtime import arguments
 from coterie.actors.runtime.durations import seconds
 from coterie.proto import cluster_json
@@ -337,28 +328,14 @@ def letters_document(page: LetterPage) -> Document:
 
 # -- status and Raft report ---------------------------------------------------------------------------------------------------------
 
+_types: Final = functools.cache(get_type_hints)
 _WORDS: Final = {"id": "ID", "http": "HTTP", "size": "Bytes"}
-# The JSON key of each field, such as `LeaderID` for `leader_id`.
-_KEYS: Final[dict[type, dict[str, str]]] = {
-    kind: {name: "".join(_WORDS.get(word, word.capitalize()) for word in name.split("_")) for name in attrs.fields_dict(kind)}
-    for kind in (
-        ClusterStatus,
-        MemberStatus,
-        TopicStatus,
-        Retention,
-        RosterMember,
-        Failing,
-        Durations,
-        JobRun,
-        JobStatus,
-        TaskQueueStatus,
-        CacheStatus,
-        CacheUsage,
-        BroadcastStatus,
-        RaftReport,
-        ServerReport,
-    )
-}
+
+
+@functools.cache
+def _keys(kind: type) -> dict[str, str]:
+    """Return the JSON key of each field, such as `LeaderID` for `leader_id`."""
+    return {name: "".join(_WORDS.get(word, word.capitalize()) for word in name.split("_")) for name in attrs.fields_dict(kind)}
 
 
 def _document(value: Any) -> Any:
@@ -366,19 +343,26 @@ def _document(value: Any) -> Any:
 
     Rounds floats to six decimal places.
     """
-    if keys := _KEYS.get(type(value)):
-        return {key: _document(getattr(value, name)) for name, key in keys.items()}
+    if hasattr(value, "__attrs_attrs__"):  # `attrs.has` is slow for the many plain values
+        return {key: _document(getattr(value, name)) for name, key in _keys(value.__class__).items()}
     if isinstance(value, tuple):
         return [_document(item) for item in value]
     return round(value, 6) if isinstance(value, float) else value
 
 
-def _parse(kind: type[T], document: Document) -> T:
-    """Convert a JSON object to an attrs object.
+def _parse(kind: Any, value: Any) -> Any:
+    """Convert a JSON value to the type `kind`.
 
-    Ignores unknown keys. Raises TypeError if a required field is missing.
+    Go writes null for an empty list or map. Ignores unknown keys. Raises TypeError if a required field is missing.
     """
-    return kind(**{name: document[key] for name, key in _KEYS[kind].items() if key in document})
+    if isinstance(kind, type):
+        if not attrs.has(kind):
+            return value
+        given = {"Pattern": "", **value} if kind is Retention else value or {}  # see `status_document`
+        return kind(**{name: _parse(_types(kind)[name], given[key]) for name, key in _keys(kind).items() if key in given})
+    if isinstance(kind, UnionType):  # X | None
+        return None if value is None else _parse(get_args(kind)[0], value)
+    return tuple(_parse(get_args(kind)[0], item) for item in value or ()) if get_origin(kind) is tuple else value or {}
 
 
 def status_document(status: ClusterStatus) -> Document:
@@ -403,39 +387,12 @@ def parse_status(document: Document) -> ClusterStatus:
     The answer may come from coterie or go-cluster. Raises InvalidRequest.
     """
     try:
-        rows = {
-            "Members": tuple(_parse(MemberStatus, {**row, "Meta": row.get("Meta") or {}}) for row in document["Members"] or ()),
-            "Warnings": tuple(document["Warnings"] or ()),
-            "Notices": tuple(document.get("Notices") or ()),
-            "Topics": tuple(map(_parse_topic, document.get("Topics") or ())),
-            "Roster": tuple(_parse(RosterMember, row) for row in document.get("Roster") or ()),
-            "Failing": tuple(_parse(Failing, row) for row in document.get("Failing") or ()),
-            "Silent": None if document.get("Silent") is None else tuple(document["Silent"]),
-            **{name: _parse(Durations, document.get(name) or {}) for name in ("Commits", "Syncs")},
-            "Jobs": tuple(map(_parse_job, document.get("Jobs") or ())),
-            "Tasks": tuple(_parse(TaskQueueStatus, row) for row in document.get("Tasks") or ()),
-            "Broadcasts": tuple(_parse(BroadcastStatus, row) for row in document.get("Broadcasts") or ()),
-            "Cache": _parse_cache(document["Cache"]) if document.get("Cache") else None,
-        }
-        return _parse(ClusterStatus, document | rows)
+        status: ClusterStatus = _parse(ClusterStatus, document)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise InvalidRequest(
             f"the answer is not a status ({type(error).__name__}: {error}): check that the address belongs to a node of the cluster"
         ) from None
-
-
-def _parse_topic(row: Document) -> TopicStatus:
-    limits = row.get("Retention")
-    return _parse(TopicStatus, {**row, "Retention": limits and _parse(Retention, {"Pattern": "", **limits})})
-
-
-def _parse_cache(row: Document) -> CacheStatus:
-    caches = tuple(_parse(CacheUsage, cache) for cache in row.get("Caches") or ())
-    return _parse(CacheStatus, {**row, "Caches": caches, "OldNodes": tuple(row.get("OldNodes") or ())})
-
-
-def _parse_job(row: Document) -> JobStatus:
-    return _parse(JobStatus, {**row, "Runs": tuple(_parse(JobRun, run) for run in row.get("Runs") or ())})
+    return status
 
 
 def raft_document(report: RaftReport) -> Document:

@@ -12,10 +12,17 @@ import pytest
 
 import coterie
 from coterie.actors.config import Config
-from coterie.actors.management import requests
 from coterie.actors.metrics.metrics import Metrics
+from coterie.actors.raft.messages import RaftReport
 from tests.metrics_contract import CONTRACT, OURS, declared
-from tools import generate_api, generate_cli_reference, generate_configuration, generate_import_diagram, generate_screenshots
+from tools import (
+    generate_api,
+    generate_cli_reference,
+    generate_configuration,
+    generate_import_diagram,
+    generate_screenshots,
+    public_surface,
+)
 
 ROOT = Path(__file__).parents[2]
 PAGES = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md"))]
@@ -181,7 +188,7 @@ def test_errors_and_messages_exist(page: Path) -> None:
             r"(?:service|message|rpc) (\w+)", "".join((ROOT / "proto" / f"{name}.proto").read_text() for name in ("cluster", "node"))
         )
     )
-    fields = {key for keys in requests._KEYS.values() for key in keys.values()} | {"MedianBelow"}
+    fields = {key.partition(".")[2] for key in public_surface.json_keys(coterie.ClusterStatus, RaftReport)} | {"MedianBelow"}
     for word in in_backticks(page):
         for name in re.findall(r"(?<![\w.\"'-])[A-Z][a-z]+[A-Z]\w+(?![\w.\"'/-])", word):
             assert name in defined | theirs | fields or is_defined(name), f"{page.name}: {name}"
