@@ -16,7 +16,7 @@ from contextlib import ExitStack
 from functools import partial
 from itertools import chain, repeat
 from pathlib import Path
-from typing import IO, Any, Final, NamedTuple, cast
+from typing import IO, Any, Final, cast
 
 import attrs
 
@@ -33,14 +33,13 @@ from coterie.actors.buffer.contract import (
     StoredBatch,
     TopicState,
 )
-from coterie.actors.buffer.messages import MakeSafe, Restore, RestoreRoster
 from coterie.actors.buffer.recovery import next_seq_at, reached
 from coterie.actors.buffer.snapshot_check import CHANNEL_OF, STATE_FRAMES, BatchRun, Content, SnapshotCheck
 from coterie.actors.disk.data_dir import room_in
 from coterie.actors.disk.lmdb_env import Damaged
-from coterie.actors.errors import CoterieError, InvalidRequest, Overloaded, StorageError
-from coterie.actors.raft.messages import Committed, InstallRoster, InstallSnapshot, RaftSnapshot
-from coterie.actors.runtime import LightFuture, Ref
+from coterie.actors.errors import CoterieError, Overloaded, StorageError
+from coterie.actors.raft.messages import RaftSnapshot
+from coterie.actors.runtime import LightFuture
 from coterie.proto import snapshot
 from coterie.proto.command import CHANNELS, STATE_TOPIC
 from coterie.proto.errors import WireError
@@ -492,58 +491,26 @@ def _next_seq_at(buffer: ReplicationBuffer, topic: str, stored: TopicState, inde
         raise WireError(str(error)) from error
 
 
-BUSY: Final = "another snapshot is being installed"
-
-
-class Installed(NamedTuple):
-    """The buffer writer has installed or refused a snapshot.
-
-    Attributes:
-        content: The new state. None if nothing has changed.
-        unknown: The (first, last) log entries whose records the snapshot does not contain. None if it contains all records.
-        reply: The future of the request for the installation.
-        error: Why the installation failed. None if it succeeded.
-    """
-
-    content: Content | None
-    unknown: tuple[int, int] | None
-    reply: LightFuture
-    error: BaseException | None
-
-
 class StateTransfer:
-    """Creates snapshots for other nodes, and installs received ones.
+    """Creates snapshots for other nodes, and for backups.
 
-    A separate thread creates each snapshot from the stored state, which can be a few milliseconds older than the applied state. The buffer
-    writer installs a snapshot in one synced transaction, or in several if the disk lacks room for that. Entries that are committed in the
-    meantime wait in `held`.
+    A separate thread creates each snapshot from the stored state, which can be a few milliseconds older than the applied state.
 
     Args:
         directory: The directory for snapshot files. None: the system's directory for temporary files.
         lacks_room: Returns whether the free disk space is below the reserve.
     """
 
-    def __init__(
-        self,
-        node: str,
-        buffer: ReplicationBuffer,
-        writer: Ref[MakeSafe | Restore | RestoreRoster],
-        directory: Path | None = None,
-        lacks_room: Callable[[], bool] = lambda: False,
-    ) -> None:
-        self._node, self._buffer, self._writer, self._directory, self._lacks_room = node, buffer, writer, directory, lacks_room
-        self.installing = False
-        self.held: list[Committed] = []
-        self._content: IO[bytes] | None = None  # of the snapshot that is being installed
+    def __init__(self, node: str, buffer: ReplicationBuffer, directory: Path | None, lacks_room: Callable[[], bool]) -> None:
+        self._node, self._buffer, self._directory, self._lacks_room = node, buffer, directory, lacks_room
 
     def take(self, foreign: bool, reply: LightFuture, backup: bool = False) -> None:
         """Answer with a `RaftSnapshot`. Any thread may call this.
 
         A `foreign` node gets only the roster. See `dump` for `backup`.
         """
-        threading.Thread(
-            target=reply.settle, args=(lambda: self._taken(foreign, backup),), name=f"{self._node}/snapshot", daemon=True
-        ).start()
+        work = partial(reply.settle, partial(self._taken, foreign, backup))
+        threading.Thread(target=work, name=f"{self._node}/snapshot", daemon=True).start()
 
     def _taken(self, foreign: bool, backup: bool) -> RaftSnapshot:
         """Create a snapshot file, so that a slow receiver does not pin old buffer pages.
@@ -563,60 +530,3 @@ class StateTransfer:
             return RaftSnapshot(index, term, content, size, foreign)
         streamed = Streamed(self._buffer, self._lacks_room, backup)
         return RaftSnapshot(*streamed.applied, cast(IO[bytes], streamed), streamed.size, foreign)
-
-    def make_durable(self, reply: LightFuture) -> None:
-        """Sync the buffer, and answer with the last applied entry that is durable."""
-        self._writer.ask(MakeSafe(), block=False).pass_to(reply)
-
-    def install(self, request: InstallSnapshot, applied: int, reply: LightFuture, post: Callable[[Installed], object]) -> None:
-        """Replace the state with a snapshot.
-
-        Args:
-            applied: The index of the last applied entry. A snapshot that ends there or earlier is not needed.
-            post: Receives the outcome. The receiver then resolves `reply`.
-        """
-        if request.index <= applied or self.installing:
-            request.content.close()
-            self._refuse(reply, request.index <= applied)
-            return
-        reply.on_done(request.content.close)
-        self._content = request.content
-        self._ask_writer(Restore(request.content, (request.index, request.term), request.mark), None, reply, post)
-
-    def install_roster(self, request: InstallRoster, applied: int, reply: LightFuture, post: Callable[[Installed], object]) -> None:
-        """Like `install`, for a go-cluster snapshot, which only contains the roster."""
-        if request.index <= applied or self.installing:
-            self._refuse(reply, request.index <= applied)
-        elif applied < request.after:
-            reply.fail(
-                InvalidRequest(
-                    f"the log has entries up to {request.after}, but this node has only applied those up to {applied}: try again later"
-                )
-            )
-        else:
-            unknown = (applied + 1, request.index)
-            self._ask_writer(RestoreRoster(request.document, (request.index, request.term), request.mark), unknown, reply, post)
-
-    def finish(self) -> list[Committed]:
-        """End the installation. Returns the entries that were committed in the meantime."""
-        self.installing = False
-        held, self.held = self.held, []
-        return held
-
-    def stop(self) -> None:
-        """Cancel an installation that still waits for data from the leader."""
-        if self.installing and self._content is not None and not self._content.seekable():
-            self._content.close()
-
-    def _refuse(self, reply: LightFuture, known: bool) -> None:
-        if known:
-            reply.set(True)
-        else:
-            reply.fail(InvalidRequest(BUSY))
-
-    def _ask_writer(
-        self, question: Restore | RestoreRoster, unknown: tuple[int, int] | None, reply: LightFuture, post: Callable[[Installed], object]
-    ) -> None:
-        self.installing = True
-        asked: LightFuture = self._writer.ask(question, block=False)
-        asked.on_done(lambda: post(Installed(None if asked.error is not None else asked.get(), unknown, reply, asked.error)))

@@ -161,6 +161,7 @@ class Replication:
         self._started = threading.Event()  # an actor may call for another one that starts later, and must wait for it
         directory = settings.delivery.directory
         self._cursors = KeptPositions(directory / HANDLERS_FILE if directory is not None else None)
+        self._transfer = StateTransfer(node, buffer, directory, lacks_room)
         self._machine, self._state = recovered(buffer, past)
         limits = settings.delivery.limits
         self.hub = FollowHub(buffer, self._state)
@@ -245,7 +246,7 @@ class Replication:
             node,
             self._machine,
             Collaborators(raft, self.writer, self.delivery, channels, self.subscribers, links.leader, skip_command, links.want_acks),
-            StateTransfer(node, buffer, self.writer, delivery.directory, self._lacks_room),
+            self._transfer,
             Report(self._machine, buffer, retention, self.delivery),
             known={topic: stored.next_seq for topic, stored in state.topics.items() if stored.next_seq},
             limits=delivery.limits,
@@ -372,8 +373,7 @@ class Replication:
 
     def snapshot_for_backup(self) -> LightFuture:
         """Return the future of a RaftSnapshot without outdated commands."""
-        transfer = StateTransfer(self._node, self._buffer, self.writer, self._settings.delivery.directory, self._lacks_room)
-        transfer.take(False, snapshot := LightFuture(), backup=True)
+        self._transfer.take(False, snapshot := LightFuture(), backup=True)
         return snapshot
 
     def maps_bytes(self) -> int:

@@ -138,7 +138,7 @@ class Publisher(Actor[PublisherMessage]):
         self._tick_at: float | None = None
 
         # Rare requests.
-        self._snapshots = Snapshots(transfer, machine, self._applier, self._committed, self.ref.send)
+        self._snapshots = Snapshots(transfer, neighbours.writer, machine, self._applier, self._committed, self.when_done)
         self._administration = Administration(neighbours.raft, machine, self._formats, self._limits.request_timeout, report, self._part)
         self._handlers: dict[type, Callable[[Any], Any]] = {
             PublishMany: self._publish_many,
