@@ -426,17 +426,6 @@ def time_from_unix(nanoseconds: int) -> bytes:
     return _BINARY.pack(1, seconds + UNIX_EPOCH, fraction, _UTC)
 
 
-def time_to_unix(appended_at: bytes) -> int | None:
-    """Return the nanoseconds since 1970, or None if the time was not set.
-
-    Such a time is b"" or Go's zero time.
-    """
-    if not appended_at:
-        return None
-    _, seconds, fraction, _ = _BINARY.unpack_from(appended_at)
-    return None if seconds == fraction == 0 else (seconds - UNIX_EPOCH) * _NANOSECONDS + fraction
-
-
 def is_binary_time(data: bytes) -> bool:
     """Return whether `data` has the format of `Time.MarshalBinary`."""
     return (len(data) == 15 and data[0] == 1) or (len(data) == 16 and data[0] == 2)

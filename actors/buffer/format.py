@@ -68,17 +68,13 @@ def unpack_batch_key(key: bytes) -> tuple[int, int]:
     return topic_id, first_seq
 
 
-def pack_batch(batch: StoredBatch) -> bytes:
-    return _BATCH.pack(_VERSION, batch.count, batch.index) + batch.data
-
-
 def unpack_batch(topic: str, first_seq: int, body: bytes) -> StoredBatch:
     version, count, index = _BATCH.unpack_from(body)
     _check(version)
     return StoredBatch(topic, first_seq, count, index, body[_BATCH.size :])
 
 
-# A snapshot reads and writes millions of batches. So the next two functions do the work of the three above, and of `seal`, without calls.
+# A snapshot reads and writes millions of batches. So the next two functions pack and unpack key, body and `seal` without calls.
 
 
 def sealed_batches(topic_id: int, batches: Iterable[StoredBatch]) -> Iterator[tuple[bytes, bytes]]:

@@ -375,7 +375,7 @@ class Consumer:
                 self.set_handler(None, died=True)
             return
         result = Delivered.of(future)
-        self._metrics.delivery_seconds(time.monotonic() - topic.started, result.count)
+        self._metrics.delivery_seconds(time.monotonic() - topic.started)
         if result.count:
             self._advance(topic, result.count)
             topic.errors, topic.since = 0, time.monotonic()

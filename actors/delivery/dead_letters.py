@@ -285,12 +285,7 @@ class DeadLetterService(Actor[DeadLetters | Requeue]):
         self._waiting: list[tuple[Requeue, LightFuture | None, float]] = []
 
     def on_receive(self, message: DeadLetters | Requeue) -> Any:
-        if isinstance(message, DeadLetters):
-            return self._page(message)
-        if type(message) is Requeue:
-            return self._requeue(message, self.reply_to)
-        self.log.warning("unexpected message: a %s", type(message).__name__)
-        return None
+        return self._page(message) if isinstance(message, DeadLetters) else self._requeue(message, self.reply_to)
 
     def _page(self, request: DeadLetters) -> LetterPage:
         if request.topic is not None:

@@ -99,10 +99,7 @@ class SharedQuorum(Actor[Topology]):
         self.flush()  # after a crash, `_check_at` is still set
 
     def on_receive(self, message: Topology) -> None:
-        if type(message) is Topology:
-            self._topology, self._check_at = message, time.monotonic()
-        else:
-            self.log.warning("unexpected message: a %s", type(message).__name__)
+        self._topology, self._check_at = message, time.monotonic()
 
     def flush(self) -> None:
         self.wake_at(None if self._asking or self._under_way else self._check_at)

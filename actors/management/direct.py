@@ -10,19 +10,16 @@ import itertools
 import threading
 from collections.abc import Callable
 from functools import partial
-from typing import TypeVar
-
-from google.protobuf.message import Message
 
 from coterie.actors.errors import CoterieError, NotLeader, Unreachable
 from coterie.actors.management.client import AckStream, ForwardLink, OnClosed, OnReply, take_reply
-from coterie.actors.management.grpc_api import decode
 from coterie.actors.management.node_api import NodePorts, encode_reply, take_acks
 from coterie.actors.replication.messages import ReadFrom
 from coterie.actors.runtime import LightFuture
 from coterie.proto.direct_stream import Greeting
 from coterie.proto.errors import WireError
 from coterie.proto.generated import node_pb2 as node
+from coterie.proto.untrusted import parse_protobuf
 from coterie.transport.direct_stream import DirectStream
 from coterie.transport.grpc_client import JOIN_TIMEOUT
 from coterie.transport.raft_server import StreamSession
@@ -30,7 +27,6 @@ from coterie.transport.tls import Tls
 
 FORWARD, ACKS, READ_INDEX = "Forward", "Acks", "ReadIndex"
 
-M = TypeVar("M", bound=Message)
 Send = Callable[[bytes], bool]
 
 
@@ -152,12 +148,12 @@ class DirectService:
             send(b"")
 
     def _forwarded(self, session: object, reply: OnReply, body: bytes) -> None:
-        request = _decode(node.ForwardRequest, body)
+        request = parse_protobuf(node.ForwardRequest, body)
         self._ports.forwarded(session, request.id, request.batch, reply, request.trace)
 
     def _asked(self, send: Send, body: bytes) -> None:
-        message = _decode(node.ForwardRequest, body)
-        request = _decode(node.ReadIndexRequest, message.batch)
+        message = parse_protobuf(node.ForwardRequest, body)
+        request = parse_protobuf(node.ReadIndexRequest, message.batch)
         point = self._ports.read_from(request.lease, request.topic)
 
         def answer() -> None:
@@ -170,7 +166,7 @@ class DirectService:
         point.on_done(answer)
 
     def _acknowledged(self, caller: str, body: bytes) -> None:
-        batch = _decode(node.AckBatch, body)
+        batch = parse_protobuf(node.AckBatch, body)
         if batch.node_id != caller:
             raise WireError(f"{caller!r} sends the acknowledgements of {batch.node_id[:100]!r}")
         try:
@@ -181,10 +177,3 @@ class DirectService:
 
 def _reply(send: Send, forward_id: int, payload: bytes | None, error: Exception | None) -> None:
     send(encode_reply(forward_id, payload, error))
-
-
-def _decode(kind: type[M], body: bytes) -> M:
-    try:
-        return decode(kind, body)
-    except CoterieError as error:
-        raise WireError(str(error)) from None

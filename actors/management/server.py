@@ -159,12 +159,6 @@ class ManagementServer(Actor[OpenServers]):
         self._probes: HttpServer | None = None
         self._grpc: GrpcServer | None = None
 
-    def on_receive(self, message: OpenServers) -> Any:
-        if type(message) is OpenServers:
-            return self._open()
-        self.log.warning("unexpected message: a %s", type(message).__name__)
-        return None
-
     def counters(self) -> dict[str, int]:
         """Return how many requests and connections the servers have refused, by reason.
 
@@ -205,7 +199,7 @@ class ManagementServer(Actor[OpenServers]):
         if probes is not None:
             probes.close()
 
-    def _open(self) -> ManagementAddresses:
+    def on_receive(self, message: OpenServers) -> ManagementAddresses:
         if self._http is None or self._grpc is None:
             try:
                 self._bind()

@@ -121,10 +121,10 @@ class ReplicationSeries(ReplicationMetrics):
     def dropped(self, reason: str, n: int) -> None:
         self._count(DROPPED, reason, n)
 
-    def commit_seconds(self, seconds: float, n: int) -> None:
+    def commit_seconds(self, seconds: float) -> None:
         self._commit_seconds.observe(seconds)
 
-    def delivery_seconds(self, seconds: float, n: int) -> None:
+    def delivery_seconds(self, seconds: float) -> None:
         self._delivery_seconds.observe(seconds)
 
     def buffer_write_seconds(self, seconds: float, n: int) -> None:
@@ -213,5 +213,5 @@ class _AdditionalHandler(ReplicationMetrics):
     def dead_letter(self, topic: str) -> None:
         self._series.dead_letter(topic)
 
-    def delivery_seconds(self, seconds: float, n: int) -> None:
-        self._series.delivery_seconds(seconds, n)
+    def delivery_seconds(self, seconds: float) -> None:
+        self._series.delivery_seconds(seconds)

@@ -354,7 +354,7 @@ class Replication:
     def reads_log(self, member: str) -> bool:
         """Return False if `member` told this leader that it cannot read the log."""
         actor: Any = self.publisher.actor
-        return actor is None or actor.reads_log(member)
+        return actor is None or actor.formats.reads_log(member)
 
     def handler_state(self, at_least: int, channel: str) -> tuple[StateHead, Iterator[bytes]] | None:
         """Return the stored snapshot of a handler's state.
@@ -432,7 +432,7 @@ class Replication:
     def _all_read(self, form: int) -> bool:
         self._started.wait()
         publisher: Any = self.publisher.actor
-        return publisher is not None and bool(publisher.all_read(form))
+        return publisher is not None and bool(publisher.formats.all_read(form))
 
     def _stored(self, message: Stored) -> None:
         """Report a transaction of the buffer to the other actors.

@@ -64,8 +64,8 @@ class ReplicationMetrics(BufferMetrics):
     def publish_refused(self, reason: str, n: int) -> None:
         """`n` publishes of this node's callers were not carried out."""
 
-    def delivery_seconds(self, seconds: float, n: int) -> None:
-        """One call of the handler actor with `n` records took `seconds`."""
+    def delivery_seconds(self, seconds: float) -> None:
+        """One call of the handler actor took `seconds`."""
 
-    def commit_seconds(self, seconds: float, n: int) -> None:
-        """A batch of `n` records of this node took `seconds` from packing to commit."""
+    def commit_seconds(self, seconds: float) -> None:
+        """A log entry of this node took `seconds` from packing to commit."""

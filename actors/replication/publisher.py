@@ -125,8 +125,8 @@ class Publisher(Actor[PublisherMessage]):
         self._all_acks = AllAcks(node, self._limits.waiting_records)
         self._queue = PublishQueue(self._limits, self._statistics, dead_letters, self._all_acks.check_room, machine.check_id_room)
         self._window = Window(self._limits.window, machine.last_seq)
-        self._formats = Formats(node, machine)
-        self._proposer = Proposer(node, neighbours.raft, self._queue, self._window, self._formats, self._limits, neighbours.skip)
+        self.formats = Formats(node, machine)  # any thread may call its `reads_log` and `all_read`
+        self._proposer = Proposer(node, neighbours.raft, self._queue, self._window, self.formats, self._limits, neighbours.skip)
         self._forwarding = Forwarding(node, self._queue, self._limits, neighbours.leaders, self.ref.run, self._all_acks)
         self._reception = Reception(self._queue)
         self._reports = AckReports(self._window.acked)
@@ -139,7 +139,7 @@ class Publisher(Actor[PublisherMessage]):
 
         # Rare requests.
         self._snapshots = Snapshots(transfer, neighbours.writer, machine, self._applier, self._committed, self.when_done)
-        self._administration = Administration(neighbours.raft, machine, self._formats, self._limits.request_timeout, report, self._part)
+        self._administration = Administration(neighbours.raft, machine, self.formats, self._limits.request_timeout, report, self._part)
         self._handlers: dict[type, Callable[[Any], Any]] = {
             PublishMany: self._publish_many,
             PublishRun: self._publish_run,
@@ -258,7 +258,7 @@ class Publisher(Actor[PublisherMessage]):
                 for batch, chunks, (first_seq, duplicates) in zip(context.batches, context.chunks, placed, strict=True):
                     place = Place(batch.topic, entry.index, first_seq, len(batch.records), duplicates)
                     answer_batch(chunks, place, self._all_acks.hold)
-                self._metrics.commit_seconds(time.monotonic() - context.began, sum(len(batch.records) for batch in context.batches))
+                self._metrics.commit_seconds(time.monotonic() - context.began)
             else:
                 machine.apply(entry.index, entry.term, *self._reader.read(entry))
 
@@ -305,19 +305,11 @@ class Publisher(Actor[PublisherMessage]):
         if self._reports.count:
             self._reports.heard(message.acks)
         if message.announce:
-            self._formats.heard(message.node_id, message.reads)
+            self.formats.heard(message.node_id, message.reads)
             self._show_subscribers()
 
     def _show_subscribers(self) -> None:
         self._metrics.subscribers(len(self._window.heard() - {self.node}) if self._topology.leads else 0)
-
-    def reads_log(self, node: str) -> bool:
-        """See `Formats.reads_log`. Any thread may call this."""
-        return self._formats.reads_log(node)
-
-    def all_read(self, form: int) -> bool:
-        """See `Formats.all_read`. Any thread may call this."""
-        return self._formats.all_read(form)
 
     # -- other nodes ----------------------------------------------------------------------------------------------------------
 
@@ -325,8 +317,8 @@ class Publisher(Actor[PublisherMessage]):
         before, self._topology = self._topology, topology
         self._snapshots.foreign, self._administration.topology = topology.foreign, topology
         if topology.leader_id not in (self.node, before.leader_id):
-            self._formats.new_leadership()
-        self._formats.set_topology(topology)
+            self.formats.new_leadership()
+        self.formats.set_topology(topology)
         self._forwarding.older = topology.older
         self._forwarding.outdated |= topology.in_quorum != before.in_quorum
         self._subscribers.set_topology(topology)
@@ -442,9 +434,7 @@ class Publisher(Actor[PublisherMessage]):
         part = PublisherPart(self._applier.known, self._queue.records, dict(self._statistics.counters))
         if not self._topology.leads:
             return part
-        return part._replace(
-            acked=self._window.acked, warnings=self._formats.warnings(), subscribers=tuple(self._subscribers.refs.values())
-        )
+        return part._replace(acked=self._window.acked, warnings=self.formats.warnings(), subscribers=tuple(self._subscribers.refs.values()))
 
     # -- the end --------------------------------------------------------------------------------------------------------------
 

@@ -108,15 +108,13 @@ def members(target: Target, output: str | None, watch: str | None, count: int | 
 )
 @target_options("3s")
 @combine(OUTPUT, WATCH)
-@click.pass_context
-def topics(context: click.Context, target: Target, output: str | None, watch: str | None, count: int | None) -> None:
+def topics(target: Target, output: str | None, watch: str | None, count: int | None) -> None:
     """Show topics, delete them, or change their retention.
 
     For each topic, shows the last published sequence number, the last one that the answering node has delivered, the retained records and
     bytes, the limits, and how far each node lags behind. The exit codes are the same as for status.
     """
-    if context.invoked_subcommand is None:
-        _show_status(target, "topics", output, watch, count)
+    _show_status(target, "topics", output, watch, count)
 
 
 def _show_status(target: Target, what: str, output: str | None, watch: str | None, count: int | None) -> None:

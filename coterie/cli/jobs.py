@@ -22,15 +22,13 @@ JOB: Final = combine(click.argument("job"), target_options("15s"), OUTPUT)
 )
 @target_options("3s")
 @OUTPUT
-@click.pass_context
-def jobs(context: click.Context, target: Target, output: str | None) -> None:
+def jobs(target: Target, output: str | None) -> None:
     """Show the jobs of a cluster, and act on them.
 
     For each job, shows when it is due next, its latest runs, and its last success.
     """
-    if context.invoked_subcommand is None:
-        status = fetch_status(target.require_http("jobs are available"))
-        print_answer({"Jobs": status.get("Jobs") or []}, "jobs_view", output)
+    status = fetch_status(target.require_http("jobs are available"))
+    print_answer({"Jobs": status.get("Jobs") or []}, "jobs_view", output)
 
 
 @jobs.command("run", epilog=examples("jobs run", "report"))

@@ -191,11 +191,9 @@ def _post(target: Target, operation: str, body: Document, what: str) -> Document
 @click.group("locks", invoke_without_command=True, epilog=examples("locks", "", "break billing"))
 @target_options("15s")
 @OUTPUT
-@click.pass_context
-def locks(context: click.Context, target: Target, output: str | None) -> None:
+def locks(target: Target, output: str | None) -> None:
     """Show who holds and who waits for each lock."""
-    if context.invoked_subcommand is None:
-        print_answer(_get(target, "/locks", "locks"), "locks_view", output)
+    print_answer(_get(target, "/locks", "locks"), "locks_view", output)
 
 
 @locks.command("break", epilog=examples("locks break", "billing", "billing --token 4711"))

@@ -35,11 +35,9 @@ QUEUES: Final = combine(
 
 @click.group("tasks", invoke_without_command=True, epilog=examples("tasks", "", "list --state failed", "retry --all --name send_receipt"))
 @TARGET
-@click.pass_context
-def tasks(context: click.Context, target: Target, output: str | None) -> None:
+def tasks(target: Target, output: str | None) -> None:
     """Show the queue of each task, and act on tasks."""
-    if context.invoked_subcommand is None:
-        print_answer({"Tasks": _queues(target, None)}, "queues_view", output)
+    print_answer({"Tasks": _queues(target, None)}, "queues_view", output)
 
 
 @tasks.command("list", epilog=examples("tasks list", "--state failed", "send_receipt --state running", "--limit 1000 --after 4711"))

@@ -19,13 +19,13 @@ from coterie.actors.buffer.format import (
     block_key,
     order_key,
     pack_applied,
-    pack_batch,
     pack_document,
     pack_id_block,
     pack_remembered,
     pack_state,
     pack_topic,
     result_key,
+    sealed_batches,
 )
 from coterie.actors.disk.data_dir import DataDir
 from coterie.actors.disk.lmdb_env import seal, unseal
@@ -119,7 +119,8 @@ def id_block(position: int, generation: int) -> Change:
 
 def batch(seq: int, count: int = 1, index: int = 20, data: bytes = b"", number: int = 1) -> Change:
     key = batch_key(number, seq)
-    return sealed(pack_batch(StoredBatch("orders", seq, count, index, data or command(seq + 2))), "buffer", "batches", key)
+    body = next(sealed_batches(0, [StoredBatch("orders", seq, count, index, data or command(seq + 2))]))[1][4:]  # without its checksum
+    return sealed(body, "buffer", "batches", key)
 
 
 OTHER = Configuration((Server("n1", "127.0.0.1:9521"), Server("n1", "127.0.0.1:9522")))

@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
+import struct
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie.proto.errors import WireError
-from coterie.proto.gomsgpack import time_from_payload, time_from_unix, time_to_unix
+from coterie.proto.gomsgpack import UNIX_EPOCH, time_from_payload, time_from_unix
+
+
+def time_to_unix(written: bytes) -> int | None:
+    """Return the nanoseconds since 1970, or None for b"" and Go's zero time."""
+    seconds, fraction = struct.unpack_from(">qi", written, 1) if written else (0, 0)
+    return None if seconds == fraction == 0 else (seconds - UNIX_EPOCH) * 10**9 + fraction
 
 
 @given(st.integers(-(2**62), 2**62))
