@@ -310,14 +310,7 @@ class HandlerActor(Actor[Any]):
         return index
 
     def __snapshot(self, message: SnapshotCommands) -> StateFile:
-        file = StateFile(message.directory, message.named)
-        try:
-            for block in chain(message.first, chunk_blocks(self.handle_snapshot())):
-                file.append(block)
-        except BaseException:
-            file.close()
-            raise
-        return file
+        return StateFile(message.directory, message.named, chain(message.first, chunk_blocks(self.handle_snapshot())))
 
     def __restore(self, message: RestoreCommands) -> bool:
         self.handle_restore(iter(message.chunks))
@@ -713,12 +706,18 @@ class StateFile(Iterable[bytes]):
 
     _LENGTH: Final = struct.Struct(">I")
 
-    def __init__(self, directory: Path | None, named: bool = False) -> None:
+    def __init__(self, directory: Path | None, named: bool = False, blocks: Iterable[bytes] = ()) -> None:
         create: Any = partial(tempfile.NamedTemporaryFile, prefix=NAMED, delete=False) if named else tempfile.TemporaryFile
         self._file: IO[bytes] = create(dir=directory)
         self._path = self._file.name if named else None  # to delete
         self.blocks = self.size = 0
         self._close_if_dropped()
+        try:
+            for block in blocks:
+                self.append(block)
+        except BaseException:
+            self.close()
+            raise
 
     def _close_if_dropped(self) -> None:
         """Close the file even if its receiver stops before it arrives."""

@@ -6,10 +6,12 @@ from collections.abc import Callable, Iterator
 from itertools import chain
 from typing import Any, Final
 
-from coterie.actors.buffer.contract import ReplicationBuffer, StateHead
+from coterie.actors.buffer.contract import NewState, ReplicationBuffer, StateHead
+from coterie.actors.buffer.messages import KeepState
 from coterie.actors.commands.sessions import Row, Sessions, StateSessions
 from coterie.actors.errors import DiskFull, StorageError, describe
-from coterie.actors.runtime import LightFuture
+from coterie.actors.handler import StateFile
+from coterie.actors.runtime import LightFuture, Ref
 from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.command_state import ROWS, decode_block
 from coterie.proto.errors import WireError
@@ -83,6 +85,13 @@ class Snapshots:
         """
         self.error = f"{method} fails, so all commands after number {self.index} are kept: {describe(error)}"
         return self.error
+
+    def store(self, writer: Ref[KeepState], head: StateHead, file: StateFile) -> LightFuture:
+        """Replace the snapshot, and close the file. Pass the outcome to `stored`."""
+        self.storing = True
+        stored: LightFuture = writer.ask(KeepState(NewState(head, file), self._channel), block=False)
+        stored.on_done(file.close)
+        return stored
 
     def stored(self, error: BaseException | None) -> None:
         self.storing = False

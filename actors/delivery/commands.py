@@ -15,7 +15,7 @@ from typing import Any, ClassVar, Final
 
 import pykka
 
-from coterie.actors.buffer.contract import BufferState, Gap, NewState, ReplicationBuffer, StateHead
+from coterie.actors.buffer.contract import BufferState, Gap, ReplicationBuffer, StateHead
 from coterie.actors.buffer.messages import CommandsDone, KeepState, Stored
 from coterie.actors.commands.channel import ChannelPorts
 from coterie.actors.commands.progress import CommandProgress
@@ -392,9 +392,7 @@ class Commands(Actor[CommandsMessage]):
         self._store(StateHead(self._log.position, self._log_index, file.blocks, file.size), file)
 
     def _store(self, head: StateHead, file: StateFile) -> LightFuture:
-        self._snapshots.storing = True
-        stored: LightFuture = self._writer.ask(KeepState(NewState(head, file), COMMANDS_TOPIC), block=False)
-        stored.on_done(file.close)
+        stored = self._snapshots.store(self._writer, head, file)
         self.when_done(stored, self._snapshot_stored)  # not in the script, because this must run even if another handler is registered
         return stored
 

@@ -276,10 +276,8 @@ class RemoteHandler(Actor[HandlerMessage]):
         if isinstance(message, SnapshotCommands):
             message = SnapshotCommands(self._directory, list(message.first), named=True)
         elif isinstance(message, RestoreCommands):
-            chunks = StateFile(self._directory, named=True)
+            chunks = StateFile(self._directory, named=True, blocks=message.chunks)
             answer.on_done(chunks.close)
-            for chunk in message.chunks:
-                chunks.append(chunk)
             message = attrs.evolve(message, chunks=chunks)
         self.call(message, answer)
         return LATER

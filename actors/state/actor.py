@@ -18,7 +18,7 @@ from typing import ClassVar, Final
 
 import attrs
 
-from coterie.actors.buffer.contract import Gap, NewState, ReplicationBuffer, StateHead
+from coterie.actors.buffer.contract import Gap, ReplicationBuffer, StateHead
 from coterie.actors.buffer.messages import CommandsDone, KeepState, NewBatch, Stored
 from coterie.actors.buffer.reader import Reader, refuse_gap
 from coterie.actors.commands.sessions import Sessions
@@ -313,7 +313,7 @@ class StateActor(Actor[StateMessage]):
     def _take_snapshot(self) -> None:
         self._snapshots.storing = True
         blocks = chain(list(self.core.sessions.blocks()), chunk_blocks(self.core.state.snapshot()))
-        written = run_in_thread(f"{self.node}/state-bulk", partial(_write, self._settings.directory, blocks))
+        written = run_in_thread(f"{self.node}/state-bulk", partial(StateFile, self._settings.directory, blocks=blocks))
         self.when_done(written, partial(self._snapshot_written, self._progress.applied, self._log_index))
 
     def _snapshot_written(self, index: int, log_index: int, written: LightFuture) -> None:
@@ -327,10 +327,7 @@ class StateActor(Actor[StateMessage]):
         self._report_soon()
 
     def _store(self, head: StateHead, file: StateFile) -> None:
-        self._snapshots.storing = True
-        stored: LightFuture = self._others.writer.ask(KeepState(NewState(head, file), STATE_TOPIC), block=False)
-        stored.on_done(file.close)
-        self.when_done(stored, self._snapshot_stored)
+        self.when_done(self._snapshots.store(self._others.writer, head, file), self._snapshot_stored)
 
     def _snapshot_stored(self, stored: LightFuture) -> None:
         self._snapshots.stored(stored.error)
@@ -387,14 +384,3 @@ class StateActor(Actor[StateMessage]):
             first = self._progress.applied + 1
             self.core.fail(f"commands {first} to {self._missing} were removed before this node applied them, and no node has a snapshot")
             self._report_soon()
-
-
-def _write(directory: Path | None, blocks: Iterable[bytes]) -> StateFile:
-    file = StateFile(directory)
-    try:
-        for block in blocks:
-            file.append(block)
-    except BaseException:
-        file.close()
-        raise
-    return file
