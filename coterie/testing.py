@@ -449,8 +449,8 @@ def run_delayed_tasks(cluster: Cluster | AsyncCluster | LocalCluster) -> int:
     deferred.send_all()
     total = 0
     while True:
-        applied: Any = cluster._task_node().ask(request(ChangeTasks("hasten", time=int(time.time() * 1000))))  # an `AppliedBatch`
-        result = decode_result(applied.outcomes[0])
+        applied = cluster._task_node().ask(request(ChangeTasks("hasten", time=int(time.time() * 1000))))
+        result = decode_result(applied.result)
         assert isinstance(result, Counted)
         total += result.count
         if result.count < MAX_STEP:

@@ -38,10 +38,7 @@ def _parse_cancel(document: Document) -> StateCommand:
 
 
 def _changed(applied: AppliedBatch) -> Document:
-    (outcome,) = applied.outcomes
-    if isinstance(outcome, BaseException):
-        raise outcome
-    result = decode_result(outcome)
+    result = decode_result(applied.result)
     if isinstance(result, Refused):
         raise InvalidRequest(result.text)
     assert isinstance(result, Done), result

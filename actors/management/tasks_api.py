@@ -184,10 +184,7 @@ def _parser(action: str) -> Callable[[Document], StateCommand]:
 
 
 def _counted(applied: AppliedBatch) -> Document:
-    (outcome,) = applied.outcomes
-    if isinstance(outcome, BaseException):
-        raise outcome
-    result = decode_result(outcome)
+    result = decode_result(applied.result)
     assert isinstance(result, Counted), result
     return {"count": result.count, "more": result.count >= MAX_STEP}
 

@@ -80,6 +80,14 @@ class AppliedBatch:
     index: int
     outcomes: list[bytes | CoterieError]
 
+    @property
+    def result(self) -> bytes:
+        """The result of the only command, as in `Applied`. Raises its error."""
+        (outcome,) = self.outcomes
+        if isinstance(outcome, BaseException):
+            raise outcome
+        return outcome
+
 
 # We don't use `secrets` because it releases the GIL for each name. A busy process takes half a millisecond to get it back.
 _sessions: Final = random.Random()
@@ -96,6 +104,7 @@ def request(command: Command, timeout: float | None = None) -> StateCommand:
     """Return the request for a command. Raises InvalidRequest if it exceeds a limit.
 
     The request has its own session, so it can be retried when a leader or a node fails, and is still applied only once.
+    Its reply has `index` and `result`, whether it is an Applied or an AppliedBatch.
     """
     with IMPORTING:  # a service without maps, locks and jobs needs neither the commands nor msgspec
         from coterie.actors.state.commands import encode

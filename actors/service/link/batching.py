@@ -12,7 +12,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Final, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 import pykka
 
@@ -20,7 +20,7 @@ from coterie.actors.errors import Indeterminate, SessionExpired, VersionMismatch
 from coterie.actors.runtime import LightFuture, forks
 from coterie.actors.service.link import Link
 from coterie.actors.state.commands import Command, encode
-from coterie.actors.state.messages import MAX_BATCH, MAX_BATCH_BYTES, AppliedBatch, outcomes_of, request_encoded
+from coterie.actors.state.messages import MAX_BATCH, MAX_BATCH_BYTES, outcomes_of, request_encoded
 
 if TYPE_CHECKING:
     import asyncio
@@ -98,7 +98,7 @@ class Combiner:
         if not self._busy:
             try:
                 self._busy = True
-                return cast(AppliedBatch, self._node().ask(request_encoded([encoded], None))).outcomes[0]
+                return self._node().ask(request_encoded([encoded], None)).result
             finally:
                 self._send_waiting()
         reply: LightFuture[Outcome] = LightFuture()

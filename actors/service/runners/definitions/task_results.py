@@ -328,7 +328,4 @@ def _deadline(timeout: object) -> float:
 
 
 def _counted(applied: AppliedBatch) -> bool:
-    (outcome,) = applied.outcomes
-    if isinstance(outcome, BaseException):
-        raise outcome
-    return decode_result(outcome) == Counted(1)
+    return decode_result(applied.result) == Counted(1)
