@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import IO, Any, NamedTuple
 
+import attrs
+
 from coterie.actors.buffer.contract import IdBlock, KnownMessageId, NewState, StoredBatch
 from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.record_batch import Record
@@ -40,6 +42,7 @@ class MakeSafe:
     __slots__ = ()
 
 
+@attrs.define(eq=False)
 class Restore:
     """Ask the buffer writer to replace the buffer with the snapshot in `content`.
 
@@ -53,12 +56,12 @@ class Restore:
         StorageError: The disk failed, or the snapshot contradicts the records in the buffer.
     """
 
-    __slots__ = ("applied", "content", "mark")
+    content: IO[bytes]
+    applied: tuple[int, int]
+    mark: bytes
 
-    def __init__(self, content: IO[bytes], applied: tuple[int, int], mark: bytes) -> None:
-        self.content, self.applied, self.mark = content, applied, mark
 
-
+@attrs.define(eq=False)
 class RestoreRoster:
     """Ask the buffer writer to replace only the roster with `document`.
 
@@ -66,19 +69,17 @@ class RestoreRoster:
     `Restore`.
     """
 
-    __slots__ = ("applied", "document", "mark")
+    document: bytes
+    applied: tuple[int, int]
+    mark: bytes
 
-    def __init__(self, document: bytes, applied: tuple[int, int], mark: bytes) -> None:
-        self.document, self.applied, self.mark = document, applied, mark
 
-
+@attrs.define(eq=False)
 class KeepState:
     """Ask the buffer writer to replace a channel's handler state. Returns True."""
 
-    __slots__ = ("channel", "new")
-
-    def __init__(self, new: NewState, channel: str = COMMANDS_TOPIC) -> None:
-        self.new, self.channel = new, channel
+    new: NewState
+    channel: str = COMMANDS_TOPIC
 
 
 class CommandsDone:
@@ -98,18 +99,18 @@ class CommandsDone:
         self.channel, self.cursor, self.hold, self.rows, self.anew = channel, cursor, hold, rows, anew
 
 
+@attrs.define(eq=False)
 class CursorsMoved:
     """From delivery to the buffer writer: the next seq to deliver, by topic.
 
     `handler` is the name of the handler, "" for the main one.
     """
 
-    __slots__ = ("cursors", "handler")
-
-    def __init__(self, cursors: dict[str, int], handler: str = "") -> None:
-        self.cursors, self.handler = cursors, handler
+    cursors: dict[str, int]
+    handler: str = ""
 
 
+@attrs.define(eq=False)
 class HandlerPresent:
     """From delivery to the buffer writer: whether a handler is registered.
 
@@ -120,10 +121,9 @@ class HandlerPresent:
         topics: The pattern of its topics.
     """
 
-    __slots__ = ("handler", "present", "topics")
-
-    def __init__(self, present: bool, handler: str = "", topics: str = "*") -> None:
-        self.present, self.handler, self.topics = present, handler, topics
+    present: bool
+    handler: str = ""
+    topics: str = "*"
 
 
 class Stored:

@@ -15,15 +15,14 @@ from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.record_batch import Record
 
 
+@attrs.define(eq=False)
 class NewBatches:
     """From the publisher to delivery: committed batches, in order."""
 
-    __slots__ = ("batches",)
-
-    def __init__(self, batches: list[NewBatch]) -> None:
-        self.batches = batches
+    batches: list[NewBatch]
 
 
+@attrs.define(eq=False)
 class Restored:
     """From the publisher to delivery: the node has installed a snapshot.
 
@@ -32,24 +31,21 @@ class Restored:
         unknown: The (first, last) log entries whose records the snapshot does not contain, if it came from a go-cluster node.
     """
 
-    __slots__ = ("next_seqs", "unknown")
-
-    def __init__(self, next_seqs: dict[str, int], unknown: tuple[int, int] | None = None) -> None:
-        self.next_seqs, self.unknown = next_seqs, unknown
+    next_seqs: dict[str, int]
+    unknown: tuple[int, int] | None = None
 
 
+@attrs.define(eq=False)
 class Recalled:
     """The next record of this node's handler by topic, as other nodes store it.
 
     `cursors` is None if they have not answered yet.
     """
 
-    __slots__ = ("cursors",)
-
-    def __init__(self, cursors: dict[str, int] | None) -> None:
-        self.cursors = cursors
+    cursors: dict[str, int] | None
 
 
+@attrs.define(eq=False)
 class AcksArrived:
     """The cumulative acknowledgements of a member.
 
@@ -61,12 +57,11 @@ class AcksArrived:
         troubles: All problems of the member's handler. None: they have not changed.
     """
 
-    __slots__ = ("acks", "announce", "node_id", "reads", "troubles")
-
-    def __init__(
-        self, node_id: str, acks: dict[str, int], announce: bool = False, reads: int = 1, troubles: Sequence[HandlerTrouble] | None = None
-    ) -> None:
-        self.node_id, self.acks, self.announce, self.reads, self.troubles = node_id, acks, announce, reads, troubles
+    node_id: str
+    acks: dict[str, int]
+    announce: bool = False
+    reads: int = 1
+    troubles: Sequence[HandlerTrouble] | None = None
 
 
 PROMPT_ACKS: Final = 0.5  # seconds for which an `AcksWanted` lasts
@@ -76,6 +71,7 @@ class AcksWanted:
     """From the leader to a member's delivery: a publish waits for acknowledgements."""
 
 
+@attrs.define(eq=False)
 class PeerAcks:
     """From a subscriber to the publisher: what has changed for its member.
 
@@ -85,12 +81,11 @@ class PeerAcks:
         stalled: All topics on which the member's handler makes no progress. None if they have not changed.
     """
 
-    __slots__ = ("acks", "announce", "node_id", "reads", "stalled")
-
-    def __init__(
-        self, node_id: str, acks: dict[str, int], announce: bool = False, stalled: frozenset[str] | None = None, reads: int = 1
-    ) -> None:
-        self.node_id, self.acks, self.announce, self.stalled, self.reads = node_id, acks, announce, stalled, reads
+    node_id: str
+    acks: dict[str, int]
+    announce: bool = False
+    stalled: frozenset[str] | None = None
+    reads: int = 1
 
 
 class TopicsMoved(NamedTuple):
@@ -115,6 +110,7 @@ class Stalled(NamedTuple):
     warnings: tuple[tuple[str, str, str], ...]
 
 
+@attrs.define(eq=False)
 class ForwardedBatch:
     """A batch that another node has forwarded to the leader's publisher.
 
@@ -126,26 +122,18 @@ class ForwardedBatch:
         trace: The context of the trace, "" for none.
     """
 
-    __slots__ = ("data", "forward_id", "reply", "session", "trace")
-
-    def __init__(
-        self,
-        session: Hashable,
-        forward_id: int,
-        data: bytes,
-        reply: Callable[[int, bytes | None, Exception | None], None],
-        trace: str = "",
-    ) -> None:
-        self.session, self.forward_id, self.data, self.reply, self.trace = session, forward_id, data, reply, trace
+    session: Hashable
+    forward_id: int
+    data: bytes
+    reply: Callable[[int, bytes | None, Exception | None], None]
+    trace: str = ""
 
 
+@attrs.define(eq=False)
 class SessionClosed:
     """Tells the leader's publisher to drop the waiting batches of an ended session."""
 
-    __slots__ = ("session",)
-
-    def __init__(self, session: Hashable) -> None:
-        self.session = session
+    session: Hashable
 
 
 class ForwardReply:
@@ -157,24 +145,22 @@ class ForwardReply:
         self.link_id, self.forward_id, self.payload, self.error = link_id, forward_id, payload, error
 
 
+@attrs.define(eq=False)
 class LinkClosed:
     """A connection to the leader has closed, and delivers no further answers."""
 
-    __slots__ = ("error", "link_id")
-
-    def __init__(self, link_id: int, error: Exception | None) -> None:
-        self.link_id, self.error = link_id, error
+    link_id: int
+    error: Exception | None
 
 
+@attrs.define(eq=False)
 class StreamedBatches:
     """Batches that a node outside the quorum got from the leader's stream."""
 
-    __slots__ = ("batches",)
-
-    def __init__(self, batches: list[StoredBatch]) -> None:
-        self.batches = batches
+    batches: list[StoredBatch]
 
 
+@attrs.define(eq=False)
 class ProposeCommands:
     """From the actor of a command channel to the publisher: propose these requests.
 
@@ -184,19 +170,15 @@ class ProposeCommands:
             newer: The request needs format 5, and the log may have no such command yet.
     """
 
-    __slots__ = ("channel", "requests")
-
-    def __init__(self, channel: str, requests: list[tuple[list[Record], float, bool, bool, Any]]) -> None:
-        self.channel, self.requests = channel, requests
+    channel: str
+    requests: list[tuple[list[Record], float, bool, bool, Any]]
 
 
+@attrs.define(eq=False)
 class OwnPublish:
     """The publish of a dead letter, whose headers may exceed the usual limits."""
 
-    __slots__ = ("publish",)
-
-    def __init__(self, publish: Publish) -> None:
-        self.publish = publish
+    publish: Publish
 
 
 @attrs.define(frozen=True)
