@@ -207,9 +207,9 @@ class LmdbBuffer(LmdbStore):
     def frozen(self, end: Callable[[], object] | None = None) -> Iterator[Frozen]:
         with self._environment.read(end) as transaction:
             mirror, topics, dedupe, id_blocks = self._read_all_of(transaction)
-            roster = self._document(transaction, "the roster", KEY_ROSTER)
+            roster = self._get(transaction, "the roster", KEY_ROSTER, unpack_document)
             states = {topic: stored for topic, (_, stored) in topics.items() if stored != TopicState()}
-            retention = self._document(transaction, "the retention of the cluster", KEY_RETENTION)
+            retention = self._get(transaction, "the retention of the cluster", KEY_RETENTION, unpack_document)
             state = BufferState(
                 states,
                 mirror.applied,
@@ -218,7 +218,7 @@ class LmdbBuffer(LmdbStore):
                 mirror.states,
                 tuple(id_blocks),
                 retention,
-                self._deleting(transaction),
+                self._get(transaction, "the topics that are being deleted", KEY_DELETING, unpack_deleting) or {},
                 self._reached(transaction, mirror.applied[0]),
             )
 
@@ -297,9 +297,7 @@ class LmdbBuffer(LmdbStore):
         return self._environment.database(STATES[channel][1])
 
     def _state_head(self, transaction: Transaction, channel: str) -> StateHead | None:
-        key = STATES[channel][0]
-        value = transaction.get(key, db=self._meta)
-        return None if value is None else self._environment.unpack(f"the head of the handler's state ({channel})", key, value, unpack_state)
+        return self._get(transaction, f"the head of the handler's state ({channel})", STATES[channel][0], unpack_state)
 
     def results(self) -> list[tuple[int, bytes]]:
         with self._environment.read() as transaction:
@@ -310,7 +308,7 @@ class LmdbBuffer(LmdbStore):
 
     def mark(self) -> bytes | None:
         with self._environment.read() as transaction:
-            return self._document(transaction, "the mark of a snapshot", KEY_MARK)
+            return self._get(transaction, "the mark of a snapshot", KEY_MARK, unpack_document)
 
     def sync(self) -> None:
         """Make all earlier writes survive a power failure."""
@@ -349,20 +347,14 @@ class LmdbBuffer(LmdbStore):
                     f"topic {topic!r}: the batch at seq {first_seq}", key, value, partial(unpack_batch, topic, first_seq)
                 )
 
-    def _deleting(self, transaction: Transaction) -> dict[str, int]:
-        value = transaction.get(KEY_DELETING, db=self._meta)
-        return {} if value is None else self._environment.unpack("the topics that are being deleted", KEY_DELETING, value, unpack_deleting)
-
     def _reached(self, transaction: Transaction, applied: int) -> dict[str, int] | None:
-        value = transaction.get(KEY_REACHED, db=self._meta)
-        if value is None:
-            return None
-        index, reached = self._environment.unpack("where the topics stood", KEY_REACHED, value, unpack_reached)
+        index, reached = self._get(transaction, "where the topics stood", KEY_REACHED, unpack_reached) or (None, None)
         return reached if index == applied else None
 
-    def _document(self, transaction: Transaction, what: str, key: bytes) -> bytes | None:
+    def _get(self, transaction: Transaction, what: str, key: bytes, unpack: Callable[[bytes], T]) -> T | None:
+        """Return a record of the table `meta`, or None if it is absent."""
         value = transaction.get(key, db=self._meta)
-        return None if value is None else self._environment.unpack(what, key, value, unpack_document)
+        return None if value is None else self._environment.unpack(what, key, value, unpack)
 
     def _read_all_of(
         self, transaction: Transaction
@@ -374,9 +366,7 @@ class LmdbBuffer(LmdbStore):
         id_blocks: list[IdBlock] = []
         names: dict[int, str] = {}
         window = "the window of message ids"
-        value = transaction.get(KEY_APPLIED, db=self._meta)
-        if value is not None:
-            mirror.applied = self._environment.unpack("the applied index", KEY_APPLIED, value, unpack_applied)
+        mirror.applied = self._get(transaction, "the applied index", KEY_APPLIED, unpack_applied) or (0, 0)
         heads = {channel: self._state_head(transaction, channel) for channel in STATES}
         mirror.states = {channel: head for channel, head in heads.items() if head is not None}
         for name, value in transaction.cursor(db=self._topics):

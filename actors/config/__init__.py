@@ -539,14 +539,17 @@ def open_client_tls(config: Config) -> Tls | None:
     """
     if config.tls_from_secret:
         return open_secret(config)
-    if not config.tls_enable:
-        return None
+    return _open_files(config, "", role="client", watch=False) if config.tls_enable else None
+
+
+def _open_files(config: Config, node_id: str, **more: Any) -> Tls:
+    """Read the files of `tls_ca`, `tls_cert` and `tls_key`. Raises ConfigError."""
     from coterie.transport.tls import Tls
     from coterie.transport.tls_settings import TlsSettings
 
-    settings = TlsSettings(config.tls_ca, config.tls_cert, config.tls_key, config.tls_server_name, config.tls_skip_verify)
+    settings = TlsSettings(config.tls_ca, config.tls_cert, config.tls_key, config.tls_server_name, config.tls_skip_verify, node_id)
     try:
-        return Tls(settings, role="client", watch=False)
+        return Tls(settings, **more)
     except TlsFileError as error:
         raise ConfigError(f"tls_{error.setting}", error.path, error.remedy) from None
 
@@ -563,15 +566,7 @@ def open_tls(config: Config) -> Tls | None:
         return open_secret(config, config.node_id)
     if not config.tls_enable:
         return None
-    from coterie.transport.tls import Tls
-    from coterie.transport.tls_settings import TlsSettings
-
-    node_id = config.node_id if config.tls_ca and config.tls_verify_ids else ""
-    settings = TlsSettings(config.tls_ca, config.tls_cert, config.tls_key, config.tls_server_name, config.tls_skip_verify, node_id)
-    try:
-        tls = Tls(settings, config.node_id)
-    except TlsFileError as error:
-        raise ConfigError(f"tls_{error.setting}", error.path, error.remedy) from None
+    tls = _open_files(config, config.node_id if config.tls_ca and config.tls_verify_ids else "", name=config.node_id)
     if (problem := tls.state.files.grpc_problem) and (config.seeds() or config.discovery_kind != "static"):  # a single node works
         tls.close()
         raise ConfigError("tls_cert", config.tls_cert, problem)

@@ -132,7 +132,9 @@ class Reads(Actor[ReadsMessage]):
             read, trace = (message.message, message.context) if isinstance(message, Traced) else (message, None)
             return self._read(read, trace, self.reply_to)
         if type(message) is Topology:
-            self._set_topology(message)
+            self._topology = message
+            for reads in self._current.values():
+                reads.set_topology(message)
         elif type(message) is SetHandler:
             self._handler, self._in_inbox = message.ref, Quota(MAX_WAITING, MAX_WAITING_BYTES)
             self._changes += 1
@@ -219,11 +221,6 @@ class Reads(Actor[ReadsMessage]):
         self._ready.append(read)
 
     # -- the leader and the commands ------------------------------------------------------------------------------------------
-
-    def _set_topology(self, topology: Topology) -> None:
-        self._topology = topology
-        for reads in self._current.values():
-            reads.set_topology(topology)
 
     def _ask_leader(self, lease: bool, leader: str, timeout: float) -> LightFuture:
         self.counters["questions"] += 1

@@ -9,10 +9,11 @@ from typing import Final
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.management.field_names import named
 from coterie.actors.management.requests import Document, Operation, optional, refusal_document
+from coterie.actors.management.state_api import revision_of
+from coterie.actors.messages import Applied
 from coterie.actors.runtime.arguments import switch
-from coterie.actors.state.commands import Done, Refused, decode_result
 from coterie.actors.state.job_commands import ChangeJob
-from coterie.actors.state.messages import AppliedBatch, StateCommand, request
+from coterie.actors.state.messages import StateCommand, request
 from coterie.proto.untrusted import shown
 from coterie.transport.tokens import Role
 
@@ -37,12 +38,8 @@ def _parse_cancel(document: Document) -> StateCommand:
     return _request(document, "abandon" if optional(document, "force", switch) else "cancel")
 
 
-def _changed(applied: AppliedBatch) -> Document:
-    result = decode_result(applied.result)
-    if isinstance(result, Refused):
-        raise InvalidRequest(result.text)
-    assert isinstance(result, Done), result
-    return {"changed": bool(result.revision)}
+def _changed(applied: Applied) -> Document:
+    return {"changed": bool(revision_of(applied))}
 
 
 JOB_OPERATIONS: Final[dict[str, Operation]] = {

@@ -22,6 +22,7 @@ GRACE: Final = 1.0  # seconds that a server waits after a request's own timeout,
 RUNNING: Final = Condition("running")
 
 
+@attrs.define(eq=False)
 class ClusterService:
     """Sends requests of the management servers to the cluster.
 
@@ -39,26 +40,15 @@ class ClusterService:
         condition: Returns the condition of the node. Must not block.
     """
 
-    def __init__(
-        self,
-        ask: Callable[[Any], LightFuture],
-        ask_here: Callable[[Any], LightFuture],
-        *,
-        node_id: str = "",
-        timeout: float = 10.0,
-        max_payload: int = 1 << 20,
-        metrics: Callable[[], bytes] = lambda: b"",
-        on_join: Callable[[str], object] = lambda result: None,
-        on_backup: Callable[[bool], object] = lambda complete: None,
-        condition: Callable[[], Condition] = lambda: RUNNING,
-    ) -> None:
-        self._ask, self._ask_here = ask, ask_here
-        self.node_id = node_id
-        self.timeout = timeout
-        self.max_payload = max_payload
-        self.metrics = metrics
-        self._on_join, self.on_backup = on_join, on_backup
-        self.condition = condition
+    _ask: Callable[[Any], LightFuture]
+    _ask_here: Callable[[Any], LightFuture]
+    node_id: str = ""
+    timeout: float = 10.0
+    max_payload: int = 1 << 20
+    metrics: Callable[[], bytes] = lambda: b""
+    on_join: Callable[[str], object] = lambda result: None
+    on_backup: Callable[[bool], object] = lambda complete: None
+    condition: Callable[[], Condition] = lambda: RUNNING
 
     def patience(self, message: Any, remaining: float | None = None) -> float:
         """Return how many seconds a server should wait for the answer to `message`.
@@ -84,7 +74,7 @@ class ClusterService:
         except Exception as error:  # noqa: BLE001 - the cluster is stopping, or refuses the message, which the caller must learn
             future = refused(error)
         if isinstance(message, Join):
-            future.on_done(lambda: self._on_join("rejected" if future.error is not None else "accepted"))
+            future.on_done(lambda: self.on_join("rejected" if future.error is not None else "accepted"))
         return future
 
     async def answer(self, message: Any) -> Any:

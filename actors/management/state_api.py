@@ -70,7 +70,7 @@ def _delete(document: Document) -> StateCommand:
     return request(Delete(_text(document, "map"), _text(document, "key"), _number(document, "ifRevision")))
 
 
-def _done(applied: Applied) -> int:
+def revision_of(applied: Applied) -> int:
     """Return the new revision, or 0 if nothing has changed."""
     result: Result = decode_result(applied.result)
     if isinstance(result, Conflict):
@@ -207,7 +207,7 @@ def locks_document(answer: bytes) -> Document:
 
 
 STATE_OPERATIONS: Final[dict[str, Operation]] = {
-    "map-put": Operation(Role.OPERATE, _put, lambda applied: {"revision": _done(applied)}, refusal_document),
-    "map-delete": Operation(Role.OPERATE, _delete, lambda applied: {"deleted": _done(applied) > 0}, refusal_document),
-    "break-lock": Operation(Role.OPERATE, _break, lambda applied: {"broken": _done(applied) > 0}, refusal_document),
+    "map-put": Operation(Role.OPERATE, _put, lambda applied: {"revision": revision_of(applied)}, refusal_document),
+    "map-delete": Operation(Role.OPERATE, _delete, lambda applied: {"deleted": revision_of(applied) > 0}, refusal_document),
+    "break-lock": Operation(Role.OPERATE, _break, lambda applied: {"broken": revision_of(applied) > 0}, refusal_document),
 }
