@@ -58,6 +58,9 @@ class MessageDecoder:
     def feed(self, data: bytes) -> list[bytes]:
         """Return the messages that these received bytes complete. Raises WireError."""
         held, found = self._bytes, []
+        if not held and 0 <= int.from_bytes(data[: _LENGTH.size]) == len(data) - _LENGTH.size <= self._limit:  # the usual case
+            self._limit = MAX_MESSAGE
+            return [data[_LENGTH.size :]]
         held += data
         while len(held) >= _LENGTH.size:
             (length,) = _LENGTH.unpack_from(held)

@@ -198,7 +198,8 @@ class _Connection(Accepted):
                 self._server.complain("half messages refused", self.peer, "the incomplete requests of all connections exceed the limit")
                 return
             meter.read(len(data))
-            self._serving.wait_for_room(self._server.max_unanswered, MAX_UNANSWERED_BYTES)
+            if self._stream is None:
+                self._serving.wait_for_room(self._server.max_unanswered, MAX_UNANSWERED_BYTES)
             data = recv(size)
         if serving.half:
             self._server.complain("cut off", self.peer, f"the connection ended after {serving.half} bytes of a request")

@@ -147,9 +147,9 @@ class TlsSession:
         created. So only this method returns them, and `OutStream.send` calls it under a lock.
         """
         with self._lock:
-            rest = memoryview(data)
-            while rest:
-                rest = rest[self._object.write(rest) :]
+            written = 0
+            while written < len(data):
+                written += self._object.write(memoryview(data)[written:] if written else data)
             return self._outgoing.read()
 
     def open(self, data: bytes | None) -> tuple[bytes, bool]:
@@ -170,7 +170,10 @@ class TlsSession:
             try:
                 while chunk := self._object.read(RECORD_BYTES):
                     text.append(chunk)
-                self.ended = True
+                    if data and not self._incoming.pending:  # a read takes a whole record, so the next one would raise, which is slow
+                        break
+                else:
+                    self.ended = True
             except ssl.SSLWantReadError:
                 pass
             except (ssl.SSLZeroReturnError, ssl.SSLEOFError):

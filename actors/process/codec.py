@@ -69,17 +69,12 @@ def decoder(local: bool = True) -> msgpack.Unpacker:
     Args:
         local: Whether the sender runs on this machine. Only then may it name a file.
     """
-    return msgpack.Unpacker(max_buffer_size=MAX_BYTES, **_options(local))
+    return msgpack.Unpacker(max_buffer_size=MAX_BYTES, **_OPTIONS[local])
 
 
 def decode(data: bytes, local: bool = True) -> Any:
     """Decode one object. Raises ValueError for garbage."""
-    return msgpack.unpackb(data, **_options(local))  # an `Unpacker` would allocate 1 MB
-
-
-def _options(local: bool) -> dict[str, Any]:
-    hook = _extension if local else _remote_extension
-    return {"ext_hook": hook, "use_list": False, "strict_map_key": False, "unicode_errors": "surrogatepass"}
+    return msgpack.unpackb(data, **_OPTIONS[local])  # an `Unpacker` would allocate 1 MB
 
 
 def _default(value: Any) -> Any:
@@ -125,6 +120,12 @@ def _extension(code: int, data: bytes, local: bool = True) -> Any:
     return build(*decode(data, local))
 
 
+_OPTIONS: Final[dict[bool, dict[str, Any]]] = {
+    local: {"ext_hook": hook, "use_list": False, "strict_map_key": False, "unicode_errors": "surrogatepass"}
+    for local, hook in ((True, _extension), (False, _remote_extension))
+}
+
+
 def class_of(name: str) -> type | None:
     """Return the class of messages with this name, or None."""
     return _CLASSES.get(name)
@@ -136,6 +137,8 @@ def build(name: str, fields: dict[str, Any]) -> Any:
     if made is None:
         return Unreadable(f"this version of coterie does not know {name:.80}; restart the service and its node with the same version")
     known = _FIELDS[made]
+    if tuple(fields) == known:
+        return made(**fields)
     return made(**{field: value for field, value in fields.items() if field in known})
 
 

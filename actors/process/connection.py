@@ -21,6 +21,7 @@ from typing import IO, Any, ClassVar, Final, cast
 
 from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, PayloadTooLarge, describe
 from coterie.actors.handler import Deliver, Delivered
+from coterie.actors.memory.cache_messages import CacheChange, CacheRead
 from coterie.actors.messages import Publish, Published
 from coterie.actors.process.codec import MAX_BYTES, Unreadable, decoder, encode, encoder
 from coterie.actors.process.messages import CallHandler
@@ -49,6 +50,7 @@ _ASK, _REPLY, _FAILED = range(3)
 _PUBLISH, _PUBLISHED = 3, 4  # the fields of the most frequent messages follow directly, which saves half of the time to encode them
 _RUN, _RUN_PUBLISHED = 5, 6  # publishes of one topic that wait together, and answers to them
 _DELIVER, _DELIVERED = 7, 8
+_CACHE = 9  # only on a `DirectConnection`, to a node that has announced it
 
 Item = list[Any] | bytes  # an array of simple values, or an encoded one
 Unanswered = Sequence[tuple[Any, LightFuture]]  # requests and the futures of their answers
@@ -94,6 +96,7 @@ class Connection:
         self._waiting: list[Item] = []  # not sent yet
         self.unsent = 0
         self._run: list[Any] | None = None  # the last waiting item, if it is a run that further publishes may join
+        self._pack = encoder().pack  # faster than `encode`, but only for the thread that is sending
         self._rest = b""  # the remainder of a partly sent frame
         self._idle, self._closed = True, False  # idle: no thread sends
         self._reported = False  # whether the reader has passed its last requests to `closed`
@@ -225,10 +228,12 @@ class Connection:
                         self._wake.put(None)
                     return True  # the thread that is sending checks for more afterwards
                 self._idle, sending = False, True
-            data = item if item.__class__ is bytes else encode(item)
+            data = item if item.__class__ is bytes else self._pack(item)
             frame = self._seal(HEAD.pack(len(data)) + data)
-            with contextlib.suppress(OSError):  # no room in the socket, or closed, which the reader notices
+            try:  # noqa: SIM105 - `suppress` is slow
                 sent.extend(map(self._sock.send, (frame,), (AT_ONCE,)))  # one call, so that no signal comes before `sent` has the result
+            except OSError:  # no room in the socket, or closed, which the reader notices
+                pass
             with self._lock:
                 if sent == [len(frame)] and not self._waiting:
                     self._idle, sending = True, False
@@ -243,7 +248,6 @@ class Connection:
         return frames
 
     def _write(self) -> None:
-        pack = encoder().pack  # faster than `encode`, but only for one thread
         while True:
             self._wake.get()
             while True:
@@ -256,7 +260,7 @@ class Connection:
                         break
                 parts, size = [], 0
                 for item in batch:
-                    parts.append(item if item.__class__ is bytes else pack(item))
+                    parts.append(item if item.__class__ is bytes else self._pack(item))
                     size += len(parts[-1])
                     if size > BATCH_BYTES:
                         break
@@ -275,6 +279,9 @@ class Connection:
         if not number:
             return
         at_once = number == self._latest
+        if error is None and value.__class__ is bytes and len(value) < MESSAGE_BYTES:
+            self._send([_REPLY, number, value], at_once)
+            return
         if error is None and value.__class__ is Published:
             self._send([_PUBLISHED, number, value.topic, value.seq, value.index], at_once)
             return
@@ -299,7 +306,7 @@ class Connection:
     # -- receiving ------------------------------------------------------------------------------------------------------------
 
     def _open_stream(self) -> IO[bytes]:
-        return cast("IO[bytes]", self._sock.makefile("rb", READ_BYTES))
+        return _reader(self._sock, READ_BYTES)
 
     def _read(self) -> None:
         try:
@@ -345,7 +352,9 @@ class Connection:
                 self._reported = not self._asked
 
     def _received(self, kind: int, number: Any, *content: Any) -> None:
-        if kind == _RUN_PUBLISHED:
+        if kind == _CACHE:
+            self._requested(number, (CacheChange if content[0] else CacheRead)(content[1]))
+        elif kind == _RUN_PUBLISHED:
             self._run_published(number, *content)
         elif kind == _RUN:
             self._run_requested(number, *content)
@@ -415,6 +424,13 @@ def _prepare(sock: socket.socket) -> None:
     with contextlib.suppress(OSError):
         if sock.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF) < 2 * DIRECT_BYTES:  # macOS gives 8 KiB
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * DIRECT_BYTES)
+
+
+def _reader(sock: socket.socket, size: int) -> IO[bytes]:
+    """Return a buffered file that reads the socket. Close it before the socket."""
+    if green.patcher() or sock.gettimeout() is not None:  # only the socket object can wait then
+        return cast("IO[bytes]", sock.makefile("rb", size))
+    return open(sock.fileno(), "rb", size, closefd=False)
 
 
 def _memory(item: Item) -> int:
@@ -492,16 +508,17 @@ class DirectConnection:
 
     Args:
         closed: Called with this connection and the unanswered request if the connection ends during a request.
+        has_cache: The node knows the short form of the cache's requests. An older one would close the connection.
     """
 
     backlog = 0  # requests wait in the threads that send them
 
-    def __init__(self, sock: socket.socket, closed: Callable[[DirectConnection, Unanswered], object]) -> None:
-        self._sock, self._on_closed = sock, closed
+    def __init__(self, sock: socket.socket, closed: Callable[[DirectConnection, Unanswered], object], has_cache: bool = False) -> None:
+        self._sock, self._on_closed, self._has_cache = sock, closed, has_cache
         _connections.add(self)
         _prepare(sock)
-        self._stream = sock.makefile("rb", DIRECT_BYTES)
-        self._unpacker = decoder()
+        self._stream: Any = _reader(sock, DIRECT_BYTES)  # a read returns None after the timeout
+        self._unpacker, self._pack = decoder(), encoder().pack
         self._lock = threading.Lock()  # held during a request, and forever after the end
         self._number = 0
         self._timeout = self._until = 0.0
@@ -539,7 +556,10 @@ class DirectConnection:
         try:
             self._number += 1
             try:
-                data = encode(_request(self._number, message))
+                if self._has_cache and message.__class__ in (CacheRead, CacheChange) and len(message.data) < DIRECT_BYTES:
+                    data = self._pack([_CACHE, self._number, message.__class__ is CacheChange, message.data])
+                else:
+                    data = encode(_request(self._number, message))
             except (TypeError, ValueError, OverflowError):
                 data = b""
             if not 0 < len(data) <= DIRECT_BYTES:

@@ -48,6 +48,7 @@ class Welcome:
         differing: Names of settings that differ from those of the node.
         settings: The settings of the node, if some differ.
         problem: Why no node can start with the settings of the process, or "".
+        has_cache: The node's version has the cache.
     """
 
     version: str
@@ -56,6 +57,7 @@ class Welcome:
     differing: tuple[str, ...] = ()
     settings: dict[str, Any] | None = None
     problem: str = ""
+    has_cache: bool = False
 
 
 @attrs.define(eq=False)

@@ -152,8 +152,8 @@ class ServiceProcess:
             if kind is Listen or kind is StopListening:
                 message.receiver = self
             live.run_for(message, reply)
-        elif (kind is CacheRead or kind is CacheChange) and (cache := self._node.cache) is not None:
-            cache.run_for(message, reply)
+        elif (kind is CacheRead or kind is CacheChange) and self._node.cache is not None and (cache := self._node.cache.actor):
+            cache.request(message, reply)
         else:
             return self._respond_elsewhere(message, reply)
         return LATER
@@ -477,7 +477,7 @@ class ServiceServer(Actor[ServiceServerMessage]):
             process.connection.tell(event)
         differing, reply = self._differing(hello), self.reply_to
         settings = node_settings(self._config) if differing else None
-        welcome = Welcome(__version__, self._addresses, self._linger is None, differing, settings, problem)
+        welcome = Welcome(__version__, self._addresses, self._linger is None, differing, settings, problem, has_cache=True)
         if not hello.process or reply is None:
             return welcome
         # The node must know the process before its first request. Otherwise it would release what the process acquires.

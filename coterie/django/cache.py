@@ -25,6 +25,7 @@ from coterie.django.project import cluster
 T = TypeVar("T")
 
 DEFAULT_NAME: Final = "django"
+_MISS: Final[list[bytes | None]] = [None]
 
 _client: Final = CacheClient(lambda: cluster.ref, lambda: cluster.config.request_timeout)  # Django creates a backend for each thread
 
@@ -73,7 +74,7 @@ class Cache(BaseCache):
         return _run(_client.get(self._name, [self._key(key, version) for key in keys]), misses)
 
     def get(self, key: object, default: Any = None, version: int | None = None) -> Any:
-        (data,) = self._get([key], version)
+        (data,) = _run(_client.get(self._name, [self._key(key, version)]), _MISS)
         return default if data is None else _loads(data)
 
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:

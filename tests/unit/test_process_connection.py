@@ -13,6 +13,7 @@ import pytest
 
 from coterie import PayloadTooLarge, Read, Status
 from coterie.actors.errors import CoterieError, VersionMismatch
+from coterie.actors.memory.cache_messages import CacheChange, CacheRead
 from coterie.actors.process import connection as module
 from coterie.actors.process.codec import encode
 from coterie.actors.process.connection import HEAD, Connection, DirectConnection
@@ -55,6 +56,15 @@ def test_messages_above_the_limit_are_refused_and_the_connection_continues(
     with pytest.raises(CoterieError, match=r"the answer can't be sent to another process: it has 1.* bytes"):
         ask(client, Read("get", bytes(800)))
     assert ask(client, Read("get", b"1")) == bytes(2)
+
+
+@pytest.mark.parametrize("has_cache", [False, True])
+def test_requests_of_the_cache_arrive_the_same_in_both_forms(connect: Callable[..., Any], has_cache: bool) -> None:
+    _, other = connect(lambda message, reply: type(message).__name__.encode() + message.data)
+    direct, read, change = DirectConnection(other, lambda *_: None, has_cache), LightFuture(), LightFuture()
+    assert direct.ask(CacheRead(b" a"), read, 60.0) and direct.ask(CacheChange(bytes(5000)), change, 60.0)
+    assert (read.get(timeout=0), change.get(timeout=0)) == (b"CacheRead a", b"CacheChange" + bytes(5000))
+    direct.close()
 
 
 def test_one_thread_at_a_time_uses_a_direct_connection() -> None:

@@ -58,6 +58,7 @@ class LocalRoute:
 
     def __init__(self, session: Session, guest: bool = False, may_start: bool = True) -> None:
         self._session, self._config, self._guest = session, session.config, guest
+        self._has_cache = False  # of the latest node
         self._launcher = Launcher(self._config, may_start and not guest)
         self._pause, self._connected_at, node = FIRST_PAUSE, 0.0, self._config.node_id
         self.ended, self.absent = f"the process of node {node} ended", f"the node {node} is not running"
@@ -85,7 +86,8 @@ class LocalRoute:
             guest = self._guest or not self._config.worker
             connection.ask(Hello(__version__, os.getpid(), settings, level, self._session.process, True, failure, guest, reloader), welcome)
             try:
-                return connection, welcome.get(timeout=GREET_TIMEOUT), self._connect_directly()
+                self._has_cache = welcome.get(timeout=GREET_TIMEOUT).has_cache
+                return connection, welcome.get(), self._connect_directly()
             except (Unreachable, pykka.ActorDeadError) as error:
                 connection.close()
                 problem = error
@@ -111,7 +113,7 @@ class LocalRoute:
             sock = connect(Path(self._config.data_dir))
         except (OSError, StorageError):
             return None
-        return DirectConnection(sock, self._session.closed) if sock is not None else None
+        return DirectConnection(sock, self._session.closed, self._has_cache) if sock is not None else None
 
     def connected(self, attempt: LightFuture[_Greeted]) -> Connection:
         connection, welcome, direct = attempt.get()

@@ -32,6 +32,8 @@ class CacheClient:
         timeout: Returns the default timeout of a change.
     """
 
+    _latest: Link  # a call has set it before its first request
+
     def __init__(self, link: Callable[[], Link], timeout: Callable[[], float]) -> None:
         self._link, self._timeout = link, timeout
         self._own: tuple[int, Link, Caller] | None = None
@@ -39,7 +41,8 @@ class CacheClient:
     def _caller(self) -> Caller:
         """Return the caller. A forked child needs its own, and so does a new start."""
         forks.notice()
-        own, link = self._own, self._link()
+        own = self._own
+        link = self._latest = self._link()
         if own is None or own[0] != forks.count or own[1] is not link:
             own = self._own = forks.count, link, Caller(random.SystemRandom().getrandbits(63), clock.now)
         return own[2]
@@ -87,7 +90,6 @@ class CacheClient:
 
     def run(self, steps: Steps[T]) -> T:
         """Run a call in this thread."""
-        link = self._link()
         answer: bytes | Exception | None = None
         try:
             while True:
@@ -95,6 +97,7 @@ class CacheClient:
                 if isinstance(step, float):
                     time.sleep(step)
                     continue
+                link = self._latest
                 try:
                     answer = link.ask(step, timeout=step.timeout)
                 except (CoterieError, pykka.ActorDeadError) as error:
@@ -107,7 +110,6 @@ class CacheClient:
 
     async def run_async(self, steps: Steps[T]) -> T:
         """Run a call on the running event loop."""
-        link = self._link()
         answer: bytes | Exception | None = None
         try:
             while True:
@@ -115,6 +117,7 @@ class CacheClient:
                 if isinstance(step, float):
                     await asyncio.sleep(step)
                     continue
+                link = self._latest
                 asked = link.ask(step, block=False)
                 try:
                     try:
