@@ -28,8 +28,9 @@ from tests.ports import free_port
 from tests.websocket import WebSocket
 
 SOCKETS = 1000
-SENDS = 30
-WARM_UP = 3
+SENDS = 20
+WARM_UP = 2
+SETTLE = 0.2  # seconds for the consumers to wait again; otherwise the next layer would pay for that
 TIMEOUT = 60
 OURS = "coterie"
 REDIS = {"channels_redis": "channels_redis.core.RedisChannelLayer", "its pub/sub layer": "channels_redis.pubsub.RedisPubSubChannelLayer"}
@@ -85,6 +86,7 @@ def measure(directory: Path, layers: dict[str, Any], sends: int) -> dict[str, fl
         delays: dict[str, list[float]] = {alias: [] for alias in layers}
         for number in range(WARM_UP + sends):
             for alias, found in delays.items():
+                time.sleep(SETTLE)
                 text, began = f"{number:0100}", time.perf_counter()
                 sockets[alias][number % len(ports)].send(text)
                 if any(each.receive() != text for each in sockets[alias]):
