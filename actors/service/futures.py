@@ -7,7 +7,7 @@ import contextlib
 import threading
 import weakref
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Generator
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator
 from functools import partial
 from typing import Final, Generic, Protocol, Self, TypeVar
 
@@ -31,6 +31,12 @@ class _Wakeups:
     def wake(self, waiter: asyncio.Future[None]) -> None:
         """Wake the task that awaits `waiter`. Any thread may call this."""
         self._waiters.append(waiter)
+        if _held.loops is None:
+            self.call_loop()
+        else:
+            _held.loops.add(self)
+
+    def call_loop(self) -> None:
         if not self._called:
             self._called = True
             loop = self._loop()
@@ -49,17 +55,45 @@ class _Wakeups:
 _wakeups: Final[weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, _Wakeups]] = weakref.WeakKeyDictionary()
 
 
-async def resolved(future: LightFuture[T]) -> T:
-    """Await a `LightFuture`, and return its result.
+class _Held(threading.local):
+    loops: set[_Wakeups] | None = None  # inside `waking_together`
 
-    If the caller is cancelled, the request may still take effect.
+
+_held: Final = _Held()
+
+
+@contextlib.contextmanager
+def waking_together() -> Iterator[None]:
+    """Call each loop once, at the end of the block.
+
+    Each call releases the GIL. So a loop could take its tasks one by one, and this thread would wait for the GIL after each.
     """
+    loops = _held.loops = set[_Wakeups]()
+    try:
+        yield
+    finally:
+        _held.loops = None
+        for wakeups in loops:
+            wakeups.call_loop()
+
+
+def waker() -> tuple[asyncio.Future[None], Callable[[], None]]:
+    """Return a future of this loop, and a thread-safe function that resolves it."""
     loop = asyncio.get_running_loop()
     wakeups = _wakeups.get(loop)
     if wakeups is None:
         wakeups = _wakeups[loop] = _Wakeups(loop)
     waiter = loop.create_future()
-    future.on_done(partial(wakeups.wake, waiter))
+    return waiter, partial(wakeups.wake, waiter)
+
+
+async def resolved(future: LightFuture[T]) -> T:
+    """Await a `LightFuture`, and return its result.
+
+    If the caller is cancelled, the request may still take effect.
+    """
+    waiter, wake = waker()
+    future.on_done(wake)
     await waiter
     return future.get(timeout=0)
 

@@ -7,12 +7,11 @@ for each group. Nothing here belongs to an event loop.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
 import secrets
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 import msgpack
@@ -129,6 +128,10 @@ class _Process:
     def owns(self, name: str) -> bool:
         return _owner(name) == self.token
 
+    def serves(self, name: object) -> bool:
+        """Return whether this is a known channel of a cluster that still runs."""
+        return isinstance(name, str) and name in self.channels and not self.hub.ended and self.hub.forks == forks.count
+
     def channel(self, name: str) -> _Channel:
         with self._lock:
             if (channel := self.channels.get(name)) is None:
@@ -137,19 +140,17 @@ class _Process:
                     channel.end(None)
             return channel
 
-    @contextlib.contextmanager
-    def receiving(self, name: str) -> Iterator[_Channel]:
-        """Yield a channel, which `sweep` keeps meanwhile."""
+    def begin_receiving(self, name: str) -> _Channel:
+        """Return a channel, which `sweep` keeps until `end_receiving`."""
         with self._lock:
-            channel = self.channel(name)
+            channel = self.channels.get(name) or self.channel(name)
             channel.receiving += 1
-        try:
-            self.sweep()
-            yield channel
-        finally:
-            with self._lock:
-                channel.used_at = time.monotonic()
-                channel.receiving -= 1
+        return channel
+
+    def end_receiving(self, channel: _Channel) -> None:
+        with self._lock:
+            channel.used_at = time.monotonic()
+            channel.receiving -= 1
 
     def add(self, group: str, name: str) -> LightFuture[None]:
         with self._lock:
@@ -254,7 +255,8 @@ class ChannelLayer(BaseChannelLayer):
         self.channel_capacity = self.compile_capacities(capacities)
         self.group_expiry: float = _option("group_expiry", group_expiry, seconds)
         self.prefix = prefix
-        self._processes: dict[Hub, _Process] = {}  # only the current one
+        self._latest: _Process | None = None
+        self._lock = forks.ProcessLock()
         self._losses = Repeats(FAILURES_EVERY)
 
     def name_of(self, kind: str, name: str) -> str:
@@ -263,12 +265,10 @@ class ChannelLayer(BaseChannelLayer):
 
     async def _process(self) -> _Process:
         hub = await _hubs.started()
-        if (process := self._processes.get(hub)) is None:
-            process = self._processes.setdefault(hub, _Process(self, hub))
-            for earlier in tuple(self._processes):
-                if earlier is not hub:
-                    self._processes.pop(earlier, None)
-        return process
+        with self._lock():
+            if self._latest is None or self._latest.hub is not hub:
+                self._latest = _Process(self, hub)
+            return self._latest
 
     async def new_channel(self, prefix: str = "specific") -> str:
         """Return the name of a new channel, from which only this process can receive."""
@@ -300,15 +300,23 @@ class ChannelLayer(BaseChannelLayer):
 
     async def receive(self, channel: str) -> Any:
         """Return the next message of a channel. Cancelling this loses none."""
-        self.require_valid_channel_name(channel)
-        process = await self._process()
-        if "!" in channel and not process.owns(channel):
-            raise InvalidRequest(f"the channel {channel!r} belongs to another process or layer; receive where new_channel was called")
-        with process.receiving(channel) as own:
+        forks.notice()
+        process = self._latest
+        # Each socket calls this for each message, so a known channel skips the checks.
+        if process is None or not process.serves(channel):
+            self.require_valid_channel_name(channel)
+            process = await self._process()
+            if "!" in channel and not process.owns(channel):
+                raise InvalidRequest(f"the channel {channel!r} belongs to another process or layer; receive where new_channel was called")
+            process.sweep()
+        own = process.begin_receiving(channel)
+        try:
             if "!" not in channel:
                 await process.listen()  # for `flush`
                 await _done(process.hub.add(self.name_of("channel", channel), own))
             found = await own.next()
+        finally:
+            process.end_receiving(own)
         if found is None:
             raise Unreachable(f"the cluster of this process has stopped, so the channel {channel!r} has ended")
         if own.missed != own.seen_missed:

@@ -12,7 +12,7 @@ import threading
 import time
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Mapping
-from typing import Final, Protocol, TypeVar
+from typing import Final, Literal, Protocol, TypeVar
 
 from coterie.actors.errors import CoterieError, InvalidRequest
 from coterie.actors.memory.live_messages import (
@@ -29,7 +29,7 @@ from coterie.actors.memory.live_messages import (
 from coterie.actors.messages import Request
 from coterie.actors.runtime import LightFuture, forks
 from coterie.actors.runtime.durations import LONGEST
-from coterie.actors.service.futures import resolved
+from coterie.actors.service.futures import waker, waking_together
 from coterie.actors.service.link import Link, R
 
 N = TypeVar("N", int, float)
@@ -193,7 +193,8 @@ class Hub:
                     return
             self._miss(owed)
             if first is not None:
-                self._put(*first)
+                with waking_together():
+                    self._put(*first)
 
     def end(self, error: CoterieError | None) -> None:
         """End all listeners. See `Sink.end`."""
@@ -264,7 +265,7 @@ class Inbox:
         self._lock = threading.Lock()
         self._messages: deque[tuple[bytes, float]] = deque()  # (data, born)
         self._bytes = 0
-        self._waiters: list[LightFuture[None]] = []
+        self._waiters: list[Callable[[], object]] = []  # each wakes a reader
 
     @property
     def full(self) -> bool:
@@ -289,51 +290,59 @@ class Inbox:
             waiters, self._waiters = self._waiters, []
         if dropped:
             self.drop(dropped)
-        for waiter in waiters:
-            waiter.set()
+        for wake in waiters:
+            wake()
 
     def get(self, until: float | None) -> bytes | None:
         """Return the next message, or None at the end. Raises `error` or pykka.Timeout."""
-        while isinstance(found := self._take(), LightFuture):
+        while True:
+            waiter: LightFuture[None] = LightFuture()
+            if (found := self._take(waiter.set)) is not True:
+                return found
             try:
-                found.get(timeout=None if until is None else until - time.monotonic())
-            finally:
-                self._give_up(found)
-        return found
+                waiter.get(timeout=None if until is None else until - time.monotonic())
+            except BaseException:
+                self._give_up(waiter.set)
+                raise
 
     async def next(self) -> bytes | None:
         """Like `get`, in any event loop. Cancelling it loses no message."""
-        while isinstance(found := self._take(), LightFuture):
+        while not self._messages or (found := self._take(None)) is True:  # only a reader that must wait needs a future
+            waiter, wake = waker()
+            if (found := self._take(wake)) is not True:
+                break
             try:
-                await resolved(found)
-            finally:
-                self._give_up(found)
+                await waiter
+            except BaseException:
+                self._give_up(wake)
+                raise
         return found
 
-    def _take(self) -> bytes | LightFuture[None] | None:
-        """Return the next message, None, or a future to wait for before the next call."""
+    def _take(self, wake: Callable[[], object] | None) -> bytes | Literal[True] | None:
+        """Return the next message, None at the end, or True to wait for `wake`."""
         forks.notice()
         if self.hub.forks != forks.count:
             raise InvalidRequest("this listener was opened before the process forked; listen after the fork, in the worker process")
         with self._lock:
             dropped = self._expire()
-            found: bytes | LightFuture[None] | None = None
+            found: bytes | Literal[True] | None = None
             if self._messages:
                 found = self._messages.popleft()[0]
                 self._bytes -= len(found)
             elif self.error is not None:
                 raise self.error.with_traceback(None)
             elif not self.ended:
-                found = LightFuture()
-                self._waiters.append(found)
+                found = True
+                if wake is not None:
+                    self._waiters.append(wake)
         if dropped:
             self.drop(dropped)
         return found
 
-    def _give_up(self, waiter: LightFuture[None]) -> None:
+    def _give_up(self, wake: Callable[[], object]) -> None:
         with self._lock:
-            if waiter in self._waiters:
-                self._waiters.remove(waiter)
+            if wake in self._waiters:
+                self._waiters.remove(wake)
 
     def expire(self) -> None:
         with self._lock:
@@ -375,5 +384,5 @@ class Inbox:
             if not self.ended:
                 self.ended, self.error = True, error
             waiters, self._waiters = self._waiters, []
-        for waiter in waiters:
-            waiter.set()
+        for wake in waiters:
+            wake()
