@@ -143,7 +143,8 @@ class TaskChecks:
             kernel.fail(f"harm: {how}, but {freezers[0]} has frozen its process")
         timed_out = task.run.timeout and (isinstance(command, EndAttempt) or task.run.overdue)
         # If its lease ends before the cluster hears of the stop, the process looks like one that has died.
-        unheard = isinstance(command, ExpireLeases)
+        # So does one that has been paused since before the signal, and has not seen it.
+        unheard = isinstance(command, ExpireLeases) or (not process.reachable() and process.alive and not worker.saw_stop)
         if worker.leaving and not (timed_out or process.crashed or unheard):
             kernel.fail(f"deploy: {how}, but {process.id} stops gracefully")
         if isinstance(command, EndAttempt) and not timed_out:

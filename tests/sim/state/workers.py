@@ -99,6 +99,10 @@ class Worker:
     def leaving(self) -> bool:
         return self.leaving_since < math.inf
 
+    @property
+    def saw_stop(self) -> bool:
+        return self._runner.leaving
+
     def run_job(self, job: Job) -> None:
         process, self.job = self._process, job
         self._jobs = JobRuns(process.node.id, process.process, self._runner, self.log)
