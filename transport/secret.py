@@ -5,6 +5,7 @@ The derivation is a format (docs/formats.md): all versions must get the same key
 
 from __future__ import annotations
 
+import itertools
 import math
 import os
 import re
@@ -23,6 +24,12 @@ _HEX: Final = re.compile(r"[0-9a-f:-]+|[0-9A-F:-]+")
 _RANDOM_UUID: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}", re.IGNORECASE)
 _SEQUENCES: Final = "01234567890 abcdefghijklmnopqrstuvwxyz qwertyuiop asdfghjkl zxcvbnm"
 _MOST_WORDS: Final = 9  # ten random words of a large list have 128 bits
+# {letter: the letters that often follow it in English}. These are a quarter of all pairs, but most pairs of a passphrase.
+_FOLLOWERS: Final = {
+    "a": "bcdgilmnprstvy", "b": "aeloru", "c": "aehiklortu", "d": "aeiou", "e": "acdelmnprstvx", "f": "aeioru", "g": "aehior",
+    "h": "aeio", "i": "acdefglmnorstv", "k": "ei", "l": "adeilouy", "m": "aeiopy", "n": "acdegiost", "o": "cdflmnoprstuvw",
+    "p": "aelopr", "q": "u", "r": "adeiorsty", "s": "aehiopstuw", "t": "aehiorstuy", "u": "clmnprst", "v": "ei", "w": "aehio", "y": "os",
+}  # fmt: skip
 
 
 def new_secret() -> str:
@@ -90,6 +97,7 @@ def _weakness(secret: str) -> str:
     """Return why a secret can't have `MIN_BITS` random bits, or "".
 
     No test can prove randomness. This one finds the usual mistakes, and refuses about one in a million random texts of the minimal length.
+    Never make it stricter: the nodes of a cluster with such a secret would not start after an upgrade.
     """
     if _RANDOM_UUID.fullmatch(secret):
         return "a UUID has only 122"
@@ -122,9 +130,13 @@ def _surprises(text: str) -> int:
 
 
 def _has_words(text: str) -> bool:
-    """Return whether a text is a few words, such as a placeholder."""
+    """Return whether a text is a few English words, such as a placeholder."""
     words = re.findall(r"[A-Z]{2,}" if text.isupper() else r"[A-Za-z][a-z]+", text)
     letters = "".join(words).lower()
     if not 3 <= len(words) <= _MOST_WORDS or len(letters) < len(re.sub(r"[_.-]|\d+$", "", text)) or len(set(map(len, words))) == 1:
         return False  # generators join groups of one length
-    return all(re.search("[aeiouy]", word.lower()) for word in words) and len(re.findall("[aeiouy]", letters)) > 0.27 * len(letters)
+    if not all(re.search("[aeiouy]", word.lower()) for word in words) or len(re.findall("[aeiouy]", letters)) <= 0.27 * len(letters):
+        return False
+    pairs = [pair for word in words for pair in itertools.pairwise(word.lower())]
+    usual = sum(second in _FOLLOWERS.get(first, "") for first, second in pairs)
+    return usual >= max(13, 0.8 * len(pairs), 0.4 * len(text))  # 0.2.0 accepts all others

@@ -111,6 +111,19 @@ def test_a_weak_secret_is_refused_and_not_shown(secret: str, reason: str, tmp_pa
         assert secret[:7] not in f"{caught.value!r} {vars(caught.value)}"
 
 
+@pytest.mark.parametrize(
+    "secret",
+    [
+        "unzip-jukebox-awkward-yoga-puzzle-ivory-skyway",
+        "geheimer-schluessel-fuer-produktion",
+        "acme-backend-queue-key-staging-2025",
+        "there-is-a-lantern-on-the-northern-shore",
+    ],
+)
+def test_a_secret_that_an_earlier_version_accepted_keeps_working(secret: str) -> None:
+    assert open_secret(Config(node_id="n1", secret=secret)).gossip_keys() == (gossip_key(secret),)
+
+
 def test_128_random_bits_are_enough_in_every_usual_encoding() -> None:
     rng = random.Random(1)
     for data in (rng.randbytes(16) for _ in range(500)):
