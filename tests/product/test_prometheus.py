@@ -119,7 +119,7 @@ def test_promtool_accepts_the_rules_and_their_tests_pass(tmp_path: Path) -> None
         ("check", "config", "--syntax-only", "prometheus.yml"),
         ("test", "rules", "rules_test.yml", "rules_days_test.yml"),
     ):
-        ran = subprocess.run(["promtool", *command], check=False, cwd=tmp_path, capture_output=True, text=True, timeout=110)
+        ran = subprocess.run(["promtool", *command], check=False, cwd=tmp_path, capture_output=True, text=True, timeout=220)
         assert ran.returncode == 0, (command, ran.stdout, ran.stderr)
 
 

@@ -196,7 +196,7 @@ def test_a_dedicated_worker_runs_its_queues(project: Project) -> None:
         project.await_runs("mail", "job")
         worker.terminate()
         assert worker.wait(PATIENCE) == 0
-    assert project.served() == {"native", "patient", "hasty", "django:default:mail"}
+    assert project.served() == {"native", "patient", "hasty", "enqueue_and_roll_back", "django:default:mail"}
     assert project.shell(f"print(label.get_result({waiting!r}).status)") == "READY"
 
 
