@@ -37,6 +37,7 @@ Steps = Generator[CacheRead | CacheChange | float, bytes | Exception | None, T]
 READ_TIMEOUT: Final = 3.0  # seconds
 READ_OUTAGE: Final = 1.5  # seconds without a leader after which reads miss at once
 PROBE_TIMEOUT: Final = 0.25  # seconds for a read while the node itself does not answer
+PROBING: Final = 30.0  # seconds after which a read waits in full again, since the node may only be slower than a probe
 OUTAGE_GAP: Final = 10.0  # a failure that comes more seconds after the previous one begins a new outage
 FIRST_PAUSE, LONGEST_PAUSE = 0.005, 0.1  # seconds between two attempts
 SLOWER: Final = 0.9  # the leader's clock runs at least at this share of the speed of ours, as Raft's lease assumes
@@ -56,6 +57,7 @@ class Caller:
         self._name, self._clock = name, clock
         self._stamp = (0, 0.0, 0.0)  # the leader's epoch, a time of its clock, and a time of ours at which that one had passed
         self._outage = (0.0, -math.inf, False)  # the first and the latest failure since an answer, and whether that was a timeout
+        self._probing_until = -math.inf
         self._lock = threading.RLock()  # guards the fields below; a signal handler may make a call
         self._number = 0
         self._open: OrderedDict[int, float] = OrderedDict()  # {number: when its call ends}
@@ -74,7 +76,11 @@ class Caller:
 
     def _read(self, operation: Operation, timeout: float) -> Steps[list[bytes | None] | None]:
         data, now, pause = pack((operation,)), self._clock(), FIRST_PAUSE
-        end = now + (min(timeout, PROBE_TIMEOUT) if self._outage[2] and now < self._outage[1] + OUTAGE_GAP else timeout)
+        if self._outage[2] and now < min(self._outage[1] + OUTAGE_GAP, self._probing_until):
+            timeout = min(timeout, PROBE_TIMEOUT)
+        else:
+            self._probing_until = now + PROBING
+        end = now + timeout
         while now < end:
             outcome, value = self._outcome((yield CacheRead(data, end - now)))
             if outcome == DONE:

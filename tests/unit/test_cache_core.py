@@ -138,6 +138,12 @@ def test_reads_wait_only_briefly_for_a_node_that_hangs():
     assert (outage.get(), outage.get()) == (READ_TIMEOUT, PROBE_TIMEOUT)
 
 
+def test_reads_find_a_node_again_that_answers_slower_than_a_probe():
+    outage = Outage(DeadlineExceeded("no answer"))
+    waits = [outage.get() for _ in range(200)]
+    assert (waits.count(READ_TIMEOUT), waits.count(PROBE_TIMEOUT)) == (2, 198)
+
+
 def test_a_change_that_may_be_under_way_raises_only_after_its_deadline():
     outage = Outage(Indeterminate("the connection ended"))
     assert [outage.delete(Indeterminate) for _ in range(2)] == pytest.approx([5, 5])
