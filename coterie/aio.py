@@ -53,6 +53,7 @@ from coterie.actors.service.link import Link, R
 from coterie.actors.service.link.start import ClusterSupervisor
 from coterie.actors.service.runners.children import role
 from coterie.actors.service.runners.functions import REGISTER_PATIENCE
+from coterie.actors.service.shared.cache_client import CacheClient
 from coterie.broadcasts import AsyncListener, Broadcasts
 from coterie.caches import AsyncCache, Caches
 from coterie.cluster import all_to_bytes, to_bytes
@@ -106,7 +107,9 @@ class AsyncCluster(ClusterBase):
         super().__init__(config, handler, fields, blocking=False)
         self._ref: Link | None = None
         self.__maps: Maps[AsyncMap[Any]] = Maps(lambda: self.ref, AsyncMap)
-        self.__caches: Caches[AsyncCache[Any]] = Caches(lambda: self.ref, lambda: self._node_config().request_timeout, AsyncCache)
+        self.__caches: Caches[AsyncCache[Any]] = Caches(
+            CacheClient(lambda: self.ref, lambda: self._node_config().request_timeout), AsyncCache
+        )
         self.__locks = Locks(lambda: self.ref, self._node_config().node_id)
         self.__broadcasts = Broadcasts(lambda: self.ref)
 

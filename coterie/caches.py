@@ -12,7 +12,6 @@ from coterie.actors.errors import InvalidRequest, UndecodablePayload
 from coterie.actors.memory.cache_calls import Steps, checked_key, checked_name
 from coterie.actors.runtime.arguments import warn_once
 from coterie.actors.runtime.durations import LONGEST, Duration, seconds
-from coterie.actors.service.link import Link
 from coterie.actors.service.payloads import decoder, encoder
 from coterie.actors.service.shared.cache_client import CacheClient
 
@@ -221,8 +220,8 @@ C = TypeVar("C", bound=_Calls[Any])
 class Caches(Generic[C]):
     """The caches of a `Cluster`. Keeps them, because preparing a type takes long."""
 
-    def __init__(self, link: Callable[[], Link], timeout: Callable[[], float], made: Callable[[CacheClient, str, Any], C]) -> None:
-        self._client, self._made = CacheClient(link, timeout), made
+    def __init__(self, client: CacheClient, made: Callable[[CacheClient, str, Any], C]) -> None:
+        self._client, self._made = client, made
         self._kept: dict[tuple[str, Any], C] = {}
 
     def get(self, name: str, kind: Any) -> C:

@@ -50,6 +50,7 @@ from coterie.actors.service.base import ClusterBase
 from coterie.actors.service.link import Link
 from coterie.actors.service.link.start import ClusterSupervisor
 from coterie.actors.service.runners.functions import Functions
+from coterie.actors.service.shared.first_connection import FirstConnection
 from coterie.deprecated import renamed
 
 if TYPE_CHECKING:
@@ -91,6 +92,7 @@ class Cluster(ClusterBase):
         self.__caches: Caches[Cache[Any]] | None = None
         self.__broadcasts: Broadcasts | None = None
         self.__starting = ProcessLock()
+        self.__first_connection = FirstConnection(lambda: self.ref)
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Let `multiprocessing` pass this object to a process that shares the node."""
@@ -462,10 +464,16 @@ class Cluster(ClusterBase):
         """
         if self.__caches is None:
             with IMPORTING:
+                from coterie.actors.service.shared.cache_client import CacheClient
                 from coterie.caches import Cache, Caches
 
-                self.__caches = self.__caches or Caches(lambda: self.ref, lambda: self._node_config().request_timeout, Cache)
+                client = CacheClient(lambda: self.ref, lambda: self._node_config().request_timeout, self._started_for_cache)
+                self.__caches = self.__caches or Caches(client, Cache)
         return self.__caches.get(name, type)
+
+    def _started_for_cache(self, patience: float | None) -> bool:
+        """Start a client. See `FirstConnection.wait`. A replica starts at `ref`."""
+        return self._ref is not None or not self._node_config().is_client or self.__first_connection.wait(patience)
 
     def lock(self, name: str, wait: Any = None, ttl: Any = 10.0) -> Lock:
         """Return a lock that only one process of the cluster holds at a time.
@@ -492,6 +500,7 @@ class Cluster(ClusterBase):
         If other processes use the node, it keeps running for them. You can safely call this twice.
         """
         self._expect_no_start()
+        self.__first_connection.finish()
         if self._ref is not None:
             self._functions.end()
         self._close_maps_and_locks()

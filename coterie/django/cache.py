@@ -27,7 +27,8 @@ T = TypeVar("T")
 DEFAULT_NAME: Final = "django"
 _MISS: Final[list[bytes | None]] = [None]
 
-_client: Final = CacheClient(lambda: cluster.ref, lambda: cluster.config.request_timeout)  # Django creates a backend for each thread
+# Django creates a backend for each thread.
+_client: Final = CacheClient(lambda: cluster.ref, lambda: cluster.config.request_timeout, cluster._started_for_cache)
 
 
 def _dumps(value: object) -> bytes:

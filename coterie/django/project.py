@@ -89,6 +89,9 @@ class ProjectCluster(Cluster):
         self.in_tests()
         return super().start()
 
+    def _started_for_cache(self, patience: float | None) -> bool:
+        return self._ref is not None or self.in_tests() or super()._started_for_cache(patience)  # only this thread's stack shows a test
+
     def lock(self, name: str, wait: Any = None, ttl: Any = 10.0) -> Lock:
         """Return a lock. See `Cluster.lock`."""
         return Lock(self._locks, name, wait, ttl)

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import json
+import socket
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
 import pytest
 
-from coterie import AsyncCluster, Cluster, Indeterminate, InvalidRequest, NoQuorum, PayloadTooLarge
+from coterie import AccessDenied, AsyncCluster, Cluster, Indeterminate, InvalidRequest, NoQuorum, PayloadTooLarge, Unreachable
 from coterie.actors.memory import cache_calls
 from coterie.testing import LocalCluster
 from coterie.transport.secret import new_secret
@@ -200,3 +201,26 @@ def test_an_operator_sees_the_cache_and_removes_keys():
         assert set(cache.get_many(["a", "c"])) == {"c"}
         assert clusterctl("cache", "clear", "pages", *where).returncode == 0
         assert (cache.get("c"), cluster["n2"].status().cache.keys) == (None, 0)
+
+
+def test_a_client_that_can_t_start_misses_until_a_node_answers(caplog):
+    with socket.socket() as reserved:  # it refuses connections
+        reserved.bind(("127.0.0.1", 0))
+        port = reserved.getsockname()[1]
+        client = Cluster(hosts=f"127.0.0.1:{port - 4}", secret=SECRET, request_timeout=0.2)
+        cache = client.cache("c")
+        assert (cache.get("a", "miss"), cache.get_many(["a", "b"], timeout=0.01)) == ("miss", {})
+        with pytest.raises(Unreachable):
+            cache.put("a", 1)
+    eventually(lambda: "reads of the cache miss" in caplog.text)
+    with calm(1, secret=SECRET, client_addr=f"127.0.0.1:{port}") as cluster:
+        cluster.cache("c").put("a", 2)
+        with pytest.raises(AccessDenied):
+            Cluster(hosts=f"127.0.0.1:{port - 4}", secret=new_secret(), request_timeout=WAIT).cache("c").get("a")
+        late = Cluster(hosts=f"127.0.0.1:{port - 4}", secret=SECRET, request_timeout=WAIT)
+        try:
+            assert late.cache("c").get("a") == 2
+            eventually(lambda: cache.get("a") == 2)
+        finally:
+            late.stop()
+            client.stop()

@@ -64,3 +64,30 @@ print("done")
 
 def test_the_backend_has_the_whole_api_and_only_misses_beside_old_nodes(tmp_path: Path) -> None:
     assert output_of(tmp_path, "import django.test.utils\n" + PROGRAM).split()[-1] == "done"
+
+
+WITHOUT_NODES = """
+import socket
+import django
+from django.conf import settings
+from coterie import Unreachable
+from coterie.transport.secret import new_secret
+
+reserved = socket.socket()  # it refuses connections
+reserved.bind(("127.0.0.1", 0))
+client = {"HOSTS": f"127.0.0.1:{reserved.getsockname()[1] - 4}", "SECRET": new_secret(), "REQUEST_TIMEOUT": 0.2}
+settings.configure(INSTALLED_APPS=["coterie.django"], COTERIE=client, CACHES={"default": {"BACKEND": "coterie.django.Cache"}})
+django.setup()
+
+from django.core.cache import cache
+
+assert (cache.get("a", "miss"), cache.get_many(["a"]), cache.has_key("a")) == ("miss", {}, False)
+try:  # with pytest on the stack, the project would use a node in memory
+    cache.delete("a")
+except Unreachable:
+    print("done")
+"""
+
+
+def test_a_client_that_reaches_no_node_misses(tmp_path: Path) -> None:
+    assert "done" in output_of(tmp_path, WITHOUT_NODES).split()

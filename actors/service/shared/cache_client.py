@@ -14,6 +14,7 @@ from typing import TypeVar
 import pykka
 
 from coterie.actors.errors import CoterieError, DeadlineExceeded, InvalidRequest, NoQuorum, PayloadTooLarge, VersionMismatch
+from coterie.actors.memory import cache_calls
 from coterie.actors.memory import cache_messages as wire
 from coterie.actors.memory.cache_calls import Caller, Steps, batches
 from coterie.actors.memory.cache_messages import Operation, too_old
@@ -22,6 +23,7 @@ from coterie.actors.service.futures import resolved
 from coterie.actors.service.link import Link
 
 T = TypeVar("T")
+Started = Callable[[float | None], bool]
 
 
 class CacheClient:
@@ -30,17 +32,19 @@ class CacheClient:
     Args:
         link: Returns the link, and may start the node.
         timeout: Returns the default timeout of a change.
+        started: Starts a client, as `FirstConnection.wait` does.
     """
 
     _latest: Link  # a call has set it before its first request
 
-    def __init__(self, link: Callable[[], Link], timeout: Callable[[], float]) -> None:
-        self._link, self._timeout = link, timeout
+    def __init__(self, link: Callable[[], Link], timeout: Callable[[], float], started: Started = lambda _: True) -> None:
+        self._link, self._timeout, self._started = link, timeout, started
         self._own: tuple[int, Link, Caller] | None = None
 
     def _caller(self) -> Caller:
         """Return the caller. A forked child needs its own, and so does a new start."""
         forks.notice()
+        self._started(None)
         own = self._own
         link = self._latest = self._link()
         if own is None or own[0] != forks.count or own[1] is not link:
@@ -50,6 +54,8 @@ class CacheClient:
     # -- calls ----------------------------------------------------------------------------------------------------------------
 
     def get(self, cache: str, keys: list[bytes], timeout: float | None = None) -> Steps[list[bytes | None]]:
+        if not self._started(timeout or cache_calls.READ_TIMEOUT):
+            return _misses(len(keys))
         return self._caller().get(cache, keys, timeout)
 
     def put(self, cache: str, items: Mapping[bytes, bytes], ttl: float | None, timeout: float | None = None) -> Steps[None]:
@@ -132,6 +138,11 @@ class CacheClient:
             return result
         finally:
             steps.close()
+
+
+def _misses(count: int) -> Steps[list[bytes | None]]:
+    yield from ()
+    return [None] * count
 
 
 def _explained(error: Exception, link: Link) -> Exception:

@@ -1,0 +1,74 @@
+"""Starts a client for the calls of the cache, whose reads miss without a quorum.
+
+A start takes `request_timeout` to fail, and threads would make their attempts one after the other. So they share one, in a thread of its own.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import time
+from collections.abc import Callable
+from typing import Final
+
+import pykka
+
+from coterie.actors.errors import NoQuorum, Unreachable, describe
+from coterie.actors.runtime import LightFuture, forks, run_in_thread
+from coterie.actors.runtime.arguments import warn_once
+
+PAUSE: Final = 10.0  # seconds without a call after which reads wait again
+STOP_PATIENCE: Final = 30.0  # seconds; limited, because the attempt may be waiting for the caller of `stop`
+
+
+class FirstConnection:
+    """The attempts of one `Cluster` to start as a client. Thread-safe."""
+
+    def __init__(self, start: Callable[[], object]) -> None:
+        self._start = start
+        self._lock = forks.ProcessLock()  # guards the fields below
+        self._attempt: LightFuture | None = None
+        self._forks = forks.count  # of the process that has made the attempt
+        self._first_call = self._latest_call = -math.inf
+
+    def wait(self, patience: float | None) -> bool:
+        """Return whether the client has started. Raises the errors of its start.
+
+        Args:
+            patience: Seconds from the first call on, after which a client without a node returns False. None waits for the attempt.
+        """
+        with self._lock():
+            now, attempt = time.monotonic(), self._own_attempt()
+            if attempt is None or attempt.done:
+                if attempt is None or not isinstance(attempt.error, (NoQuorum, Unreachable)) or now > self._latest_call + PAUSE:
+                    self._first_call = now
+                attempt = self._attempt = run_in_thread("client/start", self._connect)
+                self._forks = forks.count
+            self._latest_call = now
+        if patience is None:
+            attempt.get()
+            return True
+        if (left := self._first_call + patience - now) <= 0:
+            return False
+        try:
+            attempt.get(timeout=left)
+        except (NoQuorum, Unreachable, pykka.Timeout):
+            return False
+        return True
+
+    def finish(self) -> None:
+        """Wait for the attempt that is under way, so that it can't follow a stop."""
+        if (attempt := self._own_attempt()) is not None:
+            with contextlib.suppress(Exception):
+                attempt.get(timeout=STOP_PATIENCE)
+
+    def _connect(self) -> None:
+        try:
+            self._start()
+        except (NoQuorum, Unreachable) as error:
+            warn_once(f"reads of the cache miss until this client has started: {describe(error)}")
+            raise
+
+    def _own_attempt(self) -> LightFuture | None:
+        forks.notice()
+        return self._attempt if self._forks == forks.count else None
