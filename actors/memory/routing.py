@@ -45,6 +45,7 @@ class _Waiting(NamedTuple):
     name: str  # EVERY_NAME: the member gets it whatever it wants
     data: bytes
     until: float
+    to_one: bool = False  # the member gets it also if its listener has left, since there is no other copy
 
 
 @attrs.define(eq=False)
@@ -266,7 +267,7 @@ class Router:
                     break
                 taker, kept = takers[next(self._turns) % len(takers)], self._take(name)
                 if isinstance(taker, Outlet):
-                    self._send(taker, name, encode(frames.TO_ONE, name, kept.data, float(kept.until - now)), now)
+                    self._send(taker, name, encode(frames.TO_ONE, name, kept.data, float(kept.until - now)), now, to_one=True)
                 else:
                     self._deliver(taker, LiveMessage(name, kept.data))
 
@@ -330,8 +331,8 @@ class Router:
             self._pump(outlet, now)
         self._answer_senders(now)
 
-    def _send(self, outlet: Outlet, name: str, frame: bytes, now: float) -> None:
-        outlet.waiting.append(_Waiting(name, frame, now + MAX_WAIT))
+    def _send(self, outlet: Outlet, name: str, frame: bytes, now: float, to_one: bool = False) -> None:
+        outlet.waiting.append(_Waiting(name, frame, now + MAX_WAIT, to_one))
         outlet.cost += len(frame) + OVERHEAD
         self._pump(outlet, now)
 
@@ -342,11 +343,11 @@ class Router:
         while outlet.ready and outlet.unconfirmed < WINDOW and (outlet.lost or outlet.waiting):
             if outlet.lost:
                 name, count = outlet.lost.popitem()
-                frame = encode(frames.MISSED, name, count)
+                frame, to_one = encode(frames.MISSED, name, count), False
             else:
-                name, frame, _ = outlet.waiting.popleft()
+                name, frame, _, to_one = outlet.waiting.popleft()
                 outlet.cost -= len(frame) + OVERHEAD
-            if name in outlet.names or name == EVERY_NAME:
+            if name in outlet.names or name == EVERY_NAME or to_one:
                 outlet.unconfirmed += len(frame) + OVERHEAD
                 self._write(outlet, frame, now)
 
@@ -354,9 +355,9 @@ class Router:
         """Drop the oldest messages, while they are too old or too many."""
         waiting, lost = outlet.waiting, outlet.lost
         while waiting and (waiting[0].until <= now or outlet.cost > MAX_WAITING):
-            name, frame, _ = waiting.popleft()
+            name, frame, _, to_one = waiting.popleft()
             outlet.cost -= len(frame) + OVERHEAD
-            if name in outlet.names:
+            if name in outlet.names or to_one:
                 self.dropped[NODE] += 1
                 lost[name if name in lost or len(lost) < MAX_LOST_NAMES else EVERY_NAME] += 1
             elif not outlet.ready and name != EVERY_NAME:  # probably nobody wanted it

@@ -201,6 +201,20 @@ def test_a_message_for_one_listener_waits_for_it_within_limits():
     assert other.got
 
 
+def test_messages_for_one_listener_outlast_a_listener_that_leaves_meanwhile():
+    net = Net()
+    first, _ = net.listen("b", "work")
+    net.send("a", "other", b"")
+    net.run()
+    for number in range(12):  # more than the window takes
+        net["a"].send_to_one("work", bytes([number]) * (1 << 20), 100, 60.0, net.now)
+    net["b"].stop(first, "work")
+    net.run()
+    second, _ = net.listen("b", "work")
+    net.run()
+    assert [data[0] for data in second.got] == list(range(12))
+
+
 @pytest.mark.parametrize("seed", range(40))
 def test_each_listener_gets_a_senders_messages_once_and_in_order_or_learns_of_a_gap(seed):
     net, rng, listeners = Net(), random.Random(seed), []
