@@ -7,6 +7,7 @@ for each group. Nothing here belongs to an event loop.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import secrets
 import threading
@@ -19,7 +20,7 @@ from channels.exceptions import ChannelFull, MessageTooLarge
 from channels.layers import BaseChannelLayer
 from django.core.exceptions import ImproperlyConfigured
 
-from coterie.actors.errors import CoterieError, InvalidRequest, Overloaded, Unreachable
+from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, NoQuorum, Overloaded, Unreachable
 from coterie.actors.memory.live_messages import MAX_MESSAGE, RESERVED, DiscardKept, SendToOne
 from coterie.actors.runtime import LightFuture, forks, run_in_thread
 from coterie.actors.runtime.arguments import whole
@@ -34,6 +35,7 @@ from coterie.transport.logs import Log
 LOG: Final = Log("coterie.django")
 SWEEP_EVERY: Final = 5.0  # seconds between searches for expired messages and abandoned channels
 OWNER_PATIENCE: Final = 5.0  # seconds for another process to confirm a change of its channel's groups
+RETRY_PAUSE: Final = 0.1  # seconds before a worker asks for its node again
 TOKEN: Final = 16  # characters that name the owner of a channel, before the "!"
 
 # What a process asks of the owner of a channel: [kind, channel or request, …]
@@ -151,6 +153,16 @@ class _Process:
         with self._lock:
             channel.used_at = time.monotonic()
             channel.receiving -= 1
+            if not channel.receiving and "!" not in channel.name:  # it may never receive again, and other workers wait
+                self.hub.pause(self._layer.name_of("channel", channel.name), channel)
+
+    async def offer(self, channel: _Channel) -> None:
+        """Ask for the messages of a named channel, however long the node is away."""
+        while True:
+            with contextlib.suppress(NoQuorum, Indeterminate):  # `runworker` would end, or lose this channel without a word
+                await self.listen()  # for `flush`
+                return await _done(self.hub.add(self._layer.name_of("channel", channel.name), channel))
+            await asyncio.sleep(RETRY_PAUSE)
 
     def add(self, group: str, name: str) -> LightFuture[None]:
         with self._lock:
@@ -311,10 +323,11 @@ class ChannelLayer(BaseChannelLayer):
             process.sweep()
         own = process.begin_receiving(channel)
         try:
-            if "!" not in channel:
-                await process.listen()  # for `flush`
-                await _done(process.hub.add(self.name_of("channel", channel), own))
-            found = await own.next()
+            if "!" in channel:
+                found = await own.next()
+            elif (found := own.poll()) is None:
+                await process.offer(own)
+                found = await own.next()
         finally:
             process.end_receiving(own)
         if found is None:
@@ -337,6 +350,7 @@ class ChannelLayer(BaseChannelLayer):
         if not process.owns(channel):
             await self._ask_owner(process, ADD, group, channel)
             return
+        await _done(process.hub.caught_up())  # the messages so far are for the members so far
         try:
             await _done(process.add(group, channel))
         except CoterieError:
@@ -349,6 +363,7 @@ class ChannelLayer(BaseChannelLayer):
         self.require_valid_channel_name(channel)
         process = await self._process()
         if process.owns(channel):
+            await _done(process.hub.caught_up())  # as in `group_add`
             process.discard(group, channel)
         elif "!" in channel:
             await self._ask_owner(process, DISCARD, group, channel)
@@ -381,6 +396,7 @@ class ChannelLayer(BaseChannelLayer):
         process = await self._process()
         await resolved(process.hub.ask(DiscardKept(self.name_of("channel", ""))))
         await resolved(process.hub.broadcast(self.name_of("all", ""), pack((FLUSH, process.token))))
+        await _done(process.hub.caught_up())
         process.flush()
 
     async def close(self) -> None:

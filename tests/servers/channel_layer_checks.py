@@ -6,6 +6,8 @@ Two layer objects have different channels, so they act like two processes.
 import asyncio
 import datetime
 import sys
+import threading
+from unittest import mock
 
 import django
 import pytest
@@ -22,6 +24,7 @@ django.setup()
 from channels.testing import WebsocketCommunicator  # noqa: E402
 
 from coterie import InvalidRequest  # noqa: E402
+from coterie.actors.service.shared.listeners import Inbox  # noqa: E402
 from coterie.django import ChannelLayer, channel_layer, cluster  # noqa: E402
 
 END = {"type": "end"}
@@ -81,19 +84,69 @@ async def a_named_channel_waits_for_a_worker_and_gives_each_message_to_one():
     assert await worker.receive("thumbnails") == {"n": 0}
     await sender.send("thumbnails", {"n": 1})
     assert await worker.receive("thumbnails") == {"n": 1}
-    other = ChannelLayer()
-    first = asyncio.create_task(other.receive("thumbnails"))
-    sent = 2
-    while not first.done():
-        await sender.send("thumbnails", {"n": sent})
-        sent += 1
-    await sender.send("thumbnails", END)
-    await sender.send("thumbnails", END)
-    seen = [first.result()]
-    for layer in (worker, other):
-        while (message := await layer.receive("thumbnails")) != END:
-            seen.append(message)
-    assert sorted(message["n"] for message in seen) == list(range(2, sent))
+    seen, takers, sent = asyncio.Queue(), set(), 0
+
+    async def work(layer):
+        while True:
+            message = await layer.receive("thumbnails")
+            takers.add(layer)
+            seen.put_nowait(message["n"])
+
+    workers = [asyncio.create_task(work(layer)) for layer in (worker, ChannelLayer())]
+    while len(takers) < 2 or sent < 100:
+        for number in range(sent, sent + 20):
+            await sender.send("thumbnails", {"n": number})
+        assert sorted([await seen.get() for _ in range(20)]) == list(range(sent, sent + 20))
+        sent += 20
+    assert not any(task.done() for task in workers)
+
+
+async def a_process_that_no_longer_receives_takes_no_messages():
+    done, cancelled, worker = layers = [ChannelLayer(prefix="once") for _ in range(3)]
+    for layer in layers:
+        await layer.new_channel()
+    listeners = cluster.status().broadcasts[0].listeners
+    assert await waiting(done, "health") == []
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(cancelled.receive("health"), 0.01)
+    while cluster.status().broadcasts[0].listeners > listeners:
+        await asyncio.sleep(0)
+    for number in range(5):
+        await worker.send("health", {"n": number})
+    assert [(await worker.receive("health"))["n"] for _ in range(5)] == list(range(5))
+
+
+async def a_worker_that_cancels_its_reads_gets_all_in_order():
+    sender, worker, seen = ChannelLayer(capacity=200), ChannelLayer(capacity=200), []
+
+    async def send():
+        for number in range(200):
+            await sender.send("polled", {"n": number})
+
+    sending = asyncio.create_task(send())
+    while 199 not in seen:
+        reading = asyncio.create_task(worker.receive("polled"))
+        await asyncio.wait([reading], timeout=0.0005)
+        if not reading.cancel():
+            seen.append(reading.result()["n"])
+    await sending
+    assert seen == list(range(200))
+
+
+async def a_change_of_a_large_group_follows_the_messages_before_it():
+    layer = ChannelLayer()
+    joins, leaves, *others = [await layer.new_channel() for _ in range(20)]
+    for channel in (leaves, *others):
+        await layer.group_add("match", channel)
+    proceed, put = threading.Event(), Inbox.put
+    with mock.patch.object(Inbox, "put", lambda *arguments: proceed.wait(60) and put(*arguments)):  # as slow as thousands of them
+        for number in range(2):
+            await layer.group_send("match", {"n": number})
+        changes = asyncio.gather(layer.group_discard("match", leaves), layer.group_add("match", joins))
+        await asyncio.sleep(0)  # both begin
+        proceed.set()
+        await changes
+    assert (await waiting(layer, leaves), await waiting(layer, joins)) == ([{"n": 0}, {"n": 1}], [])
 
 
 async def flush_empties_channels_and_groups_everywhere():
@@ -199,6 +252,9 @@ if __name__ == "__main__":
         another_process_changes_the_groups_of_a_channel,
         a_full_channel_refuses_sends_and_drops_those_of_groups,
         a_named_channel_waits_for_a_worker_and_gives_each_message_to_one,
+        a_process_that_no_longer_receives_takes_no_messages,
+        a_worker_that_cancels_its_reads_gets_all_in_order,
+        a_change_of_a_large_group_follows_the_messages_before_it,
         flush_empties_channels_and_groups_everywhere,
         what_the_layer_cannot_do_is_refused,
         a_task_reaches_a_consumer,

@@ -393,7 +393,8 @@ class Listeners:
     def call(self, message: LiveMessage | LiveMissed) -> None:
         """Pass a message of the node on."""
         if isinstance(message, LiveMessage):
-            for receiver in message.takers(self._receivers.get(message.name, ()), self._turns):
+            takers = message.takers(self._receivers.get(message.name, ()), self._turns)
+            for receiver in takers if takers or message.sender else self._all():  # the one that has just left may still take it
                 receiver.deliver(message)
             return
         for name, count in message.counts.items():

@@ -12,6 +12,7 @@ import threading
 import time
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Final, Literal, Protocol, TypeVar
 
 from coterie.actors.errors import CoterieError, InvalidRequest
@@ -75,12 +76,13 @@ class Hub:
         self._lock = threading.Lock()
         self._sinks: dict[str, dict[Sink, None]] = {}  # by name; none is empty
         self._registered: dict[str, LightFuture[None]] = {}
+        self._paused: dict[str, Sink] = {}  # by name, see `pause`
         self._latest: OrderedDict[str, int] = OrderedDict()  # {sender: number}
         self._turns = itertools.count()
         self._unreported, self._reporting = 0, False
         self.abandoned: deque[tuple[str, Inbox]] = deque()  # the garbage collector adds them, and must take no lock
         self._backlog_lock = threading.Lock()  # guards the fields below
-        self._backlog: deque[tuple[LiveMessage, float]] = deque()  # (message, born)
+        self._backlog: deque[tuple[Callable[[], object], int]] = deque()  # (step, cost)
         self._backlog_cost = 0
         self._owed: Counter[str] = Counter()  # what the listeners have missed, while `_working`
         self._working = False  # whether a thread passes the backlog on
@@ -115,11 +117,36 @@ class Hub:
 
     def remove(self, name: str, sink: Sink) -> None:
         with self._lock:
-            if sink in (sinks := self._sinks.get(name, {})):
-                del sinks[sink]
-                if not sinks:
-                    del self._sinks[name], self._registered[name]
-                    self.link.ask(StopListening(name, self), block=False)
+            if self._paused.get(name) is sink:
+                del self._paused[name]
+            self._remove(name, sink)
+
+    def pause(self, name: str, sink: Sink) -> None:
+        """Like `remove`, but `sink` still takes the messages that are on their way.
+
+        A message for one listener has no other copy. `remove` must follow in the end.
+        """
+        with self._lock:
+            if sink in self._sinks.get(name, ()):
+                self._paused[name] = sink
+                self._remove(name, sink)
+
+    def _remove(self, name: str, sink: Sink) -> None:
+        if sink in (sinks := self._sinks.get(name, {})):
+            del sinks[sink]
+            if not sinks:
+                del self._sinks[name], self._registered[name]
+                self.link.ask(StopListening(name, self), block=False)
+
+    def caught_up(self) -> LightFuture[None]:
+        """Return a future that resolves when the sinks have all that has arrived."""
+        done: LightFuture[None] = LightFuture()
+        with self._backlog_lock:
+            if self._working:
+                self._backlog.append((done.set, 0))
+                return done
+        done.set()
+        return done
 
     def _close_abandoned(self) -> None:
         with contextlib.suppress(IndexError):  # another thread was first
@@ -156,7 +183,10 @@ class Hub:
         return True
 
     def _put(self, message: LiveMessage, born: float) -> None:
-        for sink in message.takers(tuple(self._sinks.get(message.name, ())), self._turns):
+        sinks = tuple(self._sinks.get(message.name, ()))
+        if not sinks and (paused := self._paused.get(message.name)) is not None:
+            sinks = (paused,)
+        for sink in message.takers(sinks, self._turns):
             sink.put(message.data, born)
 
     def _miss(self, counts: Mapping[str, int]) -> None:
@@ -166,12 +196,13 @@ class Hub:
                     sink.miss(count)
 
     def _defer(self, message: LiveMessage, born: float) -> None:
+        cost = len(message.data) + OVERHEAD
         with self._backlog_lock:
-            if full := self._backlog_cost + len(message.data) + OVERHEAD > MAX_QUEUED:
+            if full := self._backlog_cost + cost > MAX_QUEUED:
                 self._owed[message.name] += 1
             else:
-                self._backlog.append((message, born))
-                self._backlog_cost += len(message.data) + OVERHEAD
+                self._backlog.append((partial(self._put, message, born), cost))
+                self._backlog_cost += cost
             working, self._working = self._working, True
         if full:
             self.dropped(1)
@@ -185,16 +216,15 @@ class Hub:
         while True:
             with self._backlog_lock:
                 owed, self._owed = self._owed, Counter()
-                first = self._backlog.popleft() if self._backlog else None
-                if first is not None:
-                    self._backlog_cost -= len(first[0].data) + OVERHEAD
-                elif not owed:
+                step, cost = self._backlog.popleft() if self._backlog else (None, 0)
+                self._backlog_cost -= cost
+                if step is None and not owed:
                     self._working = False
                     return
             self._miss(owed)
-            if first is not None:
+            if step is not None:
                 with waking_together():
-                    self._put(*first)
+                    step()
 
     def end(self, error: CoterieError | None) -> None:
         """End all listeners. See `Sink.end`."""
@@ -304,6 +334,10 @@ class Inbox:
             except BaseException:
                 self._give_up(waiter.set)
                 raise
+
+    def poll(self) -> bytes | None:
+        """Return the next message if one waits. Raises `error`."""
+        return None if (found := self._take(None)) is True else found
 
     async def next(self) -> bytes | None:
         """Like `get`, in any event loop. Cancelling it loses no message."""
