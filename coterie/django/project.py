@@ -6,8 +6,10 @@ It runs no functions until `work` is called, and it uses a node in memory in tes
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections.abc import Mapping
+from importlib import import_module
 from pathlib import Path
 from typing import Any, Final, Self
 
@@ -17,7 +19,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from coterie.actors.config import Config
 from coterie.actors.config.environment import DEVELOPMENT_DIRECTORY, DEVELOPMENT_ID
-from coterie.actors.errors import ConfigError
+from coterie.actors.errors import ConfigError, CoterieError
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.runners.definitions import deferred
 from coterie.actors.service.runners.functions import Functions
@@ -61,6 +63,7 @@ class ProjectCluster(Cluster):
         self._functions = _ProjectFunctions()
         self._locks = Locks(lambda: self.ref, "")  # without an id, which would need `config`, and differs in tests
         self._in_tests = False
+        self._warm = False  # whether a node has started before the first test
 
     @functools.cached_property
     def config(self) -> Config:
@@ -120,8 +123,20 @@ class ProjectCluster(Cluster):
             self.reset()
             self._functions.wanted, self._functions.runs_jobs = True, False
             self._functions.uses_children = False  # a child would see neither the test's transaction nor its settings
-            around_each_test(self.reset)
+            around_each_test(self._between_tests)
         return self._in_tests
+
+    def _between_tests(self) -> None:
+        self.reset()
+        with contextlib.suppress(CoterieError, ImproperlyConfigured, ImportError):  # the tests that need the layer report it
+            if not self._warm and has_channel_layer():  # a communicator of Channels waits for 1 s, and the first start imports for longer
+                self._warm = True
+                try:
+                    with IMPORTING:
+                        import_module("coterie.django.channel_layer")
+                    self.start()
+                finally:
+                    self.reset()
 
     def reset(self) -> None:
         """Stop, and let the next use start again with the settings of that moment."""
@@ -129,6 +144,11 @@ class ProjectCluster(Cluster):
         self.stop()
         self._ref = None
         vars(self).pop("config", None)
+
+
+def has_channel_layer() -> bool:
+    """Return whether the project uses coterie's layer for Channels."""
+    return any(str(layer.get("BACKEND")).startswith("coterie.") for layer in getattr(settings, "CHANNEL_LAYERS", {}).values())
 
 
 def lower_keys(name: str, given: object) -> dict[str, Any]:

@@ -29,10 +29,11 @@ from coterie.actors.errors import CoterieError, describe
 from coterie.actors.runtime import LightFuture, forks
 from coterie.actors.service.futures import resolved
 from coterie.django import surroundings
-from coterie.django.project import cluster
+from coterie.django.project import cluster, has_channel_layer
 
 LOG: Final = logging.getLogger("coterie.django")
 LONGEST_PAUSE: Final = 30.0  # seconds between two attempts to start
+# A WebSocket's handshake needs the channel layer, and daphne allows it less time than a node may need to start.
 START_PATIENCE: Final = 20.0  # seconds for which a server with the channel layer waits; gunicorn kills a worker after 30
 
 # Resolved after the first attempt to start. By process id, since the next worker may be a fork of this process.
@@ -97,14 +98,6 @@ def _start(tried: LightFuture[None]) -> None:
         pause = min(2 * pause, LONGEST_PAUSE)
 
 
-def _has_channel_layer() -> bool:
-    """Return whether the server must wait for the cluster before it listens.
-
-    A WebSocket's handshake needs the layer, and daphne allows it less time than a node may need to start.
-    """
-    return any(str(layer.get("BACKEND")).startswith("coterie.") for layer in getattr(settings, "CHANNEL_LAYERS", {}).values())
-
-
 def _on_request(sender: object, **_: object) -> None:
     if os.getpid() not in _serving and isinstance(sender, type) and issubclass(sender, (WSGIHandler, ASGIHandler)):  # not the test client
         serve()
@@ -134,7 +127,7 @@ def _watch_uvicorn(server: Any) -> None:
 
     async def start(self: Any, *args: Any, **kwargs: Any) -> None:
         ours = threading.current_thread() is threading.main_thread()  # a node in a thread has a uvicorn too
-        if ours and _has_channel_layer():
+        if ours and has_channel_layer():
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(resolved(serve()), START_PATIENCE)
         await startup(self, *args, **kwargs)
@@ -149,7 +142,7 @@ def _watch_daphne(server: Any) -> None:
 
     def start(self: Any) -> None:
         tried = serve()
-        if _has_channel_layer():
+        if has_channel_layer():
             with contextlib.suppress(pykka.Timeout):
                 tried.get(timeout=START_PATIENCE)  # the event loop doesn't run yet
         run(self)

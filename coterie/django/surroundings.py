@@ -35,5 +35,5 @@ def uwsgi_worker() -> int | None:
 
 
 def in_server() -> bool:
-    """Return whether gunicorn, uvicorn or uWSGI has called this code."""
-    return uwsgi_worker() is not None or any(frames_of("gunicorn", "uvicorn"))
+    """Return whether gunicorn, uvicorn, daphne or uWSGI has called this code."""
+    return uwsgi_worker() is not None or any(frames_of("gunicorn", "uvicorn", "daphne.cli"))

@@ -34,6 +34,36 @@ def test_the_layer_follows_the_specification(tmp_path):
     assert "all have passed" in (tmp_path / "output").read_text()
 
 
+FIRST_TEST = """
+import sys, unittest
+from channels.generic.websocket import AsyncWebsocketConsumer
+from channels.testing import WebsocketCommunicator
+
+class Member(AsyncWebsocketConsumer):
+    groups = ["room"]
+
+class First(unittest.IsolatedAsyncioTestCase):
+    async def test_connect(self):
+        before = set(sys.modules)
+        socket = WebsocketCommunicator(Member.as_asgi(), "/")
+        await socket.connect(60)
+        self.assertEqual({name for name in set(sys.modules) - before if name.startswith("coterie")}, set())
+        await socket.disconnect(timeout=60)
+"""
+
+
+@pytest.mark.long
+def test_the_first_test_of_a_project_has_no_node_to_import(tmp_path):
+    """A communicator waits for 1 s, and the import takes longer."""
+    (tmp_path / "test_first.py").write_text(FIRST_TEST)
+    (tmp_path / "settings.py").write_text(
+        'INSTALLED_APPS = ["coterie.django"]\nCHANNEL_LAYERS = {"default": {"BACKEND": "coterie.django.ChannelLayer"}}'
+    )
+    with running(tmp_path, sys.executable, "-m", "django", "test", "--settings", "settings", "test_first") as tests:
+        assert tests.wait(PATIENCE) == 0
+    assert "Ran 1 test" in (tmp_path / "output").read_text()
+
+
 def listens(port):
     with socket.socket() as sock:
         return sock.connect_ex(("127.0.0.1", port)) == 0
@@ -57,6 +87,14 @@ def test_the_first_socket_of_the_first_replica_works(tmp_path, server, has_app):
         with WebSocket(port, "/ws/lobby", PATIENCE) as user:
             user.send(json.dumps({"text": "first"}))
             assert json.loads(user.receive()) == {"text": "first"}
+
+
+@pytest.mark.long
+def test_daphne_does_not_start_with_an_invalid_setting(tmp_path):
+    pytest.importorskip("daphne")
+    with chat(tmp_path, "daphne", free_port(), COTERIE_REQUEST_TIMEOUT="soon") as server:
+        assert server.wait(PATIENCE) == 1
+    assert "ImproperlyConfigured: coterie:" in (tmp_path / "output").read_text()
 
 
 class Replica:
