@@ -95,7 +95,7 @@ integration: install
 	$(BIN)/python -m pytest -n 3 --dist load --maxschedchunk 1 --durations 3 -m long $(EXAMPLES)
 
 long: install
-	$(BIN)/python -m pytest -n 2 --dist loadfile -m "(long or campaign or hypothesis) and not alone" $(INTEGRATION:%=--ignore=%)
+	$(BIN)/python -m pytest -n 3 --dist loadfile -m "(long or campaign or hypothesis) and not alone" $(INTEGRATION:%=--ignore=%)
 	$(BIN)/python -m pytest -m "long and alone" $(ALONE)
 
 sim: install

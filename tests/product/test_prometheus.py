@@ -283,6 +283,7 @@ def test_prometheus_scrapes_a_healthy_cluster_and_no_alert_fires(watched: Watche
     assert {name: types.get(name) for name in expected} == expected
 
 
+@pytest.mark.alone  # on a busy machine, further elections would fire an alert
 @marked
 def test_a_rolling_restart_fires_no_alert(tmp_path: Path) -> None:
     """With the delivered rules, on nodes under load; no alert is left pending either."""
@@ -535,17 +536,22 @@ def test_alerts_for_frequent_changes_of_leader(watched: Watched) -> Iterator[Non
         mover.join()
 
 
+@fires("orders", "CoteriePublishesLost")
+def test_alert_for_a_lost_publish(watched: Watched) -> Iterator[None]:
+    """Apart from the flood of log lines, during which Prometheus may miss the scrapes that show the new series."""
+    watched.cluster.nodes[0].ask("tell-too-much")
+    yield
+
+
 @fires(
     "orders",
     "CoterieActorCrashed",
-    "CoteriePublishesLost",
     "CoterieGossipPacketsDropped",
     "CoterieLogRecordsDropped",
 )
 def test_alerts_for_crashed_actors_and_lost_messages(watched: Watched) -> Iterator[None]:
     node = watched.cluster.nodes[0]
     node.ask("crash")
-    node.ask("tell-too-much")
     host, _, port = str(node.config["mem_bind"]).rpartition(":")
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         for _ in range(100):

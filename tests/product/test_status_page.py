@@ -234,6 +234,7 @@ def test_the_page_shows_a_healthy_a_degraded_and_a_stopped_cluster(browser: Brow
 
 
 @pytest.mark.long
+@pytest.mark.alone  # the page polls twenty times as often, to fill its charts
 @in_a_browser
 def test_the_page_shows_a_healthy_and_a_stuck_queue(browser: Browser, tmp_path: Path) -> None:
     """Checks the texts, and takes the pictures for the documentation."""
