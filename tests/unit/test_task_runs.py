@@ -228,6 +228,17 @@ def test_a_function_for_child_processes_has_slots_only_while_children_are_ready(
     assert (process.called, process.works[-1].pool_slots) == (["early"], 1)
 
 
+def test_short_tasks_in_children_get_a_reserve_when_all_children_are_busy():
+    process = Upgraded(TaskOptions("task", concurrency=4, process=True), pools=[(CHILDREN, 2)])
+    for number in range(32):
+        process.give(str(number))
+        process.run(0.001)
+        process.finish(process.begun[-1])
+    assert (process.works[-1].slots, process.works[-1].ahead > 0) == (2, True)
+    process.run(2.0)
+    assert (process.works[-1].slots, process.works[-1].ahead) == (4, 0)
+
+
 def test_a_task_that_seems_expired_is_called_only_if_the_leader_sends_it_again():
     process = Upgraded()
     process.give("late", expires=1)

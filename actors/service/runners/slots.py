@@ -137,7 +137,8 @@ class Slots:
         options, pool = registration.options, registration.pool
         overdue = tuple((each.task.id, since) for each, since in self.overdue.items() if each.registration is registration)
         slots = max(0, options.concurrency + registration.lent - len(overdue))
-        if pool == CHILDREN and not self.upgraded:
+        # Format 5 knows no pools, and the state reserves tasks only when the slots of their name are busy.
+        if pool == CHILDREN and (registration.ahead or not self.upgraded):
             slots = min(slots, self._pool_slots(pool))
         return Work(
             options.name,
