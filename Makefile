@@ -58,8 +58,8 @@ lint: install
 	$(BIN)/ruff format --check .
 
 types: install
-	$(BIN)/mypy -p coterie
-	$(BIN)/mypy examples
+	nice -n 19 $(BIN)/mypy -p coterie
+	nice -n 19 $(BIN)/mypy examples
 
 contracts: install
 	$(BIN)/lint-imports --no-cache
@@ -69,7 +69,7 @@ bytecode: install
 	@$(BIN)/python -m pytest --collect-only -qq >/dev/null || true  # `parallel` reports the errors
 
 checks: install
-	@nice -n 19 $(MAKE) --no-print-directory lint types contracts bytecode
+	@nice -n 19 $(MAKE) --no-print-directory lint contracts bytecode
 
 alone: install
 	$(BIN)/python -m pytest -q -m "alone and not long" $(ALONE)
@@ -79,20 +79,19 @@ parallel: install
 
 unit: parallel alone
 
-# The tests with the marker `alone` mostly wait. Meanwhile, the checks use the idle processor time.
+# The tests with the marker `alone` mostly wait. Meanwhile, the checks use the idle processor time. mypy would outlast them.
 test: install
 	@$(MAKE) --no-print-directory -j 2 checks alone
-	@$(MAKE) --no-print-directory parallel
+	@$(MAKE) --no-print-directory -j 2 types parallel
 
 # The tests build the Go peers themselves. This target only does it ahead of time.
 peers:
 	cd tests/interop/go && CGO_ENABLED=0 GOWORK=off go build ./... && CGO_ENABLED=0 GOWORK=off go build -modfile=raft_1_6.mod -o /dev/null ./quorum
 
-# The tests with Go peers mostly wait for elections and timeouts. Each of the others keeps a core busy.
+# The tests with Go peers and the examples mostly wait. Each of the others keeps a core busy.
 integration: install
-	$(BIN)/python -m pytest -n 4 --dist load --maxschedchunk 1 --durations 3 -m long tests/interop
+	$(BIN)/python -m pytest -n 4 --dist load --maxschedchunk 1 --durations 3 -m long tests/interop $(EXAMPLES)
 	$(BIN)/python -m pytest -n 2 --dist worksteal --durations 3 -m long $(FAULTS)
-	$(BIN)/python -m pytest -n 3 --dist load --maxschedchunk 1 --durations 3 -m long $(EXAMPLES)
 
 long: install
 	$(BIN)/python -m pytest -n 3 --dist loadfile -m "(long or campaign or hypothesis) and not alone" $(INTEGRATION:%=--ignore=%)
