@@ -142,6 +142,8 @@ class CatchUp:
         # Ask rarely: with 100,000 topics, each answer costs the leader a second.
         self._check_at = now + max(CHECK_EVERY, 10 * (now - self._asked_at))
         status: ClusterStatus = asked.get(timeout=0)
+        if self._goal or any(each.id == self._observed.me and each.suffrage != "none" for each in status.members):
+            return  # a server with an empty log learns late that it is one, and its log is still to come
         retained = {topic.topic: topic.seq for topic in status.topics if topic.retained_from <= topic.seq}
         goal = retained if self._last_seqs is None else self._last_seqs
         self._old.begin(0, goal)

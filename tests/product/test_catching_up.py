@@ -6,10 +6,16 @@ So a rolling restart can continue with the next one.
 from __future__ import annotations
 
 import re
+import shutil
 from pathlib import Path
 
 import pytest
 
+from coterie.actors.node.catch_up import CatchUp
+from coterie.actors.raft import follower
+from coterie.actors.raft.core import Applying
+from coterie.proto.raft_messages import RpcError
+from coterie.testing import LocalCluster
 from tests.http import fetch
 from tests.product.commands import clusterctl
 from tests.product.nodes import Node, process_cluster
@@ -76,6 +82,34 @@ def test_a_node_outside_the_quorum_is_ready_when_it_has_all_records(tmp_path: Pa
         outside = cluster.add("n2").start()
         wait_ready(outside)
         assert last_seq(outside, "big") == 200
+
+
+def test_an_emptied_voter_is_not_ready_with_the_records_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Until its log arrives, it takes itself for a node outside the quorum, and gets the records over a stream."""
+    append, answered, has_more, compared = follower.on_append_request, CatchUp._leader_answered, Applying.has_more, []
+
+    def append_late(node, request):
+        early = node.me.id == "n2" and not compared and (request.prev_index or request.entries)
+        return RpcError("later") if early else append(node, request)
+
+    def compare(self, asked):
+        has_records = self._components.replication.hub.ends().get("orders") == 4
+        answered(self, asked)
+        if has_records:
+            compared.append(True)
+
+    with LocalCluster(nodes=3, directory=tmp_path) as cluster:
+        cluster.publish_many("orders", [b"1", b"2", b"3"])
+        cluster.kill("n2")
+        shutil.rmtree(tmp_path / "n2")
+        with monkeypatch.context() as slow:
+            slow.setattr(follower, "on_append_request", append_late)
+            slow.setattr(CatchUp, "_leader_answered", compare)
+            slow.setattr(Applying, "has_more", lambda self: self._node.me.id != "n2" and has_more(self))
+            url = f"http://{cluster.restart('n2').ref.addresses()['http']}/readyz"
+            assert "catching up" in fetch(url)[1]
+        cluster.publish("orders", b"4")
+        eventually(lambda: fetch(url)[1] == "ok", within=20)
 
 
 def test_a_node_outside_the_quorum_does_not_wait_for_topics_without_records(tmp_path: Path) -> None:
