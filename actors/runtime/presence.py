@@ -18,6 +18,7 @@ from coterie.actors.runtime.forks import reset_after_fork
 
 FOLDER: Final = "processes"
 STOP: Final = ("", 0)  # stands for an attempt in `note_begun` and `has_begun`: the process has begun to stop gracefully
+NO_ATTEMPT: Final = ("", 1)  # likewise: the last attempt has ended without a call
 
 _held: Final[dict[str, int]] = {}  # {process: the descriptor of its file}
 

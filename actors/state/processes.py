@@ -180,9 +180,23 @@ class Processes:
             if process in self._ended or now >= since + max(owners[process]) or self._ports.has_ended(process):
                 self._ends += 1
                 self._ending[process] = LightFuture()
+                self._warn_of_stop(process)
                 self._end(process, f"{self._unique}-{self._ends}")
             else:
                 self._wake(now + PROBE_INTERVAL)
+
+    def _warn_of_stop(self, process: str) -> None:
+        """Name the tasks of a stopping process that was killed or frozen, and so may have logged nothing."""
+        tasks = self.state.tasks
+        for task in map(tasks.running.__getitem__, sorted(tasks.occupied.get((self._node, process), ()))):
+            run = task.run
+            if run and not run.overdue and (run.begun or not run.reserved) and self._ports.has_begun(process, *presence.STOP):
+                self._ports.log.warning(
+                    "the task %s (%s) is cut off, because its process %s has ended during a stop; let your server wait longer than grace",
+                    task.label or task.name,
+                    task.id,
+                    process,
+                )
 
     def _end(self, process: str, session: str) -> None:
         """Propose an `EndProcess` until it is applied. It takes effect only once."""

@@ -86,7 +86,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--seeds", type=int, default=100, help="how many seeds to run")
     parser.add_argument("--seed", type=int, help="run only this seed, or start with it if --seeds is given, too")
     parser.add_argument("--world", choices=(*WORLDS, "all"), default="all")
-    parser.add_argument("--nodes", type=int, choices=(3, 5, 7), help="default: depends on the seed, mostly 3")
+    parser.add_argument("--nodes", type=int, choices=(1, 3, 5, 7), help="default: depends on the seed, mostly 3")
     parser.add_argument("--bug", choices=sorted(ALL_BUGS), help="plant a deliberate bug")
     parser.add_argument("--trace", type=int, default=40, help="trace lines to print for a failing seed")
     parser.add_argument("--smaller", action="store_true", help="for a failing seed: remove faults as long as it still fails")

@@ -92,7 +92,7 @@ def test_a_process_whose_report_waits_for_a_quorum_is_not_taken_for_frozen():
 
 
 @pytest.mark.parametrize(("stops", "state"), [(True, "waiting"), (False, "failed")], ids=["it stops", "it dies"])
-def test_a_stop_that_finds_no_quorum_is_no_death(tmp_path, stops, state):
+def test_a_stop_that_finds_no_quorum_is_no_death(tmp_path, caplog, stops, state):
     """When all replicas stop, the last one can't report anything."""
     presence.announce(tmp_path, "p")
     process = Upgraded()
@@ -106,3 +106,4 @@ def test_a_stop_that_finds_no_quorum_is_no_death(tmp_path, stops, state):
     node.apply(NoteAttempt("a", node.state.tasks.running["a"].run.token, "begun"))
     node.ask(ReleaseEnded("p"))
     assert node.state.tasks.records["a"].state == state
+    assert caplog.text.count("the task task (a) is cut off") == stops

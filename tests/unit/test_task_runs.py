@@ -4,7 +4,7 @@ import msgpack
 import msgspec
 import pytest
 
-from coterie.actors.runtime import LightFuture
+from coterie.actors.runtime import LightFuture, presence
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.service.runners.core import Ending, Runner, RunnerPorts
 from coterie.actors.service.runners.tasks import TaskOptions, TaskRuns
@@ -141,10 +141,11 @@ class Upgraded(Process):
             return answer
         return super()._ask(message)
 
-    def give(self, task_id, name="task", expires=0, timeout=0.0, failures=0, **run):
+    def give(self, task_id, name="task", expires=0, timeout=0.0, failures=0, deaths=0, **run):
         self.token = getattr(self, "token", 10) + 1
         assignment = Assignment("n1", "p", self.token, 10.0, timeout, 0, **run)
         task = TaskRecord(self.token, task_id, name, b"", "running", 0, 0, attempt=1, run=assignment, expires=expires, failures=failures)
+        task.deaths = deaths
         self.runs.changed(TaskChanges(msgspec.msgpack.encode([task]), (), False, True))
         self.run(0.0)
 
@@ -176,6 +177,59 @@ def test_a_suspect_that_finds_no_slot_lets_other_tasks_go_first():
     process.give("parent", alone=60_000)
     process.run(0.25)
     assert process.causes == [("parent", "expired")]
+
+
+def beside_a_long_task():
+    process = Upgraded(TaskOptions("task", concurrency=3))
+    process.give("long")
+    process.give("suspect", deaths=3, alone=240_000, confirm=True)
+    return process
+
+
+def run_for(process, seconds):
+    for _ in range(seconds):
+        process.run(1.0)
+
+
+def test_a_suspect_waits_until_the_other_tasks_have_ended():
+    """Otherwise a steady supply of long tasks would let it kill processes for ever."""
+    process = beside_a_long_task()
+    run_for(process, 100)
+    assert (process.called, [each for each in process.ends if each.id == "suspect"]) == (["long"], [])
+    process.finish(process.begun[0])
+    process.run(0.01)
+    assert [each.id for each in process.ends[-2:]] == ["long", "suspect"]
+    assert process.causes == [("suspect", "unstarted")]  # it returns at once, with its whole timeout
+    process.give("suspect", deaths=3, alone=240_000, confirm=True)
+    assert process.called == ["long", "suspect"]
+
+
+def test_a_suspect_waits_for_others_only_half_of_its_time_alone():
+    process = beside_a_long_task()
+    run_for(process, 121)
+    assert process.causes == [("suspect", "unstarted")]
+    process.give("suspect", deaths=3, alone=240_000, confirm=True)
+    assert process.called == ["long", "suspect"]
+
+
+def test_a_suspect_steps_aside_for_a_task_that_waits_for_another():
+    """That other task can't start in this process."""
+    process = beside_a_long_task()
+    process.runs.waits(process.begun[0], "child")
+    run_for(process, 1)
+    assert (process.called, process.causes) == (["long"], [("suspect", "expired")])
+
+
+def test_a_task_that_could_not_be_decoded_leaves_no_proof_of_a_call(tmp_path):
+    presence.announce(tmp_path, "p")
+    try:
+        process = Upgraded()
+        process.give("new")
+        assert presence.has_begun(tmp_path, "p", "new", process.token)
+        process.runner.ended(process.begun[0], Ending("postponed", cause="undecodable"))
+        assert not presence.has_begun(tmp_path, "p", "new", process.token)
+    finally:
+        presence.withdraw("p")
 
 
 def test_a_tight_loop_of_reports_costs_few_commands_and_the_last_one_arrives():

@@ -78,6 +78,7 @@ class Attempt(Execution):
         forced: Resolved when it is cancelled with `force`.
         pool: See `Work`.
         since: When it came to wait for a slot, and later when its function was called.
+        drains_until: For a suspect that waits for this process to become empty: when it gives up. Otherwise 0.
         outstays: It is past its timeout, and ends only when its function does.
         crowded: Another attempt has run beside it. `froze`: and its timeout has passed while this process was frozen.
         begun: The cluster knows that it has begun, or will. `proves`: it leaves proof of that for its node.
@@ -95,6 +96,7 @@ class Attempt(Execution):
         self.reserved, self.confirm = run.reserved, run.confirm
         self.forced = LightFuture()
         self.since = self.note_at = -math.inf
+        self.drains_until = 0.0
         self.outstays = self.begun = self.proves = self.crowded = self.froze = False
         self.progress: Progress | None = None
         self.waits = 0

@@ -64,6 +64,7 @@ class TaskRuns:
         self._resuming: dict[Attempt, list[LightFuture]] = {}  # that have waited for another task, and need a slot again
         self._awaited: dict[str, set[str]] = {}  # {name: the names of the tasks for which its functions have waited}
         self._expired: dict[str, None] = {}
+        self._drains: dict[tuple[str, int], float] = {}  # {(id, deaths): `drains_until`}, until this process is empty
         self._newest = 0  # the highest token in the messages so far
         self._unsent: list[EndAttempt | NoteAttempt] = []  # to send again
         self._young: set[Execution] = set()  # that began together and still run; short ones can share a report
@@ -197,14 +198,45 @@ class TaskRuns:
         attempt = cast(Attempt, execution)
         if attempt.task.expires and self._has_expired(attempt.task):
             self.runner.finish(attempt, AFTER_OTHERS)
+        elif self._must_drain(attempt):
+            self._queue(attempt)
         elif attempt.confirm and not attempt.begun:  # a suspect may kill this process before any later command is sent
             attempt.begun = True
             self._reports.add(NoteAttempt(attempt.task.id, attempt.token, "begun"), partial(self._confirmed, attempt))
         elif not (self._queued and attempt.reserved) and not self._resuming and self._may_start(attempt):
             self._start(attempt)
         else:
-            attempt.since, self._queued[attempt], self._freed = self._now(), None, True
-            self._wake(self._patience_ends(attempt))
+            self._queue(attempt)
+
+    def _queue(self, attempt: Attempt) -> None:
+        attempt.since, self._queued[attempt], self._freed = self._now(), None, True
+        self._wake(self._patience_ends(attempt))
+
+    def _must_drain(self, attempt: Attempt) -> bool:
+        """Return whether a suspect must first wait here until the other tasks have ended.
+
+        The state waits only a minute for an empty process, so among long tasks no death would ever be charged. Nothing new arrives
+        while the suspect is here, and the time grows with each death.
+        """
+        task = attempt.task
+        if task.run is None or not task.run.alone or attempt.begun:
+            return False
+        if all(each.reported for each in self._running):
+            self._drains.clear()
+            return False
+        until = self._drains.setdefault((task.id, task.deaths), self._now() + task.run.alone / 2000)
+        attempt.drains_until = until if self._now() < until else 0.0
+        return bool(attempt.drains_until)
+
+    def _check_drained(self, attempt: Attempt, now: float) -> None:
+        """Hand back a suspect when its wait is over. It returns with its whole timeout and its whole time alone."""
+        others = [each for each in self._running if not each.reported]
+        if not others or now >= attempt.drains_until:
+            self.runner.finish(attempt, STOPPED)
+        elif all(each.waits for each in others):  # for tasks that this suspect may keep from starting
+            self.runner.finish(attempt, AFTER_OTHERS)
+        else:
+            self._wake(attempt.drains_until)
 
     def _has_expired(self, task: TaskRecord) -> bool:
         """Return True once for a late task.
@@ -259,7 +291,9 @@ class TaskRuns:
         for attempt in tuple(self._queued):
             if attempt.registration in full:
                 continue
-            if not attempt.valid or (attempt.reserved and self._now() >= self._patience_ends(attempt)):
+            if attempt.drains_until:
+                self._check_drained(attempt, self._now())
+            elif not attempt.valid or (attempt.reserved and self._now() >= self._patience_ends(attempt)):
                 self._hand_back(attempt)
             elif self._may_start(attempt):
                 del self._queued[attempt]
@@ -268,7 +302,7 @@ class TaskRuns:
                 full.add(attempt.registration)
 
     def _patience_ends(self, attempt: Attempt) -> float:
-        return attempt.since + (RESERVE_PATIENCE * self._commit if attempt.reserved else SLOT_PATIENCE)
+        return attempt.drains_until or attempt.since + (RESERVE_PATIENCE * self._commit if attempt.reserved else SLOT_PATIENCE)
 
     def _check_queued(self, attempt: Attempt, now: float) -> None:
         until = self._patience_ends(attempt)
@@ -293,6 +327,7 @@ class TaskRuns:
                 directly or through others. Otherwise a backlog of parents would all get a thread.
         """
         attempt.waits += 1
+        self._freed |= bool(self._queued)
         if name not in (awaited := self._awaited.setdefault(attempt.task.name, set())):
             awaited.add(name)
             self._lend_in_cycles()
@@ -450,6 +485,8 @@ class TaskRuns:
         attempt = cast(Attempt, execution)
         task, now = attempt.task, self.runner.milliseconds()
         self._queued.pop(attempt, None)
+        if attempt.proves and ending.cause == "undecodable":
+            presence.note_begun(self._process, *presence.NO_ATTEMPT)
         if attempt.progress is not None:
             self._send_note(attempt)
         if attempt.outstays and not (attempt.cut_off.done and attempt.grace_until < attempt.limit):

@@ -61,13 +61,16 @@ class Time:
 
 
 class _Errors(logging.Handler):
-    """Fails the run if the real code logs an error, such as one of a callback."""
+    """Keeps the warnings of the real code, and fails the run if it logs an error, such as one of a callback."""
 
-    def __init__(self, kernel: Kernel) -> None:
-        super().__init__(logging.ERROR)
-        self._kernel = kernel
+    def __init__(self, kernel: Kernel, warnings: list[str]) -> None:
+        super().__init__(logging.WARNING)
+        self._kernel, self._warnings = kernel, warnings
 
     def emit(self, record: logging.LogRecord) -> None:
+        if record.levelno == logging.WARNING:
+            self._warnings.append(record.getMessage())
+            return
         if record.getMessage().startswith("the task "):  # the leader names a task that has failed
             return
         if record.exc_info and record.exc_info[1] is not None:
@@ -76,11 +79,12 @@ class _Errors(logging.Handler):
 
 
 @contextmanager
-def simulated(kernel: Kernel, time: Time, begun: dict[str, tuple[str, int]]) -> Iterator[None]:
+def simulated(kernel: Kernel, time: Time, begun: dict[str, tuple[str, int]], warnings: list[str]) -> Iterator[None]:
     """Let the real code use the time and the randomness of a run.
 
     Args:
         begun: Replaces the files in which processes note the attempt that they begin.
+        warnings: Gets the warnings of the nodes.
     """
     logger = logging.getLogger("coterie")
     replaced = [
@@ -88,7 +92,7 @@ def simulated(kernel: Kernel, time: Time, begun: dict[str, tuple[str, int]]) -> 
         (presence, "note_begun", lambda process, *attempt: begun.update({process: attempt})),
         (messages, "_sessions", Random(kernel.seed)),
         (backlog, "put", lambda item: item[0].handle(item[1])),  # its thread would ignore the exceptions of `_Errors`
-        (logger, "handlers", [_Errors(kernel)]),
+        (logger, "handlers", [_Errors(kernel, warnings)]),
         (logger, "propagate", False),
     ]
     if kernel.chance(0.3):  # so that small maps come in parts, and slow receivers get everything again

@@ -104,6 +104,16 @@ class TaskWorld(ClientWorld):
         if self.behind:
             self.kernel.after(self.kernel.between(0.5, 4.0), self._upgrade)
 
+    def _heal(self) -> None:
+        super()._heal()
+        if {"parents", "kills"} <= set(self._focus):
+            self.kernel.after(self.healing_time / 2, self._second_worker)
+
+    def _second_worker(self) -> None:
+        """Follow the manual: in the only process, each suspect that waits for a task stands still until its time alone ends."""
+        if sum(each.worker is not None for each in self.processes()) < 2:
+            self.spawn(self.nodes["n1"])
+
     def _upgrade(self) -> None:
         self.kernel.seen["upgrades from format 5"] += 1
         self.behind = frozenset()

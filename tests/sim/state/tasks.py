@@ -159,8 +159,8 @@ class TaskChecks:
         for other in worker.functions:
             if not other.execution.reported and self._kernel.now < worker.leaving_since + other.execution.grace * DRIFT:
                 self._kernel.fail(f"deploy: {function} is handed over while it runs, and its process still waits for {other}")
-        name = function.execution.call.id
-        self._kernel.require(any(name in line and "cut off" in line for line in worker.log.lines), f"deploy: no warning about {function}")
+        name, lines = function.execution.call.id, worker.log.lines + self._world.warnings
+        self._kernel.require(any(name in line and "cut off" in line for line in lines), f"deploy: no warning about {function}")
 
     def _task_ended(self, task: TaskRecord, before: TaskRecord | None, command: Any) -> None:
         kernel, workload = self._kernel, self._world.workload

@@ -70,6 +70,7 @@ class StateWorld(RaftWorld):
         self.ttls = choice(((1.0, 2.0), (1.0, 4.0)))
         self.workload, self.behind = Workload(self), frozenset[str]()
         self._lasts = kernel.chance(0.4)  # whether a lasting fault follows
+        self.warnings: list[str] = []
         self.begun: dict[str, tuple[str, int]] = {}
         self.all_processes: dict[str, Process] = {}
         self._schedule = kernel.random.choice(("every 1s", "always"))
@@ -102,7 +103,7 @@ class StateWorld(RaftWorld):
         return process
 
     def run(self) -> None:
-        with simulated(self.kernel, self.time, self.begun):
+        with simulated(self.kernel, self.time, self.begun, self.warnings):
             self._begin()
             self.kernel.run(self.kernel.now + FAULT_SECONDS)
             self._heal()
