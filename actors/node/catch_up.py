@@ -42,6 +42,7 @@ class CatchUp:
         self._asked_at = 0.0  # when the leader was last asked
         found = components.replication.set_old_records
         self._old = OldRecordsFinder(observed.me, components.client.clock, lambda: observed.topology, when_done, found)
+        self._listed = False  # whether the leader has this node in its quorum
         self._awaits_handler = False  # whether only the handler still has to apply commands
 
     @property
@@ -57,6 +58,8 @@ class CatchUp:
             return NO_LEADER
         if self._awaits_handler:
             return "this node is catching up: its handler has not applied all commands yet"
+        if self._listed and not self._goal:
+            return "this node is catching up: it is in the leader's quorum, but has got no log yet; if this lasts, check its Raft address"
         left, total, what = *self._records, "records"
         if self._goal:
             applied = self._components.replication.applied[0]
@@ -142,7 +145,8 @@ class CatchUp:
         # Ask rarely: with 100,000 topics, each answer costs the leader a second.
         self._check_at = now + max(CHECK_EVERY, 10 * (now - self._asked_at))
         status: ClusterStatus = asked.get(timeout=0)
-        if self._goal or any(each.id == self._observed.me and each.suffrage != "none" for each in status.members):
+        self._listed = any(each.id == self._observed.me and each.suffrage != "none" for each in status.members)
+        if self._goal or self._listed:
             return  # a server with an empty log learns late that it is one, and its log is still to come
         retained = {topic.topic: topic.seq for topic in status.topics if topic.retained_from <= topic.seq}
         goal = retained if self._last_seqs is None else self._last_seqs

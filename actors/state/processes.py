@@ -186,13 +186,13 @@ class Processes:
                 self._wake(now + PROBE_INTERVAL)
 
     def _warn_of_stop(self, process: str) -> None:
-        """Name the tasks of a stopping process that was killed or frozen, and so may have logged nothing."""
+        """Name the tasks of a stopping process. If it was killed or frozen, it has logged nothing."""
         tasks = self.state.tasks
         for task in map(tasks.running.__getitem__, sorted(tasks.occupied.get((self._node, process), ()))):
             run = task.run
             if run and not run.overdue and (run.begun or not run.reserved) and self._ports.has_begun(process, *presence.STOP):
                 self._ports.log.warning(
-                    "the task %s (%s) is cut off, because its process %s has ended during a stop; let your server wait longer than grace",
+                    "the task %s (%s) runs again, and may have been cut off: its process %s began to stop, but has reported no ending",
                     task.label or task.name,
                     task.id,
                     process,

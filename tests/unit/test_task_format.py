@@ -106,4 +106,4 @@ def test_a_stop_that_finds_no_quorum_is_no_death(tmp_path, caplog, stops, state)
     node.apply(NoteAttempt("a", node.state.tasks.running["a"].run.token, "begun"))
     node.ask(ReleaseEnded("p"))
     assert node.state.tasks.records["a"].state == state
-    assert caplog.text.count("the task task (a) is cut off") == stops
+    assert caplog.text.count("the task task (a) runs again, and may have been cut off") == stops

@@ -212,11 +212,22 @@ def test_a_suspect_waits_for_others_only_half_of_its_time_alone():
     assert process.called == ["long", "suspect"]
 
 
+def test_a_suspect_waits_for_others_an_hour_at_most():
+    process = Upgraded(TaskOptions("task", concurrency=3))
+    process.give("long")
+    process.give("suspect", deaths=10, alone=60_000 * 4**8, confirm=True)
+    run_for(process, 3601)
+    process.give("suspect", deaths=10, alone=60_000 * 4**8, confirm=True)
+    assert process.called == ["long", "suspect"]
+
+
 def test_a_suspect_steps_aside_for_a_task_that_waits_for_another():
-    """That other task can't start in this process."""
+    """That other task may be unable to start. But if it runs elsewhere, this process becomes empty by itself."""
     process = beside_a_long_task()
     process.runs.waits(process.begun[0], "child")
-    run_for(process, 1)
+    run_for(process, 59)
+    assert process.causes == []
+    run_for(process, 2)
     assert (process.called, process.causes) == (["long"], [("suspect", "expired")])
 
 

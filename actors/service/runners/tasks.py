@@ -44,8 +44,14 @@ SLOT_PATIENCE: Final = 0.2  # seconds for which another task does. Without it, t
 FROZE: Final = 0.5  # seconds by which this process must notice a timeout late to conclude that it was frozen
 MAX_COPIES: Final = 3  # threads of one task past their timeout, after which its last retry doesn't wait for them
 TICK: Final = 0.02  # least seconds between two searches for attempts that need a note
+MAX_DRAIN: Final = 3600.0  # seconds for which a suspect waits here for the other tasks
 MAX_EXPIRED: Final = 4096  # ids of the tasks that were handed back as expired
 AFTER_OTHERS: Final = STOPPED._replace(cause="expired")  # the task was not called, and waits until the leader has looked at its clock
+
+
+def _drain_time(task: TaskRecord) -> float:
+    """Return the seconds for which a suspect waits in its process: half of its time alone."""
+    return min(task.run.alone / 2000, MAX_DRAIN) if task.run else 0.0
 
 
 class TaskRuns:
@@ -64,7 +70,7 @@ class TaskRuns:
         self._resuming: dict[Attempt, list[LightFuture]] = {}  # that have waited for another task, and need a slot again
         self._awaited: dict[str, set[str]] = {}  # {name: the names of the tasks for which its functions have waited}
         self._expired: dict[str, None] = {}
-        self._drains: dict[tuple[str, int], float] = {}  # {(id, deaths): `drains_until`}, until this process is empty
+        self._drains: dict[tuple[str, int], float] = {}  # {(id, deaths): `drains_until`}
         self._newest = 0  # the highest token in the messages so far
         self._unsent: list[EndAttempt | NoteAttempt] = []  # to send again
         self._young: set[Execution] = set()  # that began together and still run; short ones can share a report
@@ -224,16 +230,21 @@ class TaskRuns:
         if all(each.reported for each in self._running):
             self._drains.clear()
             return False
-        until = self._drains.setdefault((task.id, task.deaths), self._now() + task.run.alone / 2000)
-        attempt.drains_until = until if self._now() < until else 0.0
-        return bool(attempt.drains_until)
+        until = self._drains.setdefault((task.id, task.deaths), self._now() + _drain_time(task))
+        if self._now() >= until:
+            del self._drains[task.id, task.deaths]
+            return False
+        attempt.drains_until = until
+        return True
 
     def _check_drained(self, attempt: Attempt, now: float) -> None:
         """Hand back a suspect when its wait is over. It returns with its whole timeout and its whole time alone."""
         others = [each for each in self._running if not each.reported]
         if not others or now >= attempt.drains_until:
             self.runner.finish(attempt, STOPPED)
-        elif all(each.waits for each in others):  # for tasks that this suspect may keep from starting
+        elif now < (halfway := attempt.drains_until - _drain_time(attempt.task) / 2):
+            self._wake(halfway)
+        elif all(each.waits for each in others):  # probably for tasks that this suspect keeps from starting
             self.runner.finish(attempt, AFTER_OTHERS)
         else:
             self._wake(attempt.drains_until)
@@ -302,11 +313,12 @@ class TaskRuns:
                 full.add(attempt.registration)
 
     def _patience_ends(self, attempt: Attempt) -> float:
-        return attempt.drains_until or attempt.since + (RESERVE_PATIENCE * self._commit if attempt.reserved else SLOT_PATIENCE)
+        return attempt.since + (RESERVE_PATIENCE * self._commit if attempt.reserved else SLOT_PATIENCE)
 
     def _check_queued(self, attempt: Attempt, now: float) -> None:
-        until = self._patience_ends(attempt)
-        if now < until:
+        if attempt.drains_until:
+            self._check_drained(attempt, now)
+        elif now < (until := self._patience_ends(attempt)):
             self._wake(until)
         else:
             self._hand_back(attempt)
