@@ -50,7 +50,7 @@ AFTER_OTHERS: Final = STOPPED._replace(cause="expired")  # the task was not call
 
 
 def _drain_time(task: TaskRecord) -> float:
-    """Return the seconds for which a suspect waits in its process: half of its time alone."""
+    """Return the seconds for which a suspect waits in its process."""
     return min(task.run.alone / 2000, MAX_DRAIN) if task.run else 0.0
 
 
@@ -238,7 +238,10 @@ class TaskRuns:
         return True
 
     def _check_drained(self, attempt: Attempt, now: float) -> None:
-        """Hand back a suspect when its wait is over. It returns with its whole timeout and its whole time alone."""
+        """Hand back a suspect when its wait is over.
+
+        It returns with its whole timeout and its whole time alone.
+        """
         others = [each for each in self._running if not each.reported]
         if not others or now >= attempt.drains_until:
             self.runner.finish(attempt, STOPPED)
