@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import contextvars
+import functools
 import inspect
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from types import ModuleType
 from typing import TYPE_CHECKING
 
 from coterie.actors.runtime.databases import FreshConnections, like_a_request
@@ -16,6 +18,14 @@ from coterie.actors.service.runners.interruptions import Began
 
 if TYPE_CHECKING:
     from coterie.actors.service.runners.coroutines import CoroutineRunner
+
+
+@functools.cache
+def _tracing() -> ModuleType:
+    with IMPORTING:  # not at the top, because creating a cluster must not load it
+        from opentelemetry import context
+
+    return context
 
 
 class EventLoop:
@@ -49,8 +59,7 @@ class EventLoop:
 
         The call leaves no context variables and no old database connections behind. Of the caller's variables, it sees only the span.
         """
-        from opentelemetry import context as tracing  # the start has loaded it; creating a cluster must not
-
+        tracing = _tracing()
         self.wait_until_open()
         context = contextvars.Context()  # a copy would share what libraries change in place, such as Sentry's user
         if current := tracing.get_current():
