@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import signal
 import subprocess
@@ -619,7 +620,7 @@ def test_async_functions_run_after_the_application_has_ended_its_event_loop(clos
 
 
 @pytest.mark.parametrize("closed", [True, False])
-def test_a_record_is_handled_again_if_the_event_loop_ends_during_the_call(closed: bool) -> None:
+def test_a_record_is_handled_again_if_the_event_loop_ends_during_the_call(closed: bool, caplog: pytest.LogCaptureFixture) -> None:
     cluster, loops = Cluster(node_id="n1", repl_retry=0.05), list[asyncio.AbstractEventLoop]()
 
     @cluster.on("t")
@@ -641,6 +642,8 @@ def test_a_record_is_handled_again_if_the_event_loop_ends_during_the_call(closed
         with cluster:
             eventually(lambda: len(loops) == 2)
         loop.close()
+    gc.collect()
+    assert "Task was destroyed" not in caplog.text
 
 
 def test_async_functions_also_run_without_an_event_loop(nodes: LocalCluster) -> None:

@@ -141,6 +141,7 @@ class Running:
         """Fail the call, because its event loop has ended."""
         self._beginning.cancel()  # the application may run the loop again, after the next call has begun
         if self._task is not None:
+            self._task._log_destroy_pending = False  # type: ignore[attr-defined]  # the call is repeated, so this is no error
             with contextlib.suppress(RuntimeError):  # the loop is closed
                 self.loop.call_soon_threadsafe(self._task.cancel)
         with contextlib.suppress(InvalidStateError):
