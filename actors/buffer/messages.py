@@ -76,7 +76,7 @@ class RestoreRoster:
 
 @attrs.define(eq=False)
 class KeepState:
-    """Ask the buffer writer to replace a channel's handler state. Returns True."""
+    """Ask the buffer writer to replace a channel's older state. Returns True."""
 
     new: NewState
     channel: str = COMMANDS_TOPIC

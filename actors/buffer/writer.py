@@ -192,8 +192,10 @@ class BufferWriter(Actor[BufferWriterMessage]):
             self._results.update(message.rows)
             self._dirty = True
         elif type(message) is KeepState:
-            self._write_before_large()
-            self._buffer.write(BufferWrite(states={message.channel: message.new}))
+            stored = self._buffer.state_head(message.channel)
+            if stored is None or stored.index <= message.new.head.index:  # the leader's snapshot may have overtaken it
+                self._write_before_large()
+                self._buffer.write(BufferWrite(states={message.channel: message.new}))
             return True
         elif type(message) is MakeSafe:
             return self._make_safe()

@@ -79,6 +79,18 @@ def test_failed_write_of_a_large_state_does_not_leave_the_buffer_full(tmp_path: 
         buffer.close()
 
 
+def test_a_state_that_the_leaders_snapshot_has_overtaken_is_dropped_quietly(tmp_path: Path) -> None:
+    buffer = LmdbBuffer.open(tmp_path / "buffer", ME)
+    writer = BufferWriter.start("n1", buffer, buffer.load(), {}, lambda stored: None)
+    try:
+        for index, block in ((9, b"newer"), (5, b"older")):
+            writer.ask(KeepState(NewState(StateHead(index, index, 1, 5), [block])), timeout=10)
+        assert (buffer.state_head().index, buffer.block(9, 0)) == (9, b"newer")
+    finally:
+        writer.stop()
+        buffer.close()
+
+
 @pytest.mark.parametrize("interruption", [DiskFull("the disk is full"), KeyboardInterrupt()], ids=["full disk", "crash"])
 def test_large_state_replaces_the_stored_one_whole_or_not_at_all(tmp_path: Path, interruption: BaseException) -> None:
     def keep(index: int, blocks: Iterable[bytes]) -> None:
