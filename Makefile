@@ -6,17 +6,17 @@ SEEDS ?= 2000
 ROUNDS ?= 100
 # The files that have tests with the marker `alone`, so that their run need not import all others.
 ALONE = $(sort $(shell grep -rl --include='test_*.py' 'mark\.alone' tests))
-# The slow tests that CI runs: upgrades, faults on real processes, Go peers, and the examples of earlier releases.
-FAULTS := tests/chaos/test_rounds.py tests/chaos/test_upgrade.py tests/chaos/test_upgrade_tasks.py
+# The slow tests that CI runs: upgrades, Go peers, and the examples of earlier releases.
+UPGRADES := tests/chaos/test_upgrade.py tests/chaos/test_upgrade_tasks.py
 EXAMPLES := tests/chaos/test_earlier_examples.py
-INTEGRATION := tests/interop $(FAULTS) $(EXAMPLES)
+INTEGRATION := tests/interop $(UPGRADES) $(EXAMPLES)
 
 .DEFAULT_GOAL := help
 .PHONY: help install test lint types contracts bytecode checks alone parallel unit peers integration long sim chaos chaos-tasks chaos-replicas chaos-clients chaos-deploys stress failover calm endurance bench demo wheel package docs reference screenshots proto clean
 
 help:
 	@echo "make test       linter, type checker, import contracts and tests (creates the environment first)"
-	@echo "make integration  rolling upgrades, a few rounds of faults, and clusters with Go peers"
+	@echo "make integration  rolling upgrades, and clusters with Go peers"
 	@echo "make long       all other slow tests"
 	@echo "make demo       three processes survive the loss of their leader"
 	@echo "make bench      benchmarks, beside similar systems"
@@ -91,7 +91,7 @@ peers:
 # The tests with Go peers and the examples mostly wait. Each of the others keeps a core busy.
 integration: install
 	$(BIN)/python -m pytest -n 4 --dist load --maxschedchunk 1 --durations 3 -m long tests/interop $(EXAMPLES)
-	$(BIN)/python -m pytest -n 2 --dist worksteal --durations 3 -m long $(FAULTS)
+	$(BIN)/python -m pytest -n 2 --dist worksteal --durations 3 -m long $(UPGRADES)
 
 long: install
 	$(BIN)/python -m pytest -n 3 --dist loadfile -m "(long or campaign or hypothesis) and not alone" $(INTEGRATION:%=--ignore=%)
