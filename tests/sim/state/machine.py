@@ -18,7 +18,7 @@ from unittest import mock
 from coterie.actors.runtime import LATER, LightFuture, clock, presence
 from coterie.actors.service.shared import map_copy
 from coterie.actors.state import messages, watches
-from coterie.transport.logs import backlog
+from coterie.transport import logs
 from tests.sim.clocks import Clock
 from tests.sim.kernel import Kernel
 
@@ -91,7 +91,7 @@ def simulated(kernel: Kernel, time: Time, begun: dict[str, tuple[str, int]], war
         *((module, "time", time) for module in (clock, map_copy)),
         (presence, "note_begun", lambda process, *attempt: begun.update({process: attempt})),
         (messages, "_sessions", Random(kernel.seed)),
-        (backlog, "put", lambda item: item[0].handle(item[1])),  # its thread would ignore the exceptions of `_Errors`
+        (logs.backlog, "put", lambda item: item[0].handle(item[1])),  # its thread would ignore the exceptions of `_Errors`
         (logger, "handlers", [_Errors(kernel, warnings)]),
         (logger, "propagate", False),
     ]
