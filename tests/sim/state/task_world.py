@@ -111,7 +111,7 @@ class TaskWorld(ClientWorld):
 
     def _second_worker(self) -> None:
         """Follow the manual: in the only process, each suspect that waits for a task stands still until its time alone ends."""
-        if sum(each.worker is not None for each in self.processes()) < 2:
+        if sum(each.worker is not None and len(each.worker.options) == len(self.workload.names) for each in self.processes()) < 2:
             self.spawn(self.nodes["n1"])
 
     def _upgrade(self) -> None:
