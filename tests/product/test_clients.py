@@ -47,7 +47,10 @@ def entry_of(node):
 
 
 def client_of(nodes, kind=Cluster, **more):
-    return kind(**{"hosts": [entry_of(node) for node in nodes.nodes.values()], "secret": SECRET, "request_timeout": WAIT} | more)
+    entries = {parse_address(entry).port: entry for entry in map(entry_of, nodes.nodes.values())}
+    # The system chooses these ports, and `hosts` refuses two that are less than five apart.
+    hosts = [entry for port, entry in entries.items() if not any(port < other < port + 5 for other in entries)]
+    return kind(**{"hosts": hosts, "secret": SECRET, "request_timeout": WAIT} | more)
 
 
 def is_free(nodes, name):

@@ -264,9 +264,9 @@ def test_calls_to_an_address_where_nothing_listens_are_unreachable(rpc: ServerAn
 
 def test_a_write_without_a_response_in_time_is_indeterminate_and_the_server_gets_its_timeout(rpc: ServerAndClient) -> None:
     rpc.cluster.answers[Write] = rpc.cluster.answers[Read] = FakeCluster.PENDING
-    rpc.client.write(rpc.address, "x", b"", 7.0)  # a short timeout may end before the server has read the request
+    rpc.client.write(rpc.address, "x", b"", 4.0)  # a short timeout may end before the server has read the request
     rpc.cluster.wait_asked(1)
-    assert 0 < rpc.cluster.asked[0].timeout < 7.1  # gRPC rounds timeouts up on the wire
+    assert 0 < rpc.cluster.asked[0].timeout < 4.1  # gRPC rounds timeouts up on the wire
     with pytest.raises(Indeterminate):
         rpc.ask("write", "x", b"", timeout=0.3)
     with pytest.raises((Unreachable, DeadlineExceeded)):
