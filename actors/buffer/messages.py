@@ -76,7 +76,10 @@ class RestoreRoster:
 
 @attrs.define(eq=False)
 class KeepState:
-    """Ask the buffer writer to replace a channel's older state. Returns True."""
+    """Ask the buffer writer to store a channel's state, unless its own is newer.
+
+    Returns True.
+    """
 
     new: NewState
     channel: str = COMMANDS_TOPIC

@@ -147,7 +147,7 @@ class CatchUp:
         status: ClusterStatus = asked.get(timeout=0)
         self._listed = any(each.id == self._observed.me and each.suffrage != "none" for each in status.members)
         if self._goal or self._listed:
-            return  # a server with an empty log learns late that it is one, and its log is still to come
+            return  # a server with an empty disk must wait for its log, even if it has all records
         retained = {topic.topic: topic.seq for topic in status.topics if topic.retained_from <= topic.seq}
         goal = retained if self._last_seqs is None else self._last_seqs
         self._old.begin(0, goal)

@@ -186,7 +186,7 @@ class Processes:
                 self._wake(now + PROBE_INTERVAL)
 
     def _warn_of_stop(self, process: str) -> None:
-        """Name the tasks of a stopping process, which can't if it was killed."""
+        """Log the tasks that a stopping process has left without an ending."""
         tasks = self.state.tasks
         for task in map(tasks.running.__getitem__, sorted(tasks.occupied.get((self._node, process), ()))):
             run = task.run
