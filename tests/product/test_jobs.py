@@ -177,6 +177,8 @@ def test_a_run_whose_host_dies_is_repeated_once_elsewhere() -> None:
 
         @cluster.job(every="1s", ttl="1s")
         def report(run: Run) -> None:
+            if runs and run.attempt == 1:  # a later run can go first if it is claimed just as the lease ends
+                return
             runs.append((run, threading.current_thread().name.split("/")[0]))
             run.stopping.wait()
 
