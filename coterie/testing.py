@@ -36,8 +36,9 @@ from coterie.actors.config.keywords import ConfigKeywords
 from coterie.actors.errors import CoterieError
 from coterie.actors.handler import HandlerActor, ObjectHandler
 from coterie.actors.messages import Applied, Published, PublishedMany
+from coterie.actors.service.runners.decorators import Decorators
 from coterie.actors.service.runners.definitions import deferred
-from coterie.actors.service.runners.functions import Decorators, Functions
+from coterie.actors.service.runners.functions import Functions
 from coterie.actors.service.runners.topics import TopicFunction
 from coterie.actors.state.commands import Counted, decode_result
 from coterie.actors.state.messages import StateRead, request

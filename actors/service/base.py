@@ -14,7 +14,8 @@ from coterie.actors.config import Config, check_names
 from coterie.actors.config.keywords import ConfigKeywords
 from coterie.actors.service import reminders
 from coterie.actors.service.runners.children import role
-from coterie.actors.service.runners.functions import Decorators, Functions
+from coterie.actors.service.runners.decorators import Decorators
+from coterie.actors.service.runners.functions import Functions
 
 
 class ClusterBase(Decorators):

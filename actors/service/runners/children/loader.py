@@ -19,8 +19,9 @@ from coterie.actors.service.runners.calls import Definition
 from coterie.actors.service.runners.children import origins, role
 from coterie.actors.service.runners.children.application import HOOKS, Application, Django, Module, Reference
 from coterie.actors.service.runners.children.origins import MAIN, MAIN_IN_CHILD
+from coterie.actors.service.runners.decorators import Decorators
 from coterie.actors.service.runners.definitions.job import Job
-from coterie.actors.service.runners.functions import Decorators, Functions
+from coterie.actors.service.runners.functions import Functions
 
 
 class Loader:
