@@ -35,7 +35,7 @@ IPV6_ELSEWHERE: Final = "2001:db8::1"  # reserved for documentation, so only a d
 PLACE_FILE: Final = "address"
 
 
-class Place(NamedTuple):
+class Endpoint(NamedTuple):
     """An IP address and the ports of a node there."""
 
     ip: str
@@ -75,7 +75,7 @@ def as_replica(config: Config) -> Iterator[Config]:
             write_durably(file, f"{place}\n".encode())
 
 
-def implied(config: Config, place: Place) -> Config:
+def implied(config: Config, place: Endpoint) -> Config:
     """Return `config` with the settings that `hosts` implies at this place."""
     ip, ports = place
     main, other, other_port = (
@@ -129,20 +129,20 @@ def wait_for_own_name(given: Config, running: Config, stopped: threading.Event) 
     return None
 
 
-def _own_places(config: Config) -> list[Place]:
+def _own_places(config: Config) -> list[Endpoint]:
     """Return where this node may listen, best first. Raises BindFailed, ConfigError."""
     return _places_among(*_look_up(parse_hosts(config.hosts), LOOKUP_PATIENCE), config)
 
 
-def _places_among(found: Sequence[Place], complete: bool, config: Config) -> list[Place]:
+def _places_among(found: Sequence[Endpoint], complete: bool, config: Config) -> list[Endpoint]:
     hosts = parse_hosts(config.hosts)
     remote = [place.ip for place in found if not is_loopback(place.ip)]
     own = [place for place in found if _is_local(place.ip)]
     if remote or not complete:
         # The machine's own name may resolve to a loopback address, which is useless to the others.
         ip = next((place.ip for place in own if not is_loopback(place.ip)), "") or _source_towards(remote)
-        own = [Place(ip, place.ports) if is_loopback(place.ip) else place for place in own]
-        own = own or [Place(ip, ports) for ports in dict.fromkeys(host.ports for host in hosts)]  # DNS doesn't show this replica yet
+        own = [Endpoint(ip, place.ports) if is_loopback(place.ip) else place for place in own]
+        own = own or [Endpoint(ip, ports) for ports in dict.fromkeys(host.ports for host in hosts)]  # DNS doesn't show this replica yet
         if is_loopback(ip) and not config.is_explicit("mem_bind"):
             raise BindFailed(
                 f"hosts={config.hosts!r}: this machine has no address that reaches them; start the node when the network is up"
@@ -157,14 +157,14 @@ def _places_among(found: Sequence[Place], complete: bool, config: Config) -> lis
     return own
 
 
-def _look_up(hosts: Sequence[Host], patience: float) -> tuple[list[Place], bool]:
+def _look_up(hosts: Sequence[Host], patience: float) -> tuple[list[Endpoint], bool]:
     """Return the places of all entries that resolve, and whether all of them do."""
     until = time.monotonic() + patience
     while True:
         found, complete = [], True
         for host in hosts:
             try:
-                found += [Place(ip, host.ports) for ip in host.lookup()]
+                found += [Endpoint(ip, host.ports) for ip in host.lookup()]
             except AddressError:
                 complete = False
         if found or time.monotonic() >= until:
@@ -224,7 +224,7 @@ def _binds_anything() -> bool:
 
 
 @contextlib.contextmanager
-def _reserve(places: Sequence[Place], config: Config) -> Iterator[Place]:
+def _reserve(places: Sequence[Endpoint], config: Config) -> Iterator[Endpoint]:
     """Yield the first free place, which no other starting node takes meanwhile.
 
     The reservation is the UDP port with the number of the Raft port. Raft itself uses only TCP.

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from coterie.actors.errors import InvalidRequest, NotLeader, Overloaded
 from coterie.actors.replication.messages import ForwardedBatch
-from coterie.actors.replication.publish_queue import Chunk, Place
+from coterie.actors.replication.publish_queue import BatchPosition, Chunk
 from coterie.proto.errors import WireError
 from coterie.proto.forwarding import MAX_MEMBERS, decode_acked, decode_question, encode_acked, encode_question
 
@@ -147,7 +147,7 @@ class _Held(NamedTuple):
     number: int  # makes the order unique
     deadline: float
     chunk: Chunk
-    place: Place
+    place: BatchPosition
 
 
 class _Group:
@@ -210,7 +210,7 @@ class AllAcks:
                 reason="too_many_acks_all",
             )
 
-    def hold(self, chunk: Chunk, place: Place) -> None:
+    def hold(self, chunk: Chunk, place: BatchPosition) -> None:
         """Answer a committed chunk once the live members have delivered it."""
         if chunk.unheard:
             chunk.answer(place)

@@ -17,7 +17,7 @@ from coterie.actors.replication.ack_window import AllAcks
 from coterie.actors.replication.formats import NEWER, too_old
 from coterie.actors.replication.message_ids import MIN_REMEMBERED_MS
 from coterie.actors.replication.messages import ForwardedBatch, ForwardReply, LinkClosed
-from coterie.actors.replication.publish_queue import Chunk, Limits, Place, PublishQueue, Ticket, answer_batch
+from coterie.actors.replication.publish_queue import BatchPosition, Chunk, Limits, PublishQueue, Ticket, answer_batch
 from coterie.actors.tracing import TRACING
 from coterie.proto.command import STATE_TOPIC
 from coterie.proto.errors import WireError
@@ -314,7 +314,7 @@ class Forwarding:
             return
         if first_seq:
             count = sum(len(chunk.records) for chunk in sent.chunks)
-            answer_batch(sent.chunks, Place(sent.topic, index, first_seq, count, duplicates or None), self._all_acks.hold)
+            answer_batch(sent.chunks, BatchPosition(sent.topic, index, first_seq, count, duplicates or None), self._all_acks.hold)
             return
         for chunk in sent.chunks:
             if not chunk.settled:

@@ -112,7 +112,7 @@ class PublishStatistics:
             )
 
 
-class Place(NamedTuple):
+class BatchPosition(NamedTuple):
     """The position of `count` records of a topic in the log.
 
     Attributes:
@@ -228,7 +228,7 @@ class Chunk:
         self.order = self.order[0], self.order[1] + count
         return head
 
-    def answer(self, place: Place) -> None:
+    def answer(self, place: BatchPosition) -> None:
         """Send each caller the position of its record."""
         self._end(place.count)
         topic, index, seq, _, duplicates = place
@@ -270,7 +270,7 @@ class Chunk:
         self._end(len(self.records), error)
         self._fail(error)
 
-    def not_delivered(self, place: Place, missing: tuple[str, ...], why: str) -> None:
+    def not_delivered(self, place: BatchPosition, missing: tuple[str, ...], why: str) -> None:
         """Tell the callers that `missing` have not acknowledged the published records."""
         self._end(place.count, NotDelivered(why))
         replies, self.replies = self.replies, []
@@ -301,14 +301,14 @@ class ManyChunk(Chunk):
     __slots__ = ()
     whole = True
 
-    def answer(self, place: Place) -> None:
+    def answer(self, place: BatchPosition) -> None:
         self._end(place.count)
         self._count_lost(not _resolve(self.replies[0], PublishedMany(self.topic, place.first_seq, place.count, place.index)))
 
     def answer_early(self, index: int) -> None:
-        self.answer(Place(self.topic, index, 0, len(self.records), None))
+        self.answer(BatchPosition(self.topic, index, 0, len(self.records), None))
 
-    def not_delivered(self, place: Place, missing: tuple[str, ...], why: str) -> None:
+    def not_delivered(self, place: BatchPosition, missing: tuple[str, ...], why: str) -> None:
         self._end(place.count, NotDelivered(why))
         last = place.first_seq + place.count - 1
         _fail(self.replies[0], not_delivered(self.topic, place.first_seq, last, place.index, missing, why))
@@ -331,7 +331,7 @@ class RunChunk(Chunk):
         head.run = self.run
         return head
 
-    def answer(self, place: Place) -> None:
+    def answer(self, place: BatchPosition) -> None:
         self._end(place.count)
         self.run.published(self.replies, place.topic, place.first_seq, place.index)
 
@@ -347,12 +347,12 @@ class ForwardedChunk(Chunk):
     whole = True
     ticket: Ticket
 
-    def answer(self, place: Place) -> None:
+    def answer(self, place: BatchPosition) -> None:
         self.settled = True
         self.ticket.reply(self.ticket.forward_id, encode_answer(place.index, place.first_seq, place.duplicates), None)
 
     def answer_early(self, index: int) -> None:
-        self.answer(Place(self.topic, index, 0, len(self.records), None))
+        self.answer(BatchPosition(self.topic, index, 0, len(self.records), None))
 
     def fail(self, error: CoterieError) -> None:
         if not self.settled:
@@ -360,10 +360,10 @@ class ForwardedChunk(Chunk):
             self.ticket.reply(self.ticket.forward_id, None, error)
 
 
-Hold = Callable[[Chunk, Place], object]
+Hold = Callable[[Chunk, BatchPosition], object]
 
 
-def answer_batch(chunks: list[Chunk], place: Place, hold: Hold) -> None:
+def answer_batch(chunks: list[Chunk], place: BatchPosition, hold: Hold) -> None:
     """Answer the chunks of a batch that is committed at `place`.
 
     Args:
@@ -375,7 +375,7 @@ def answer_batch(chunks: list[Chunk], place: Place, hold: Hold) -> None:
         if known:
             duplicates = {at - position: first for at, first in known.items() if position <= at < position + count}
         if not chunk.settled:
-            found = Place(topic, index, seq, count, duplicates)
+            found = BatchPosition(topic, index, seq, count, duplicates)
             if chunk.acks == "all":
                 hold(chunk, found)
             else:

@@ -50,7 +50,7 @@ from coterie.actors.replication.messages import (
 )
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.replication.proposer import Proposal, Proposer
-from coterie.actors.replication.publish_queue import ForwardedChunk, Limits, Place, PublishQueue, PublishStatistics, answer_batch
+from coterie.actors.replication.publish_queue import BatchPosition, ForwardedChunk, Limits, PublishQueue, PublishStatistics, answer_batch
 from coterie.actors.replication.publish_run import PublishRun, RunReply
 from coterie.actors.replication.snapshots import SnapshotMessage, Snapshots
 from coterie.actors.replication.state_machine import StateMachine
@@ -256,7 +256,7 @@ class Publisher(Actor[PublisherMessage]):
                 if context.awaited_on_followers:
                     self._neighbours.raft.send(AnnounceCommit())
                 for batch, chunks, (first_seq, duplicates) in zip(context.batches, context.chunks, placed, strict=True):
-                    place = Place(batch.topic, entry.index, first_seq, len(batch.records), duplicates)
+                    place = BatchPosition(batch.topic, entry.index, first_seq, len(batch.records), duplicates)
                     answer_batch(chunks, place, self._all_acks.hold)
                 self._metrics.commit_seconds(time.monotonic() - context.began)
             else:

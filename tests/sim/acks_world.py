@@ -20,7 +20,7 @@ from coterie.actors.errors import NotDelivered, NotLeader
 from coterie.actors.raft.node import RaftRole
 from coterie.actors.replication.ack_window import AckReports, AllAcks, Window
 from coterie.actors.replication.messages import ForwardedBatch
-from coterie.actors.replication.publish_queue import ManyChunk, Place
+from coterie.actors.replication.publish_queue import BatchPosition, ManyChunk
 from coterie.actors.replication.subscriber import MemberProgress
 from coterie.actors.runtime import LightFuture
 from tests.sim.node import SimNode
@@ -46,7 +46,7 @@ class Waits:
     def leads(self) -> bool:
         return bool(self.node.core.role is RaftRole.LEADER)
 
-    def hold(self, place: Place) -> None:
+    def hold(self, place: BatchPosition) -> None:
         kernel = self.application.world.kernel
         chunk, reply = ManyChunk(place.topic, kernel.now + kernel.between(*TIMEOUT), "all"), LightFuture()
         chunk.replies = [reply]
@@ -54,7 +54,7 @@ class Waits:
         reply.on_done(partial(self._done, place, reply))
         self.held.hold(chunk, place)
 
-    def _done(self, place: Place, future: LightFuture) -> None:
+    def _done(self, place: BatchPosition, future: LightFuture) -> None:
         """Check the result.
 
         Errors are kept for the next tick, because futures swallow exceptions of callbacks.
@@ -161,7 +161,7 @@ class AllAcked(Publishing):
     def _placed(self, node: SimNode, batch: Any, placed: Any, index: int, own: bool) -> None:
         super()._placed(node, batch, placed, index, own)
         if own and self.world.kernel.chance(0.5):
-            place = Place(batch.topic, index, placed.first_seq, len(batch.records), placed.duplicates or None)
+            place = BatchPosition(batch.topic, index, placed.first_seq, len(batch.records), placed.duplicates or None)
             asker = self.world.kernel.random.choice([node, *self.world.present()])
             if asker is node:
                 self.waits[node.id].hold(place)

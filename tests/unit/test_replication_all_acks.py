@@ -17,7 +17,7 @@ from coterie.actors.messages import Publish, Published, PublishedMany, PublishMa
 from coterie.actors.replication import ack_window
 from coterie.actors.replication.ack_window import AckReports, AllAcks
 from coterie.actors.replication.messages import ForwardedBatch
-from coterie.actors.replication.publish_queue import Limits, ManyChunk, Place
+from coterie.actors.replication.publish_queue import BatchPosition, Limits, ManyChunk
 from coterie.actors.runtime import LightFuture
 from coterie.proto.errors import WireError
 from coterie.proto.forwarding import decode_acked, decode_question, encode_acked, encode_question
@@ -338,7 +338,7 @@ def test_record_is_answered_once_all_live_members_of_its_time_have_it(leads, ste
             first = last[topic] - back if repeats else last[topic] + 1
             count = 1 if repeats else count
             last[topic] = max(last[topic], first + count - 1)
-            ends.all.hold(chunk, Place(topic, 9, first, count, None))
+            ends.all.hold(chunk, BatchPosition(topic, 9, first, count, None))
             futures.append(future)
             model.records.append([topic, first + count - 1, chunk.deadline, set(live), None])
         elif kind == "ack":
@@ -369,7 +369,7 @@ def test_record_that_all_members_already_have_is_answered_at_once():
             assert held.answered(1, encode_acked([5]), None, "n2", now)
         chunk = ManyChunk("t", 10.0, "all")
         chunk.replies = [future]
-        held.hold(chunk, Place("t", 9, seq, 1, None))
+        held.hold(chunk, BatchPosition("t", 9, seq, 1, None))
         held.ask(lambda data, at: 1, now)
     assert [future.done for future in futures] == [True, False, True]
     held.expire(20.0)
