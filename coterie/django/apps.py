@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+from importlib import import_module
+from importlib.util import find_spec
+
 from django.apps import AppConfig
 from django.conf import settings
 from django.utils.module_loading import autodiscover_modules, import_string
 
 from coterie.django import servers, transactions
 from coterie.django.project import cluster
+
+if find_spec("celery") is not None:  # before any `ready`, which may send a task
+    import_module("coterie.celery")
 
 
 class CoterieConfig(AppConfig):
