@@ -67,7 +67,8 @@ def python_names() -> Iterator[str]:
             pkgutil.resolve_name(path)
             yield f"python {path}"
     for name in coterie.__all__:
-        if (module := getattr(coterie, name).__module__) in ("coterie.actors.messages", "coterie.actors.errors"):
+        module = ".".join(getattr(coterie, name).__module__.split(".")[:3])  # `messages` exports the names of its modules
+        if module in ("coterie.actors.messages", "coterie.actors.errors"):
             yield f"python {module}.{name}"
     yield from _parameters("coterie.logs.configure", pkgutil.resolve_name("coterie.logs.configure"))
 

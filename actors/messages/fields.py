@@ -1,0 +1,80 @@
+"""The types and converters of the fields of requests.
+
+A converter leaves an invalid value as it is. The node refuses it, so that the error arrives like every other reply.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Literal
+
+from coterie.actors.runtime.arguments import if_valid, plain, size, switch, whole
+from coterie.actors.runtime.durations import Duration, seconds
+
+Acks = Literal["quorum", "leader", "all"]
+Consistency = Literal["linearizable", "lease", "local"]
+Each = Literal["node", "process"]
+StartAt = Literal["now", "oldest"]
+
+
+def as_listed(data: Any) -> Any:
+    """Copy the caller's list, which the caller may change later.
+
+    Other values stay as they are, and the publisher refuses them.
+    """
+    return list(data) if isinstance(data, Iterable) and not isinstance(data, (bytes, bytearray, memoryview, str)) else data
+
+
+if TYPE_CHECKING:  # type checkers don't follow a generic converter
+
+    def as_text(value: str) -> str: ...
+
+    def as_name(value: str | None) -> str | None: ...
+
+    def as_acks(value: Acks) -> Acks: ...
+
+    def as_consistency(value: Consistency | None) -> Consistency | None: ...
+
+    def as_each(value: Each | None) -> Each | None: ...
+
+    def as_start_at(value: StartAt | None) -> StartAt | None: ...
+else:
+    as_text = as_name = as_acks = as_consistency = as_each = as_start_at = plain
+
+
+def to_seconds(value: Duration | None) -> float | None:
+    """Convert a duration of a request to seconds."""
+    return None if value is None else if_valid(seconds, value)
+
+
+def as_whole(value: int | None) -> int | None:
+    return None if value is None else if_valid(whole, value)
+
+
+def as_count(value: int) -> int:
+    return if_valid(whole, value)  # type: ignore[no-any-return]
+
+
+def as_size(value: int | str | None) -> int | None:
+    return None if value is None else if_valid(size, value)
+
+
+def as_switch(value: bool) -> bool:
+    return if_valid(switch, value)  # type: ignore[no-any-return]
+
+
+def as_id(value: Any) -> Any:
+    uuid = sys.modules.get("uuid")  # the caller has imported it if the value is a UUID
+    return str(value) if uuid is not None and isinstance(value, uuid.UUID) else plain(value)
+
+
+def as_headers(value: Any) -> Any:
+    return {plain(name): as_id(text) for name, text in value.items()} if isinstance(value, Mapping) else value
+
+
+def as_names(value: Iterable[str]) -> Sequence[str]:
+    names = as_listed(value)
+    if isinstance(names, list) and len(names) == 1 and isinstance(names[0], (list, tuple, set)):  # `delete_topics(["a", "b"])`
+        names = list(names[0])
+    return tuple(map(plain, names)) if isinstance(names, list) else names
