@@ -89,6 +89,7 @@ from coterie.actors.raft.messages import GetRaftReport, GetRaftView, PeerSeen, R
 from coterie.actors.raft.ready import ElectionStarted
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref, presence, run_in_thread
 from coterie.actors.state.messages import (
+    BatchOfFormat7,
     NewTaskBatch,
     ProcessEnded,
     ProcessStarted,
@@ -666,7 +667,10 @@ _INTERNAL: Final[dict[type, Callable[[Supervisor, Any], Any]]] = {
 # Each function resolves the reply itself, immediately or later.
 _REQUESTS: Final[dict[type, Callable[[Supervisor, Any, LightFuture], object]]] = {
     Apply: _ask(lambda components: components.commands),
-    **dict.fromkeys((StateCommand, StateBatch, TaskBatch, NewTaskBatch, StateRead), _ask(lambda components: components.replication.state)),
+    **dict.fromkeys(
+        (StateCommand, StateBatch, TaskBatch, NewTaskBatch, BatchOfFormat7, StateRead),
+        _ask(lambda components: components.replication.state),
+    ),
     **dict.fromkeys((WatchMap, WatchOwned, StopWatch, ProcessStarted, ProcessEnded), _ask(lambda components: components.replication.state)),
     **dict.fromkeys((CacheRead, CacheChange), _ask(lambda components: components.cache)),
     **dict.fromkeys(LIVE_REQUESTS, _ask(lambda components: components.live)),

@@ -30,6 +30,7 @@ from coterie.actors.state import commands
 from coterie.actors.state.messages import (
     MAX_BATCH,
     MAX_REQUEST,
+    BatchOfFormat7,
     NewTaskBatch,
     StateBatch,
     StateCommand,
@@ -56,7 +57,7 @@ MAX_REASONS: Final = 64  # of lost publishes, from all clients; each is a label 
 MAX_QUERY: Final = 1 << 18  # bytes
 MAX_TEXT: Final = 1 << 16  # characters of a name or a pattern in an internal message
 
-_COMMANDS: Final = (StateCommand, StateBatch, TaskBatch, NewTaskBatch)
+_COMMANDS: Final = (StateCommand, StateBatch, TaskBatch, NewTaskBatch, BatchOfFormat7)
 _FOR_PORT: Final = frozenset(
     {ClientHello, Attach, OfferHandler, OpenWatch, CloseWatch, Losses, StartTracing, live.Listen, live.StopListening}
 )

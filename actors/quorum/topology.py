@@ -15,7 +15,7 @@ from coterie.actors.membership.messages import Member, MembershipView
 from coterie.actors.messages import RosterMember
 from coterie.actors.raft.messages import RaftView, ServerView
 from coterie.actors.replication.messages import Topology
-from coterie.proto.record_batch import FORMAT, POLICIES
+from coterie.proto.record_batch import FORMAT, POLICIES, RULES
 from coterie.transport.addresses import Address, NodeAddress, host_of, parse_address
 from coterie.transport.errors import AddressError
 
@@ -90,7 +90,8 @@ def topology(
         silent=raft.silent,
         foreign=frozenset(name for name, meta in live.items() if is_foreign(meta)),
         older=frozenset(name for name, meta in live.items() if META_GRPC in meta and META_READS not in meta),
-        behind=frozenset(m.id for m in others if _is_behind(m.meta)),
+        behind=frozenset(m.id for m in others if _lacks(POLICIES, m.meta)),
+        outdated=frozenset(m.id for m in others if _lacks(RULES, m.meta)),
         without_cache=frozenset(m.id for m in others if META_GRPC in m.meta and META_CACHE not in m.meta),
         voters=tuple(_voter(server, membership) for server in raft.servers if server.suffrage == "voter"),
         makes={m.id: META_GRPC in m.meta for m in membership.members if m.state != "left" and (META_GRPC in m.meta or is_foreign(m.meta))},
@@ -133,8 +134,8 @@ def is_foreign(meta: Mapping[str, str]) -> bool:
     return META_MGMT in meta and META_GRPC not in meta
 
 
-def _is_behind(meta: Mapping[str, str]) -> bool:
-    return META_GRPC in meta and meta.get(META_READS, "1") in map(str, range(POLICIES))
+def _lacks(form: int, meta: Mapping[str, str]) -> bool:
+    return META_GRPC in meta and meta.get(META_READS, "1") in map(str, range(form))
 
 
 def _voter(server: ServerView, membership: MembershipView) -> RosterMember:

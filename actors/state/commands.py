@@ -1,6 +1,6 @@
 """The commands of the shared state, their results, and the encoding of both.
 
-    data   = [1, field…]      msgpack; 1 is the version of the format, or 2 if the command `needs_upgrade`; `op` names it
+    data   = [1, field…]      msgpack; the version is 1, or 2 and 3 if it needs format 6 and 7 of the log; `op` names it
     result = [kind, field…]
 
 A later version may append fields that don't change what a command does. Earlier versions ignore them.
@@ -32,21 +32,22 @@ from coterie.actors.state.task_commands import (
     MAX_HEADER_BYTES,
     MAX_HEADERS,
     MAX_HOOKS,
+    MAX_MESSAGE,
     MAX_PRIORITY,
     MAX_SHORT,
     TASK_OPS,
     EndAttempt,
     Enqueue,
-    NoteAttempt,
     TaskCommand,
-    needs_upgrade,
+    Work,
+    format_needed,
 )
 from coterie.proto.command import ORIGIN_BYTES, UnknownCommand, encode_command
 from coterie.proto.packing import pack
 from coterie.proto.record_batch import MAX_NAME
 
 FORMAT: Final = 1
-UPGRADED: Final = 2  # the version of a command that format 5 of the log can't express
+VERSIONS: Final = {5: FORMAT, 6: 2, 7: 3}  # {the format of the log that a command needs: its version}
 
 # These limits are part of the protocol, since nodes with other limits would give other results.
 MAX_KEY: Final = 1024  # bytes of a key in UTF-8
@@ -358,6 +359,8 @@ OPS: Final[dict[str, type[Any]]] = {
     **TASK_OPS,
     **JOB_OPS,
 }
+OF_FORMAT_7: Final[frozenset[type[Any]]] = frozenset()  # the commands that no earlier format has
+GATED: Final = frozenset({*TASK_OPS, *(op for op, kind in OPS.items() if kind in OF_FORMAT_7)})  # their version may be above 1
 _NAMES: Final = {kind: op for op, kind in OPS.items()}
 _APPENDED: Final = {kind: tuple(kind._field_defaults[name] for name in kind._fields[first:]) for kind, first in FIELDS_IN_5.items()}
 ACQUIRING: Final = frozenset({"acquire", "register_job", "claim", "work"})  # a node that can't apply the log refuses these
@@ -458,16 +461,20 @@ def encode(command: Command) -> tuple[str, bytes]:
         values, first = (*command,), FIELDS_IN_5.get(type(command))
         if first is not None and values[first:] == _APPENDED[type(command)]:
             values = values[:first]
-        return _NAMES[type(command)], pack((UPGRADED if needs_upgrade(command) else FORMAT, *values))
+        return _NAMES[type(command)], pack((VERSIONS[_format_needed(command)], *values))
     except OverflowError:
         raise InvalidRequest(f"{_NAMES[type(command)]}: a number has more than 64 bits") from None
 
 
-def decode(op: str, data: bytes, upgraded: bool = True) -> Command:
+def _format_needed(command: Command) -> int:
+    return 7 if type(command) in OF_FORMAT_7 else format_needed(command)
+
+
+def decode(op: str, data: bytes, form: int = 7) -> Command:
     """Decode a command.
 
     Args:
-        upgraded: False before `UpgradeTasks`. The fields of format 6 are then ignored, as on nodes that don't know them.
+        form: The format of the log. Fields of a later one are ignored, as on nodes that don't know them.
 
     Raises:
         InvalidRequest: The command is not valid.
@@ -482,17 +489,20 @@ def decode(op: str, data: bytes, upgraded: bool = True) -> Command:
         raise UnknownCommand(f"shared state: command {op!r}; this version does not know it")
     try:
         version, *values = msgpack.unpackb(data)
-        newest = UPGRADED if op in TASK_OPS else FORMAT
-        if version not in (FORMAT, newest):
+        newest = VERSIONS[7] if op in GATED else FORMAT
+        if version not in range(FORMAT, newest + 1):
             if isinstance(version, int) and version > newest:
                 raise UnknownCommand(f"shared state: format {version} of {op!r}; this version knows {newest}")
             raise ValueError(f"it has the format {version!r:.40}")
-        if not upgraded and (version == UPGRADED or kind is NoteAttempt):
-            raise ValueError("it needs format 6 of the log, which has not begun")
-        command: Command = of_row(kind, values if upgraded else values[: FIELDS_IN_5.get(kind)])
+        if version > VERSIONS[form]:
+            raise ValueError(f"it needs format {version + 4} of the log, which has not begun")
+        command: Command = of_row(kind, values[: FIELDS_IN_5.get(kind)] if form == 5 else values)
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise InvalidRequest(f"{op}: the data is not a command: {error}") from None
     check(command)
+    # Its version may claim less. Format 5 has always accepted the `Work` of a hook then.
+    if form < 7 and kind is not Work and form < (needed := _format_needed(command)):
+        raise InvalidRequest(f"{op}: the data is not a command: it needs format {needed} of the log, which has not begun")
     return command
 
 
@@ -578,8 +588,10 @@ def _check_content(name: str, value: Any) -> None:
         raise InvalidRequest(f"positions must be {{topic: next record}}, got {value!r:.80}")
     if name in _CHOICES and value not in _CHOICES[name]:
         raise InvalidRequest(f"{name} must be one of {', '.join(_CHOICES[name])}, got {value!r:.80}")
-    if name in ("arguments", "data") and len(value) > MAX_ARGUMENTS:
-        raise InvalidRequest(f"a task takes up to {MAX_ARGUMENTS} bytes of arguments or result, got {len(value)}")
+    if name == "arguments" and len(value) > MAX_MESSAGE:
+        raise InvalidRequest(f"a message takes up to {MAX_MESSAGE} bytes, got {len(value)}")
+    if name == "data" and len(value) > MAX_ARGUMENTS:
+        raise InvalidRequest(f"a task takes up to {MAX_ARGUMENTS} bytes of result, got {len(value)}")
     if name == "order_key" and len(utf8("key", value)) > MAX_KEY:
         raise InvalidRequest(f"key must have up to {MAX_KEY} bytes in UTF-8, got {len(value.encode())}")
 

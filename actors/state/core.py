@@ -38,7 +38,7 @@ from coterie.actors.replication.publish_queue import check_command, check_data, 
 from coterie.actors.runtime import LightFuture
 from coterie.actors.state import job_reports, queries, task_reports
 from coterie.actors.state.clients import Clients
-from coterie.actors.state.commands import ACQUIRING, GROWING, WINDOWED, Command, decode, encode
+from coterie.actors.state.commands import ACQUIRING, GATED, GROWING, WINDOWED, Command, decode, encode
 from coterie.actors.state.job_commands import JOB_OPS
 from coterie.actors.state.leading import DELAY, Leading
 from coterie.actors.state.locks import LockGranted
@@ -59,18 +59,18 @@ from coterie.actors.state.messages import (
     StopWatch,
     WatchMap,
     WatchOwned,
-    is_upgraded,
+    format_of,
 )
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.processes import Processes
 from coterie.actors.state.state import SharedState
-from coterie.actors.state.task_commands import LEAVING, TASK_OPS, Work
+from coterie.actors.state.task_commands import LEAVING, TASK_OPS, Work, format_needed
 from coterie.actors.state.task_format import TaskFormat
 from coterie.actors.state.task_node import TaskNode
 from coterie.actors.state.watches import StateWatches
 from coterie.proto.command import STATE_TOPIC, UnknownCommand, decode_command
 from coterie.proto.errors import WireError
-from coterie.proto.record_batch import Record
+from coterie.proto.record_batch import RULES, Record
 
 PROPOSAL_TIMEOUT: Final = 5.0  # seconds for the node's own commands; it proposes them again if they have had no effect
 MAX_BULK_READS: Final = 1024  # reads of whole maps that may wait for the thread that answers them
@@ -207,8 +207,8 @@ class StateCore:
 
     def _command(self, message: StateCommand, reply: LightFuture) -> None:
         request = _request(message, reply)
-        if not self.state.tasks.upgraded and self.progress.error is None and not request.ops.isdisjoint(TASK_OPS):
-            needs = any(op in TASK_OPS and is_upgraded(data) for op, data in request.commands)
+        if self.state.format < RULES and self.progress.error is None and not request.ops.isdisjoint(GATED):
+            needs = max(format_of(data) for op, data in request.commands if op in GATED)
             if self._format.hold(message, reply, needs, check_timeout(message.timeout, self._timeout)):
                 return
         self._tasks.passing(request.commands)
@@ -242,6 +242,8 @@ class StateCore:
         """Propose a command of the node itself."""
         reply = LightFuture()
         try:
+            if format_needed(command) > self.state.format:  # a node of an earlier version would stop at it
+                raise InvalidRequest(f"{type(command).__name__} needs a format of the log that has not begun")
             self._admit(StateCommand(*encode(command), session=session, number=1 if session else None, timeout=PROPOSAL_TIMEOUT), reply)
         except CoterieError as error:
             reply.fail(error)

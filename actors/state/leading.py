@@ -19,7 +19,7 @@ from coterie.actors.state.ports import Ports
 from coterie.actors.state.processes import Propose
 from coterie.actors.state.state import Change, SharedState
 from coterie.actors.state.task_commands import AdvanceTasks
-from coterie.actors.state.task_times import SKEW, advance_within
+from coterie.actors.state.tasks.times import SKEW
 from coterie.proto.record_batch import BULK
 
 DELAY: Final = 0.02  # seconds from a change of the state to the next check, so that one check serves many commands
@@ -98,7 +98,7 @@ class Leading:
         """Let due tasks start, and forget old results. Returns when to check again."""
         wall, tasks = self._ports.wall(), self._state.tasks
         left = tasks.advance_at / 1000 - wall
-        if (within := advance_within(tasks) / 1000) == math.inf:
+        if (within := tasks.advance_within / 1000) == math.inf:
             self._untimed_since = None
         else:
             self._untimed_since = now if self._untimed_since is None else self._untimed_since

@@ -67,6 +67,11 @@ class NewTaskBatch(TaskBatch):
     """A `TaskBatch` that needs format 6. Version 0.2.0 doesn't know it."""
 
 
+@attrs.define(slots=True)
+class BatchOfFormat7(StateBatch):
+    """A `StateBatch` that needs format 7. Version 0.3.0 doesn't know it."""
+
+
 @attrs.define(eq=False)
 class AppliedBatch:
     """The outcomes of a `StateBatch`.
@@ -112,16 +117,18 @@ def request(command: Command, timeout: float | None = None) -> StateCommand:
     return request_encoded([encode(command)], timeout)
 
 
-def is_upgraded(data: bytes) -> bool:
-    """Return whether an encoded command has the version `commands.UPGRADED`."""
-    return data[1:2] == b"\x02" if data[:1] != b"\xdc" else data[3:4] == b"\x02"  # an array of 16 values has a longer head
+def format_of(data: bytes) -> int:
+    """Return the format of the log that an encoded command needs, at least 5."""
+    version = data[3:4] if data[:1] == b"\xdc" else data[1:2]  # an array of 16 values has a longer head
+    return {b"\x02": 6, b"\x03": 7}.get(version, 5)
 
 
 def request_encoded(commands: Sequence[tuple[str, bytes]], timeout: float | None) -> StateCommand:
     """Like `request`, for up to `MAX_BATCH` results of `commands.encode`."""
     session = random_id(8)
-    if commands[0][0] in _TASK_OPS or commands[0][0] == "change_job":
-        kind = NewTaskBatch if any(is_upgraded(data) for _, data in commands) else TaskBatch
+    form = max(format_of(data) for _, data in commands)
+    if form > 5 or commands[0][0] in _TASK_OPS or commands[0][0] == "change_job":
+        kind = {5: TaskBatch, 6: NewTaskBatch, 7: BatchOfFormat7}[form]
         return kind("batch", pack(commands), session=session, number=1, timeout=timeout)
     if len(commands) == 1:
         return StateCommand(*commands[0], session=session, number=1, timeout=timeout)

@@ -213,7 +213,7 @@ class Processes:
         for task_id, run in runs.items():
             if stopped and not run.overdue:
                 self._propose(EndAttempt(task_id, run.token, "stopped", time=time, cause="cut_off" if run.begun else ""), None)
-            elif tasks.upgraded and len(runs) == 1 and not run.begun and self._ports.has_begun(process, task_id, run.token):
+            elif not run.begun and not run.reserved and self._ports.has_begun(process, task_id, run.token):
                 self._propose(NoteAttempt(task_id, run.token, "begun"), None)  # it may have killed the process at once
 
     def _end_answered(self, process: str, session: str, proposed: LightFuture) -> None:

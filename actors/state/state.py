@@ -44,13 +44,23 @@ from coterie.actors.state.commands import (
     encode_result,
     of_row,
 )
+from coterie.actors.state.earlier import EarlierTable, migrated
 from coterie.actors.state.expiry import Elapsed
 from coterie.actors.state.job_commands import ChangeJob, SkipMissedRuns
 from coterie.actors.state.jobs import JobChanged, JobRecord, JobTable
 from coterie.actors.state.locks import LockGranted, LockRequest, LockTable
 from coterie.actors.state.maps import KeyChanged, MapTable, StoredValue, sorted_keys
 from coterie.actors.state.ownership import Lost, Owned, Ownership
-from coterie.actors.state.task_commands import AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, NoteAttempt, UpgradeTasks, Work
+from coterie.actors.state.task_commands import (
+    AdvanceTasks,
+    ChangeTasks,
+    EndAttempt,
+    Enqueue,
+    NoteAttempt,
+    SetTaskPolicy,
+    UpgradeTasks,
+    Work,
+)
 from coterie.actors.state.tasks import TaskAssigned, TaskEnded, TaskTable, TaskTrouble
 from coterie.proto.command import UnknownCommand
 
@@ -68,6 +78,8 @@ class SharedState:
         skipped: See `commands.SkipRevisions`.
         epoch: See `commands.SkipTo`.
         term: The term of the leader that times the leases.
+        format: The format of the log that the commands have begun: 5, 6 or 7.
+        tasks: They follow the rules of `format`. Only this class chooses between those.
         changes: What the commands have changed, in order. The caller must empty the list.
     """
 
@@ -78,7 +90,6 @@ class SharedState:
         self.maps = MapTable(self.changes.append)
         self.locks = LockTable(self.ownership, self.changes.append)
         self.jobs = JobTable(self.ownership, self.changes.append)
-        self.tasks = TaskTable(self.ownership, self.changes.append)
         self._commands: dict[type[Command], Callable[[Any, int], Result]] = {
             PutKey: self.maps.put,
             Delete: self.maps.delete,
@@ -99,14 +110,35 @@ class SharedState:
             ExpireLeases: self._expire_leases,
             SkipRevisions: self._skip_revisions,
             SkipTo: self._skip_to,
-            Enqueue: self.tasks.enqueue,
-            Work: self.tasks.work,
-            EndAttempt: self.tasks.end_attempt,
-            UpgradeTasks: self.tasks.upgrade,
-            NoteAttempt: self.tasks.note_attempt,
-            AdvanceTasks: self.tasks.advance,
-            ChangeTasks: self.tasks.change,
+            UpgradeTasks: self._begin_format_6,
+            SetTaskPolicy: self._set_task_policy,
         }
+        self._use(EarlierTable(self.ownership, self.changes.append), 5)
+
+    def _use(self, tasks: TaskTable | EarlierTable, form: int) -> None:
+        self.tasks = tasks
+        self.format = form
+        self._commands |= {
+            Enqueue: tasks.enqueue,
+            Work: tasks.work,
+            EndAttempt: tasks.end_attempt,
+            NoteAttempt: tasks.note_attempt,
+            AdvanceTasks: tasks.advance,
+            ChangeTasks: tasks.change,
+        }
+
+    def _begin_format_6(self, command: UpgradeTasks, index: int) -> Result:
+        if isinstance(self.tasks, TaskTable):  # from an earlier leader
+            return NOTHING
+        self.format = 6
+        return self.tasks.upgrade(command, index)
+
+    def _set_task_policy(self, command: SetTaskPolicy, index: int) -> Result:
+        if isinstance(self.tasks, EarlierTable):
+            self._use(migrated(self.tasks, command, index), 7)
+        elif command != self.tasks.policy:
+            self._use(TaskTable.of_store(self.tasks, command), 7)
+        return Done(index)
 
     def apply(self, index: int, op: str, data: bytes) -> bytes:
         """Apply a command, and return its encoded result, which may be Refused.
@@ -114,7 +146,7 @@ class SharedState:
         Raises UnknownCommand if this node must be upgraded.
         """
         try:
-            command = decode(op, data, self.tasks.upgraded)
+            command = decode(op, data, self.format)
         except InvalidRequest as error:
             result: Result = Refused(str(error))
         else:
@@ -273,8 +305,12 @@ class SharedState:
             self.locks.load(name, [of_row(LockRequest, values) for values in requests])
         elif kind in ("job", "controlled_job"):
             self.jobs.load(JobRecord.load(row))
+        elif kind == "task_policy":  # the first row of tasks in format 7
+            self._use(TaskTable.of_row(self.ownership, self.changes.append, row), 7)
         elif kind in ("task_order", "task_format", "task_queue", "tasks"):
             self.tasks.load(kind, row)
+            if kind == "task_format":
+                self.format = 6
         else:
             raise UnknownCommand(f"shared state: the snapshot contains {kind!r} in a format that this version does not know")
 

@@ -1,11 +1,12 @@
 """The commands of tasks, and the record of a task. `commands` encodes them.
 
-Times are milliseconds since the epoch, on the clock of the sender. The commands belong to format 5 of the log. Format 6 appends the
-fields after `time` or `trace`, which have no effect before `UpgradeTasks`. `needs_upgrade` says which of them must not be ignored.
+Times are milliseconds since the epoch, on the clock of the sender. Processes and nodes of other versions read these by position,
+so a field is never moved or removed. `format_needed` says which format of the log a command needs.
 """
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Sequence
 from typing import Any, Final, Literal, NamedTuple
 
@@ -13,10 +14,11 @@ import msgspec
 
 # These limits are part of the protocol, since nodes with other limits would give other results.
 MAX_ARGUMENTS: Final = 1 << 20  # bytes of a task's arguments, and of its result
+MAX_MESSAGE: Final = 16 << 20  # bytes of the arguments in an `Enqueue` of format 7
 TASK_OVERHEAD: Final = 400  # bytes that each task counts besides its id, key, arguments and result
 HEADER_OVERHEAD: Final = 150  # bytes that each header counts besides its name and value
 MAX_OPEN_BYTES: Final = 320 << 20  # of all tasks that wait or run
-MAX_ENDED_BYTES: Final = 64 << 20  # of all results, and again of all failed tasks. Format 5 has this once for both
+MAX_ENDED_BYTES: Final = 64 << 20  # of all results, and again of all failed tasks
 MAX_HEADERS: Final = 32  # of one task
 MAX_HEADER_BYTES: Final = 16 << 10  # of their names and values together
 MAX_PRIORITY: Final = 100  # and the lowest is its negative
@@ -24,18 +26,43 @@ MAX_HOOKS: Final = 16  # of one name
 MAX_SHORT: Final = 255  # characters of a label, of the name of a queue or a function, and of the text of a progress
 MAX_QUEUES: Final = 1000  # names of tasks
 MAX_STEP: Final = 2000  # tasks that one `AdvanceTasks` or `ChangeTasks` changes
-MAX_DECLINED: Final = 125  # times that a task is handed back as undecodable before it fails, which takes ten minutes
-FROZEN_TIME: Final = 300_000  # milliseconds for which a task waits for a process that doesn't answer
+MAX_DECLINED: Final = 125  # see `SetTaskPolicy.declines`; it takes ten minutes
 LEAVING: Final = -1  # the slots of a process that stops gracefully
 HOOK_PREFIX: Final = "coterie.on_task_failed:"  # of the name of a task that calls a hook; see `Work.hooks`
 THREADS, CHILDREN = "threads", "children"  # the pools of a process; see `Work.pool`
 
 TaskState = Literal["delayed", "waiting", "running", "succeeded", "failed", "cancelled"]
 ENDED: Final = frozenset({"succeeded", "failed", "cancelled"})
-ENDINGS: Final = ("succeeded", "raised", "rejected", "postponed", "stopped", "hung")  # see `EndAttempt`
 ACTIONS: Final = ("cancel", "retry", "delete", "hasten", "pause", "resume")  # see `ChangeTasks`
-CAUSES: Final = ("", "unstarted", "expired", "undecodable", "cut_off", "frozen", "abandoned")  # see `EndAttempt`
 EVENTS: Final = ("begun", "overdue", "progress")  # see `NoteAttempt`
+
+
+class Outcome(enum.Enum):
+    """What an `EndAttempt` reports. The value is its `ending` and its `cause`."""
+
+    # The function was called.
+    SUCCEEDED = "succeeded", ""  # `data` is the result. With an `error`, the result could not be stored
+    RAISED = "raised", ""  # or passed its timeout. It runs again at `due`. No other outcome uses a retry
+    REJECTED = "rejected", ""  # the task fails for good
+    POSTPONED = "postponed", ""  # it runs again at `due`
+    STOPPED = "stopped", ""  # it was asked to stop, and runs again at once
+    CUT_OFF = "stopped", "cut_off"  # the same, after it has outlasted the grace period of a stop
+    THAWED = "raised", "frozen"  # its timeout has passed while the process was frozen, perhaps by another task
+
+    # The function was not called, so the attempt doesn't count.
+    UNSTARTED = "stopped", "unstarted"
+    EXPIRED = "stopped", "expired"  # by the clock of the process. The task waits until the leader's clock has decided
+    UNDECODABLE = "postponed", "undecodable"  # by this process. Another one may have the right version of the function
+
+    # The node reports these for a process that has not ended an attempt after its timeout.
+    UNNOTICED = "hung", ""  # the process has never asked about the attempt, so it has not begun
+    FROZEN = "hung", "frozen"  # the process may have begun it
+    ABANDONED = "hung", "abandoned"  # the process has been frozen for `SetTaskPolicy.frozen`
+
+
+_OUTCOMES: Final = {outcome.value: outcome for outcome in Outcome}
+ENDINGS: Final = tuple(dict.fromkeys(ending for ending, _ in _OUTCOMES))
+CAUSES: Final = tuple(dict.fromkeys(cause for _, cause in _OUTCOMES))
 
 
 class Enqueue(NamedTuple):
@@ -116,23 +143,8 @@ class EndAttempt(NamedTuple):
     Returns Done, with revision 0 if the attempt with this token has ended before.
 
     Attributes:
-        ending: One of these:
-            succeeded: `data` is the result. With an `error`, the result could not be stored.
-            raised: The task runs again at `due`, if it has retries left.
-            rejected: The task fails for good.
-            postponed: The task runs again at `due`. The attempt doesn't count.
-            stopped: The task runs again at once. The attempt doesn't count.
-            hung: Like `raised`, from the node of a process that has not ended the attempt in time. The process must register again.
-        data: With the other endings, notes that the task keeps as its `result`, for later attempts. Empty: earlier notes stay.
-        cause: Refines the ending. One of these, or "":
-            unstarted: With `stopped`: the function was not called.
-            expired: The same, but the task is delayed until the next `AdvanceTasks`. So the leader's clock decides whether `expires` has
-                passed, and other tasks can start before a suspect.
-            undecodable: With `postponed`: the function was not called, because this process can't decode the task. Another one may.
-            cut_off: With `stopped`: the process stops, and the function has outlasted its grace period.
-            frozen: With `hung`: the process may have begun the attempt, and doesn't answer. The task stays with it.
-                With `raised`: the timeout has passed while the process was frozen, perhaps by another task.
-            abandoned: With `hung`: the process has been frozen for too long.
+        ending, cause: See `Outcome`.
+        data: The result. After a failure, notes that the task keeps as its `result`. Empty: earlier notes stay.
     """
 
     id: str
@@ -143,6 +155,11 @@ class EndAttempt(NamedTuple):
     due: int = 0
     time: int = 0
     cause: str = ""
+
+    @property
+    def outcome(self) -> Outcome:
+        """The outcome. A cause that doesn't belong to the ending has no effect."""
+        return _OUTCOMES.get((self.ending, self.cause)) or _OUTCOMES[self.ending, ""]
 
 
 class NoteAttempt(NamedTuple):
@@ -168,6 +185,26 @@ class NoteAttempt(NamedTuple):
 
 class UpgradeTasks(NamedTuple):
     """Apply the rules of format 6 from here on. From the leader; see `task_format`."""
+
+
+class SetTaskPolicy(NamedTuple):
+    """Set the numbers in the rules for tasks. The first one begins format 7.
+
+    The leader proposes its own whenever the state has others. So changing a number needs no new format.
+
+    Attributes:
+        deaths: A task fails when its process has died under it so often in a row.
+        spaced_after: Tasks with so many deaths start one after the other in each process.
+        head_start: Milliseconds for which such a task keeps the next one waiting. It doubles with each further death.
+        frozen: Milliseconds for which a task waits for a process that doesn't answer.
+        declines: How often a task is handed back as undecodable before it fails.
+    """
+
+    deaths: int = 10
+    spaced_after: int = 2
+    head_start: int = 10_000
+    frozen: int = 300_000
+    declines: int = MAX_DECLINED
 
 
 class AdvanceTasks(NamedTuple):
@@ -200,7 +237,7 @@ class ChangeTasks(NamedTuple):
     force: bool = False
 
 
-TaskCommand = Enqueue | Work | EndAttempt | NoteAttempt | UpgradeTasks | AdvanceTasks | ChangeTasks
+TaskCommand = Enqueue | Work | EndAttempt | NoteAttempt | UpgradeTasks | SetTaskPolicy | AdvanceTasks | ChangeTasks
 TASK_OPS: Final[dict[str, type[Any]]] = {
     "enqueue": Enqueue,
     "work": Work,
@@ -209,6 +246,7 @@ TASK_OPS: Final[dict[str, type[Any]]] = {
     "change_tasks": ChangeTasks,
     "note_attempt": NoteAttempt,
     "upgrade_tasks": UpgradeTasks,
+    "set_task_policy": SetTaskPolicy,
 }
 FIELDS_IN_5: Final[dict[type[Any], int]] = {Enqueue: 7, Work: 10, EndAttempt: 7, ChangeTasks: 4}
 
@@ -216,6 +254,13 @@ FIELDS_IN_5: Final[dict[type[Any], int]] = {Enqueue: 7, Work: 10, EndAttempt: 7,
 def is_optional(header: str) -> bool:
     """Return whether a header only serves tracing, so that it may be dropped."""
     return header in ("baggage", "traceparent", "tracestate") or header.startswith("sentry-")
+
+
+def format_needed(command: object) -> int:
+    """Return the first format of the log in which a command has the right effect."""
+    if isinstance(command, Enqueue) and len(command.arguments) > MAX_ARGUMENTS:
+        return 7
+    return 6 if needs_upgrade(command) else 5
 
 
 def needs_upgrade(command: object) -> bool:
@@ -241,18 +286,36 @@ class Progress(NamedTuple):
     text: str = ""
 
 
+class Phase(enum.Enum):
+    """What the cluster knows about a running attempt.
+
+    In each phase, the attempt has its slot and its key, and only its token can end it.
+    """
+
+    # The process has the task, and may have called the function unless it must `confirm`. Its death doesn't count.
+    OFFERED = enum.auto()
+    # The function has been called. The task can't expire, and the death of its process counts.
+    BEGUN = enum.auto()
+    # The function is past its timeout, and the process waits for its end. The attempt has failed, whatever happens to the process.
+    OVERDUE = enum.auto()
+    # The timeout has passed, and the process doesn't answer. It has no registration, so it gets no tasks.
+    FROZEN = enum.auto()
+
+
 class Assignment(msgspec.Struct, array_like=True, gc=False, frozen=True, omit_defaults=True):
     """The process that runs a task.
 
     Attributes:
         cancelled: Its function should stop. `forced`: its child process should be killed.
         pool: See `Work`.
-        confirm: The process must record the start in the log before it calls the function.
-        begun: The function is known to have been called. See `NoteAttempt`.
-        crowded: The process has ended with other work under way, so this task may be innocent.
-        overdue: When the attempt was found to be past its timeout, or 0. `frozen`: its process doesn't answer.
-        alone: Milliseconds for which the process gets no other task. They end at `alone_until`, which is 0 until the leader has set it.
         reserved: The process has no free slot yet. It hands the task back unless one becomes free at once.
+        confirm: The process must record the start in the log before it calls the function.
+        alone, alone_until: Only for `earlier`.
+        begun: The function is known to have been called. See `NoteAttempt`.
+        crowded: Its process was found frozen with several tasks, so a timeout may be the fault of another.
+        overdue: When the attempt was found to be past its timeout, or 0. `frozen`: its process doesn't answer.
+        head_start: Milliseconds for which the process gets no other task with repeated deaths. 0 when they are over.
+        head_start_until: Their end on the leader's clock. 0 until the leader has set it.
     """
 
     node: str
@@ -272,6 +335,19 @@ class Assignment(msgspec.Struct, array_like=True, gc=False, frozen=True, omit_de
     crowded: bool = False
     overdue: int = 0
     frozen: bool = False
+    head_start: int = 0
+    head_start_until: int = 0
+
+    @property
+    def phase(self) -> Phase:
+        if self.overdue:
+            return Phase.FROZEN if self.frozen else Phase.OVERDUE
+        return Phase.BEGUN if self.begun else Phase.OFFERED
+
+    @property
+    def uncalled(self) -> bool:
+        """Whether the function has certainly not been called."""
+        return self.confirm and not self.begun
 
 
 # Snapshots contain the fields in this order. Half a million of these must fit into memory, and load within seconds.
@@ -281,18 +357,19 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False, omit_defaults=True, 
     Attributes:
         order: Unique. Rises with the moment at which the task became due, or ended. Records compare by it.
         turn: Its position among the tasks of its key. 0 until it is first due.
-        attempt: How often it was given to a process. Format 6 doesn't count if the process has said that it did not call the function.
+        attempt: How often it was given to a process, without the attempts that certainly did not call the function.
         failures: How many attempts count against its retries.
-        forgiven: Whether it has had its one attempt that ended with the lease of a silent host, and did not count.
+        forgiven: Only for `earlier`.
         result: What its function has returned. Until then, the notes of a failed attempt. See `EndAttempt`.
         error: Why the last attempt failed, or why the task was cancelled.
         label, headers, priority, expires, timeout, queue: See `Enqueue`.
         progress: That of the latest attempt.
-        deaths: How often in a row its process has ended during its attempt. Above 0, the task is a suspect.
+        deaths: How often in a row its process has died under it.
         stops: How often a graceful stop has cut it off.
         pause: The milliseconds of its delay, until the leader has checked `due` against its own clock. Otherwise 0.
         declined: How often in a row a process has handed it back as undecodable. `decliners` are those processes.
         awaits: The token of an attempt whose process may be frozen. The delay ends when that process answers.
+        rank: Among tasks that wait for a head start, the highest goes first. It is the token of an interrupted attempt.
     """
 
     order: int
@@ -325,6 +402,7 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False, omit_defaults=True, 
     declined: int = 0
     decliners: tuple[str, ...] = ()
     awaits: int = 0
+    rank: int = 0
 
     @property
     def size(self) -> int:

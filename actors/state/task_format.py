@@ -1,7 +1,7 @@
-"""Begins format 6 of the log, and keeps back the commands that need it.
+"""Begins new formats of the log, and keeps back the commands that need them.
 
-Nodes of version 0.2.0 apply the commands for tasks by the rules of format 5, and all nodes must agree. So the new rules begin at one
-command, `UpgradeTasks`, which the leader proposes when tasks are in use and no member runs an earlier version.
+All nodes must apply each command by the same rules. So new rules begin at one command, which the leader proposes when they are wanted
+and no member runs an earlier version: `UpgradeTasks` for format 6, and `SetTaskPolicy` for format 7.
 """
 
 from __future__ import annotations
@@ -20,17 +20,21 @@ from coterie.actors.state.messages import StateCommand
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.processes import Propose
 from coterie.actors.state.state import SharedState
-from coterie.actors.state.task_commands import AdvanceTasks, UpgradeTasks
+from coterie.actors.state.task_commands import AdvanceTasks, SetTaskPolicy, UpgradeTasks
 
 PAUSE: Final = 0.5  # seconds between two attempts to begin the format
 PATIENCE: Final = 2.0  # seconds for which the first commands of a cluster wait for the format, although they don't need it
-NEW_OPTIONS: Final = "queues, priorities, expiry, headers, progress, hooks, forced cancels and timeouts for one call"
+POLICY: Final = SetTaskPolicy()  # of this version
+FEATURES: Final = {
+    6: "queues, priorities, expiry, headers, progress, hooks, forced cancels and timeouts for one call",
+    7: "stores and messages of more than 1 MiB",
+}
 
 
 class _Held(NamedTuple):
     message: StateCommand
     reply: LightFuture
-    needs: bool
+    needs: int  # a format
     deadline: float
     until: float
 
@@ -56,7 +60,7 @@ class TaskFormat:
         self.applied()
 
     def applied(self) -> None:
-        if self._held or self._may_upgrade:
+        if self._held or self._upgrade is not None:
             self.wake_at = -math.inf
 
     @property
@@ -68,23 +72,33 @@ class TaskFormat:
         return unknown if self.state.tasks.used else unknown - topology.silent
 
     @property
-    def _may_upgrade(self) -> bool:
-        tasks, topology = self.state.tasks, self._topology
-        return topology.leads and not tasks.upgraded and (tasks.used or tasks.wanted) and not (topology.behind or self._unknown)
+    def _upgrade(self) -> UpgradeTasks | SetTaskPolicy | None:
+        """The command that this node should propose now."""
+        tasks = self.state.tasks
+        topology = self._topology
+        if self.state.format == 7:
+            return POLICY if topology.leads and tasks.policy != POLICY else None
+        if not topology.leads or not (tasks.used or tasks.wanted) or topology.behind or self._unknown:
+            return None
+        if topology.outdated:
+            return UpgradeTasks() if self.state.format == 5 else None
+        return POLICY
 
-    def hold(self, message: StateCommand, reply: LightFuture, needs: bool, timeout: float) -> bool:
+    def hold(self, message: StateCommand, reply: LightFuture, needs: int, timeout: float) -> bool:
         """Keep a request for tasks back until the format has begun, if that is right.
 
         Args:
-            needs: Whether format 5 can't express the request.
+            needs: The first format that can express the request.
 
         Returns:
             False if the caller must propose it now.
         """
-        if not needs and (self.state.tasks.used or self._topology.behind or message.again):
+        possible = needs <= self.state.format
+        if possible and (self.state.tasks.used or self._topology.behind or message.again):
             return False
         now = self._ports.now()
-        self._held.append(_Held(message, reply, needs, now + timeout, now + (timeout if needs else min(PATIENCE, timeout / 2))))
+        patience = min(PATIENCE, timeout / 2) if possible else timeout
+        self._held.append(_Held(message, reply, needs, now + timeout, now + patience))
         self.wake_at = -math.inf
         return True
 
@@ -98,25 +112,26 @@ class TaskFormat:
                 self._ask_at = now + PAUSE
                 self._ports.when_done(self._propose(AdvanceTasks(0), None), partial(self._asked, tuple(self._held)))
             self.wake_at = min(self._ask_at, *(each.until for each in self._held))
-        if self._may_upgrade:
+        if (upgrade := self._upgrade) is not None:
             if now >= self._upgrade_at:
                 self._upgrade_at = now + PAUSE
-                self._propose(UpgradeTasks(), None)
+                self._propose(upgrade, None)
             self.wake_at = min(self.wake_at, self._upgrade_at)
 
     def _decide(self, held: _Held, now: float) -> None:
-        behind = self._topology.behind
+        behind = self._topology.outdated if held.needs == 7 else self._topology.behind
+        begun = self.state.format >= max(6, held.needs)
         if now >= held.deadline:
             names = ", ".join(sorted(self._unknown))
             why = f"the version of {names} is unknown; start that node, or remove it from the quorum" if names else "no leader answered"
             self._fail(held, NoQuorum(f"nothing was changed within the deadline: {why}", reason="no_leader"))
-        elif self.state.tasks.upgraded or (not held.needs and (behind or now >= held.until)):
+        elif begun or (held.needs == 5 and (behind or now >= held.until)):
             try:
                 self._admit(attrs.evolve(held.message, timeout=held.deadline - now), held.reply)
             except CoterieError as error:
                 held.reply.fail(error)
         elif behind:
-            text = f"some nodes run a version of coterie without {NEW_OPTIONS} ({', '.join(sorted(behind))})"
+            text = f"some nodes run a version of coterie without {FEATURES[held.needs]} ({', '.join(sorted(behind))})"
             self._fail(held, InvalidRequest(f"{text}; nothing was changed: upgrade all nodes first"))
         else:
             self._held.append(held)

@@ -19,7 +19,7 @@ from coterie.actors.state.commands import RETRY, decode
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.processes import Propose
 from coterie.actors.state.state import Change, SharedState
-from coterie.actors.state.task_commands import ENDED, FROZEN_TIME, EndAttempt, NoteAttempt
+from coterie.actors.state.task_commands import ENDED, EndAttempt, NoteAttempt
 from coterie.actors.state.tasks import TaskAssigned, TaskEnded, TaskTrouble
 from coterie.proto.command import UnknownCommand
 
@@ -143,11 +143,11 @@ class TaskNode:
             due, cause = timer.since + 1.1 * run.timeout + HUNG_AFTER, "frozen" if timer.asked or run.token < self.knows_from else ""
             if run.frozen:
                 timer.frozen_at = now if timer.frozen_at is None else timer.frozen_at
-                due, cause = timer.frozen_at + FROZEN_TIME / 1000, "abandoned"
+                due, cause = timer.frozen_at + self._state.tasks.policy.frozen / 1000, "abandoned"
             due = max(due, timer.proposed_at + RETRY, timer.reported_at + REPORT_TIME)
             if now >= due:
                 timer.proposed_at, due = now, now + RETRY
-                if self._state.tasks.upgraded and not run.begun and self._ports.has_begun(run.process, task.id, run.token):
+                if not run.begun and self._ports.has_begun(run.process, task.id, run.token):
                     self._propose(NoteAttempt(task.id, run.token, "begun"), None)
                 error = f"its process on {self._node} did not end the attempt after timeout={run.timeout:g} s"
                 self._propose(EndAttempt(task.id, run.token, "hung", error=error, time=int(self._ports.wall() * 1000), cause=cause), None)

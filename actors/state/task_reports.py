@@ -17,9 +17,9 @@ from coterie.actors.messages import TaskQueueStatus
 from coterie.actors.state import positions, task_warnings
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.task_commands import CHILDREN, TaskRecord
-from coterie.actors.state.task_queue import TaskQueue, Worker
 from coterie.actors.state.task_warnings import DEFAULT_QUEUE, DJANGO, UNNAMED, Finding, Overdue, label_of, options_of
-from coterie.actors.state.tasks import TaskTable
+from coterie.actors.state.tasks.queue import TaskQueue, Worker
+from coterie.actors.state.tasks.store import TaskStore
 
 MAX_PAGE: Final = 1000  # tasks in one list
 
@@ -85,7 +85,7 @@ def _overdue(queue: TaskQueue, running: Sequence[TaskRecord]) -> list[Overdue]:
     return waited_for + left
 
 
-def _status(table: TaskTable, queue: TaskQueue, running: Sequence[TaskRecord], overdue: Sequence[Overdue], now: int) -> TaskQueueStatus:
+def _status(table: TaskStore, queue: TaskQueue, running: Sequence[TaskRecord], overdue: Sequence[Overdue], now: int) -> TaskQueueStatus:
     counts, workers, following = queue.counts, queue.living, table.next_ready(queue)
     shares = [min(1.0, max(0.0, each.done / each.total)) for task in running if (each := task.progress) and each.total]
     frozen = sum(call.frozen for call in overdue)
@@ -108,7 +108,7 @@ def _status(table: TaskTable, queue: TaskQueue, running: Sequence[TaskRecord], o
         held=len(queue.held),
         overdue=len(overdue) - frozen,
         frozen=frozen,
-        suspects=len(queue.suspects),
+        suspects=len(queue.interrupted),
         cut_off=len(queue.cut_off),
         undecodable=len(queue.declined),
         options=len(set(map(options_of, workers))),
@@ -116,11 +116,11 @@ def _status(table: TaskTable, queue: TaskQueue, running: Sequence[TaskRecord], o
     )
 
 
-def _slots(table: TaskTable, worker: Worker) -> int:
+def _slots(table: TaskStore, worker: Worker) -> int:
     return min(worker.slots, table.pools[worker.node, worker.process, worker.pool].slots) if worker.pool else worker.slots
 
 
-def queue_of(table: TaskTable, queue: TaskQueue) -> str:
+def queue_of(table: TaskStore, queue: TaskQueue) -> str:
     """Return the queue of a name, by its newest worker or else by one of its tasks."""
     if queue.name.startswith(DJANGO):
         return queue.name.split(":", 2)[-1]
@@ -134,13 +134,13 @@ def queue_of(table: TaskTable, queue: TaskQueue) -> str:
 # -- lists ------------------------------------------------------------------------------------------------------------------------
 
 
-def described(table: TaskTable, task_id: str) -> TaskRecord | None:
+def described(table: TaskStore, task_id: str) -> TaskRecord | None:
     """Return a task with its label and its queue, even if its caller has sent none."""
     task = table.records.get(task_id)
     return task and replace(task, label=label_of(task), queue=queue_of(table, table.queues[task.name]))
 
 
-def listing(table: TaskTable, name: str, state: str, after: int, limit: int, queue: str = "", newest: bool = False) -> Callable[[], bytes]:
+def listing(table: TaskStore, name: str, state: str, after: int, limit: int, queue: str = "", newest: bool = False) -> Callable[[], bytes]:
     """Return a function that encodes a page of tasks as of now, for any thread.
 
     The page has the records whose `order` follows `after`, without arguments, headers and results. An empty filter matches all.

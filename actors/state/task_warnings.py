@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 
 from coterie.actors.messages import TaskQueueStatus
 from coterie.actors.state.task_commands import MAX_ENDED_BYTES, MAX_OPEN_BYTES, TaskRecord
-from coterie.actors.state.task_queue import TaskQueue, Worker
-from coterie.actors.state.tasks import TaskTable
+from coterie.actors.state.tasks.queue import TaskQueue, Worker
+from coterie.actors.state.tasks.store import TaskStore
 
 # The alerts in deploy/prometheus have the same three values.
 LONG_WAIT: Final = 300.0  # seconds
@@ -71,7 +71,7 @@ def _written(worker: Worker) -> dict[str, object]:
     return {"limit": worker.limit or None, "retries": worker.retries, "keep": f"{worker.keep / 1000:.12g}s", "timeout": timeout}
 
 
-def findings(table: TaskTable, status: TaskQueueStatus, overdue: Sequence[Overdue], served: Collection[str], now: int) -> Iterator[Finding]:
+def findings(table: TaskStore, status: TaskQueueStatus, overdue: Sequence[Overdue], served: Collection[str], now: int) -> Iterator[Finding]:
     """Yield the troubles of one name. `served` are the queues that have a worker."""
     queue = table.queues[status.name]
     for kind, number, text in (
@@ -112,7 +112,7 @@ def _stuck(queue: TaskQueueStatus, served: Collection[str]) -> Iterator[tuple[st
     yield kind, queue.waiting, f"waiting, the oldest for {_duration(queue.oldest)}, {why}"
 
 
-def _calls(table: TaskTable, overdue: Sequence[Overdue], now: int) -> Iterator[tuple[str, int, str]]:
+def _calls(table: TaskStore, overdue: Sequence[Overdue], now: int) -> Iterator[tuple[str, int, str]]:
     for frozen, kind, what, remedy in (
         (True, "frozen", "in a process that doesn't answer", "no retry starts for up to 5 min; end that process"),
         (False, "overdue", "and still running in a thread that keeps its slot", "wait for it or restart that process"),
@@ -124,13 +124,13 @@ def _calls(table: TaskTable, overdue: Sequence[Overdue], now: int) -> Iterator[t
             yield kind, len(calls), f"{text}; {remedy}, and give the function process=True so that a timeout can end it"
 
 
-def _repeated(table: TaskTable, queue: TaskQueue) -> Iterator[tuple[str, int, str]]:
+def _repeated(table: TaskStore, queue: TaskQueue) -> Iterator[tuple[str, int, str]]:
     for kind, ids, what, remedy in (
         (
             "suspect",
-            queue.suspects,
-            "suspected of killing their processes, and run alone",
-            "look for a crash or a lack of memory in the logs",
+            queue.interrupted,
+            "interrupted again and again by the death of their processes",
+            "look for a crash or a lack of memory in the logs, and give the cause process=True",
         ),
         (
             "cut_off",
@@ -162,7 +162,7 @@ def _workers(queue: TaskQueue, status: TaskQueueStatus) -> Iterator[tuple[str, i
         yield "options", len(workers), f"{text}; the first one's limit, retries and keep apply to all, so run the same version everywhere"
 
 
-def _ended(table: TaskTable, queue: TaskQueue, now: int) -> Iterator[tuple[str, int, str]]:
+def _ended(table: TaskStore, queue: TaskQueue, now: int) -> Iterator[tuple[str, int, str]]:
     totals, room = queue.totals, f"together may have {MAX_ENDED_BYTES >> 20} MiB"
     if totals["dropped"] and now - totals["dropped_at"] < 1000 * RECENT_DROP:
         yield (
@@ -205,7 +205,7 @@ def warning(finding: Finding) -> str:
     return f"task {finding.name!r}: {finding.number:,} {finding.text}"
 
 
-def _task(table: TaskTable, task_id: str) -> str:
+def _task(table: TaskStore, task_id: str) -> str:
     label = label_of(table.records[task_id]) if task_id in table.records else ""
     return f"{task_id!r} of {label}" if label else repr(task_id)
 

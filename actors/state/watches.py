@@ -288,7 +288,7 @@ class TaskWatch(WatchQueue):
                 size += task.size
         self._rest = bool(self._ids)
         lost = tuple((each.owned.kind, each.owned.name) for each in changes if isinstance(each, Lost))
-        return TaskChanges(msgspec.msgpack.encode(sorted(tasks)), lost, self._in_snapshot, state.tasks.upgraded)
+        return TaskChanges(msgspec.msgpack.encode(sorted(tasks)), lost, self._in_snapshot, state.format > 5)
 
 
 def _subject(change: Change) -> Subject:

@@ -453,7 +453,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $value }} tasks of {{ $labels.task }} may kill their processes"
-          description: "Their processes have ended repeatedly, so they run alone."
+          description: "Their processes have died under them repeatedly. They fail at the tenth death in a row."
           runbook: docs/monitoring.md#coterietasksuspects
 
       - alert: CoterieTasksCutOff

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import random
+import sys
 
 import pytest
 
-from coterie.actors.state import tasks
 from coterie.actors.state.commands import NOTHING, BeginTerm, Counted, Done, EndProcess, ExpireLeases, Refused, Taken, decode_result, encode
+from coterie.actors.state.earlier import table
 from coterie.actors.state.state import SharedState
-from coterie.actors.state.task_commands import LEAVING, TASK_OVERHEAD, AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, Work
+from coterie.actors.state.task_commands import LEAVING, TASK_OVERHEAD, AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, SetTaskPolicy, Work
 
 NOW, HOUR = 1_800_000_000_000, 3_600_000
 
@@ -35,15 +36,25 @@ class State(SharedState):
         return self.tasks.records[task_id].state
 
 
+@pytest.fixture(params=[5, 7], ids="format {}".format)
+def state(request):
+    state = State()
+    if request.param == 7:
+        state.do(SetTaskPolicy())
+    return state
+
+
 @pytest.fixture
-def state():
+def old():
+    """A state of format 5, whose rules for deaths and budgets differ from today's."""
     return State()
 
 
 def test_a_task_starts_with_the_command_that_enqueues_it(state):
     state.work()
-    assert state.enqueue("a") == Done(2)
-    assert state.tasks.running["a"].run.token == 2
+    token = state.revision + 1
+    assert state.enqueue("a") == Done(token)
+    assert state.tasks.running["a"].run.token == token
 
 
 def test_a_process_gets_tasks_only_for_free_slots_and_in_order(state):
@@ -113,21 +124,22 @@ def test_an_id_protects_a_task_until_its_result_is_forgotten(state):
     state.enqueue("a")
     state.end("a")
     assert (state.enqueue("a"), state.enqueue("a", name="other")) == (NOTHING, Taken("mail"))
+    state.do(AdvanceTasks(NOW))
     state.do(AdvanceTasks(NOW + 1000))
     assert state.enqueue("a") != NOTHING
 
 
-def test_a_death_is_an_attempt_but_a_planned_stop_is_not(state):
-    state.enqueue("a")
+def test_in_format_5_a_death_is_an_attempt_but_a_planned_stop_is_not(old):
+    old.enqueue("a")
     for process in "pqr":
-        state.work(process, retries=1)
-        state.work(process, LEAVING)
-        state.do(EndProcess("n1", process))
+        old.work(process, retries=1)
+        old.work(process, LEAVING)
+        old.do(EndProcess("n1", process))
     for process in "st":
-        state.work(process, retries=1)
-        assert state.running == {"a": process}
-        state.do(EndProcess("n1", process))
-    task = state.tasks.records["a"]
+        old.work(process, retries=1)
+        assert old.running == {"a": process}
+        old.do(EndProcess("n1", process))
+    task = old.tasks.records["a"]
     assert (task.state, task.attempt, task.arguments, task.error) == (
         "failed",
         5,
@@ -136,13 +148,13 @@ def test_a_death_is_an_attempt_but_a_planned_stop_is_not(state):
     )
 
 
-def test_a_task_that_went_to_a_silent_host_runs_although_it_has_no_retries(state):
-    state.do(BeginTerm(1))
-    state.enqueue("a")
+def test_in_format_5_a_task_that_went_to_a_silent_host_runs_although_it_has_no_retries(old):
+    old.do(BeginTerm(1))
+    old.enqueue("a")
     for expected in ("waiting", "failed"):
-        state.work(retries=0)
-        state.do(ExpireLeases(1, state.revision, {"n1": 10.0}))
-        assert state.state("a") == expected
+        old.work(retries=0)
+        old.do(ExpireLeases(1, old.revision, {"n1": 10.0}))
+        assert old.state("a") == expected
 
 
 def test_an_old_attempt_can_not_end_a_later_one(state):
@@ -153,11 +165,11 @@ def test_an_old_attempt_can_not_end_a_later_one(state):
     assert state.do(EndAttempt("a", token, "succeeded")) == NOTHING and state.state("a") == "running"
 
 
-def test_a_hung_attempt_takes_its_process_out_of_service(state):
-    state.work("paused")
-    state.enqueue("a")
-    state.end("a", "hung")
-    assert (state.running, state.tasks.records["a"].failures) == ({}, 1)
+def test_in_format_5_a_hung_attempt_takes_its_process_out_of_service(old):
+    old.work("paused")
+    old.enqueue("a")
+    old.end("a", "hung")
+    assert (old.running, old.tasks.records["a"].failures) == ({}, 1)
 
 
 def test_operators_pause_cancel_retry_and_delete(state):
@@ -176,22 +188,22 @@ def test_operators_pause_cancel_retry_and_delete(state):
 
 
 def test_a_full_queue_refuses_new_tasks_and_goes_on(state, monkeypatch):
-    monkeypatch.setattr(tasks, "MAX_OPEN_BYTES", 2 * (TASK_OVERHEAD + 10))
+    monkeypatch.setattr(sys.modules[type(state.tasks).__module__], "MAX_OPEN_BYTES", 2 * (TASK_OVERHEAD + 10))
     state.work()
     assert isinstance(state.enqueue("a", "b", "c"), Refused)
     state.end("a")
     assert isinstance(state.enqueue("c"), Done)
 
 
-def test_results_go_before_failed_tasks(state, monkeypatch):
-    monkeypatch.setattr(tasks, "MAX_ENDED_BYTES", 2 * (TASK_OVERHEAD + 10))
-    state.work()
+def test_in_format_5_results_go_before_failed_tasks(old, monkeypatch):
+    monkeypatch.setattr(table, "MAX_ENDED_BYTES", 2 * (TASK_OVERHEAD + 10))
+    old.work()
     kept = []
     for name, ending in zip("abcde", ("rejected", "succeeded", "succeeded", "rejected", "rejected"), strict=True):
-        state.enqueue(name)
-        state.end(name, ending)
-        kept.append("".join(state.tasks.records))
-    assert kept == ["a", "ab", "ac", "ad", "de"] and state.tasks.queues["mail"].totals["dropped"] == 1
+        old.enqueue(name)
+        old.end(name, ending)
+        kept.append("".join(old.tasks.records))
+    assert kept == ["a", "ab", "ac", "ad", "de"] and old.tasks.queues["mail"].totals["dropped"] == 1
 
 
 def random_command(rng, state):

@@ -1,4 +1,4 @@
-"""What a node does about tasks: it begins format 6, and watches their processes."""
+"""What a node does about tasks: it begins new formats, and watches their processes."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from coterie.actors.errors import DiskFull, InvalidRequest, NoQuorum
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import presence
 from coterie.actors.state.commands import Granted, decode_result
-from coterie.actors.state.messages import NewTaskBatch, ProcessStarted, ReleaseEnded, TaskBatch, request
-from coterie.actors.state.task_commands import HOOK_PREFIX, LEAVING, ChangeTasks, EndAttempt, Enqueue, NoteAttempt, UpgradeTasks, Work
+from coterie.actors.state.messages import BatchOfFormat7, NewTaskBatch, ProcessStarted, ReleaseEnded, TaskBatch, request
+from coterie.actors.state.task_commands import HOOK_PREFIX, LEAVING, ChangeTasks, EndAttempt, Enqueue, NoteAttempt, SetTaskPolicy, UpgradeTasks, Work
 from tests.unit.state_cores import Driven
 from tests.unit.test_task_runs import Upgraded
 
@@ -22,14 +22,15 @@ NEW = [
 ]
 
 
-def leader(known=SERVERS, behind=()):
+def leader(known=SERVERS, behind=(), outdated=()):
     node = Driven("n1")
-    set_members(node, known, behind)
+    set_members(node, known, behind, outdated)
     return node
 
 
-def set_members(node, known=SERVERS, behind=()):
-    node.ask(Topology(term=1, leader_id="n1", leads=True, servers=SERVERS, makes=dict.fromkeys(known, True), behind=frozenset(behind)))
+def set_members(node, known=SERVERS, behind=(), outdated=()):
+    old = {"behind": frozenset(behind), "outdated": frozenset({*behind, *outdated})}
+    node.ask(Topology(term=1, leader_id="n1", leads=True, servers=SERVERS, makes=dict.fromkeys(known, True), **old))
 
 
 def send(node, command):
@@ -65,9 +66,38 @@ def test_tasks_go_on_in_format_5_while_a_server_may_be_old():
     node.run(60)
     with pytest.raises(NoQuorum, match="the version of n3 is unknown"):
         waiting.get(timeout=0)
-    assert UpgradeTasks not in map(type, node.proposed) and list(node.state.tasks.records) == ["a"]
+    assert {UpgradeTasks, SetTaskPolicy}.isdisjoint(map(type, node.proposed)) and list(node.state.tasks.records) == ["a"]
     set_members(node)
-    assert node.state.tasks.upgraded
+    assert node.state.format == 7
+
+
+def test_format_6_lasts_while_a_node_runs_its_version():
+    node, large = leader(outdated=("n3",)), Enqueue("b", "mail", bytes((1 << 20) + 1))
+    send(node, NEW[0]).get(timeout=0)
+    assert type(request(large)) is BatchOfFormat7, "a node of version 0.3.0 must refuse it too"
+    with pytest.raises(InvalidRequest, match=r"more than 1 MiB \(n3\); nothing was changed"):
+        send(node, large).get(timeout=0)
+    assert node.state.format == 6
+    set_members(node)
+    send(node, large).get(timeout=0)
+    assert (node.state.format, list(node.state.tasks.records)) == (7, ["a", "b"])
+
+
+def test_a_leader_sets_the_policy_of_its_version():
+    node = leader()
+    node.apply(SetTaskPolicy(deaths=3))
+    node.run(1)
+    assert node.state.tasks.policy == SetTaskPolicy()
+
+
+def test_a_node_records_no_start_of_an_attempt_in_format_5(tmp_path):
+    presence.announce(tmp_path, "p")
+    node = Driven(directory=tmp_path)
+    node.apply(Work("mail", "n1", "p", 1, 10.0), Enqueue("a", "mail", b""))
+    presence.note_begun("p", "a", node.state.tasks.running["a"].run.token)
+    presence.withdraw("p")
+    node.ask(ReleaseEnded("p"))
+    assert NoteAttempt not in map(type, node.proposed) and not node.state.tasks.running
 
 
 def test_a_process_can_leave_although_the_disk_is_full():
@@ -91,8 +121,8 @@ def test_a_process_whose_report_waits_for_a_quorum_is_not_taken_for_frozen():
     assert {each.ending for each in node.proposed if isinstance(each, EndAttempt)} == {"succeeded"}
 
 
-@pytest.mark.parametrize(("stops", "state"), [(True, "waiting"), (False, "failed")], ids=["it stops", "it dies"])
-def test_a_stop_that_finds_no_quorum_is_no_death(tmp_path, caplog, stops, state):
+@pytest.mark.parametrize(("stops", "deaths"), [(True, 0), (False, 1)], ids=["it stops", "it dies"])
+def test_a_stop_that_finds_no_quorum_is_no_death(tmp_path, caplog, stops, deaths):
     """When all replicas stop, the last one can't report anything."""
     presence.announce(tmp_path, "p")
     process = Upgraded()
@@ -102,8 +132,8 @@ def test_a_stop_that_finds_no_quorum_is_no_death(tmp_path, caplog, stops, state)
     presence.withdraw("p")
 
     node = Driven(directory=tmp_path)
-    node.apply(UpgradeTasks(), Work("task", "n1", "p", 1, 10.0, retries=0, function="shop.task"), Enqueue("a", "task", b""))
+    node.apply(SetTaskPolicy(), Work("task", "n1", "p", 1, 10.0, retries=0, function="shop.task"), Enqueue("a", "task", b""))
     node.apply(NoteAttempt("a", node.state.tasks.running["a"].run.token, "begun"))
     node.ask(ReleaseEnded("p"))
-    assert node.state.tasks.records["a"].state == state
+    assert (node.state.tasks.records["a"].state, node.state.tasks.records["a"].deaths) == ("waiting", deaths)
     assert caplog.text.count("the task task (a) runs again, and may have been cut off") == stops

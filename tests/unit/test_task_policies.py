@@ -1,4 +1,4 @@
-"""The rules for tasks from format 6 on, in the state machine."""
+"""The rules for tasks in the state machine, and their beginning after an earlier format."""
 
 from __future__ import annotations
 
@@ -8,10 +8,8 @@ import sys
 import pytest
 
 from coterie.actors.errors import InvalidRequest
-from coterie.actors.state import tasks
 from coterie.actors.state.commands import NOTHING, BeginTerm, Counted, EndProcess, ExpireLeases, Refused, encode
 from coterie.actors.state.task_commands import (
-    FROZEN_TIME,
     HOOK_PREFIX,
     LEAVING,
     MAX_DECLINED,
@@ -22,13 +20,15 @@ from coterie.actors.state.task_commands import (
     EndAttempt,
     Enqueue,
     NoteAttempt,
+    SetTaskPolicy,
     UpgradeTasks,
     Work,
     decode_task,
 )
-from coterie.actors.state.task_scheduler import ALONE_TIME, DRAIN_TIME
-from coterie.actors.state.tasks import TaskTrouble
+from coterie.actors.state.tasks import TaskTrouble, endings
 from tests.unit.test_state_tasks import HOUR, NOW, State
+
+POLICY = SetTaskPolicy()
 
 
 class Upgraded(State):
@@ -64,7 +64,7 @@ class Upgraded(State):
 @pytest.fixture
 def state():
     state = Upgraded()
-    state.do(UpgradeTasks())
+    state.do(POLICY)
     state.do(BeginTerm(1))
     return state
 
@@ -98,15 +98,51 @@ def test_options_beyond_their_limits_are_refused(option):
         encode(Enqueue("a", "mail", b"", **option))
 
 
-def test_results_of_format_5_keep_their_time():
+@pytest.mark.parametrize("upgrade", [UpgradeTasks(), POLICY])
+def test_results_of_format_5_keep_their_time(upgrade):
     state = Upgraded()
     state.work(keep=HOUR)
     state.add("a")
     state.end("a")
     state.time += HOUR - 1
-    state.do(UpgradeTasks())
+    state.do(upgrade)
+    assert "a" in state.tasks.records
     state.wait(1)
     assert "a" not in state.tasks.records
+
+
+def test_a_message_of_more_than_a_megabyte_needs_format_7():
+    state, large = Upgraded(), Enqueue("a", "mail", bytes(2 << 20))
+    state.do(UpgradeTasks())
+    assert "format 7" in state.do(large).text
+    state.do(POLICY)
+    state.do(large)
+    assert state.task("a").arguments == large.arguments
+
+
+def test_a_suspect_of_format_6_goes_on_running_and_stops_holding_up_its_process():
+    state = Upgraded()
+    state.do(UpgradeTasks())
+    die_twice(state, "suspect")
+    state.work(slots=4)
+    state.wait(1000)
+    state.add("a")
+    token = state.task("suspect").run.token
+    assert set(state.running) == {"suspect"}
+    state.do(POLICY)
+    assert (set(state.running), state.task("suspect").run.token) == ({"suspect", "a"}, token)
+    assert state.do(UpgradeTasks()) == NOTHING and State.restored(state.snapshot()).format == state.format == 7
+
+
+def test_the_numbers_of_the_policy_change_without_a_format(state):
+    die_twice(state, "a", "b")
+    state.work(slots=4)
+    assert len(state.running) == 1
+    state.do(POLICY._replace(deaths=3, spaced_after=3))
+    assert len(state.running) == 2
+    state.note("a")
+    state.die()
+    assert (state.state("a"), state.state("b")) == ("failed", "waiting")
 
 
 # -- deaths -------------------------------------------------------------------------------------------------------------------------
@@ -115,100 +151,107 @@ def test_results_of_format_5_keep_their_time():
 @pytest.mark.parametrize("silent", [False, True])
 def test_a_task_that_never_began_survives_any_number_of_deaths(state, silent):
     state.add("a")
-    for _ in range(5):
+    for _ in range(POLICY.deaths + 1):
         state.work(retries=0)
         state.do(ExpireLeases(1, state.revision, {"n1": 10.0}, NOW)) if silent else state.die()
-        assert (state.state("a"), state.task("a").failures) == ("waiting", 0)
+        assert (state.state("a"), state.task("a").failures, state.task("a").deaths) == ("waiting", 0, 0)
 
 
-def test_a_death_during_the_only_attempt_of_a_process_uses_a_retry_and_is_logged(state):
-    state.work(retries=0)
-    state.add("a")
-    state.note("a")
-    state.die()
-    assert (state.state("a"), state.task("a").error) == ("failed", "its process on n1 died during the attempt")
-    assert [each.task.id for each in state.changes if isinstance(each, TaskTrouble)] == ["a"]
+@pytest.mark.parametrize("silent", [False, True])
+def test_a_death_uses_no_retry_and_the_tenth_in_a_row_fails_the_task(state, silent):
+    state.add("a", "b", order_key="k")
+    for deaths in range(POLICY.deaths):
+        state.work(retries=0)
+        assert (state.running, state.task("a").deaths, state.task("a").failures) == ({"a": "p"}, deaths, 0)
+        state.note("a")
+        state.do(ExpireLeases(1, state.revision, {"n1": 10.0}, NOW)) if silent else state.die()
+    assert state.state("a") == "failed" and "10 times in a row; give it process=True" in state.task("a").error
+    assert [each.task.id for each in state.changes if isinstance(each, TaskTrouble)] == ["a"] * POLICY.deaths
+    state.do(ChangeTasks("retry", "a"))
+    assert (state.state("a"), state.task("a").deaths) == ("waiting", 0)
 
 
-@pytest.mark.parametrize("function", ["shop.mail", ""], ids=["new worker", "worker of 0.2.0"])
-def test_only_the_task_that_kills_its_process_fails(state, function):
-    state.add("a", "poison", "b")
-    deaths = 0
-    while any(state.state(each) not in ("failed", "succeeded") for each in ("a", "poison", "b")):
-        state.work(slots=4, retries=0, function=function)
-        state.note(*(each for each in state.running if state.task(each).run.confirm))
-        if "poison" in state.running:
-            state.die()
-            deaths += 1
-        elif state.running:
-            state.end(next(iter(state.running)))
-        state.wait(1000)
-    assert ([state.state(each) for each in ("a", "poison", "b")], deaths) == (["succeeded", "failed", "succeeded"], 3)
-
-
-def make_suspect(state, task_id):
-    state.add(task_id)
+def die_twice(state, *ids):
+    state.add(*ids)
     for _ in range(2):
-        state.work("gone")
-        state.note(task_id)
+        state.work("gone", len(ids))
+        state.note(*ids)
         state.die("gone")
 
 
-def test_a_suspect_holds_up_other_tasks_only_for_a_while(state):
-    make_suspect(state, "suspect")
+def test_an_attempt_that_its_process_survives_ends_the_series_of_deaths(state):
+    die_twice(state, "a")
+    state.work()
+    state.end("a", "raised")
+    assert (state.task("a").deaths, state.task("a").failures) == (0, 1)
+
+
+def test_tasks_with_two_deaths_start_one_after_the_other_and_others_as_usual(state):
+    die_twice(state, *"abc")
     state.work(slots=4)
-    state.add("long")
-    state.wait(1000)
-    state.add("next")
-    assert set(state.running) == {"long"}
-    state.wait(DRAIN_TIME)
-    assert set(state.running) == {"long", "suspect"}
-    state.wait(ALONE_TIME)
-    assert set(state.running) == {"long", "suspect", "next"}
+    state.add("new")
+    assert set(state.running) == {"c", "new"}
+    state.wait(POLICY.head_start - 1)
+    assert set(state.running) == {"c", "new"}
+    state.wait(1)
+    assert set(state.running) == {"c", "b", "new"}
+    state.end("b")
+    assert set(state.running) == {"c", "a", "new"}
 
 
-def test_a_suspect_that_finds_no_slot_stops_holding_up_other_names(state):
-    make_suspect(state, "suspect")
-    state.work(slots=1)
-    state.work(name="other")
-    state.add("long")
-    state.wait(1000)
-    state.add("next", name="other")
-    state.wait(DRAIN_TIME)
-    assert set(state.running) == {"long", "next"}
-    state.end("long")
-    assert set(state.running) == {"suspect", "next"}
-
-
-def test_a_suspect_avoids_a_process_that_cannot_decode_it(state):
-    make_suspect(state, "suspect")
-    state.work("old")
-    state.work("upgraded")
-    state.wait(1000)
-    state.end("suspect", "postponed", "undecodable")
-    state.wait(1000)
-    assert state.running == {"suspect": "upgraded"}
-
-
-def test_no_reserve_keeps_the_slots_from_a_suspect(state):
-    make_suspect(state, "suspect")
-    state.work(ahead=4)
-    state.add("long")
-    state.wait(1000)
-    state.wait(DRAIN_TIME)
-    state.add(*"abcdef")
-    state.end("long")
-    assert set(state.running) == {"suspect"}
-
-
-def test_suspects_leave_half_of_the_processes_to_other_tasks(state):
-    make_suspect(state, "s")
-    make_suspect(state, "t")
-    state.wait(1000)
+def test_each_process_gives_its_own_head_start(state):
+    die_twice(state, *"abc")
     state.work("p", 4)
     state.work("q", 4)
-    state.add("a", "b")
-    assert state.running == {"s": "p", "a": "q", "b": "q"}
+    assert state.running == {"c": "p", "b": "q"}
+
+
+@pytest.mark.parametrize("place", [0, 2, 4])
+@pytest.mark.parametrize(("length", "fuse", "restart"), [(6, 1, 3), (3600, 1, 300), (3600, 120, 3), (3600, 600, 60)])
+def test_only_the_task_that_kills_its_process_fails(state, place, length, fuse, restart):
+    """Four healthy tasks of `length` seconds run beside one that kills the only worker after `fuse` seconds."""
+    ids = [*"abcd"[:place], "killer", *"abcd"[place:]]
+    state.add(*ids)
+    ends = {}
+    while any(state.state(each) not in ("failed", "succeeded") for each in ids):
+        state.work(slots=5, retries=0, keep=100 * HOUR)
+        state.note(*state.running)
+        state.wait(0)
+        ends = {each: ends.get(each, state.time + 1000 * (fuse if each == "killer" else length)) for each in state.running}
+        first = min(ends, key=ends.get)
+        state.wait(min(ends[first], state.tasks.advance_at) - state.time)
+        if state.time == ends[first] and first == "killer":
+            state.die()
+            state.wait(1000 * restart)
+            ends = {}
+        elif state.time == ends[first]:
+            state.end(first)
+    assert {each for each in ids if state.state(each) == "failed"} == {"killer"}
+
+
+def test_a_worker_that_records_no_start_does_not_die_for_ever(state):
+    state.add("a")
+    for _ in range(POLICY.deaths + 1):
+        state.work(function="")
+        state.die()
+    assert state.state("a") == "failed"
+
+
+def test_an_interrupted_task_avoids_a_process_that_cannot_decode_it(state):
+    die_twice(state, "a")
+    state.work("old")
+    state.work("upgraded")
+    state.end("a", "postponed", "undecodable")
+    state.wait(1000)
+    assert state.running == {"a": "upgraded"}
+
+
+def test_no_reserve_keeps_the_slots_from_an_interrupted_task(state):
+    die_twice(state, "first", "second")
+    state.add(*"abcdef")
+    state.work(ahead=4)
+    state.end("second")
+    assert set(state.running) == {"first"}
 
 
 def test_a_task_that_stops_cut_off_is_counted_and_never_fails(state):
@@ -272,6 +315,19 @@ def test_a_timeout_that_another_task_may_have_caused_is_free(state):
     assert (state.state("a"), state.task("a").failures, state.task("a").run.confirm) == ("running", 0, True)
 
 
+@pytest.mark.parametrize("then", ["answers", "dies", "is abandoned"])
+def test_timeouts_in_a_frozen_process_with_several_tasks_count_as_a_death(state, then):
+    state.work(slots=2, timeout=1.0, retries=0)
+    state.add("a", "b")
+    state.note("a", "b")
+    for each in "ab":
+        state.end(each, "hung", "frozen")
+        if then != "dies":  # so the second one is alone when its timeout passes
+            state.end(each, "raised") if then == "answers" else state.end(each, "hung", "abandoned")
+    state.die()
+    assert [(each.state, each.failures, each.deaths) for each in map(state.task, "ab")] == [("waiting", 0, 1)] * 2
+
+
 def test_a_task_that_freezes_a_second_client_waits_for_it(state):
     state.add("a")
     for client in ("1@host", "2@host"):
@@ -280,7 +336,7 @@ def test_a_task_that_freezes_a_second_client_waits_for_it(state):
         token, state.time = state.task("a").run.token, state.time + 10_000
         state.do(ExpireLeases(1, state.revision, {f"client:{client}": 10.0}, state.time))
     state.work()
-    state.wait(FROZEN_TIME - 1)
+    state.wait(POLICY.frozen - 1)
     assert not state.running
     state.do(EndAttempt("a", token, "raised", time=state.time))
     assert state.running == {"a": "p"}
@@ -309,13 +365,11 @@ def test_a_retry_avoids_its_old_thread_and_never_takes_the_last_slot_beside_it(s
 # -- deploys ------------------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("function", ["shop.mail", ""], ids=["new worker", "worker of 0.2.0"])
-def test_a_task_that_an_old_worker_cannot_decode_goes_to_another_at_no_cost(state, function):
-    state.work("old", 4, retries=0, function=function)
+def test_a_task_that_an_old_worker_cannot_decode_goes_to_another_at_no_cost(state):
+    state.work("old", 4, retries=0)
     state.work("new", 1, retries=0)
     state.add("a")
-    error = "UndecodablePayload: this version of the function has no parameter 'language'"
-    state.end("a", *(("postponed", "undecodable") if function else ("raised", "")), error)
+    state.end("a", "postponed", "undecodable", "this version of the function has no parameter 'language'")
     state.wait(1000)
     assert (state.running, state.task("a").attempt, state.task("a").failures) == ({"a": "new"}, 1, 0)
 
@@ -352,6 +406,17 @@ def test_cancel_says_whether_an_attempt_may_have_begun(state):
     assert [state.do(ChangeTasks("cancel", each)) for each in ("returned", "retried")] == [Counted(1), Counted(1, began=True)]
 
 
+@pytest.mark.parametrize("ending", ["raised", "rejected", "postponed", "stopped", "death"])
+def test_a_cancelled_task_stays_cancelled(state, ending):
+    state.do(POLICY._replace(deaths=1))
+    state.work(retries=0, hooks=[HOOK_PREFIX + "alert"])
+    state.add("a")
+    state.note("a")
+    state.do(ChangeTasks("cancel", "a"))
+    state.die() if ending == "death" else state.end("a", ending)
+    assert {each.id: each.state for each in state.tasks.records.values()} == {"a": "cancelled"}
+
+
 @pytest.mark.parametrize("skew", [HOUR, -HOUR])
 def test_keep_and_backoff_follow_the_clock_of_the_leader(state, skew):
     state.work(slots=2, keep=1000)
@@ -374,7 +439,7 @@ def test_keep_recovers_when_the_clock_of_the_leader_is_set_back(state):
 
 
 def test_results_and_failed_tasks_have_their_own_budgets_and_the_largest_user_pays(state, monkeypatch):
-    monkeypatch.setattr(tasks, "MAX_ENDED_BYTES", 3 * (TASK_OVERHEAD + 11))
+    monkeypatch.setattr(endings, "MAX_ENDED_BYTES", 3 * (TASK_OVERHEAD + 11))
     for name, ids, ending in (("upload", "abcd", "rejected"), ("charge", "e", "succeeded"), ("mail", "fgh", "succeeded")):
         state.work(name=name)
         for task_id in ids:
@@ -386,10 +451,11 @@ def test_results_and_failed_tasks_have_their_own_budgets_and_the_largest_user_pa
 
 def test_a_hook_gets_a_task_that_has_killed_its_only_process(state):
     hook = HOOK_PREFIX + "alert"
-    state.work(retries=0, hooks=[hook])
     state.add("a", headers={"tenant": "t"})
-    state.note("a")
-    state.die()
+    for _ in range(POLICY.deaths):
+        state.work(hooks=[hook])
+        state.note("a")
+        state.die()
     state.work("q", name=hook)
     (call,) = state.tasks.running.values()
     assert (call.name, call.headers, decode_task(call.arguments)) == (hook, {"tenant": "t"}, state.task("a"))
@@ -434,6 +500,21 @@ def test_a_task_expires_only_before_its_start(state):
     assert "expired" in state.task("waiting").error
 
 
+@pytest.mark.parametrize(("begun", "dies"), [(False, False), (False, True), (True, False), (True, True)])
+def test_a_task_that_a_process_has_got_expires_until_it_has_begun(state, begun, dies):
+    state.work()
+    state.add("a", expires=NOW + 1000)
+    token = state.task("a").run.token
+    assert state.task("a").run.confirm
+    if begun:
+        state.note("a")
+    if dies:
+        state.die()
+    state.wait(1000)
+    assert (state.state("a") == "cancelled") != begun
+    assert begun or state.do(NoteAttempt("a", token, "begun")) == NOTHING
+
+
 @pytest.mark.parametrize(
     ("worker", "task", "reserved"), [({}, {}, 3), ({"limit": 5}, {}, 0), ({}, {"priority": 1}, 0), ({}, {"expires": NOW + HOUR}, 0)]
 )
@@ -473,10 +554,11 @@ def random_command(rng, state):
 @pytest.mark.parametrize("seed", range(10))
 def test_a_state_from_a_snapshot_continues_like_the_original(seed):
     rng, state, copy = random.Random(seed), State(), State()
+    upgrades = {30: UpgradeTasks(), 130: POLICY._replace(deaths=4), 400: POLICY._replace(spaced_after=1)}
     for step in range(500):
         if step % 5 == 0:
             copy = State.restored(state.snapshot())
-        command = UpgradeTasks() if step == 50 else random_command(rng, state)
+        command = upgrades.get(step) or random_command(rng, state)
         assert state.do(command) == copy.do(command)
         assert list(state.snapshot()) == list(copy.snapshot())
         assert state.tasks.advance_at == copy.tasks.advance_at
@@ -507,7 +589,7 @@ def test_a_step_of_an_operator_costs_the_same_behind_any_backlog(action, option)
     costs = []
     for backlog in (10, MAX_STEP):
         state = Upgraded()
-        state.do(UpgradeTasks())
+        state.do(POLICY)
         state.add(*(f"front-{n}" for n in range(backlog)), name="front", **option)
         state.add(*map(str, range(20)), **option)
         costs.append(lines_run(lambda state=state: state.do(ChangeTasks(action, name="mail", time=NOW))))

@@ -17,7 +17,7 @@ from coterie.actors.management.tasks_api import task_document, tasks_document
 from coterie.actors.messages import JobStatus
 from coterie.actors.metrics.metrics import Metrics
 from coterie.actors.metrics.tasks import MOST_NAMES, OTHERS
-from coterie.actors.state import queries, task_warnings, tasks
+from coterie.actors.state import queries, task_warnings
 from coterie.actors.state.commands import Acquire, EndProcess, Release
 from coterie.actors.state.job_reports import job_warnings
 from coterie.actors.state.state import SharedState
@@ -28,11 +28,12 @@ from coterie.actors.state.task_commands import (
     EndAttempt,
     Enqueue,
     NoteAttempt,
-    UpgradeTasks,
+    SetTaskPolicy,
     Work,
     decode_tasks,
 )
 from coterie.actors.state.task_reports import listing, report
+from coterie.actors.state.tasks import endings
 from coterie.cli import tables
 from coterie.cli.output import OK, for_table, status_code
 from coterie.proto.packing import pack
@@ -77,7 +78,7 @@ def test_a_nearly_full_queue_and_dropped_tasks_are_warnings(monkeypatch):
     state.work()
     state.enqueue(*"abcd")
     monkeypatch.setattr(task_warnings, "MAX_OPEN_BYTES", state.tasks.open_bytes * 5 // 4)
-    monkeypatch.setattr(tasks, "MAX_ENDED_BYTES", state.tasks.open_bytes // 4)
+    monkeypatch.setattr(endings, "MAX_ENDED_BYTES", state.tasks.open_bytes // 4)
     assert report(state, NOW).warnings[0].startswith("the task queue is 80 % full")
     for task_id in "abcd":
         state.end(task_id, "rejected")
@@ -148,7 +149,7 @@ def test_a_status_arrives_with_its_tasks_and_that_of_an_old_node_has_none():
 @pytest.fixture
 def state():
     state = State()
-    state.do(UpgradeTasks())
+    state.do(SetTaskPolicy())
     return state
 
 
@@ -189,7 +190,7 @@ def die_twice(state):
             "keeps its slot, for up to 0 s: 'b' in process 7 on n1",
         ),
         ("frozen", lambda state: end(state, "hung", "frozen"), "doesn't answer, for up to 0 s: 'a' in process 7 on n1"),
-        ("suspect", die_twice, "1 suspected of killing their processes, and run alone: 'a'"),
+        ("suspect", die_twice, "1 interrupted again and again by the death of their processes: 'a'"),
         ("cut_off", lambda state: [end(state, "stopped", "cut_off") for _ in range(2)], "may never finish: 'a'"),
         ("undecodable", lambda state: end(state, "postponed", "undecodable"), "a worker can't decode them: 'a'"),
         (
@@ -222,7 +223,7 @@ def test_workers_that_stop_or_cannot_name_their_function_cause_no_warning(state)
 
 
 def test_a_result_that_goes_early_is_a_warning_for_a_quarter_of_an_hour(state, monkeypatch):
-    monkeypatch.setattr(tasks, "MAX_ENDED_BYTES", 500)
+    monkeypatch.setattr(endings, "MAX_ENDED_BYTES", 500)
     state.work(function="shop.mail")
     state.enqueue("a", "b")
     state.end("a")

@@ -1,4 +1,4 @@
-"""Decides which waiting task starts in which process.
+"""Decides which waiting task starts in which process, in formats 5 and 6.
 
 Suspects go first, each to a process of its own. Then the free slots are filled, by priority. Last, processes that finish tasks faster
 than the log commits get some in reserve. In format 5, tasks and workers have none of the fields that these rules read.
@@ -13,9 +13,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from coterie.actors.state.earlier.store import ALONE_AFTER, EarlierStore
 from coterie.actors.state.task_commands import Assignment, TaskRecord
-from coterie.actors.state.task_queue import Place, TaskQueue, Worker
-from coterie.actors.state.task_store import ALONE_AFTER, TaskAssigned, TaskStore
+from coterie.actors.state.tasks.queue import ProcessKey, TaskQueue, Worker
+from coterie.actors.state.tasks.store import TaskAssigned
 
 # Both are bounded, since a suspect may be innocent, and it or its neighbours may need hours.
 DRAIN_TIME: Final = 60_000  # milliseconds for which a suspect waits for a process to become empty. Then it starts beside the rest
@@ -25,13 +26,13 @@ ALONE_TIME: Final = 60_000  # milliseconds for which it keeps that process to it
 class Scheduler:
     """One round of assignments, after the command `index`, which becomes their token."""
 
-    def __init__(self, store: TaskStore, index: int, time: int) -> None:
+    def __init__(self, store: EarlierStore, index: int, time: int) -> None:
         self._store, self._index, self._time = store, index, time
-        self._closed: Collection[Place] = ()  # the processes that get no task, because of a suspect
+        self._closed: Collection[ProcessKey] = ()  # the processes that get no task, because of a suspect
 
     def assign(self) -> None:
         store = self._store
-        if store.isolating or store.alone:
+        if store.spaced or store.alone:
             self._isolate()
         queues = [each for each in (store.queues if self._closed or store.any_closed else store.stirred).values() if each.ready]
         store.any_closed = bool(self._closed)
@@ -124,7 +125,7 @@ class Scheduler:
         if worker.timeout or worker.overdue or (worker.node, worker.process) in self._closed:
             return False
         for each in self._store.pools[worker.node, worker.process, worker.pool].queues.values() if worker.pool else (queue,):
-            if "prioritized" in each.totals or each.suspects or (each.ready and each is not queue and self._lacks_pool(each, worker)):
+            if "prioritized" in each.totals or each.interrupted or (each.ready and each is not queue and self._lacks_pool(each, worker)):
                 return False
         return True
 
@@ -139,7 +140,7 @@ class Scheduler:
         """Start suspects in empty processes, and drain processes for the others."""
         store = self._store
         closed = self._closed = {(run.node, run.process) for each in store.alone if (run := store.running[each].run) is not None}
-        for task in sorted(store.isolating.values()):
+        for task in sorted(store.spaced.values()):
             queue = store.queues[task.name]
             workers = [each for each in queue.workers.values() if self._could_run(task, each)]
             others = [each for each in workers if (each.node, each.process) not in closed]

@@ -12,14 +12,14 @@ from coterie.actors.state.task_commands import LEAVING, TaskRecord
 
 FORGET_SLACK: Final = 0.1  # of `keep`, and at least half a second: how late the leader forgets results, so that one command serves many
 
-Place = tuple[str, str]  # a node and one of its processes
+ProcessKey = tuple[str, str]  # a node and one of its processes
 
 
 class Worker(NamedTuple):
     """A process that runs the tasks of a name. See `Work`.
 
     Attributes:
-        since: The revision since which it has had its `limit`, `retries` and `keep`. In format 5, this and all later fields are unset.
+        since: The revision since which it has had its `limit`, `retries` and `keep`.
     """
 
     node: str
@@ -66,7 +66,7 @@ class Pool:
     reserved: int = 0
     queues: dict[str, TaskQueue] = attrs.field(factory=dict)
 
-    def free(self, place: Place) -> int:
+    def free(self, place: ProcessKey) -> int:
         if not self.reserved:
             return self.slots - self.busy
         # The tasks beyond the slots of their name wait in the process, and use no thread.
@@ -80,12 +80,12 @@ class TaskQueue:
 
     Attributes:
         limit, retries, keep, hooks: See `Work` and `adopt_options`.
+        prioritized: Whether one of its tasks has ever had a priority.
         workers: The one that has waited longest for a task comes first.
-        totals: Since the first task: attempts `started`, `retried`, tasks by their last state, `dropped` failed tasks, and the
-            milliseconds that attempts have `waited` and `ran`. Also `dropped_at`, the time of the latest drop.
-            Format 6 adds results `evicted` before their time with `evicted_at`, attempts `interrupted` by the end of their process,
-            `cut_off` by a stop, `returned` without a call and among those `undecodable`, tasks that have `expired` or were
-            `prioritized`, and `active_at`, the time of the latest start or ending.
+        totals: Statistics since the first task, on which no rule depends. They count tasks by their last state, those that have
+            `expired`, results `evicted` early, and `dropped` failed tasks. They count attempts that were `started`, `retried`,
+            `interrupted` by a death, `cut_off` by a stop, and `returned` without a call, among them the `undecodable`. `waited` and
+            `ran` are milliseconds. `evicted_at`, `dropped_at` and `active_at` are the times of the latest such events.
         counts: Its tasks, by state.
         busy: The running tasks of each process.
         ready: {priority: a heap of the waiting tasks that no key holds back}. The heaps may also have outdated records.
@@ -93,7 +93,7 @@ class TaskQueue:
         held: The ids of the tasks that wait behind their key, oldest first.
         results, failed: The ids of ended tasks, oldest first. `result_bytes` and `failed_bytes` are their sizes.
         stamps: When the results have ended, oldest first. The latest results may have none yet.
-        suspects, cut_off, declined: The ids of the open tasks with repeated `deaths`, repeated `stops`, or `declined`, in no fixed order.
+        interrupted, cut_off, declined: The ids of the open tasks with repeated `deaths`, repeated `stops`, or `declined`, in no fixed order.
     """
 
     name: str
@@ -102,10 +102,11 @@ class TaskQueue:
     keep: int = 3_600_000
     paused: bool = False
     hooks: Sequence[str] = ()
-    workers: dict[Place, Worker] = attrs.field(factory=dict)
+    prioritized: bool = False
+    workers: dict[ProcessKey, Worker] = attrs.field(factory=dict)
     totals: Counter[str] = attrs.field(factory=Counter)
     counts: Counter[str] = attrs.field(factory=Counter)
-    busy: dict[Place, int] = attrs.field(factory=dict)
+    busy: dict[ProcessKey, int] = attrs.field(factory=dict)
     ready: dict[int, list[TaskRecord]] = attrs.field(factory=dict)
     delayed: list[tuple[int, TaskRecord]] = attrs.field(factory=list)
     # A plain dict finds its first key slowly after many deletions.
@@ -115,7 +116,7 @@ class TaskQueue:
     result_bytes: int = 0
     failed_bytes: int = 0
     stamps: deque[Stamp] = attrs.field(factory=deque)
-    suspects: dict[str, None] = attrs.field(factory=dict)
+    interrupted: dict[str, None] = attrs.field(factory=dict)
     cut_off: dict[str, None] = attrs.field(factory=dict)
     declined: dict[str, None] = attrs.field(factory=dict)
 

@@ -1,11 +1,11 @@
-"""The commands for tasks in the shared state: what each one does to a task.
+"""The commands for tasks in formats 5 and 6: what each one does to a task.
 
     delayed ──► waiting ──► running ──► succeeded, failed or cancelled
        ▲           ▲           │
        └───────────┴───────────┘ retry
 
 The state machine itself assigns tasks to the free slots of processes. So a task starts with the commit that enqueues it, and no process
-races for a claim. Until `upgraded`, each command must do exactly what version 0.2.0 does.
+races for a claim. Each command must do exactly what version 0.3.0 does, or 0.2.0 until `upgraded`.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from coterie.actors.state import task_times
 from coterie.actors.state.commands import MAX_TEXT, NOTHING, Counted, Done, Granted, Refused, Result, Taken
+from coterie.actors.state.earlier import times as task_times
+from coterie.actors.state.earlier.scheduler import Scheduler
+from coterie.actors.state.earlier.store import ALONE_AFTER, FROZEN_TIME, MAX_DECLINED, EarlierStore
 from coterie.actors.state.ownership import Lost, Owned, Ownership, is_client
 from coterie.actors.state.task_commands import (
     ENDED,
-    FROZEN_TIME,
     LEAVING,
-    MAX_DECLINED,
     MAX_ENDED_BYTES,
     MAX_OPEN_BYTES,
     MAX_QUEUES,
@@ -43,13 +43,9 @@ from coterie.actors.state.task_commands import (
     TaskState,
     UpgradeTasks,
     Work,
-    declined_pause,
 )
-from coterie.actors.state.task_queue import TaskQueue, Worker
-from coterie.actors.state.task_scheduler import Scheduler
-from coterie.actors.state.task_store import ALONE_AFTER, TaskAssigned, TaskChange, TaskEnded, TaskStore, TaskTrouble
-
-__all__ = ["TaskAssigned", "TaskEnded", "TaskQueue", "TaskTable", "TaskTrouble", "Worker"]
+from coterie.actors.state.tasks.queue import TaskQueue, Worker
+from coterie.actors.state.tasks.store import TaskAssigned, TaskChange, TaskEnded, TaskTrouble
 
 MAX_DECLINERS: Final = 32  # processes that a task remembers as unable to decode it
 MAX_SUSPECT_PAUSE: Final = 60_000  # milliseconds
@@ -58,11 +54,11 @@ EXPIRED: Final = "it expired before it could start"
 _UNDECODABLE: Final = ("UndecodablePayload: this version of the function has no parameter ", "UndecodablePayload: the argument '")
 
 
-class TaskTable(TaskStore):
+class EarlierTable(EarlierStore):
     """All tasks. After each command that has `stirred` a queue, call `assign`.
 
     Attributes:
-        wanted: Whether a node has asked for format 6. This is no part of the replicated state.
+        wanted: Whether a node has asked for a later format. This is no part of the replicated state.
     """
 
     def __init__(self, ownership: Ownership, changed: Callable[[TaskChange], object]) -> None:
@@ -233,7 +229,7 @@ class TaskTable(TaskStore):
             self._end(replace(task, attempt=task.attempt - 1), "failed", error, time)
         else:
             self._take_back(
-                replace(task, declined=task.declined + 1, decliners=decliners, error=error), declined_pause(task.declined), time
+                replace(task, declined=task.declined + 1, decliners=decliners, error=error), min(50 << min(task.declined, 10), 5000), time
             )
 
     # -- processes that freeze or end -------------------------------------------------------------------------------------------
@@ -397,6 +393,11 @@ class TaskTable(TaskStore):
         """When the leader must propose `AdvanceTasks`, in milliseconds since the epoch."""
         return task_times.advance_at(self)
 
+    @property
+    def advance_within(self) -> float:
+        """The milliseconds for which new periods may wait for the leader's time."""
+        return task_times.advance_within(self)
+
     def advance(self, command: AdvanceTasks, index: int) -> Result:
         left, time, self.wanted = MAX_STEP, command.time, True
         if self.upgraded and not time:  # a late request for format 6
@@ -459,7 +460,7 @@ class TaskTable(TaskStore):
         for queue in queues:
             while (task := self.next_ready(queue) or self.next_delayed(queue)) is not None:
                 yield task
-            yield from sorted(self.isolating[each] for each in queue.suspects if each in self.isolating)
+            yield from sorted(self.spaced[each] for each in queue.interrupted if each in self.spaced)
 
     def _change(self, command: ChangeTasks, task: TaskRecord) -> bool:
         action, time, waits = command.action, command.time, task.state in ("delayed", "waiting")

@@ -1,4 +1,4 @@
-"""Moves tasks on as the leader's time passes: delays, expiry and `keep`.
+"""Moves tasks on as the leader's time passes, in formats 5 and 6.
 
 Other commands carry the time of their sender, whose clock may be wrong. So format 6 measures nothing from those times. A period that
 such a command begins counts from the leader's next `AdvanceTasks`.
@@ -14,16 +14,16 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from coterie.actors.state.earlier.scheduler import DRAIN_TIME
+from coterie.actors.state.earlier.store import EarlierStore
 from coterie.actors.state.task_commands import TaskRecord
-from coterie.actors.state.task_queue import Stamp, TaskQueue
-from coterie.actors.state.task_scheduler import DRAIN_TIME
-from coterie.actors.state.task_store import TaskStore
+from coterie.actors.state.tasks.queue import Stamp, TaskQueue
 
 CHECK_WITHIN: Final = 1000  # milliseconds after which the leader checks the time of a retry
 SKEW: Final = 5000  # milliseconds by which another clock may differ from the leader's before the leader corrects its times
 
 
-def advance_at(store: TaskStore) -> float:
+def advance_at(store: EarlierStore) -> float:
     """Return when the leader must propose `AdvanceTasks`, in milliseconds since 1970."""
     times = [math.inf]
     for queue in store.queues.values():
@@ -35,12 +35,12 @@ def advance_at(store: TaskStore) -> float:
             times.append(store.records[next(iter(queue.results))].ended + queue.keep + queue.slack)
     if (task := store.next_expiring()) is not None:
         times.append(task.expires)
-    times += (task.due + DRAIN_TIME for task in store.isolating.values() if task.due + DRAIN_TIME > store.clock)
+    times += (task.due + DRAIN_TIME for task in store.spaced.values() if task.due + DRAIN_TIME > store.clock)
     times += (run.alone_until for each in store.alone if (run := store.running[each].run) is not None and run.alone_until)
     return min(times)
 
 
-def advance_within(store: TaskStore) -> float:
+def advance_within(store: EarlierStore) -> float:
     """Return the milliseconds for which new periods may wait for the leader's time."""
     if not store.upgraded:
         return math.inf
@@ -48,13 +48,13 @@ def advance_within(store: TaskStore) -> float:
     return min([*waits, CHECK_WITHIN if store.unchecked else math.inf])
 
 
-def _unstamped(store: TaskStore, queue: TaskQueue) -> int:
+def _unstamped(store: EarlierStore, queue: TaskQueue) -> int:
     """Return the order of the latest result if no stamp covers it, or else 0."""
     last = store.records[next(reversed(queue.results))].order if queue.results else 0
     return last if not queue.stamps or queue.stamps[-1].order < last else 0
 
 
-def set_clock(store: TaskStore, time: int) -> None:
+def set_clock(store: EarlierStore, time: int) -> None:
     """Let the new periods count from the leader's time, and end those of suspects."""
     went_back, store.clock = time < store.clock, time
     for queue in store.queues.values():
@@ -73,11 +73,11 @@ def set_clock(store: TaskStore, time: int) -> None:
         if time >= until:
             del store.alone[task.id]
     store.unchecked.clear()
-    if store.isolating or store.any_closed:
+    if store.spaced or store.any_closed:
         store.stirred.update(store.queues)
 
 
-def stamp_earlier_results(store: TaskStore) -> None:
+def stamp_earlier_results(store: EarlierStore) -> None:
     """Let the results of format 5 keep their times."""
     for queue in store.queues.values():
         for task in map(store.records.__getitem__, queue.results):
@@ -85,7 +85,7 @@ def stamp_earlier_results(store: TaskStore) -> None:
             store.clock = max(store.clock, task.ended)  # if that is in the future, the leader takes it back
 
 
-def delayed_in_order(store: TaskStore, queues: Iterable[TaskQueue]) -> Iterator[TaskRecord]:
+def delayed_in_order(store: EarlierStore, queues: Iterable[TaskQueue]) -> Iterator[TaskRecord]:
     """Yield the delayed tasks by due time. The caller must change each one."""
     heads = [(task.due, task) for queue in queues if (task := store.next_delayed(queue)) is not None]
     heapq.heapify(heads)
@@ -95,7 +95,7 @@ def delayed_in_order(store: TaskStore, queues: Iterable[TaskQueue]) -> Iterator[
             heapq.heappush(heads, (task.due, task))
 
 
-def release_delayed(store: TaskStore, time: int, left: int) -> int:
+def release_delayed(store: EarlierStore, time: int, left: int) -> int:
     """Let up to `left` due tasks wait for a slot. Returns how many more could have."""
     for task in delayed_in_order(store, store.queues.values()):
         if not left or task.due > time:
@@ -105,7 +105,7 @@ def release_delayed(store: TaskStore, time: int, left: int) -> int:
     return left
 
 
-def forget_results(store: TaskStore, time: int, left: int) -> int:
+def forget_results(store: EarlierStore, time: int, left: int) -> int:
     """Remove up to `left` results whose `keep` is over. Returns the rest of `left`."""
     for queue in store.queues.values():
         results, stamps = queue.results, queue.stamps

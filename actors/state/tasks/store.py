@@ -1,6 +1,6 @@
 """Stores the tasks and workers of the shared state, with their indexes.
 
-It decides nothing: `tasks` and `task_scheduler` do. A state from a snapshot must continue like the original. So no decision may depend on
+It decides nothing, and serves the rules of all formats. A state from a snapshot must continue like the original. So no decision may depend on
 the order of an index, unless `loaded` restores that order.
 """
 
@@ -10,7 +10,7 @@ import heapq
 import math
 import sys
 from collections import Counter, OrderedDict, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
@@ -19,20 +19,19 @@ from msgspec.structs import replace
 
 from coterie.actors.state.commands import of_row
 from coterie.actors.state.ownership import Lost, Owned, Ownership
-from coterie.actors.state.task_commands import ENDED, Assignment, TaskRecord, decode_tasks
-from coterie.actors.state.task_queue import Place, Pool, Stamp, TaskQueue, Worker
+from coterie.actors.state.task_commands import ENDED, Assignment, SetTaskPolicy, TaskRecord, decode_tasks
+from coterie.actors.state.tasks.queue import Pool, ProcessKey, Stamp, TaskQueue, Worker
 
 SPARE: Final = 1000  # outdated entries that a heap may have, beyond one for each current entry
 SHORT_LINE: Final = 64  # tasks of one key that a list holds; an OrderedDict needs ten times the memory of a short list
 ROW_BYTES: Final = 1 << 19  # of the tasks in one row of a snapshot
 MAX_SEARCH: Final = 256  # records that the search for a queue's oldest task looks at, for each priority
-ALONE_AFTER: Final = 2  # deaths after which a task runs alone. After one, a lost host is the likelier cause
 
 
 class TaskAssigned(NamedTuple):
     """A process has got a task, or should stop it.
 
-    Without an `id`: format 6 has begun.
+    Without an `id`: a new format has begun.
     """
 
     node: str
@@ -64,45 +63,41 @@ class TaskStore:
         running: The running tasks, by id.
         occupied: The ids of the running tasks of each process.
         pools: By node, process and name of the pool.
-        isolating: The suspects that wait to run alone, by id. They are in no heap of `TaskQueue.ready`.
-        alone: The ids of the running tasks whose process gets no other one.
-        unchecked: The ids of the tasks with a time that the leader must still set. See `TaskRecord.pause` and `Assignment.alone`.
+        spaced: The tasks that wait for a head start, by id. They are in no heap of `TaskQueue.ready`.
+        head_starts: The ids of the running tasks that have one.
+        unchecked: The ids of the tasks with a time that the leader must still set. See `TaskRecord.pause` and `Assignment.head_start_until`.
         open_bytes, result_bytes, failed_bytes: As `MAX_OPEN_BYTES` and `MAX_ENDED_BYTES` limit them.
-        upgraded: Whether format 6 has begun. Until then, the state must be that of version 0.2.0.
-        clock: The leader's time in the latest `AdvanceTasks` of format 6.
+        policy: The numbers for the rules. `spaced` and `TaskQueue.interrupted` depend on them.
+        order: The latest `TaskRecord.order`.
+        clock: The leader's time in the latest `AdvanceTasks`.
         stirred: The queues in which a task may be able to start. In all others, none can.
-        any_closed: Whether the last assignment has left a process out for a suspect. The next one then looks at all queues.
     """
 
-    def __init__(self, ownership: Ownership, changed: Callable[[TaskChange], object]) -> None:
-        self.ownership, self.changed = ownership, changed
+    def __init__(self, ownership: Ownership, changed: Callable[[TaskChange], object], policy: SetTaskPolicy) -> None:
+        self.ownership = ownership
+        self.changed = changed
+        self.policy = policy
         self.records: dict[str, TaskRecord] = {}
         self.queues: dict[str, TaskQueue] = {}
         self.running: dict[str, TaskRecord] = {}
-        self.occupied: dict[Place, dict[str, None]] = {}
+        self.occupied: dict[ProcessKey, dict[str, None]] = {}
         self.pools: dict[tuple[str, str, str], Pool] = {}
-        self.isolating: dict[str, TaskRecord] = {}
-        self.alone: dict[str, None] = {}
+        self.spaced: dict[str, TaskRecord] = {}
+        self.head_starts: dict[str, None] = {}
         self.unchecked: dict[str, None] = {}
-        self.open_bytes = self.result_bytes = self.failed_bytes = self.clock = self._order = 0
-        self.upgraded = self.any_closed = False
+        self.open_bytes = self.result_bytes = self.failed_bytes = self.clock = self.order = 0
         self.stirred: dict[str, TaskQueue] = {}
         self._lines: dict[str, list[str] | OrderedDict[str, None]] = {}  # {key: the ids of its due tasks}; only the first may run
         self._expiring: dict[str, int] = {}  # {id: `expires`} of the tasks that have not started
         self._expiries: list[tuple[int, str]] = []  # a heap of those; it may also have outdated entries
 
     @property
-    def used(self) -> bool:
-        """Whether the log has had any command for tasks."""
-        return self.upgraded or bool(self.queues)
-
-    @property
     def ended_bytes(self) -> int:
         return self.result_bytes + self.failed_bytes
 
     def next_order(self) -> int:
-        self._order += 1
-        return self._order
+        self.order += 1
+        return self.order
 
     def is_current(self, task: TaskRecord) -> bool:
         return self.records.get(task.id) is task
@@ -133,12 +128,14 @@ class TaskStore:
             self._index_run(queue, task, task.run)
 
     def amend(self, task: TaskRecord, **changes: Any) -> TaskRecord:
-        """Store a running task with changes to its `Assignment` that no index depends on.
+        """Store a running task with changes to its `Assignment`.
 
-        `put` would move the item behind younger ones in `Ownership`.
+        `put` would move the item behind younger ones in `Ownership`. The process and the pool must stay the same.
         """
         assert task.run is not None
         task = self.records[task.id] = self.running[task.id] = replace(task, run=replace(task.run, **changes))
+        if task.expires and not self._may_expire(task):
+            self._expiring.pop(task.id, None)
         return task
 
     def remove(self, task_id: str) -> None:
@@ -154,18 +151,23 @@ class TaskStore:
 
     def _index_rare(self, queue: TaskQueue, task: TaskRecord) -> None:
         for ids, belongs in (
-            (queue.suspects, task.deaths >= ALONE_AFTER),
+            (queue.interrupted, task.deaths >= self.policy.spaced_after),
             (queue.cut_off, task.stops > 1),
             (queue.declined, task.declined),
             (self.unchecked, task.pause),
         ):
             if belongs:
                 ids[task.id] = None
-        if task.expires and not task.attempt:
+        if self._may_expire(task):
             self._expiring[task.id] = task.expires
             heapq.heappush(self._expiries, (task.expires, task.id))
             if len(self._expiries) > 2 * len(self._expiring) + SPARE:
                 self._expiries = sorted((expires, task_id) for task_id, expires in self._expiring.items())
+
+    def _may_expire(self, task: TaskRecord) -> bool:
+        """Return whether a task has a deadline, and its function was never called."""
+        first_offer = task.attempt == 1 and task.run is not None and task.run.uncalled
+        return bool(task.expires) and (first_offer or not task.attempt)
 
     def _index_run(self, queue: TaskQueue, task: TaskRecord, run: Assignment) -> None:
         place = run.node, run.process
@@ -176,9 +178,9 @@ class TaskStore:
             pool = self._pool(place, run.pool)
             pool.busy += 1
             pool.reserved += run.reserved
-        if run.alone:
-            self.alone[task.id] = None
-            if not run.alone_until:
+        if run.head_start:
+            self.head_starts[task.id] = None
+            if not run.head_start_until:
                 self.unchecked[task.id] = None
         self.ownership.add(run.node, Owned("task", task.id, run.process), run.ttl, run.token)
 
@@ -193,10 +195,10 @@ class TaskStore:
         if task.key:
             queue.held.pop(task.id, None)
         if task.deaths or task.stops or task.declined or task.pause or task.expires:
-            for ids in (queue.suspects, queue.cut_off, queue.declined, self.unchecked, self.alone):
+            for ids in (queue.interrupted, queue.cut_off, queue.declined, self.unchecked):
                 ids.pop(task.id, None)
             self._expiring.pop(task.id, None)
-            if self.isolating.pop(task.id, None) is not None:
+            if self.spaced.pop(task.id, None) is not None:
                 self.stirred[queue.name] = queue
         if task.run is not None:
             self._unindex_run(queue, task, task.run)
@@ -204,6 +206,8 @@ class TaskStore:
     def _unindex_run(self, queue: TaskQueue, task: TaskRecord, run: Assignment) -> None:
         place = run.node, run.process
         del self.running[task.id], self.occupied[place][task.id]
+        if run.head_start:
+            self.end_head_start(task.id)
         if not self.occupied[place]:
             del self.occupied[place]
         queue.busy[place] -= 1
@@ -217,10 +221,16 @@ class TaskStore:
         self.ownership.remove(run.node, Owned("task", task.id, run.process), run.ttl)
         self.stirred[queue.name] = queue
 
+    def end_head_start(self, task_id: str) -> None:
+        del self.head_starts[task_id]
+        self.unchecked.pop(task_id, None)
+        for task in self.spaced.values():
+            self.stirred[task.name] = self.queues[task.name]
+
     def _make_ready(self, task: TaskRecord) -> None:
         queue = self.stirred[task.name] = self.queues[task.name]
-        if task.deaths >= ALONE_AFTER:
-            self.isolating[task.id] = task
+        if task.deaths >= self.policy.spaced_after:
+            self.spaced[task.id] = task
         else:
             heapq.heappush(queue.ready.setdefault(task.priority, []), task)
         if task.key:
@@ -286,7 +296,7 @@ class TaskStore:
     def oldest_due(self, queue: TaskQueue) -> float:
         """Return since when the oldest waiting task of a queue has waited, or infinity."""
         oldest: float = self.records[next(iter(queue.held))].due if queue.held else math.inf
-        oldest = min([oldest, *(self.isolating[each].due for each in queue.suspects if each in self.isolating)])
+        oldest = min([oldest, *(self.spaced[each].due for each in queue.interrupted if each in self.spaced)])
         for heap in queue.ready.values():
             while heap and not self.is_current(heap[0]):
                 heapq.heappop(heap)
@@ -312,7 +322,7 @@ class TaskStore:
             pool.slots, pool.queues[queue.name] = pool_slots, queue
             self._pool_changed(place, worker.pool)
 
-    def remove_worker(self, queue: TaskQueue, place: Place) -> Worker | None:
+    def remove_worker(self, queue: TaskQueue, place: ProcessKey) -> Worker | None:
         worker = queue.workers.pop(place, None)
         if worker is not None:
             self.ownership.remove(worker.node, Owned("worker", queue.name, worker.process), worker.ttl)
@@ -321,11 +331,18 @@ class TaskStore:
                 self._pool_changed(place, worker.pool)
         return worker
 
-    def _pool(self, place: Place, name: str) -> Pool:
+    def dismiss(self, name: str, node: str, process: str) -> bool:
+        """Remove the registration of a process. Its running tasks stay."""
+        queue = self.stirred[name] = self.queues[name]
+        found = self.remove_worker(queue, (node, process)) is not None
+        queue.adopt_options()
+        return found
+
+    def _pool(self, place: ProcessKey, name: str) -> Pool:
         key = place[0], place[1], name
         return self.pools.get(key) or self.pools.setdefault(key, Pool())
 
-    def _pool_changed(self, place: Place, name: str) -> None:
+    def _pool_changed(self, place: ProcessKey, name: str) -> None:
         pool = self._pool(place, name)
         self.stirred.update(pool.queues)
         if not pool.queues and not pool.busy:
@@ -333,36 +350,42 @@ class TaskStore:
 
     # -- snapshots --------------------------------------------------------------------------------------------------------------
 
-    def rows(self) -> Iterator[tuple[Any, ...]]:
-        """Return the rows for a snapshot as of now. Any thread may read them."""
-        head: list[tuple[Any, ...]] = [("task_order", self._order)] if self.queues else []
-        if self.upgraded:  # version 0.2.0 refuses this row
-            pools = sorted((*key, pool.slots) for key, pool in self.pools.items() if pool.queues)
-            head.append(("task_format", 6, self.clock, pools, self.any_closed))
+    def pool_rows(self) -> list[tuple[str, str, str, int]]:
+        return sorted((*key, pool.slots) for key, pool in self.pools.items() if pool.queues)
+
+    def queue_rows(self) -> list[tuple[Any, ...]]:
+        rows = []
         for each in self.queues.values():
-            workers = [worker if self.upgraded else worker[:6] for worker in each.workers.values()]
-            more = (each.hooks, list(each.stamps)) if self.upgraded else ()
-            head.append(("task_queue", each.name, each.limit, each.retries, each.keep, each.paused, workers, dict(each.totals), *more))
-        return _rows(head, list(self.records.values()))
+            options = each.limit, each.retries, each.keep, each.paused
+            workers = list(each.workers.values())
+            rows.append(("task_queue", each.name, *options, workers, dict(each.totals), each.hooks, list(each.stamps), each.prioritized))
+        return rows
+
+    def load_pools(self, rows: Iterable[tuple[str, str, str, int]]) -> None:
+        self.pools = {(node, process, name): Pool(slots) for node, process, name, slots in rows}
 
     def load(self, kind: str, row: list[Any]) -> None:
-        """Add a row of a snapshot. Call `loaded` after the last one."""
+        """Add a row of a snapshot, after its pools. Call `loaded` after the last one."""
         if kind == "task_order":
-            self._order = row[0]
-        elif kind == "task_format":
-            self.upgraded, self.clock, self.any_closed = True, row[1], row[3]
-            self.pools = {(node, process, name): Pool(slots) for node, process, name, slots in row[2]}
+            self.order = row[0]
         elif kind == "task_queue":
-            name, limit, retries, keep, paused, workers, totals, *more = row
-            queue = self.queues[name] = TaskQueue(name, limit, retries, keep, paused, totals=Counter(totals))
-            if more:
-                queue.hooks, queue.stamps = more[0], deque(of_row(Stamp, values) for values in more[1])
-            for worker in (of_row(Worker, values) for values in workers):
-                self.add_worker(queue, worker, self.pools[worker.node, worker.process, worker.pool].slots if worker.pool else 0)
+            self._load_queue(*row)
         else:
             for task in decode_tasks(row[0]):
                 task.name = sys.intern(task.name)
                 self.records[task.id] = task
+
+    def _load_queue(self, name: str, *row: Any) -> None:
+        limit, retries, keep, paused, workers, totals, *more = row
+        queue = self.queues[name] = TaskQueue(name, limit, retries, keep, paused, totals=Counter(totals))
+        if more:
+            queue.hooks = more[0]
+            queue.stamps = deque(of_row(Stamp, values) for values in more[1])
+            queue.prioritized = any(more[2:3])
+        for values in workers:
+            worker = of_row(Worker, values)
+            pool_slots = self.pools[worker.node, worker.process, worker.pool].slots if worker.pool else 0
+            self.add_worker(queue, worker, pool_slots)
 
     def loaded(self) -> None:
         """Build the indexes. `records` keeps its order, on which format 5 relies."""
@@ -378,7 +401,8 @@ class TaskStore:
         self.stirred = {}
 
 
-def _rows(head: list[tuple[Any, ...]], tasks: list[TaskRecord]) -> Iterator[tuple[Any, ...]]:
+def snapshot_rows(head: list[tuple[Any, ...]], tasks: list[TaskRecord]) -> Iterator[tuple[Any, ...]]:
+    """Yield `head`, and then the rows of these tasks. Any thread may read them."""
     yield from head
     start = size = 0
     for end, task in enumerate(tasks, 1):

@@ -1,0 +1,22 @@
+"""Turns the tasks of format 5 or 6 into those of format 7."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from coterie.actors.state.earlier.store import ALONE_AFTER
+from coterie.actors.state.earlier.table import EarlierTable
+from coterie.actors.state.task_commands import SetTaskPolicy, UpgradeTasks
+from coterie.actors.state.tasks import TaskTable
+
+
+def migrated(old: EarlierTable, policy: SetTaskPolicy, index: int) -> TaskTable:
+    """Return a table with the same tasks and workers. `old` must not be used afterwards."""
+    old.upgrade(UpgradeTasks(), index)
+    for queue in old.queues.values():
+        queue.prioritized = "prioritized" in queue.totals
+    for task in [each for each in old.records.values() if each.deaths or each.forgiven]:
+        # A suspect goes on running, but has its process to itself no longer. Its deaths include attempts that never began.
+        run = task.run and replace(task.run, alone=0, alone_until=0)
+        old.records[task.id] = replace(task, deaths=min(task.deaths, ALONE_AFTER), forgiven=False, run=run)
+    return TaskTable.of_store(old, policy)

@@ -1,0 +1,57 @@
+"""Gives a task its one ending, and keeps ended tasks within their budgets."""
+
+from __future__ import annotations
+
+from operator import attrgetter
+
+import msgspec
+from msgspec.structs import replace
+
+from coterie.actors.state.task_commands import MAX_ENDED_BYTES, TaskRecord, TaskState
+from coterie.actors.state.tasks.queue import TaskQueue
+from coterie.actors.state.tasks.store import TaskEnded, TaskStore
+
+
+def end(store: TaskStore, task: TaskRecord, state: TaskState, error: str, time: int) -> TaskRecord:
+    """End a task, and release its slot and its key. Returns its last record."""
+    queue = store.queues[task.name]
+    ended = replace(task, order=store.next_order(), state=state, turn=0, run=None, ended=time, error=error, pause=0, awaits=0, decliners=())
+    if state != "failed":  # only a failed task can run again
+        ended.arguments = b""
+        ended.headers = None
+    store.put(ended)
+    if task.key and task.turn:
+        store.leave_line(task)
+    queue.totals[state] += 1
+    store.changed(TaskEnded(ended))
+    if state == "failed":
+        for hook in queue.hooks:
+            _call_hook(store, hook, ended, time)
+    elif not queue.keep:
+        store.remove(task.id)
+    # The name that uses most of a budget loses its oldest, so one function can't end the protection of another one's ids.
+    while store.result_bytes > MAX_ENDED_BYTES:
+        largest = max(store.queues.values(), key=attrgetter("result_bytes"))
+        _forget(store, next(iter(largest.results)), "evicted", time)
+    while store.failed_bytes > MAX_ENDED_BYTES:
+        largest = max(store.queues.values(), key=attrgetter("failed_bytes"))
+        _forget(store, next(iter(largest.failed)), "dropped", time)
+    return ended
+
+
+def _call_hook(store: TaskStore, hook: str, failed: TaskRecord, time: int) -> None:
+    """Enqueue the task of a hook. No limit refuses it: it replaces the failed task."""
+    if hook not in store.queues:
+        store.queues[hook] = TaskQueue(hook)
+    while (task_id := f"on_task_failed-{store.next_order()}") in store.records:
+        pass  # an application has chosen that id
+    task = TaskRecord(0, task_id, hook, msgspec.msgpack.encode(failed), "delayed", time, time, trace=failed.trace, headers=failed.headers)
+    task.label = failed.label or failed.name
+    store.become_due(task)
+
+
+def _forget(store: TaskStore, task_id: str, total: str, time: int) -> None:
+    totals = store.queues[store.records[task_id].name].totals
+    totals[total] += 1
+    totals[f"{total}_at"] = time
+    store.remove(task_id)

@@ -1,0 +1,173 @@
+"""Decides which waiting task starts in which process.
+
+Tasks with repeated deaths go first, one after the other. Then the free slots are filled, by priority. Last, processes that finish
+tasks faster than the log commits get some in reserve.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterable
+from operator import attrgetter
+
+from msgspec.structs import replace
+
+from coterie.actors.state.task_commands import Assignment, TaskRecord
+from coterie.actors.state.tasks.queue import TaskQueue, Worker
+from coterie.actors.state.tasks.store import TaskAssigned, TaskStore
+
+
+class Scheduler:
+    """One round of assignments, after the command `index`, which becomes their token."""
+
+    def __init__(self, store: TaskStore, index: int, time: int) -> None:
+        self._store = store
+        self._index = index
+        self._time = time
+
+    def assign(self) -> None:
+        store = self._store
+        if store.spaced:
+            self._give_head_starts()
+        if queues := [each for each in store.stirred.values() if each.ready]:
+            self._fill(queues)
+            for queue in sorted(queues, key=attrgetter("name")):
+                self._reserve(queue)
+        store.stirred = {}
+
+    def _start(self, queue: TaskQueue, task: TaskRecord, worker: Worker, reserved: bool = False, head_start: int = 0) -> None:
+        key = worker.node, worker.process
+        queue.workers[key] = queue.workers.pop(key)  # in a tie, the next task goes to another process
+        started = max(self._time, task.due)
+        run = Assignment(*key, self._index, worker.ttl, task.timeout or worker.timeout, started, False, worker.pool, reserved)
+        # Recording a start costs a commit, so a first attempt saves it. A repeat may kill its process before it can report anything,
+        # and a task with a deadline must not be called once the leader has cancelled it.
+        if task.attempt or task.expires:
+            records_starts = bool(worker.function)  # see `Work.function`
+            run = replace(run, confirm=records_starts, begun=not records_starts, head_start=head_start)
+        self._store.put(replace(task, state="running", attempt=task.attempt + 1, run=run, progress=None))
+        queue.totals["started"] += 1
+        queue.totals["waited"] += started - task.due
+        queue.totals["active_at"] = started
+        self._store.changed(TaskAssigned(*key, task.id))
+
+    # -- tasks with repeated deaths ---------------------------------------------------------------------------------------------
+
+    def _give_head_starts(self) -> None:
+        """Start one such task in each process in which no other has a head start.
+
+        The task that started last before a death goes first. If it is the cause, it dies without the others from then on.
+        """
+        store = self._store
+        policy = store.policy
+        taken = {(run.node, run.process) for each in store.head_starts if (run := store.running[each].run) is not None}
+        full: set[str] = set()  # the names for which no process is left
+        for task in sorted(store.spaced.values(), key=attrgetter("rank", "order"), reverse=True):
+            queue = store.queues[task.name]
+            if task.name in full or not queue.may_start:
+                continue
+            free = [(slots, each) for slots, each in self._free_workers(queue) if (each.node, each.process) not in taken]
+            if not free:
+                full.add(task.name)
+            elif (worker := choose_worker(task, free)) is not None:
+                taken.add((worker.node, worker.process))
+                self._start(queue, task, worker, head_start=policy.head_start << min(task.deaths - policy.spaced_after, 20))
+
+    # -- free slots -------------------------------------------------------------------------------------------------------------
+
+    def _fill(self, queues: Iterable[TaskQueue]) -> None:
+        """Start tasks while any can.
+
+        Among names that share slots, the higher priority wins. Then the name with fewer running tasks does, so that the backlog of one
+        function doesn't hold up the others. Then the older task does.
+        """
+        store = self._store
+        skipped = []
+        turns = [turn for queue in queues if (turn := self._turn(queue)) is not None]
+        heapq.heapify(turns)
+        while turns:
+            task = heapq.heappop(turns)[-1]
+            queue = store.queues[task.name]
+            if not (free := self._free_workers(queue)):
+                continue
+            heapq.heappop(queue.ready[task.priority])
+            if (worker := choose_worker(task, free)) is not None:
+                self._start(queue, task, worker)
+            else:
+                skipped.append(task)
+            if (turn := self._turn(queue)) is not None:
+                heapq.heappush(turns, turn)
+        for task in skipped:
+            heapq.heappush(store.queues[task.name].ready.setdefault(task.priority, []), task)
+
+    def _free_workers(self, queue: TaskQueue) -> list[tuple[int, Worker]]:
+        """Return the workers that have free slots, after the number of those."""
+        found = []
+        for key, worker in queue.workers.items():
+            free = worker.slots - queue.busy.get(key, 0)
+            if free > 0 and worker.pool:
+                free = min(free, self._store.pools[worker.node, worker.process, worker.pool].free(key))
+            if free > 0:
+                found.append((free, worker))
+        return found
+
+    def _turn(self, queue: TaskQueue) -> tuple[int, int, TaskRecord] | None:
+        task = self._store.next_ready(queue) if queue.may_start else None
+        return None if task is None else (-task.priority, queue.counts["running"], task)
+
+    # -- reserves ---------------------------------------------------------------------------------------------------------------
+
+    def _reserve(self, queue: TaskQueue) -> None:
+        """Give tasks to processes whose slots are all busy, but soon free.
+
+        A reserved task begins without a further decision here. So nothing is reserved where a later command could change who is next.
+        """
+        if queue.paused or queue.limit:
+            return
+        busy = queue.busy
+        rooms = []
+        for place, worker in queue.workers.items():
+            if 0 < worker.slots <= busy.get(place, 0) < worker.slots + worker.ahead and self._may_reserve(queue, worker):
+                rooms.append((busy[place] - worker.slots - worker.ahead, worker))
+        heapq.heapify(rooms)  # the process with most room is first
+        while rooms and (task := self._store.next_ready(queue)) is not None and _is_plain(task):
+            used, worker = heapq.heappop(rooms)
+            if queue.counts["waiting"] > worker.slots:  # without a backlog, it would save nothing
+                heapq.heappop(queue.ready[task.priority])
+                self._start(queue, task, worker, reserved=True)
+                if used < -1:
+                    heapq.heappush(rooms, (used + 1, worker))
+
+    def _may_reserve(self, queue: TaskQueue, worker: Worker) -> bool:
+        """Return whether no other task could have a better claim to the worker's next slots."""
+        if worker.timeout or worker.overdue:
+            return False
+        sharing = self._store.pools[worker.node, worker.process, worker.pool].queues.values() if worker.pool else (queue,)
+        if any(each.prioritized or each.interrupted for each in sharing):
+            return False
+        return not any(each.ready and each is not queue and self._lacks_pool(each, worker) for each in sharing)
+
+    def _lacks_pool(self, queue: TaskQueue, worker: Worker) -> bool:
+        """Return whether a task of another name waits for a slot of this worker's pool."""
+        place = worker.node, worker.process
+        return queue.may_start and queue.busy.get(place, 0) < queue.workers[place].slots and self._store.next_ready(queue) is not None
+
+
+def choose_worker(task: TaskRecord, free: list[tuple[int, Worker]]) -> Worker | None:
+    """Return the process for a task: the one with the most free slots.
+
+    A task avoids the processes that could not decode it, and those in which an earlier attempt still runs. It never takes the last slot
+    of those, since it would probably hang again.
+    """
+    best = None
+    rank = (False, False, 0)
+    for slots, worker in free:
+        beside = bool(worker.overdue) and any(task_id == task.id for task_id, _ in worker.overdue)
+        if slots > beside and (each := (worker.process not in task.decliners, not beside, slots)) > rank:
+            best = worker
+            rank = each
+    return best
+
+
+def _is_plain(task: TaskRecord) -> bool:
+    return not (task.key or task.attempt or task.declined or task.expires or task.timeout)

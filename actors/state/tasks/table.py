@@ -1,0 +1,216 @@
+"""The commands for tasks: those of callers, of workers, of the leader and of operators."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
+from typing import Any, Self
+
+from msgspec.structs import replace
+
+from coterie.actors.state.commands import NOTHING, Counted, Done, Granted, Refused, Result, Taken, of_row
+from coterie.actors.state.ownership import Ownership
+from coterie.actors.state.task_commands import (
+    ENDED,
+    MAX_OPEN_BYTES,
+    MAX_QUEUES,
+    MAX_STEP,
+    AdvanceTasks,
+    ChangeTasks,
+    EndAttempt,
+    Enqueue,
+    NoteAttempt,
+    SetTaskPolicy,
+    TaskRecord,
+    Work,
+)
+from coterie.actors.state.tasks import times
+from coterie.actors.state.tasks.attempts import RunningAttempt
+from coterie.actors.state.tasks.endings import end
+from coterie.actors.state.tasks.queue import TaskQueue, Worker
+from coterie.actors.state.tasks.scheduler import Scheduler
+from coterie.actors.state.tasks.store import TaskAssigned, TaskChange, TaskStore, snapshot_rows
+
+
+class TaskTable(TaskStore):
+    """All tasks. After each command that has `stirred` a queue, call `assign`."""
+
+    used = wanted = True  # the format has begun, so every node knows tasks
+
+    def _queue(self, name: str) -> TaskQueue | Refused:
+        if name not in self.queues:
+            if len(self.queues) >= MAX_QUEUES:
+                unused = next((each for each in self.queues.values() if not each.workers and not each.counts.total()), None)
+                if unused is None:
+                    return Refused(f"{MAX_QUEUES} names of tasks are in use, which is the limit; combine some")
+                del self.queues[unused.name]
+                self.stirred.pop(unused.name, None)
+            self.queues[name] = TaskQueue(name)
+        return self.queues[name]
+
+    # -- starting ---------------------------------------------------------------------------------------------------------------
+
+    def enqueue(self, command: Enqueue, index: int) -> Result:
+        task_id, name, arguments, key, due, time, trace = command[:7]
+        before = self.records.get(task_id)
+        if before is not None and before.state != "cancelled":
+            return NOTHING if before.name == name else Taken(before.name)
+        task = TaskRecord(0, task_id, sys.intern(name), arguments, "delayed", time, max(due, time), key, trace=trace)
+        task.label, task.headers, task.priority, task.expires, task.timeout, task.queue = command[7:]
+        if self.open_bytes + task.size > MAX_OPEN_BYTES:
+            count = sum(queue.counts["delayed"] + queue.counts["waiting"] for queue in self.queues.values())
+            return Refused(
+                f"{count} tasks of {self.open_bytes} bytes wait, and the limit is {MAX_OPEN_BYTES}; add workers, or cancel tasks"
+            )
+        if isinstance(queue := self._queue(name), Refused):
+            return queue
+        if task.priority:
+            queue.prioritized = True
+        if due > time:
+            task.order = self.next_order()
+            self.put(task)
+        else:
+            self.become_due(task)
+        return Done(index)
+
+    def work(self, command: Work, index: int) -> Result:
+        if isinstance(queue := self._queue(command.task), Refused):
+            return queue
+        before = self.remove_worker(queue, (command.node, command.process))
+        options = command.limit, command.retries, command.keep
+        # A process sends `Work` whenever its slots change. That must not make an old version the newest worker.
+        since = before.since if before is not None and (before.limit, before.retries, before.keep) == options else index
+        more = command.function, command.queue, command.pool, command.hooks, command.overdue, command.ahead
+        worker = Worker(command.node, command.process, command.slots, command.ttl, command.timeout, index, since, *options, *more)
+        self.add_worker(queue, worker, command.pool_slots)
+        queue.adopt_options()
+        return Granted(index)
+
+    def assign(self, index: int, time: int) -> None:
+        """Give waiting tasks to free slots. `index` becomes their token."""
+        Scheduler(self, index, time).assign()
+
+    # -- attempts ---------------------------------------------------------------------------------------------------------------
+
+    def _attempt(self, command: NoteAttempt | EndAttempt, index: int) -> RunningAttempt | None:
+        """Return the attempt that a command names, unless it is over."""
+        task = self.running.get(command.id)
+        if task is None or task.run is None or task.run.token != command.token:
+            return None
+        return RunningAttempt(self, task, task.run, index, command.time)
+
+    def note_attempt(self, command: NoteAttempt, index: int) -> Result:
+        if (attempt := self._attempt(command, index)) is None:
+            return NOTHING
+        attempt.note(command)
+        return Done(index)
+
+    def end_attempt(self, command: EndAttempt, index: int) -> Result:
+        if (attempt := self._attempt(command, index)) is not None:
+            return Done(index) if attempt.report(command) else NOTHING
+        task = self.records.get(command.id)
+        if task is not None and task.awaits and task.awaits == command.token:  # the frozen client has answered
+            self.become_due(replace(task, due=command.time))
+        return NOTHING
+
+    def interrupt(self, task_id: str, died: bool, time: int) -> None:
+        """End the attempt of a process that has ended, or whose lease has."""
+        task = self.running[task_id]
+        assert task.run is not None
+        RunningAttempt(self, task, task.run, 0, time).interrupt(died)
+
+    # -- time -------------------------------------------------------------------------------------------------------------------
+
+    advance_at = property(times.advance_at)
+    advance_within = property(times.advance_within)
+
+    def advance(self, command: AdvanceTasks, index: int) -> Result:
+        if not command.time:  # a node has asked for the format, which has begun meanwhile
+            return NOTHING
+        return Done(index) if times.advance(self, command.time) else NOTHING
+
+    # -- operators --------------------------------------------------------------------------------------------------------------
+
+    def change(self, command: ChangeTasks, index: int) -> Result:
+        if command.task_id and command.action not in ("pause", "resume"):
+            task = self.records.get(command.task_id)
+            if task is None or not self._change(command, task):
+                return Counted(0)
+            self.drop_outdated(self.queues[task.name])
+            return Counted(1, began=command.action == "cancel" and task.attempt > 0)
+        queues = [queue for queue in self.queues.values() if command.name in ("", queue.name)]
+        if command.action in ("pause", "resume"):
+            for queue in queues:
+                queue.paused = command.action == "pause"
+                self.stirred[queue.name] = queue
+            return Counted(len(queues))
+        count = sum(self._change(command, task) for task in self._targets(command.action, queues) if self.is_current(task))
+        for queue in queues:
+            self.drop_outdated(queue)
+        return Counted(count)
+
+    def _targets(self, action: str, queues: list[TaskQueue]) -> Iterable[TaskRecord]:
+        """Return the next tasks for an action on whole queues, the same on all nodes."""
+        if action in ("retry", "delete"):
+            return [self.records[each] for each in islice((each for queue in queues for each in queue.failed), MAX_STEP)]
+        return islice(times.delayed_in_order(self, queues) if action == "hasten" else self._waiting(queues), MAX_STEP)
+
+    def _waiting(self, queues: list[TaskQueue]) -> Iterator[TaskRecord]:
+        """Yield the tasks that don't run. The caller must end each one.
+
+        Those behind a key come first. Otherwise each step would let the next task of a key start.
+        """
+        for queue in queues:
+            while queue.held:
+                yield self.records[next(reversed(queue.held))]
+        for queue in queues:
+            while (task := self.next_ready(queue) or self.next_delayed(queue)) is not None:
+                yield task
+            yield from sorted(self.spaced[each] for each in queue.interrupted if each in self.spaced)
+
+    def _change(self, command: ChangeTasks, task: TaskRecord) -> bool:
+        """Apply an action to one task. Returns whether it counts as changed."""
+        action = command.action
+        if action == "retry" and task.state == "failed":
+            self.become_due(replace(task, due=command.time, failures=0, deaths=0, ended=0, stops=0, declined=0))
+        elif action == "hasten" and task.state == "delayed":
+            self.become_due(replace(task, due=command.time))
+        elif action in ("cancel", "delete") and task.state in ("delayed", "waiting"):
+            end(self, task, "cancelled", "", command.time)
+        elif action == "cancel" and task.run is not None:
+            self.amend(task, cancelled=True, forced=task.run.forced or command.force)
+            self.changed(TaskAssigned(task.run.node, task.run.process, task.id))
+            return False
+        elif action != "delete" or task.state not in ENDED:
+            return False
+        if action == "delete" and task.id in self.records:
+            self.remove(task.id)
+        return True
+
+    # -- snapshots, and changes of the policy -----------------------------------------------------------------------------------
+
+    def rows(self) -> Iterator[tuple[Any, ...]]:
+        """Return the rows for a snapshot as of now. Any thread may read them."""
+        head = [("task_policy", self.policy, self.clock, self.pool_rows()), ("task_order", self.order), *self.queue_rows()]
+        return snapshot_rows(head, list(self.records.values()))
+
+    @classmethod
+    def of_row(cls, ownership: Ownership, changed: Callable[[TaskChange], object], row: list[Any]) -> Self:
+        """Return an empty table for the first row of a snapshot. `load` takes the others."""
+        table = cls(ownership, changed, of_row(SetTaskPolicy, row[0]))
+        table.clock = row[1]
+        table.load_pools(row[2])
+        return table
+
+    @classmethod
+    def of_store(cls, store: TaskStore, policy: SetTaskPolicy) -> Self:
+        """Return a table with the content of `store`, indexed for another policy."""
+        table = cls.of_row(store.ownership, store.changed, [policy, store.clock, store.pool_rows()])
+        table.order = store.order
+        for kind, *row in store.queue_rows():
+            table.load(kind, row)
+        table.records = store.records
+        table.loaded()
+        table.stirred = dict(table.queues)
+        return table

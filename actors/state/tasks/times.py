@@ -1,0 +1,133 @@
+"""Moves tasks on as the leader's time passes: delays, expiry, head starts and `keep`.
+
+Other commands carry the time of their sender, whose clock may be wrong. So a period that such a command begins counts from the
+leader's next `AdvanceTasks`.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections import deque
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from msgspec.structs import replace
+
+from coterie.actors.state.ownership import Lost, Owned
+from coterie.actors.state.task_commands import MAX_STEP, TaskRecord
+from coterie.actors.state.tasks.endings import end
+from coterie.actors.state.tasks.queue import Stamp, TaskQueue
+from coterie.actors.state.tasks.store import TaskStore
+
+CHECK_WITHIN: Final = 1000  # milliseconds after which the leader checks the time of a retry or of a head start
+SKEW: Final = 5000  # milliseconds by which another clock may differ from the leader's before the leader corrects its times
+EXPIRED: Final = "it expired before it could start"
+
+
+def advance_at(store: TaskStore) -> float:
+    """Return when the leader must propose `AdvanceTasks`, in milliseconds since 1970."""
+    times = [math.inf]
+    for queue in store.queues.values():
+        if queue.delayed and (task := store.next_delayed(queue)) is not None:
+            times.append(task.due)
+        if queue.stamps:
+            times.append(queue.stamps[0].time + queue.keep)
+    if (task := store.next_expiring()) is not None:
+        times.append(task.expires)
+    runs = (store.running[each].run for each in store.head_starts)
+    times += (run.head_start_until for run in runs if run is not None and run.head_start_until)
+    return min(times)
+
+
+def advance_within(store: TaskStore) -> float:
+    """Return the milliseconds for which new periods may wait for the leader's time."""
+    waits = [queue.slack / 2 for queue in store.queues.values() if _unstamped(store, queue)]
+    return min([*waits, CHECK_WITHIN if store.unchecked else math.inf])
+
+
+def advance(store: TaskStore, time: int) -> bool:
+    """Do up to `MAX_STEP` things that are due. Returns whether there were any."""
+    left = _expire(store, time, MAX_STEP)
+    _set_clock(store, time)
+    left = _release_delayed(store, time, left)
+    left = _forget_results(store, time, left)
+    return left < MAX_STEP
+
+
+def _expire(store: TaskStore, time: int, left: int) -> int:
+    """Cancel up to `left` tasks that have expired. Returns the rest of `left`."""
+    queues = {}
+    while left and (task := store.next_expiring()) is not None and task.expires <= time:
+        queue = queues[task.name] = store.queues[task.name]
+        queue.totals["expired"] += 1
+        end(store, replace(task, attempt=0), "cancelled", EXPIRED, time)
+        if task.run is not None:  # its process must record the start first, which now fails
+            store.changed(Lost(task.run.node, Owned("task", task.id, task.run.process)))
+        left -= 1
+    for queue in queues.values():
+        store.drop_outdated(queue)
+    return left
+
+
+def _unstamped(store: TaskStore, queue: TaskQueue) -> int:
+    """Return the order of the latest result if no stamp covers it, or else 0."""
+    last = store.records[next(reversed(queue.results))].order if queue.results else 0
+    return last if not queue.stamps or queue.stamps[-1].order < last else 0
+
+
+def _set_clock(store: TaskStore, time: int) -> None:
+    """Let the new periods count from the leader's time, and end head starts."""
+    for queue in store.queues.values():
+        if time < store.clock:  # the periods that a wrong clock has begun would last too long
+            queue.stamps = deque(Stamp(each.order, min(each.time, time), min(each.opened, time)) for each in queue.stamps)
+        if order := _unstamped(store, queue):
+            queue.stamp(order, time)
+    store.clock = time
+    for task in [store.records[each] for each in store.unchecked]:
+        if task.run is None:
+            wrong = abs(task.due - task.pause - time) > SKEW
+            store.put(replace(task, due=time + task.pause if wrong else task.due, pause=0))
+    store.unchecked.clear()
+    for task in [store.running[each] for each in store.head_starts]:
+        assert task.run is not None
+        until = min(task.run.head_start_until or math.inf, time + task.run.head_start)
+        if time < until:
+            store.amend(task, head_start_until=until)
+        else:
+            store.amend(task, head_start=0, head_start_until=0)
+            store.end_head_start(task.id)
+
+
+def delayed_in_order(store: TaskStore, queues: Iterable[TaskQueue]) -> Iterator[TaskRecord]:
+    """Yield the delayed tasks by due time. The caller must change each one."""
+    heads = [(task.due, task) for queue in queues if (task := store.next_delayed(queue)) is not None]
+    heapq.heapify(heads)
+    while heads:
+        _, first = heapq.heappop(heads)
+        yield first
+        if (task := store.next_delayed(store.queues[first.name])) is not None:
+            heapq.heappush(heads, (task.due, task))
+
+
+def _release_delayed(store: TaskStore, time: int, left: int) -> int:
+    """Let up to `left` due tasks wait for a slot. Returns the rest of `left`."""
+    for task in delayed_in_order(store, store.queues.values()):
+        if not left or task.due > time:
+            break
+        store.become_due(task)
+        left -= 1
+    return left
+
+
+def _forget_results(store: TaskStore, time: int, left: int) -> int:
+    """Remove up to `left` results whose `keep` is over. Returns the rest of `left`."""
+    for queue in store.queues.values():
+        while left and queue.stamps and queue.stamps[0].time + queue.keep <= time:
+            oldest = next(iter(queue.results), None)
+            if oldest is not None and store.records[oldest].order <= queue.stamps[0].order:
+                store.remove(oldest)
+                left -= 1
+            else:
+                queue.stamps.popleft()
+    return left
