@@ -9,7 +9,18 @@ from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import presence
 from coterie.actors.state.commands import Granted, decode_result
 from coterie.actors.state.messages import BatchOfFormat7, NewTaskBatch, ProcessStarted, ReleaseEnded, TaskBatch, request
-from coterie.actors.state.task_commands import HOOK_PREFIX, LEAVING, ChangeTasks, EndAttempt, Enqueue, NoteAttempt, SetTaskPolicy, UpgradeTasks, Work
+from coterie.actors.state.task_commands import (
+    HOOK_PREFIX,
+    LEAVING,
+    ChangeTasks,
+    EndAttempt,
+    Enqueue,
+    NoteAttempt,
+    SetTaskPolicy,
+    UpgradeTasks,
+    Work,
+)
+from coterie.actors.state.task_format import PAUSE
 from tests.unit.state_cores import Driven
 from tests.unit.test_task_runs import Upgraded
 
@@ -79,6 +90,7 @@ def test_format_6_lasts_while_a_node_runs_its_version():
         send(node, large).get(timeout=0)
     assert node.state.format == 6
     set_members(node)
+    node.run(PAUSE)
     send(node, large).get(timeout=0)
     assert (node.state.format, list(node.state.tasks.records)) == (7, ["a", "b"])
 

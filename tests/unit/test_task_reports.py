@@ -75,6 +75,7 @@ def test_only_stuck_work_is_a_warning():
 
 def test_a_nearly_full_queue_and_dropped_tasks_are_warnings(monkeypatch):
     state = State()
+    state.do(SetTaskPolicy())
     state.work()
     state.enqueue(*"abcd")
     monkeypatch.setattr(task_warnings, "MAX_OPEN_BYTES", state.tasks.open_bytes * 5 // 4)

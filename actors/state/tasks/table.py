@@ -81,8 +81,8 @@ class TaskTable(TaskStore):
         options = command.limit, command.retries, command.keep
         # A process sends `Work` whenever its slots change. That must not make an old version the newest worker.
         since = before.since if before is not None and (before.limit, before.retries, before.keep) == options else index
-        more = command.function, command.queue, command.pool, command.hooks, command.overdue, command.ahead
-        worker = Worker(command.node, command.process, command.slots, command.ttl, command.timeout, index, since, *options, *more)
+        rest = (*options, command.function, command.queue, command.pool, command.hooks, command.overdue, command.ahead)
+        worker = Worker(command.node, command.process, command.slots, command.ttl, command.timeout, index, since, *rest)
         self.add_worker(queue, worker, command.pool_slots)
         queue.adopt_options()
         return Granted(index)
