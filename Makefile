@@ -4,18 +4,20 @@ VENV := .venv
 BIN := $(VENV)/bin
 SEEDS ?= 2000
 ROUNDS ?= 100
-# The files that have tests with the marker `alone`, so that their run need not import all others.
-ALONE = $(sort $(shell grep -rl --include='test_*.py' 'mark\.alone' tests))
+# Tests that try many seeds or examples run a quarter of them.
+PYTEST := COTERIE_TEST_CAMPAIGNS=short $(BIN)/python -m pytest
 # The slow tests that CI runs: upgrades, Go peers, and the examples of earlier releases.
 UPGRADES := tests/chaos/test_upgrade.py tests/chaos/test_upgrade_tasks.py
 EXAMPLES := tests/chaos/test_earlier_examples.py
 INTEGRATION := tests/interop $(UPGRADES) $(EXAMPLES)
 
 .DEFAULT_GOAL := help
-.PHONY: help install test lint types contracts bytecode checks alone parallel unit peers integration long sim chaos chaos-tasks chaos-replicas chaos-clients chaos-deploys stress failover calm endurance bench demo wheel package docs reference screenshots proto clean
+.PHONY: help install test lint types contracts quick rest alone peers integration long sim chaos chaos-tasks chaos-replicas chaos-clients chaos-deploys stress failover calm endurance bench demo wheel package docs reference screenshots proto clean
 
 help:
-	@echo "make test       linter, type checker, import contracts and tests (creates the environment first)"
+	@echo "make test       linter, type checker, import contracts and the quick tests (creates the environment first)"
+	@echo "make rest       the other tests that run in parallel"
+	@echo "make alone      the tests that measure times"
 	@echo "make integration  rolling upgrades, and clusters with Go peers"
 	@echo "make long       all other slow tests"
 	@echo "make demo       three processes survive the loss of their leader"
@@ -58,31 +60,27 @@ lint: install
 	$(BIN)/ruff format --check .
 
 types: install
-	nice -n 19 $(BIN)/mypy -p coterie
-	nice -n 19 $(BIN)/mypy examples
+	$(BIN)/mypy -p coterie
+	$(BIN)/mypy examples
 
 contracts: install
 	$(BIN)/lint-imports --no-cache
 
-# Otherwise, each worker of pytest would compile all tests at the same time.
-bytecode: install
-	@$(BIN)/python -m pytest --collect-only -qq >/dev/null || true  # `parallel` reports the errors
+# tests/levels.py decides which tests belong to `quick`, `rest` and `alone`.
+# The first command compiles the tests, which each worker would otherwise do at the same time. The second one reports the errors.
+quick: install
+	@$(PYTEST) --level quick --collect-only -qq >/dev/null || true
+	$(PYTEST) --level quick -n 4 --dist worksteal
 
-checks: install
-	@nice -n 19 $(MAKE) --no-print-directory lint contracts bytecode
+rest: install
+	@$(PYTEST) --level ci --collect-only -qq >/dev/null || true
+	$(PYTEST) --level ci -n auto --dist worksteal
 
 alone: install
-	$(BIN)/python -m pytest -q -m "alone and not long" $(ALONE)
+	$(PYTEST) --level alone
 
-parallel: install
-	COTERIE_TEST_CAMPAIGNS=short $(BIN)/python -m pytest -n auto --dist worksteal -m "not long and not alone"
-
-unit: parallel alone
-
-# The tests with the marker `alone` mostly wait. Meanwhile, the checks use the idle processor time. mypy would outlast them.
 test: install
-	@$(MAKE) --no-print-directory -j 2 checks alone
-	@$(MAKE) --no-print-directory -j 2 types parallel
+	@$(MAKE) --no-print-directory --keep-going -j 2 quick lint contracts types
 
 # The tests build the Go peers themselves. This target only does it ahead of time.
 peers:
@@ -95,7 +93,7 @@ integration: install
 
 long: install
 	$(BIN)/python -m pytest -n 3 --dist loadfile -m "(long or campaign or hypothesis) and not alone" $(INTEGRATION:%=--ignore=%)
-	$(BIN)/python -m pytest -m "long and alone" $(ALONE)
+	$(BIN)/python -m pytest -m long --level alone
 
 sim: install
 	$(BIN)/python -m tests.sim --seeds $(SEEDS)

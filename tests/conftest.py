@@ -4,17 +4,26 @@ from __future__ import annotations
 
 import gc
 import os
+import shutil
 import signal
 import sys
 from collections.abc import Generator
+from pathlib import Path
+from typing import Final
 
 import hypothesis
 import pytest
 
 from coterie.actors.service import reminders
 from coterie.transport import logs
-from tests import borrowed
+from tests import borrowed, patience
 from tests.campaigns import share
+
+pytest_plugins = ["tests.levels", "tests.failures"]
+
+MEMORY: Final = Path("/dev/shm")
+MEMORY_NEEDED: Final = 4 << 30  # bytes
+IMPATIENT: Final = frozenset({"chaos", "deploy", "interop"})  # these folders mix in nodes that `patience` can't reach
 
 # Many container images set this variable. Each of the hundreds of processes that the tests start would compile all modules again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -25,6 +34,7 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 borrowed.watch()
+patience.install()
 
 # no deadline for single examples: a busy machine may pause
 hypothesis.settings.register_profile("coterie", deadline=None, derandomize=True, max_examples=share(100))
@@ -45,6 +55,19 @@ def pytest_configure(config: pytest.Config) -> None:
     """
     if hasattr(config, "workerinput"):
         os.setsid()
+    elif _memory_has_room() and "TMPDIR" not in os.environ:
+        os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", str(MEMORY))
+
+
+def _memory_has_room() -> bool:
+    """Return whether `tmp_path` can be in memory, where a busy disk delays no node."""
+    return os.access(MEMORY, os.W_OK) and shutil.disk_usage(MEMORY).free >= MEMORY_NEEDED and not os.statvfs(MEMORY).f_flag & os.ST_NOEXEC
+
+
+@pytest.hookimpl(tryfirst=True)  # before the fixtures start their nodes
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    impatient = item.path.parent.name in IMPATIENT or any(map(item.get_closest_marker, ("impatient", "alone", "long")))
+    os.environ[patience.VARIABLE] = "0" if impatient else "1"
 
 
 @pytest.hookimpl(wrapper=True)
@@ -55,6 +78,7 @@ def pytest_collection() -> Generator[None, object, object]:
         return (yield)
     finally:
         gc.freeze()
+        gc.set_threshold(20_000, 20, 20)
         gc.enable()
 
 

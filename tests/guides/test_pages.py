@@ -56,6 +56,7 @@ def relative_name(page: Path) -> str:
 @pytest.mark.parametrize(
     "page", [pytest.param(page, id=relative_name(page), marks=() if relative_name(page) in FIRST else pytest.mark.long) for page in RUNNING]
 )
+@pytest.mark.smoke
 def test_every_command_of_a_page_runs_as_written(tmp_path: Path, page: Path) -> None:
     with documented_ports():
         run_page(tmp_path, page)
@@ -103,10 +104,12 @@ def run_page(tmp_path: Path, page: Path) -> None:
             shutil.rmtree(directory, ignore_errors=True)
 
 
+@pytest.mark.smoke
 def test_the_readme_has_commands_to_run() -> None:
     assert ROOT / "README.md" in RUNNING
 
 
+@pytest.mark.smoke
 def test_the_readme_has_the_settings_that_the_page_for_django_runs() -> None:
     readme, django = (
         [
@@ -122,6 +125,7 @@ def test_the_readme_has_the_settings_that_the_page_for_django_runs() -> None:
     assert readme == django
 
 
+@pytest.mark.smoke
 def test_the_tutorial_shows_the_files_of_the_shop() -> None:
     shown = {block.title: block.text for block in blocks(ROOT / "docs/tutorial.md") if block.title}
     assert shown == {name: (ROOT / "examples" / name).read_text() for name in ("shop/app.py", "shop/test_app.py")}

@@ -114,7 +114,7 @@ def answer(method: str, url: str) -> Any:
     ("setup", "which", "without"),
     [
         ("fastapi", 0, ""),
-        ("gunicorn", 0, ""),
+        pytest.param("gunicorn", 0, "", marks=pytest.mark.smoke),
         pytest.param("gunicorn", 0, " --preload", marks=pytest.mark.long),
         pytest.param("flask", 0, "", marks=pytest.mark.long),
         pytest.param("flask", 0, " --preload", marks=pytest.mark.long),

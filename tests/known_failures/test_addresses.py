@@ -67,6 +67,7 @@ def restart_with_new_addresses(cluster: ProcessCluster, tmp_path: Path, discover
 
 
 @pytest.mark.parametrize("discovery", ["static", "file"])
+@pytest.mark.alone
 def test_a_cluster_whose_addresses_all_changed_has_a_leader_within_ten_seconds(tmp_path: Path, discovery: str) -> None:
     with process_cluster(tmp_path) as cluster:
         for number in range(100):

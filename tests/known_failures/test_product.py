@@ -299,6 +299,7 @@ class Echo(HandlerActor):
         return str(self.box[0].ask(Publish("from-write", request)).seq).encode()
 
 
+@pytest.mark.alone
 def test_a_handler_that_publishes_inside_its_own_call_never_deadlocks(tmp_path):
     """Deadlock by re-entrance, a risk of every actor system."""
     box = []

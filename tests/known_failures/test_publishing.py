@@ -58,6 +58,7 @@ def test_a_publish_of_unknown_outcome_is_indeterminate_and_a_message_id_makes_it
         assert [data for _, _, data in received] == [b"pay", b"end"]
 
 
+@pytest.mark.alone
 def test_a_publish_inside_a_handler_call_waits_only_for_its_timeout_and_tell_works():
     """Deadlock by re-entrance, a risk of every actor system."""
     with cluster("n1", limits=Limits(window=1)) as (n1, _):
@@ -85,6 +86,7 @@ def test_a_publish_inside_a_handler_call_waits_only_for_its_timeout_and_tell_wor
         eventually(lambda: [data for _, _, data in received] == [b"first", b"ask", b"after", b"tell", b"told"])
 
 
+@pytest.mark.alone
 def test_every_publish_has_a_deadline_and_keeps_it():
     """Jepsen on TigerBeetle: retries without end or deadline."""
     gate = threading.Event()

@@ -2,6 +2,9 @@
 
 import coterie.actors.process.node
 import coterie.cli.run  # noqa: F401
+from tests import patience
 from tests.product.scripts import main
 
 __all__ = ["main"]
+
+patience.install()

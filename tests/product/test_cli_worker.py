@@ -69,6 +69,7 @@ async def collect():
     [(BLOCKING, ["began", "child ended with -15"], signal.SIGTERM), (ASYNC, ["began"], signal.SIGINT)],
     ids=["Cluster", "AsyncCluster"],
 )
+@pytest.mark.smoke
 def test_a_worker_works_despite_its_setting_and_stops_gracefully(
     tmp_path: Path, source: str, expected: list[str], number: signal.Signals
 ) -> None:

@@ -61,6 +61,7 @@ def is_free(nodes, name):
         return False
 
 
+@pytest.mark.smoke
 def test_a_client_has_the_whole_api(nodes):
     client, seen = client_of(nodes), queue.Queue()
 
@@ -98,6 +99,7 @@ def test_a_client_has_the_whole_api(nodes):
         assert client.status().leader_id in nodes.names
 
 
+@pytest.mark.smoke
 def test_an_async_client(nodes):
     async def main():
         client = client_of(nodes, AsyncCluster)

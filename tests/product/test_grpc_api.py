@@ -286,6 +286,7 @@ def test_a_write_is_indeterminate_when_the_connection_breaks_after_sending_it(rp
             read.get(timeout=TIMEOUT)
 
 
+@pytest.mark.alone
 def test_the_client_reconnects_within_seconds_when_a_peer_returns(rpc: ServerAndClient) -> None:
     port = free_port()
     address = f"127.0.0.1:{port}"
@@ -512,6 +513,7 @@ def test_a_node_renews_its_lease_while_writes_occupy_all_worker_threads() -> Non
 # -- the server and the pool ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.alone
 def test_the_server_stops_quickly_despite_open_streams_and_pending_calls() -> None:
     rpc = ServerAndClient()
     rpc.cluster.answers[Write] = FakeCluster.PENDING

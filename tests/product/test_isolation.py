@@ -24,7 +24,7 @@ from coterie import (
 )
 from tests.waiting import eventually
 
-pytestmark = pytest.mark.usefixtures("forked_nodes")
+pytestmark = [pytest.mark.smoke, pytest.mark.usefixtures("forked_nodes")]
 
 ANY = "127.0.0.1:0"
 SHORT = 3.0  # seconds; enough to publish a record on a busy machine

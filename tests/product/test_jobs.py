@@ -37,6 +37,7 @@ def job_of(cluster: Any, name: str) -> JobStatus:
     return next((job for job in cluster.status().jobs if job.name == name), JobStatus(name))
 
 
+@pytest.mark.smoke
 def test_a_run_says_when_it_was_due(cluster: Cluster) -> None:
     runs: list[Run] = []
     cluster.job(every="1s")(runs.append)

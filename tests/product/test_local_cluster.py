@@ -98,6 +98,7 @@ def test_each_node_of_a_local_cluster_has_its_own_handler() -> None:
 
 
 @pytest.mark.parametrize("durable", [False, True])
+@pytest.mark.smoke
 def test_killed_leaders_return_and_no_record_is_lost(tmp_path: Path, durable: bool) -> None:
     with LocalCluster(directory=tmp_path if durable else None) as cluster:
         sent: list[bytes] = []

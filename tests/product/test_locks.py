@@ -48,6 +48,7 @@ def places(node: Cluster, name: str) -> list[Any]:
     return found
 
 
+@pytest.mark.smoke
 def test_tokens_rise_and_only_one_process_holds_the_lock(three: LocalCluster, name: str) -> None:
     tokens = []
     for node in (three["n1"], three["n2"], three["n3"], three["n1"]):
@@ -287,6 +288,7 @@ def test_a_stopped_cluster_loses_its_locks_and_others_get_them_at_once() -> None
                 assert there.token > held.token
 
 
+@pytest.mark.alone
 def test_a_holder_without_a_quorum_learns_of_the_loss_before_its_lease_ends() -> None:
     with LocalCluster() as cluster:
         first, second = cluster.followers

@@ -46,6 +46,7 @@ def flags(three: LocalCluster, request: pytest.FixtureRequest) -> Map[Flag]:
     return three["n1"].map(request.node.name, Flag)
 
 
+@pytest.mark.smoke
 def test_a_value_is_stored_with_its_type_and_a_revision(flags: Map[Flag]) -> None:
     assert flags.get("checkout") is None
     assert flags.get("checkout", Flag(False)) == Flag(False)
@@ -61,6 +62,7 @@ def test_a_value_is_stored_with_its_type_and_a_revision(flags: Map[Flag]) -> Non
     assert flags.keys() == ["checkout"]
 
 
+@pytest.mark.smoke
 def test_a_change_depends_on_the_revision(flags: Map[Flag]) -> None:
     revision = flags.put("a", Flag(True), if_revision=0)
     with pytest.raises(RevisionConflict, match=f"has revision {revision}; read it again") as raised:

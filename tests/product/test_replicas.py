@@ -62,6 +62,7 @@ def replicas(tmp_path):
     made.stop()
 
 
+@pytest.mark.smoke
 def test_three_replicas_found_one_cluster_and_keep_it_when_they_swap_addresses(replicas):
     replicas.start("a", "b")
     replicas.waits("a", "no replica answers at 127.0.0.1:")

@@ -61,6 +61,7 @@ def secured(tmp_path_factory: pytest.TempPathFactory):
         yield cluster["n1"], token
 
 
+@pytest.mark.smoke
 def test_every_port_refuses_another_secret_and_says_so(secured) -> None:
     addresses = secured[0].ref.addresses()
     errors = refusals(addresses, NEW)

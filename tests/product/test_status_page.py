@@ -65,6 +65,7 @@ def guarded(tmp_path: Path) -> Iterator[HttpServer]:
     server.close()
 
 
+@pytest.mark.smoke
 def test_the_page_is_one_small_file_that_loads_nothing_else(guarded: HttpServer) -> None:
     status, headers, body = get(guarded.port, "/")
     text = body.decode()

@@ -98,6 +98,7 @@ def test_the_connection_limit_includes_connections_in_a_tls_handshake(side: Call
         eventually(lambda: server.counters.snapshot().get("connections refused") == 1, within=10)
 
 
+@pytest.mark.alone
 def test_the_http_server_stops_at_once_despite_pending_tls_handshakes(side: Callable[..., Peer]) -> None:
     with https(side("n1").tls) as server, socket.create_connection(("127.0.0.1", server.port), TIMEOUT) as sock:
         eventually(lambda: server._server.server_state.connections, within=10)

@@ -59,6 +59,7 @@ def nodes() -> Iterator[LocalCluster]:
         yield cluster
 
 
+@pytest.mark.smoke
 def test_the_type_of_the_parameter_decodes_the_record(nodes: LocalCluster) -> None:
     got: list[Any] = []
 
@@ -365,6 +366,7 @@ def test_a_function_for_some_topics_slows_no_others_after_a_restart(tmp_path: Pa
             free.set()
 
 
+@pytest.mark.alone
 def test_many_slow_functions_delay_the_stop_of_a_node_no_longer_than_one() -> None:
     free, began = threading.Event(), list[bytes]()
 
@@ -383,6 +385,7 @@ def test_many_slow_functions_delay_the_stop_of_a_node_no_longer_than_one() -> No
         assert time.monotonic() - start < 10  # one after the other, they would take 16 seconds
 
 
+@pytest.mark.alone
 def test_a_handler_with_records_of_many_topics_stops_after_the_present_one() -> None:
     began = threading.Event()
 
@@ -563,6 +566,7 @@ def test_a_function_can_use_a_cluster_while_it_starts_for_the_second_time(settin
     assert set(attempts) == {1}
 
 
+@pytest.mark.alone
 def test_a_function_never_blocks_the_event_loop_when_it_is_registered_late(tmp_path: Path) -> None:
     async def main() -> None:
         settings = {

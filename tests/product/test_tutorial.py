@@ -130,12 +130,14 @@ def test_status_on_a_follower_is_the_leaders_view_with_the_names_of_the_guide(tu
     assert all(len(json.dumps(m["Meta"])) <= 512 and set(map(type, m["Meta"].values())) == {str} for m in document["Members"])
 
 
+@pytest.mark.smoke
 def test_health_endpoints_answer_ok(tutorial: Tutorial) -> None:
     for name in MGMT:
         for path in ("healthz", "livez", "readyz"):
             assert curl(f"curl -sS http://{MGMT[name]}/{path}") == "ok"
 
 
+@pytest.mark.smoke
 def test_status_prints_json_to_a_pipe_and_exits_with_0_for_a_healthy_cluster(tutorial: Tutorial) -> None:
     for name, address in MGMT.items():
         ran = clusterctl("status", "--addr", address)

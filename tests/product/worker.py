@@ -43,6 +43,7 @@ from coterie import (
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.raft.messages import GetRaftView
 from coterie.transport.logs import Log
+from tests import patience
 from tests.product.load import Load, digest
 from tests.product.spans import trace_to_files
 
@@ -123,6 +124,7 @@ class Worker:
             logging.getLogger(noisy).setLevel(logging.WARNING)
         if "map_bytes" in settings:
             LmdbLog.open.__func__.__defaults__ = (settings["map_bytes"],)  # type: ignore[attr-defined]
+        patience.install()
         self.config = Config(**settings["config"])
         self.cluster = ClusterSupervisor.start(self.config)
         recorder = self.handler.start(settings["deliveries"], self.config.node_id)

@@ -142,6 +142,7 @@ class Hang:
         monkeypatch.setattr(LmdbEnvironment, "write", slow)
 
 
+@pytest.mark.alone
 def test_node_with_a_hanging_disk_steps_down_answers_and_recovers(tmp_path, monkeypatch):
     config = Config(
         node_id="n1", bootstrap=True, data_dir=tmp_path, isolation="thread", raft_addr=ANY, mem_bind=ANY, mgmt_addr=ANY, store_timeout=0.3

@@ -78,6 +78,7 @@ def test_exception_is_logged_for_every_form_of_exc_info(logged):
     assert [record.exc_info[0] for record in sink.records] == [ZeroDivisionError] * 4
 
 
+@pytest.mark.alone
 def test_blocked_sink_blocks_no_caller_and_dropped_records_are_counted_and_logged(logged):
     log, sink, backlog = logged
     sink.free.clear()

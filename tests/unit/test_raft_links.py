@@ -5,6 +5,8 @@ from __future__ import annotations
 import threading
 import time
 
+import pytest
+
 from coterie.actors.raft.links import Links
 from coterie.actors.raft.ready import Send, VoteToken
 from coterie.proto.raft_messages import Header, Server, VoteRequest
@@ -13,6 +15,7 @@ from coterie.transport.raft_client import RaftPeer
 from tests.waiting import eventually
 
 
+@pytest.mark.alone
 def test_close_does_not_wait_for_hanging_name_lookups(monkeypatch):
     asked, answered, threads = [], threading.Event(), set(threading.enumerate())
 

@@ -225,6 +225,7 @@ def test_snapshot_without_space_for_a_file_is_installed_while_it_arrives(monkeyp
         assert not to.incoming._transfers
 
 
+@pytest.mark.alone
 def test_connection_that_waits_for_the_actor_does_not_delay_closing() -> None:
     """A stopping actor waits for these threads, which wait for its decision."""
     to = Receiver(wants=lambda request: None)
@@ -290,6 +291,7 @@ def test_follower_gets_the_form_that_it_accepts(takes: int, foreign: bool) -> No
         assert to.got == [b"{}" if takes == GO_SNAPSHOT else b"frames"]
 
 
+@pytest.mark.alone
 def test_follower_that_never_responds_causes_a_timeout() -> None:
     with receiver(wants=lambda request: None) as to:
         began = time.monotonic()
@@ -316,6 +318,7 @@ def test_follower_that_refuses_both_forms_is_not_asked_again() -> None:
         assert len(sender.taken) == 2
 
 
+@pytest.mark.alone
 def test_stop_interrupts_a_transfer() -> None:
     with receiver(wants=lambda request: None) as to:
         sender = Sender().send(to.address)

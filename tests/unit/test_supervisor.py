@@ -98,6 +98,7 @@ def test_metrics_count_a_crash_of_the_supervisor(node):
     assert 'coterie_actor_restarts_total{concern="supervisor"}' in httpx.get(f"http://{node.addresses()['http']}/metrics").text
 
 
+@pytest.mark.alone
 def test_blocked_application_delays_stopping_for_less_than_ten_seconds():
     over, inside = threading.Event(), threading.Semaphore(0)
 

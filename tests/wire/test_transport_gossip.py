@@ -208,6 +208,7 @@ def test_stream_ping_is_acknowledged_only_by_the_right_node(node):
     assert a.counters()["stream pings failed"] == 1
 
 
+@pytest.mark.alone
 def test_stream_ping_without_a_response_fails_in_time(node):
     a = node("a")
     with socket.socket() as unbound:
@@ -320,6 +321,7 @@ def test_random_streams_are_handled(node):
     assert b.counters()["streams now"] <= 1
 
 
+@pytest.mark.alone
 def test_silent_stream_ends_at_its_deadline(node):
     b = node("b", stream_timeout=0.1)
     with connected(b.transport.port) as sock:
@@ -329,6 +331,7 @@ def test_silent_stream_ends_at_its_deadline(node):
     eventually(lambda: b.counters().get("streams overdue") == 1, "the reason is counted", within=10)
 
 
+@pytest.mark.alone
 def test_slow_stream_ends_at_its_deadline(node):
     b = node("b", stream_timeout=0.2)
     with connected(b.transport.port) as sock:
@@ -361,6 +364,7 @@ def test_at_most_128_streams_are_open_at_once(node):
     assert a.transport.stream_ping(*b.address, Ping(1), 5.0)
 
 
+@pytest.mark.alone
 def test_close_ends_open_streams(node):
     b = node("b")
     with connected(b.transport.port) as sock:

@@ -553,6 +553,7 @@ def test_requests_get_one_result_despite_resets_and_parallel_senders(serve, call
     assert caller.sessions.seen.count("connected") == caller.sessions.seen.count("disconnected") > 1
 
 
+@pytest.mark.alone
 def test_silent_peer_is_disconnected_after_the_timeout(call):
     with silent_listener() as (port, _):
         caller = call(port, timeout=0.2)
@@ -565,6 +566,7 @@ def test_silent_peer_is_disconnected_after_the_timeout(call):
         caller.sessions.wait(3)  # it dials again
 
 
+@pytest.mark.alone
 def test_peer_that_responds_too_slowly_is_disconnected(call):
     with silent_listener() as (port, accepted):
         caller = call(port, timeout=0.2)

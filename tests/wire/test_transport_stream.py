@@ -37,6 +37,7 @@ def test_data_that_the_socket_accepts_is_sent_without_a_thread(pair):
     out.close()
 
 
+@pytest.mark.alone
 def test_backlog_arrives_complete_and_in_order(pair):
     near, far = pair
     out = OutStream(near, "t")
@@ -88,6 +89,7 @@ def test_reset_by_the_peer_ends_the_stream_and_its_writer(pair):
     out.close()
 
 
+@pytest.mark.alone
 def test_close_ends_a_writer_that_waits_for_a_silent_peer(pair):
     near, _far = pair
     out = OutStream(near, "t")
