@@ -31,7 +31,7 @@ from coterie.actors.errors import BindFailed, CoterieError, InvalidRequest, Stor
 from coterie.actors.event_bus import Emit
 from coterie.actors.management.messages import TakeBackup
 from coterie.actors.membership.messages import GetMembership, MembershipView, SetMeta
-from coterie.actors.memory.cache_actor import Offered
+from coterie.actors.memory.cache_actor import AwaitTakeover, Offered
 from coterie.actors.memory.cache_messages import CacheChange, CacheRead
 from coterie.actors.memory.live_messages import LIVE_REQUESTS
 from coterie.actors.messages import (
@@ -293,6 +293,7 @@ class Supervisor(Actor[SupervisorMessage]):
 
     def on_stop(self) -> None:
         self._stopping = True
+        self._components.saves_cache = self._fatal is None and self.takes_leave
         if self.takes_leave:
             self._components.send_clients_away()  # first, so that their last requests still succeed
         self.refuse_waiting()  # a peer that stops too may wait for its answer, while this node waits for that peer
@@ -315,7 +316,9 @@ class Supervisor(Actor[SupervisorMessage]):
             self.failed.set(None)
 
     def _note_stop(self) -> None:
-        if self._running is not None and not self._files.loss():  # otherwise the file is not this node's
+        if self._files.loss():  # the directory is no longer this node's
+            self._components.saves_cache = False
+        elif self._running is not None:
             self._running.remove(failed=self._fatal is not None)
 
     def handlers(self) -> list[Ref[Any]]:
@@ -392,6 +395,27 @@ class Supervisor(Actor[SupervisorMessage]):
             answer = self.on_receive(inner)
             if answer is not LATER:
                 reply.set(answer)
+
+    def _with_whole_cache(
+        self, respond: Callable[[Any, LightFuture], None], message: Leave | TransferLeadership, reply: LightFuture
+    ) -> None:
+        """Respond to a request that may end this node's leadership, once the cache has arrived.
+
+        The next leader gets only what this node has.
+        """
+
+        def proceed(_: LightFuture) -> None:
+            try:
+                respond(message, reply)
+            except CoterieError as error:
+                reply.fail(error)
+
+        me = self.config.node_id
+        steps_down = isinstance(message, TransferLeadership) or message.id == me
+        if steps_down and self._observed.topology.leader_id in ("", me):
+            self.when_done(self._components.cache.ask(AwaitTakeover(), block=False), proceed)
+        else:
+            respond(message, reply)
 
     def _readiness(self) -> str:
         condition = self.condition()
@@ -685,8 +709,8 @@ _REQUESTS: Final[dict[type, Callable[[Supervisor, Any, LightFuture], object]]] =
     Write: lambda self, message, reply: self._requests.write(message, reply),
     Read: lambda self, message, reply: self._requests.read(message, reply),
     Join: lambda self, message, reply: self._requests.join(message, reply),
-    Leave: lambda self, message, reply: self._requests.leave(message, reply),
-    TransferLeadership: lambda self, message, reply: self._requests.transfer(message, reply),
+    Leave: lambda self, message, reply: self._with_whole_cache(self._requests.leave, message, reply),
+    TransferLeadership: lambda self, message, reply: self._with_whole_cache(self._requests.transfer, message, reply),
     DeleteTopics: lambda self, message, reply: self._requests.change_topics(message, reply),
     SetRetention: lambda self, message, reply: self._requests.change_topics(message, reply),
     GetRaftReport: lambda self, message, reply: self._requests.report(reply),

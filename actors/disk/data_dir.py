@@ -41,6 +41,7 @@ NODE_FILE: Final = "node.json"
 POSITIONS_FILE: Final = "positions.jsonl"
 HANDLERS_FILE: Final = "handlers.jsonl"
 DAMAGE_FILE: Final = "damaged.json"
+CACHE_FILE: Final = "saved-cache"
 RESERVE: Final = 64 << 20  # bytes of the disk that snapshots leave free
 
 _open_directories: weakref.WeakSet[DataDir] = weakref.WeakSet()

@@ -20,7 +20,16 @@ from typing import Any, Final, TypeVar
 import attrs
 
 from coterie.actors.buffer import lmdb_buffer
-from coterie.actors.disk.data_dir import DAMAGE_FILE, HANDLERS_FILE, LOCK_FILE, NODE_FILE, POSITIONS_FILE, locked_for_reading, read_node
+from coterie.actors.disk.data_dir import (
+    CACHE_FILE,
+    DAMAGE_FILE,
+    HANDLERS_FILE,
+    LOCK_FILE,
+    NODE_FILE,
+    POSITIONS_FILE,
+    locked_for_reading,
+    read_node,
+)
 from coterie.actors.disk.lmdb_env import DATA_FILE, KEY_FORMAT, KEY_INCARNATION, KEY_NODE, META, Damaged, Identity, Layout, unpack_format
 from coterie.actors.disk.lmdb_view import LmdbView
 from coterie.actors.disk.platform_files import is_of_platform
@@ -140,6 +149,7 @@ def _check_files(directory: Path, buffer_path: Path | None, result: Inspection, 
         "quorum.json",
         POSITIONS_FILE,
         DAMAGE_FILE,
+        CACHE_FILE,
         presence.FOLDER,
         "node.sock",
         "node.log",

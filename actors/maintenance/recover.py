@@ -13,7 +13,7 @@ import attrs
 
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.delivery.positions import KeptPositions
-from coterie.actors.disk.data_dir import HANDLERS_FILE, POSITIONS_FILE, RESERVE, DataDir
+from coterie.actors.disk.data_dir import CACHE_FILE, HANDLERS_FILE, POSITIONS_FILE, RESERVE, DataDir
 from coterie.actors.disk.flush import flush
 from coterie.actors.disk.platform_files import paths_below
 from coterie.actors.errors import StorageError
@@ -125,6 +125,7 @@ def _copy(directory: Path, buffer_path: Path | None, target: Path, tell: Tell) -
     files = [
         (file, to / file.relative_to(part)) for part, to in parts for file in paths_below(part) if file.is_file() and not file.is_symlink()
     ]
+    files = [(file, to) for file, to in files if file != directory / CACHE_FILE]  # it has sessions, and the copy may stay for long
     total, done = sum(file.stat().st_size for file, _ in files), 0
     try:
         free = shutil.disk_usage(target.parent).free

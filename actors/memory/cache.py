@@ -2,6 +2,7 @@
 
 The leader's `Keeper` has the only copy, and answers only with a proof that it still leads. So there is nothing to invalidate.
 A new term begins empty, unless the leader of the term just before it is the same node, or stops answering and hands its entries over.
+A sole voter hands them to its own next run, through a file (`cache_file`).
 On the other nodes, a `Relay` passes requests on. Nobody here retries: that is up to the `Caller` (`cache_calls`).
 """
 
@@ -13,7 +14,7 @@ import random
 import re
 import struct
 from collections import OrderedDict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NamedTuple, Protocol
 
 from coterie.actors.memory import cache_messages as wire
@@ -123,9 +124,11 @@ class Keeper:
         self._epoch = 0  # changes with the clock, and whenever the sessions are lost
         self._sessions: OrderedDict[int, _Session] = OrderedDict()
         self._sealed = False  # from then on, the entries of this term never change and answer nothing
+        self._loaded = False  # the entries come from a file, and this keeper has not led since
         self._given_at: float | None = None  # when the next leader first asked for them
         self._give_until = 0.0  # until when the next leader may ask for more entries
         self._transfer_term = 0  # the term for which the previous leader has asked this node to campaign
+        self._offer_until = 0.0  # until when this node expects to win that term
         self._source: Stream | None = None  # to the previous leader, while its entries arrive
         self._asked_at = self._heard_at = 0.0  # of that stream
         self._proving: list[_Request] | None = None  # these arrived before the proof that is under way was requested
@@ -134,9 +137,10 @@ class Keeper:
 
     # -- leadership -----------------------------------------------------------------------------------------------------------
 
-    def offered(self, term: int) -> None:
+    def offered(self, term: int, now: float) -> None:
         """Note that this node campaigns in `term` because the leader has asked it to."""
         self._transfer_term = term
+        self._offer_until = now + SILENCE if term > self._term else 0.0
 
     def set_view(self, view: View, now: float) -> None:
         before, self._view = self._view, view
@@ -146,12 +150,14 @@ class Keeper:
             if view.term > self._term + 1 or view.old or not self._epoch:  # another node may have led in between
                 self._forget()
             self._term, self._sealed, self._given_at, self._give_until = view.term, False, None, 0.0
+            self._loaded = False
+            self._offer_until = 0.0
             # After any other election, the previous leader is probably dead, and calls would wait for it in vain.
             if self._transfer_term == view.term and not view.old and self._before.leader != view.leader:
                 self._ask_for_entries(self._before.leader, now)
         elif view.old and not before.old:  # the processes of old nodes can't delete anything, so nothing may stay
             self._forget()
-        elif before.term <= self._term < view.term:
+        elif before.term <= self._term < view.term and not self._loaded:  # a sole voter has no heir, however long its start takes
             self.expect_heir(now)
         if not view.leads:
             self._refuse_waiting()
@@ -294,20 +300,27 @@ class Keeper:
                 self._source.send(_TERM.pack(self._term - 1))
 
     def _receive(self, part: bytes, now: float) -> None:
-        """Take a part. Sessions come first, so a handover may break off anywhere."""
-        sessions, epoch, entries, more = unpack(part, "part of the cache")
         self._heard_at = now
+        # The expiries count from the arrival of the first request, which was after `_asked_at`. So no entry lives longer than its ttl.
+        more = self._take_part(part, self._asked_at, now)
+        if more and now < self._asked_at + LONGEST_HANDOVER:
+            self._ask_for_parts(1)
+        else:
+            self._stop_receiving()
+
+    def _take_part(self, part: bytes, since: float, now: float) -> bool:
+        """Store a part whose expiries count from `since`. Returns whether more follow.
+
+        Sessions come first, so a handover may break off anywhere.
+        """
+        sessions, epoch, entries, more = unpack(part, "part of the cache")
         if epoch:  # all sessions are here. Nobody has seen the epoch that this replaces
             self._epoch = epoch + 1
         for caller, floor, results, left in sessions:
             self._sessions[caller] = _Session(floor, {number: (outcome, value) for number, outcome, value in results}, now + left)
         for cache, key, value, left, used in entries:
-            # `left` counts from the arrival of the first request, which was after `_asked_at`. So no entry lives longer than its ttl.
-            self.store.put(cache, key, value, self._asked_at + left, now, used)
-        if more and now < self._asked_at + LONGEST_HANDOVER:
-            self._ask_for_parts(1)
-        else:
-            self._stop_receiving()
+            self.store.put(cache, key, value, left if left == math.inf else since + left, now, used)
+        return bool(more)
 
     def _stop_receiving(self) -> None:
         if self._source is not None:
@@ -332,6 +345,10 @@ class Keeper:
         if self._given_at is None:
             self._given_at = now
         self._give_until = now + SILENCE
+        return self._next_part(self._given_at, now)
+
+    def _next_part(self, since: float, now: float) -> bytes:
+        """Remove sessions and entries, and return them with expiries that count from `since`."""
         sessions: list[object] = []
         entries: list[object] = []
         count = size = 0
@@ -341,29 +358,63 @@ class Keeper:
             count += 1 + len(session.results)
         while self.store.spaces and count < STEP and size <= wire.BATCH_BYTES:
             cache, key, (value, expiry, _, used) = self.store.take()
-            entries.append((cache, key, value, expiry - self._given_at, used))
+            entries.append((cache, key, value, expiry - since, used))
             count, size = count + 1, size + len(key) + len(value)
-        return pack((sessions, 0 if self._sessions else self._epoch, entries, bool(self._sessions or self.store.spaces)))
+        return pack((sessions, 0 if self._sessions else self._epoch, entries, self._has_parts))
+
+    @property
+    def _has_parts(self) -> bool:
+        return bool(self._sessions or self.store.spaces)
 
     def given(self) -> None:
         """Note that the next leader has closed its stream."""
         if self._given_at is not None:
             self._give_until = 0.0
 
+    def takes_over(self, now: float) -> bool:
+        """Return whether entries are arriving or about to, which delays a transfer."""
+        return self._source is not None or now < self._offer_until
+
     def hands_over(self, now: float) -> bool:
         """Return whether entries are arriving or leaving, which delays a stop."""
-        return self._source is not None or (now < self._give_until and bool(self.store.spaces or self._given_at))
+        return self.takes_over(now) or (now < self._give_until and bool(self.store.spaces or self._given_at))
+
+    # -- the restart of a sole voter ------------------------------------------------------------------------------------------
+
+    def can_save(self, term: int) -> bool:
+        """Return whether this keeper has anything, and nobody else can have led up to `term`."""
+        # After a load, only this node can win the next term. It may have done so without this keeper knowing.
+        latest = self._term + 1 if self._loaded else self._term
+        return self._has_parts and not self._sealed and term <= latest
+
+    def save(self, now: float) -> Iterator[bytes]:
+        """Stop serving for good, and yield the parts of a handover."""
+        self._seal()
+        while self._has_parts:
+            yield self._next_part(now, now)
+
+    def load(self, term: int, parts: Iterable[bytes], downtime: float, now: float) -> bool:
+        """Take the parts that `save` has yielded in `term`. Returns whether all were there."""
+        self._forget()  # draws an epoch, for a file that ends among the sessions
+        self._term = term
+        self._loaded = True
+        more = True
+        for part in parts:
+            more = self._take_part(part, now - downtime, now)
+        return not more
 
     # -- upkeep ---------------------------------------------------------------------------------------------------------------
 
     @property
     def idle(self) -> bool:
-        return not (self.store.bytes or self._sessions or self._source or self._give_until)
+        return not (self.store.bytes or self._sessions or self._source or self._give_until or self._offer_until)
 
     def tick(self, now: float) -> bool:
         """Give up a silent handover, and free memory. Returns whether to call again soon."""
         if now > self._heard_at + SILENCE:
             self._stop_receiving()
+        if now >= self._offer_until:
+            self._offer_until = 0.0
         if self._sealed and now >= self._give_until:
             self._give_until = 0.0
             self._forget()

@@ -13,7 +13,7 @@ from functools import partial
 from typing import NamedTuple
 
 from coterie.actors.errors import InvalidRequest
-from coterie.actors.memory.cache import HANDOVER, REQUESTS, TICK, Answer, CacheCore, Stream, View
+from coterie.actors.memory.cache import HANDOVER, REQUESTS, TICK, Answer, CacheCore, Keeper, Stream, View
 from coterie.actors.memory.cache_messages import MAX_REQUEST, CacheChange, CacheRead
 from coterie.actors.memory.mesh import Mesh, Send
 from coterie.actors.raft.messages import Leadership, ReadIndex, ReadPoint
@@ -43,6 +43,10 @@ class AwaitHandover(NamedTuple):
     transferred: bool = False
 
 
+class AwaitTakeover(NamedTuple):
+    """Reply when this node has all entries that it will get from the previous leader."""
+
+
 class _StartTimer(NamedTuple):
     """The core is no longer idle."""
 
@@ -65,27 +69,50 @@ class _Outgoing:
             self.stream = None
 
 
-CacheMessage = CacheRead | CacheChange | Topology | GetCacheStatus | Offered | AwaitHandover | _StartTimer
+CacheMessage = CacheRead | CacheChange | Topology | GetCacheStatus | Offered | AwaitHandover | AwaitTakeover | _StartTimer
 
 
 class CacheActor(Actor[CacheMessage]):
-    """Serves the cache. After an error it continues empty."""
+    """Serves the cache. After an error it continues empty.
+
+    Args:
+        load: Fills the keeper before it serves.
+    """
 
     concern = "cache"
 
-    def __init__(self, node: str, size: int, mesh: Mesh, raft: Ref[ReadIndex], on_crash: Callable[[Crash], None] | None = None) -> None:
+    def __init__(
+        self,
+        node: str,
+        size: int,
+        mesh: Mesh,
+        raft: Ref[ReadIndex],
+        on_crash: Callable[[Crash], None] | None = None,
+        load: Callable[[Keeper], None] | None = None,
+    ) -> None:
         super().__init__(node, on_crash)
         self._size, self._mesh, self._raft = size, mesh, raft
         self._lock = threading.Lock()  # guards the fields below
         self._view = View()
         self._leadership = Leadership(0)
         self._lease_until = 0.0  # by `clock`, which also runs while the machine is suspended
-        self._stopping: list[LightFuture] = []
+        self._stopping: list[LightFuture] = []  # the replies to `AwaitHandover`
+        self._transferring: list[LightFuture] = []  # those to `AwaitTakeover`
         self._outbox: list[tuple[Answer, bytes]] = []
         self._ticks = False
         self._core = CacheCore(node, size, self, random.SystemRandom())
+        if load is not None:
+            load(self._core.keeper)
         for method in (REQUESTS, HANDOVER):
             mesh.serve(method, partial(self._accept, method))
+
+    def detach(self) -> Keeper:
+        """Stop serving, and return the keeper, which no other thread uses afterwards."""
+        with self._lock:
+            keeper = self._core.keeper
+            self._core = CacheCore(self.node, self._size, self, random.SystemRandom())
+            self._view = View()
+        return keeper
 
     def request(self, message: CacheRead | CacheChange, reply: LightFuture) -> None:
         """Answer a process of this node. Any thread may call this. Raises InvalidRequest."""
@@ -114,6 +141,8 @@ class CacheActor(Actor[CacheMessage]):
                 self._core.set_view(self._view, now)
             while self._stopping and not self._core.keeper.hands_over(now):
                 self._post(self._stopping.pop().set, b"")
+            while self._transferring and not self._core.keeper.takes_over(now):
+                self._post(self._transferring.pop(0).set, b"")
             if not self._ticks and not self._core.idle:
                 self._ticks = self.ref.send(_StartTimer())
             outbox, self._outbox = self._outbox, []
@@ -142,13 +171,15 @@ class CacheActor(Actor[CacheMessage]):
             self._step(partial(self._leadership_changes, message))
         return LATER
 
-    def _leadership_changes(self, message: Topology | Offered | AwaitHandover, now: float) -> None:
+    def _leadership_changes(self, message: Topology | Offered | AwaitHandover | AwaitTakeover, now: float) -> None:
         if isinstance(message, Topology):
             old = message.without_cache | (message.foreign & message.servers)  # a voter of go-cluster keeps no lease
             self._view = View(message.term, message.leader_id, message.leads, tuple(sorted(old)))
             self._core.set_view(self._view, now)
         elif isinstance(message, Offered):
-            self._core.keeper.offered(message.term)
+            self._core.keeper.offered(message.term, now)
+        elif isinstance(message, AwaitTakeover):
+            self._transferring.append(self.reply_to or LightFuture())
         else:
             self._stopping.append(self.reply_to or LightFuture())
             if message.transferred:

@@ -13,8 +13,9 @@ import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, cast
 
+import attrs
 import pykka
 
 from coterie import __version__
@@ -37,7 +38,7 @@ from coterie.actors.management.standard_services import HealthBoard
 from coterie.actors.membership.actor import MembershipActor, MembershipMessage
 from coterie.actors.membership.discovery import configured_discovery, has_seeds
 from coterie.actors.membership.messages import GetMembership, LeaveGossip, MembershipEvent, MembershipView
-from coterie.actors.memory.cache_actor import AwaitHandover, CacheActor, CacheMessage
+from coterie.actors.memory.cache_actor import AwaitHandover, CacheActor, CacheMessage, Offered
 from coterie.actors.memory.live_actor import LiveActor, LiveActorMessage
 from coterie.actors.memory.mesh import Mesh
 from coterie.actors.messages import Condition, Here, Read, Subscribe, TransferLeadership
@@ -47,6 +48,7 @@ from coterie.actors.node.messages import LeaderReported, MembershipChanged, Quor
 from coterie.actors.node.peers import Peers
 from coterie.actors.node.reference import ClusterRef
 from coterie.actors.node.replication import Replication, ReplicationSettings
+from coterie.actors.node.saved_cache import SavedCache
 from coterie.actors.quorum.identities import QuorumFile
 from coterie.actors.quorum.topology import SOME_CLUSTER, members_by_host, own_meta
 from coterie.actors.raft.actor import RaftActor
@@ -57,7 +59,7 @@ from coterie.actors.raft.recovery import check_start, finish_installation
 from coterie.actors.raft.settings import Settings
 from coterie.actors.replication.messages import Topology
 from coterie.actors.replication.publisher import PublisherMessage
-from coterie.actors.runtime import Actor, Crash, Message, Ref
+from coterie.actors.runtime import Actor, Crash, Message, Ref, run_in_thread
 from coterie.actors.state.messages import ReleaseEnded
 from coterie.actors.tracing import Traced
 from coterie.commit import commit
@@ -78,6 +80,7 @@ from coterie.transport.tokens import TokenFile
 STOP_PATIENCE = 5.0  # seconds for each component to stop
 TRANSFER_PATIENCE: Final = 2.0  # seconds for transferring the leadership
 HANDOVER_PATIENCE: Final = 10.0  # seconds for handing the cache over, as long as that makes progress
+SAVE_PATIENCE: Final = 30.0  # seconds for writing the cache to a disk that may hang
 RELEASE_PATIENCE: Final = 1.0  # seconds for releasing the locks of processes that have ended
 
 
@@ -92,6 +95,7 @@ class Components:
         addresses: The addresses that other nodes dial. The keys are raft, gossip, mgmt, http and grpc, and client if there is such a port.
         stores: The stores "raft" and "buffer" of a node with a data directory.
         app_handlers: References of the handlers in `Config.app_handlers`.
+        saves_cache: False if the stop is not clean.
     """
 
     raft: Ref[RaftMessage]
@@ -128,6 +132,9 @@ class Components:
         self._others: dict[str, Ref[Any]] = {}  # {concern: actor}, for actors without an attribute of their own
         self._closing: list[Callable[[], object]] = []  # functions that close the open components, in the order of opening
         self._closing_since = 0.0
+        self.saves_cache = True
+        self._saved_cache: SavedCache | None = None
+        self._cache_actor: CacheActor | None = None
         self.client_counters = Counters()  # of the port for clients
         self.send_clients_away: Callable[[], object] = lambda: None
         self._only_here: dict[str, str] = {}  # {setting: address that other machines can't reach}
@@ -191,11 +198,24 @@ class Components:
             refuse_shared(Path(config.repl_buffer_dir), "repl_buffer_dir")
         buffer_path = directory.buffer_path(config.repl_buffer_dir)
         self._open_quorum_file(directory, buffer_path)
+        self._closing.append(self._save_cache)  # runs when the stores are closed, and the directory is still locked
         stores = open_stores(directory, buffer_path, lambda store: self._closing.append(store.close), self._log)
         self.stores |= {"raft": stores.log, "buffer": stores.buffer}
         for store in stores:
             store.survive_full_disk()
+        self._saved_cache = SavedCache(directory, stores.log, self._log)
         return stores.log, stores.buffer
+
+    def _save_cache(self) -> None:
+        if not self.saves_cache or self._saved_cache is None or self._cache_actor is None or not self.stores["raft"].released:
+            return
+        save = partial(self._saved_cache.save, self._cache_actor.detach())
+        try:
+            saving = run_in_thread(f"{self.config.node_id}/stopping", save)
+        except RuntimeError:  # since Python 3.12, an interpreter that is exiting starts no thread
+            save()
+        else:
+            saving.get(timeout=SAVE_PATIENCE)
 
     def _open_quorum_file(self, directory: DataDir, buffer_path: Path) -> None:
         """Read the quorum file. Raises StorageError.
@@ -376,9 +396,11 @@ class Components:
             self._closing.append(partial(ref.stop, timeout=STOP_PATIENCE))
         self.peers.replication = replication
         self.raft.tell(SetSink(self.publisher))
+        load = self._saved_cache.load if self._saved_cache is not None else None
         self.cache = self._others["cache"] = self._start(
-            CacheActor, self.config.node_id, self.config.cache_size, self.mesh, self.raft, self.on_crash
+            CacheActor, self.config.node_id, self.config.cache_size, self.mesh, self.raft, self.on_crash, load
         )
+        self._cache_actor = cast(CacheActor, self.cache.actor)
 
     def add_client_port(self, port: Ref[Any], address: str, send_away: Callable[[], object]) -> None:
         """Add the port for clients, which opens last."""
@@ -470,13 +492,33 @@ class Components:
         """
         self._try(lambda: self.replication.state.ask(ReleaseEnded(self._supervisor.process), timeout=RELEASE_PATIENCE), "releasing locks")
         others = self._other_voters(raft) if self.peers.topology.in_quorum else []
+        leads = raft.role == "leader"
+        if others:
+            with contextlib.suppress(CoterieError, pykka.Timeout, pykka.ActorDeadError):
+                leads = self._take_over_late()
         self._await_cache(transferred=False)  # it may be arriving, or leaving after an earlier transfer
-        if raft.role == "leader" and others:
+        if leads and others:
             self._try(partial(self._hand_over, self.peers.topology.heir(others)), "transferring the leadership")
         if self.config.leave_on_stop and not returns:
             if others:
                 self._try(self._leave_quorum, "leaving the quorum")
             self._try(lambda: self.membership.ask(LeaveGossip(), timeout=STOP_PATIENCE), "leaving gossip")
+
+    def _take_over_late(self) -> bool:
+        """Return whether this node leads, and let the cache know if that is news.
+
+        A stopping supervisor sends no topology. But a leader that stops too may just have chosen this node as its heir.
+        """
+        until = time.monotonic() + TRANSFER_PATIENCE
+        view: RaftView = self.raft.ask(GetRaftView(), timeout=1)
+        while view.role in ("candidate", "leader") and not view.ready and time.monotonic() < until:
+            time.sleep(0.02)
+            view = self.raft.ask(GetRaftView(), timeout=1)
+        known = self.peers.topology
+        if view.ready and view.role == "leader" and not (known.leads and known.term == view.term):
+            self.cache.send(Offered(view.term))
+            self.cache.send(attrs.evolve(known, term=view.term, leader_id=view.leader_id, leads=True))
+        return view.role == "leader"
 
     def _hand_over(self, heir: str | None) -> None:
         self.raft.ask(TransferLeadership(heir), timeout=TRANSFER_PATIENCE)

@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import json
 import socket
+import stat
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from itertools import pairwise
 
 import pytest
 
@@ -171,6 +173,37 @@ def test_a_rolling_restart_keeps_values_and_counts_each_increment(tmp_path):
             cluster.restart(leader)
         assert counts == list(range(1, len(counts) + 1))
         assert cluster.cache("kept").get_many(items) == items
+    assert not list(tmp_path.glob("*/saved-cache"))
+
+
+def test_transfers_in_a_row_keep_the_cache(nodes, monkeypatch):
+    monkeypatch.setattr("coterie.actors.memory.cache.STEP", 1)  # so that a handover takes longer than a transfer
+    monkeypatch.setattr("coterie.actors.memory.cache.LONGEST_HANDOVER", WAIT)
+    items = {str(number): number for number in range(500)}
+    nodes.cache("moved").put_many(items)
+    first = nodes.leader.name
+    second, third = (node.name for node in nodes.followers)
+    for giver, taker in pairwise((first, second, third, second, first)):
+        nodes[giver].transfer(taker)
+    assert nodes.cache("moved").get_many(items) == items
+
+
+def test_only_a_clean_stop_of_the_only_voter_keeps_the_cache(tmp_path):
+    file = tmp_path / "n1" / "saved-cache"
+    with LocalCluster(1, directory=tmp_path, request_timeout=WAIT) as cluster:
+        cluster.cache("c").put_many({"session": "kim", "logins": 5}, ttl="1h")
+        cluster.stop("n1")
+        content = file.read_bytes()
+        assert stat.S_IMODE(file.stat().st_mode) == 0o600
+        assert "saved-cache" not in clusterctl("check", str(tmp_path / "n1")).stdout
+        cluster.restart("n1")
+        assert not file.exists()
+        assert (cluster.cache("c").incr("logins"), cluster.cache("c").delete("session")) == (6, True)
+        cluster.kill("n1")
+        assert not file.exists()
+        file.write_bytes(content)
+        cluster.restart("n1")
+        assert (cluster.cache("c").incr("logins"), cluster.cache("c").get("session"), file.exists()) == (1, None, False)
 
 
 def test_a_crash_empties_the_cache_and_without_a_quorum_reads_miss(monkeypatch):

@@ -55,7 +55,7 @@ def cache_of_any_term_is_handed_over() -> Patch:
 
 
 def cache_is_not_handed_over() -> Patch:
-    return Keeper, "offered", lambda self, term: None
+    return Keeper, "offered", lambda self, term, now: None
 
 
 def cache_sessions_are_not_handed_over() -> Patch:

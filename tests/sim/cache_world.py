@@ -101,7 +101,7 @@ class Node:
         def learn() -> None:
             self.kernel.note(self.name, "learns", view)
             if offered:
-                self.core.keeper.offered(view.term)
+                self.core.keeper.offered(view.term, self.clock())
             self.core.set_view(view, self.clock())
 
         self.told_at = max(self.told_at, self.cut_until, self.kernel.now + delay)
