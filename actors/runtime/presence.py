@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import itertools
 import os
 import zlib
 from collections.abc import Container
@@ -18,9 +19,10 @@ from coterie.actors.runtime.forks import reset_after_fork
 
 FOLDER: Final = "processes"
 STOP: Final = ("", 0)  # stands for an attempt in `note_begun` and `has_begun`: the process has begun to stop gracefully
-NO_ATTEMPT: Final = ("", 1)  # likewise: the last attempt has ended without a call
+MARKS: Final = 256  # attempts that a file remembers. Those that outlast so many starts have recorded their start in the log
 
 _held: Final[dict[str, int]] = {}  # {process: the descriptor of its file}
+_positions: Final = itertools.cycle(range(1, MARKS + 1))  # position 0 is for `STOP`
 
 
 def announce(directory: Path, process: str) -> None:
@@ -60,18 +62,23 @@ def _mark(task_id: str, token: int) -> bytes:
 
 
 def note_begun(process: str, task_id: str, token: int) -> None:
-    """Leave proof that this process begins an attempt, in place of the previous one."""
+    """Leave proof that this process begins an attempt."""
     if (descriptor := _held.get(process)) is not None:
+        mark = _mark(task_id, token)
         with contextlib.suppress(OSError):  # without the proof, a death costs the task nothing
-            os.pwrite(descriptor, _mark(task_id, token), 0)
+            if (task_id, token) == STOP:
+                os.pwrite(descriptor, mark, 0)
+                os.ftruncate(descriptor, len(mark))  # a node of version 0.3.0 compares the whole file
+            else:
+                os.pwrite(descriptor, mark, next(_positions) * len(mark))
 
 
 def has_begun(directory: Path | None, process: str, task_id: str, token: int) -> bool:
-    """Return True if this is the last attempt that a process has noted."""
+    """Return True if a process has noted this attempt."""
     if directory is None or Path(process).name != process:
         return False
     try:
-        return (directory / FOLDER / process).read_bytes() == _mark(task_id, token)
+        return _mark(task_id, token) in (directory / FOLDER / process).read_bytes()
     except (OSError, ValueError):
         return False
 

@@ -85,10 +85,15 @@ def test_a_task_runs_again_at_once_when_its_worker_is_killed(directory, services
 
 
 def test_a_task_that_kills_its_workers_fails_and_is_kept(directory, services):
-    client, workers = start(services, worker=False), [start(services) for _ in range(3)]
-    assert client("outcome(exhaust.enqueue().result, 60)") == "TaskFailed"
-    assert [attempt for _, attempt, _ in started(directory)] == [1, 2]
-    assert eventually(lambda: sum(worker.process.poll() is None for worker in workers) == 1)
+    client = start(services, worker=False)
+    client("exhaust.using(id='poison').enqueue().id")
+    for _ in range(10):
+        worker = services()
+        worker.post(f"exec({TASKS!r}, globals())")
+        worker.process.wait(60)
+    error = client("cluster.task_result('poison').result(60)")
+    assert "TaskFailed" in error and "10 times in a row" in error and "process=True" in error
+    assert [attempt for _, attempt, _ in started(directory)] == list(range(1, 11))
 
 
 def test_no_task_waits_behind_a_slow_one_while_a_worker_is_idle(directory, services):

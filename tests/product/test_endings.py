@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import multiprocessing
 import os
+import signal
 import subprocess
 import sys
 import threading
@@ -28,6 +29,7 @@ from coterie import (
     current_run,
 )
 from coterie.actors.runtime import run_in_thread
+from coterie.actors.service.runners import attempts, signals
 from coterie.testing import FREE_PORT
 from tests.product.nodes import node_of
 from tests.product.services import kill_node
@@ -135,6 +137,33 @@ def test_a_task_that_finishes_without_noticing_its_cancellation_has_succeeded(cl
     task.cancel()
     may_end.set()
     assert task.result(30) == "all"
+
+
+@pytest.mark.parametrize(("incident", "seen", "status"), [("timeout", RunLost, "failed"), ("cancel", Retry, "cancelled")])
+def test_hooks_see_the_ending_that_the_status_has(cluster, incident, seen, status):
+    began, errors = threading.Event(), []
+
+    @cluster.around_task
+    def watch(run):
+        try:
+            yield
+        except Exception as error:
+            errors.append(type(error))
+            raise
+        errors.append(None)
+
+    @cluster.task(name=f"hooked-{incident}", retries=0, timeout=0.2 if incident == "timeout" else None)
+    def returns() -> None:
+        began.set()
+        current_run().stopping.wait(60)
+
+    task = returns.enqueue()
+    assert began.wait(30)
+    if incident == "cancel":
+        task.cancel()
+    with pytest.raises(TaskFailed):
+        task.result(30)
+    assert (eventually(lambda: errors), task.status()) == ([seen], status)
 
 
 # -- whatever it raises or returns ----------------------------------------------------------------------------------------------------
@@ -396,6 +425,45 @@ def test_a_report_of_progress_is_checked(cluster):
 
 
 # -- a stop -----------------------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("kind", ["plain", "async"])
+def test_a_task_whose_subprocess_dies_just_before_a_stop_uses_no_retry(settings, monkeypatch, kind):
+    monkeypatch.setattr(signals, "SIGNAL_PATIENCE", 3.0)  # a busy machine may need more than a second for the next steps
+    died = threading.Event()
+
+    def convert() -> None:
+        try:
+            subprocess.run(["sh", "-c", "kill $$"], check=True)
+        finally:
+            died.set()
+
+    async def aconvert() -> None:
+        await asyncio.to_thread(convert)
+
+    with Cluster(**settings) as old, Cluster(**settings) as other:
+        task = old.task(name=f"convert-{kind}", retries=0, grace=0)(convert if kind == "plain" else aconvert).enqueue()
+        assert died.wait(30)
+        other.map("barrier").put("key", 1)  # a failure that counted at once would be in the log before this
+        old.stop()
+        assert other.task_result(task.id).status() == "waiting"
+
+
+@pytest.mark.parametrize("server", [{"alive": False}, {"should_exit": True}], ids=["gunicorn", "uvicorn"])
+def test_a_failure_uses_no_retry_while_the_server_finishes_its_requests(cluster, monkeypatch, server):
+    monkeypatch.setattr(attempts, "POSTPONED", attempts.POSTPONED._replace(after=0.0))
+    stopping = type("Server", (), {**server, "handle_exit": lambda *_: None})()
+
+    @cluster.task(name=f"fails-{min(server)}", retries=0)
+    def fails_once() -> int:
+        assert current_run().attempt > 1
+        return current_run().attempt
+
+    before = signal.signal(signal.SIGTERM, stopping.handle_exit)
+    try:
+        assert fails_once.enqueue().result(30) == 2
+    finally:
+        signal.signal(signal.SIGTERM, before)
 
 
 def test_a_task_that_ends_after_its_grace_period_is_repeated_whatever_its_neighbours_do(settings, caplog):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 import pytest
 
 from tests.product.nodes import pause_process
@@ -43,29 +45,46 @@ def test_tasks_that_went_to_a_process_which_never_called_them_run_after_its_deat
     assert client("cluster.task_result('a').result(60)") == 7
 
 
-def test_a_task_that_kills_its_process_fails_alone(directory, services):
+@pytest.mark.long
+@pytest.mark.alone
+def test_a_task_that_kills_its_process_fails_alone_and_holds_up_no_other(directory, services):
+    """One worker has four long tasks, the killer, and a stream of short tasks."""
     code = """
 @cluster.task(retries=0, ttl=3600)
-def invoice() -> str:
-    if current_run().attempt < 3:
-        note("invoice")
-        time.sleep(600)
-    return "sent"
+def video(number: int) -> int:
+    note("video")
+    while not os.path.exists(sys.argv[1] + ".over"):
+        time.sleep(0.05)
+    return number
 
 @cluster.task(retries=0, ttl=3600)
 def thumbnail() -> None:
-    while open(sys.argv[1] + ".notes").read().count("invoice") < min(2, current_run().attempt):
-        time.sleep(0.01)
+    note("thumbnail")
+    time.sleep(0.5)
     os.kill(os.getpid(), signal.SIGKILL)
+
+@cluster.task(retries=0, ttl=3600)
+def mail(enqueued: float) -> float:
+    return time.time() - enqueued
 """
-    client = start(services, code, worker=False)
-    client("note('') or invoice.using(id='innocent').enqueue().id and thumbnail.using(id='poison').enqueue().id")
-    for _ in range(3):
-        worker = services()
-        worker.post(f"exec({COMMON + code + 'cluster.start()'!r}, globals())")
-        worker.process.wait(60)
+    client, worker = start(services, code, worker=False), start(services, code)
+    client("[video.using(id=f'video-{number}').enqueue(number).id for number in range(4)]")
+    eventually(lambda: len(notes(directory)) == 4)
+    client("thumbnail.using(id='killer').enqueue().id")
+    mails = []
+    while client("cluster.task_result('killer').status()") != "failed":
+        mails.append(client("mail.enqueue(time.time()).id"))
+        if worker.process.poll() is not None:
+            worker = services()
+            worker.post(f"exec({COMMON + code + 'cluster.start()'!r}, globals())")
+        time.sleep(0.1)  # the pace of the stream
+    directory.with_name(directory.name + ".over").touch()
     start(services, code)
-    assert client("cluster.task_result('innocent').result(60), outcome(cluster.task_result('poison').result, 60)") == ("sent", "TaskFailed")
+    assert client("[cluster.task_result(f'video-{number}').result(60) for number in range(4)]") == [0, 1, 2, 3]
+    assert notes(directory).count("thumbnail") == 10
+    waits = client(f"[cluster.task_result(each).result(60) for each in {mails}]")
+    print(f"{len(waits)} short tasks waited up to {max(waits):.1f} s, restarts included")
+    assert max(waits) < 10
 
 
 def test_a_thread_past_its_timeout_holds_its_key(directory, services):
@@ -117,12 +136,3 @@ def mail(name: str) -> None:
     assert worker("outcome(mail.using(expires=0.05).enqueue('late').result, 60)") == "TaskCancelled"
     worker("release.set() or cluster.task_result('low').result(60)")
     assert notes(directory) == ["block", "high", "usual", "low"]
-
-
-def test_parents_that_wait_for_tasks_do_not_deadlock(services):
-    code = """
-@cluster.task
-def count(depth: int) -> int:
-    return 1 + count.enqueue(depth - 1).result(60) if depth else 0
-"""
-    assert start(services, code, task_threads=1)("count.enqueue(6).result(60)") == 6

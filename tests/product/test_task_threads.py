@@ -15,15 +15,28 @@ from coterie import Cluster, TaskTimeout, current_run
 from coterie.actors.service.runners import actor, hogs, places
 from coterie.actors.service.runners.definitions import task_results
 from coterie.testing import FREE_PORT
+from tests.product.nodes import node_of
+from tests.product.services import kill_node
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.usefixtures("forked_nodes")
 
 
-@pytest.fixture
-def cluster(directory):
+@pytest.fixture(scope="module")
+def settings(tmp_path_factory, forked_nodes):
+    """Those of one node for all tests. Each test has its own names of tasks."""
+    directory = tmp_path_factory.mktemp("threads") / "data"
     ports = dict.fromkeys(("raft_addr", "mem_bind", "mgmt_addr"), FREE_PORT)
-    with Cluster(node_id="n1", bootstrap=True, data_dir=str(directory), request_timeout=30, task_threads=3, **ports) as cluster:
+    settings = {"node_id": "n1", "bootstrap": True, "data_dir": str(directory), "request_timeout": 30, "task_threads": 3, **ports}
+    with Cluster(**settings):
+        yield settings
+    if node_of(directory):
+        kill_node(directory)
+
+
+@pytest.fixture
+def cluster(settings):
+    with Cluster(**settings) as cluster:
         yield cluster
 
 
@@ -89,49 +102,61 @@ def test_functions_may_wait_for_each_other(cluster):
     assert [task.result(30) for task in tasks] == [3] * 6
 
 
-def by_status(task):
+def by_status(enqueue):
+    task = enqueue()
     eventually(lambda: task.status() == "succeeded")
     return task.result()
 
 
-def by_timeouts(task):
+def by_timeouts(enqueue):
+    task = enqueue()
     while True:
         with contextlib.suppress(TaskTimeout):
             return task.result(0)
 
 
-def in_another_thread(task):
+def in_another_thread(enqueue):
     with ThreadPoolExecutor(1) as pool:
-        return pool.submit(task.result, 40).result()
+        return pool.submit(enqueue().result, 40).result()
 
 
-@pytest.mark.parametrize("wait", [by_status, by_timeouts, in_another_thread])
+def by_status_in_another_thread(enqueue):
+    task = enqueue()
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(by_status, lambda: task).result()
+
+
+def in_a_thread_that_enqueues(enqueue):
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(lambda: enqueue().result(40)).result()
+
+
+@pytest.mark.parametrize("wait", [by_status, by_timeouts, in_another_thread, by_status_in_another_thread, in_a_thread_that_enqueues])
 def test_parents_may_wait_in_other_ways(cluster, monkeypatch, wait):
-    monkeypatch.setattr(actor, "STALL", 0.1)
+    monkeypatch.setattr(actor, "STALL", 0.1 if wait is in_a_thread_that_enqueues else 3600)
     monkeypatch.setattr(task_results, "LONGEST_WAIT", 0.2)
     together = threading.Barrier(3)
 
-    @cluster.task
+    @cluster.task(name=f"leaf-{wait.__name__}")
     def leaf(number: int) -> int:
         return number
 
-    @cluster.task(retries=0, grace=0)
+    @cluster.task(name=wait.__name__, retries=0, grace=0)
     def parent(number: int) -> int:
         together.wait()
-        return wait(leaf.enqueue(number))
+        return wait(lambda: leaf.enqueue(number))
 
     assert [task.result(30) for task in [parent.enqueue(number) for number in range(3)]] == [0, 1, 2]
 
 
-def test_a_parent_continues_although_all_places_wait_for_it(cluster, monkeypatch):
-    monkeypatch.setattr(task_results, "RETURN_PATIENCE", 0.1)
+def test_a_parent_continues_although_all_places_wait_for_it(cluster):
     others, child_may_end = Gate(), threading.Event()
 
     @cluster.task(concurrency=1)
     def child() -> None:
         child_may_end.wait()
 
-    @cluster.task
+    @cluster.task(name="holder")
     def parent() -> None:  # as if it held a lock that the others need
         child.enqueue().result()
         others.open.set()

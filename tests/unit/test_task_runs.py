@@ -6,7 +6,7 @@ import pytest
 
 from coterie.actors.runtime import LightFuture, presence
 from coterie.actors.service.holder import HolderPorts
-from coterie.actors.service.runners.core import Ending, Runner, RunnerPorts
+from coterie.actors.service.runners.core import STOPPED, Ending, Runner, RunnerPorts
 from coterie.actors.service.runners.tasks import TaskOptions, TaskRuns
 from coterie.actors.state.commands import Done, Granted, decode, encode_result
 from coterie.actors.state.messages import AppliedBatch, StateRead, TaskChanges
@@ -141,11 +141,10 @@ class Upgraded(Process):
             return answer
         return super()._ask(message)
 
-    def give(self, task_id, name="task", expires=0, timeout=0.0, failures=0, deaths=0, **run):
+    def give(self, task_id, name="task", expires=0, timeout=0.0, failures=0, **run):
         self.token = getattr(self, "token", 10) + 1
         assignment = Assignment("n1", "p", self.token, 10.0, timeout, 0, **run)
         task = TaskRecord(self.token, task_id, name, b"", "running", 0, 0, attempt=1, run=assignment, expires=expires, failures=failures)
-        task.deaths = deaths
         self.runs.changed(TaskChanges(msgspec.msgpack.encode([task]), (), False, True))
         self.run(0.0)
 
@@ -158,89 +157,105 @@ class Upgraded(Process):
         return [each.task.id for each in self.begun]
 
     @property
+    def endings(self):
+        self.run(0.01)
+        return [each.ending for each in self.ends if isinstance(each, EndAttempt)]
+
+    @property
     def causes(self):
         return [(each.id, each.cause) for each in self.ends if isinstance(each, EndAttempt) and each.cause]
 
 
-def test_a_suspect_is_called_only_after_the_log_has_its_start():
+def test_a_repeat_is_called_only_after_the_log_has_its_start():
     process = Upgraded()
     process.runner.ports = process.runner.ports._replace(start=lambda attempt: process.begun.append(list(process.ends)))
-    process.give("suspect", confirm=True)
-    assert process.begun == [[NoteAttempt("suspect", 11, "begun")]]
+    process.give("repeat", confirm=True)
+    assert process.begun == [[NoteAttempt("repeat", 11, "begun")]]
 
 
-def test_a_suspect_that_finds_no_slot_lets_other_tasks_go_first():
-    """Its overdue thread may wait for one of them."""
-    process = Upgraded()
-    process.give("parent", timeout=1.0)
-    process.run(1.0)
-    process.give("parent", alone=60_000)
-    process.run(0.25)
-    assert process.causes == [("parent", "expired")]
-
-
-def beside_a_long_task():
-    process = Upgraded(TaskOptions("task", concurrency=3))
-    process.give("long")
-    process.give("suspect", deaths=3, alone=240_000, confirm=True)
-    return process
-
-
-def run_for(process, seconds):
-    for _ in range(seconds):
-        process.run(1.0)
-
-
-def test_a_suspect_waits_until_the_other_tasks_have_ended():
-    """Otherwise a steady supply of long tasks would let it kill processes for ever."""
-    process = beside_a_long_task()
-    run_for(process, 100)
-    assert (process.called, [each for each in process.ends if each.id == "suspect"]) == (["long"], [])
-    process.finish(process.begun[0])
-    process.run(0.01)
-    assert [each.id for each in process.ends[-2:]] == ["long", "suspect"]
-    assert process.causes == [("suspect", "unstarted")]  # it returns at once, with its whole timeout
-    process.give("suspect", deaths=3, alone=240_000, confirm=True)
-    assert process.called == ["long", "suspect"]
-
-
-def test_a_suspect_waits_for_others_only_half_of_its_time_alone():
-    process = beside_a_long_task()
-    run_for(process, 121)
-    assert process.causes == [("suspect", "unstarted")]
-    process.give("suspect", deaths=3, alone=240_000, confirm=True)
-    assert process.called == ["long", "suspect"]
-
-
-def test_a_suspect_waits_for_others_an_hour_at_most():
-    process = Upgraded(TaskOptions("task", concurrency=3))
-    process.give("long")
-    process.give("suspect", deaths=10, alone=60_000 * 4**8, confirm=True)
-    run_for(process, 3601)
-    process.give("suspect", deaths=10, alone=60_000 * 4**8, confirm=True)
-    assert process.called == ["long", "suspect"]
-
-
-def test_a_suspect_steps_aside_for_a_task_that_waits_for_another():
-    """That other task may be unable to start. But if it runs elsewhere, this process becomes empty by itself."""
-    process = beside_a_long_task()
-    process.runs.waits(process.begun[0], "child")
-    run_for(process, 59)
-    assert process.causes == []
-    run_for(process, 2)
-    assert (process.called, process.causes) == (["long"], [("suspect", "expired")])
-
-
-def test_a_task_that_could_not_be_decoded_leaves_no_proof_of_a_call(tmp_path):
+def test_each_attempt_leaves_proof_of_its_call_unless_it_is_a_reserve(tmp_path):
     presence.announce(tmp_path, "p")
     try:
-        process = Upgraded()
-        process.give("new")
-        assert presence.has_begun(tmp_path, "p", "new", process.token)
-        process.runner.ended(process.begun[0], Ending("postponed", cause="undecodable"))
-        assert not presence.has_begun(tmp_path, "p", "new", process.token)
+        process = Upgraded(TaskOptions("task"))
+        for task_id in ("first", "second", "reserve"):
+            process.give(task_id, reserved=task_id == "reserve")
+        assert [presence.has_begun(tmp_path, "p", each.task.id, each.token) for each in process.begun] == [True, True, False]
+        assert not presence.has_begun(tmp_path, "p", *presence.STOP)
+        process.runner.leave()
+        assert presence.has_begun(tmp_path, "p", *presence.STOP)
     finally:
         presence.withdraw("p")
+
+
+def test_a_task_of_an_unknown_name_is_left_to_whoever_has_registered_it():
+    process = Upgraded()
+    process.give("message", "celery:default")
+    assert (process.called, process.endings) == ([], [])
+
+
+def signal_server(process):
+    process.runner.ports = process.runner.ports._replace(signalled=lambda: True)
+
+
+def pass_timeout(process):
+    process.time += 1.0  # the function's thread notices before the runner does
+
+
+INCIDENTS = {
+    "nothing": lambda process: None,
+    "stop": lambda process: process.runner.leave(),
+    "signal": signal_server,
+    "timeout": pass_timeout,
+    "loss": lambda process: process.runner.holder.lose(process.begun[0], "its lease has ended"),
+    "cancel": lambda process: process.runs._cancel(process.begun[0], force=False),
+}
+
+
+@pytest.mark.parametrize(
+    ("incidents", "own", "ending"),
+    [
+        ("nothing", "raised", "raised"),
+        ("stop", "raised", "stopped"),
+        ("stop", "rejected", "stopped"),
+        ("stop", "succeeded", "succeeded"),
+        ("stop timeout", "succeeded", "stopped"),
+        ("signal", "raised", "postponed"),
+        ("signal", "succeeded", "succeeded"),
+        ("timeout", "succeeded", "raised"),
+        ("loss", "succeeded", "stopped"),
+        ("loss timeout", "raised", "stopped"),
+        ("cancel", "rejected", "stopped"),
+        ("cancel timeout", "succeeded", "stopped"),
+    ],
+)
+def test_a_function_learns_the_ending_that_the_cluster_gets(incidents, own, ending):
+    process = Upgraded()
+    process.give("a", timeout=1.0)
+    for incident in incidents.split():
+        INCIDENTS[incident](process)
+    learnt = process.begun[0].judge(Ending(own)) or Ending(own)
+    process.runner.ended(process.begun[0], Ending(own))
+    assert [learnt.ending] == process.endings == [ending]
+
+
+def test_neither_a_timeout_nor_a_stop_changes_an_ending_that_the_function_has_learnt():
+    process = Upgraded()
+    process.give("a", timeout=1.0)
+    assert process.begun[0].judge(Ending("rejected")) is None
+    process.run(2.0)  # its hooks are slow
+    process.runner.leave()
+    process.runner.ended(process.begun[0], Ending("rejected"))
+    assert process.endings == ["rejected"]
+
+
+def test_a_timeout_before_a_stop_uses_a_retry():
+    process = Upgraded(TaskOptions("task", process=True, grace=0.0), pools=[(CHILDREN, 1)])
+    process.give("a", timeout=1.0)
+    process.run(1.0)
+    process.runner.hand_over(LightFuture())
+    process.run(0.0)
+    assert process.begun[0].judge(STOPPED).ending == "raised"
+    assert process.endings == ["raised"]
 
 
 def test_a_tight_loop_of_reports_costs_few_commands_and_the_last_one_arrives():
@@ -270,17 +285,17 @@ def test_a_reserve_exists_only_while_attempts_are_short_and_goes_back_behind_a_s
     assert (process.called[32:], process.causes, process.works[-1].ahead) == (["short", "slow"], [("behind", "unstarted")], 0)
 
 
-def test_a_waiting_parent_lends_its_place_and_continues_only_when_it_has_one_again():
-    process = Upgraded(TaskOptions("parent", shared=True), TaskOptions("child", shared=True), pools=[(THREADS, 1)])
+def test_a_waiting_parent_frees_its_share_but_counts_towards_its_concurrency():
+    process = Upgraded(TaskOptions("parent", 1, shared=True), TaskOptions("child", shared=True), pools=[(THREADS, 1)])
     process.give("parent", "parent")
     process.runs.waits(process.begun[0], "child")
+    process.give("another parent", "parent")
     process.give("child", "child")
     assert (process.called, process.works[-1].pool_slots) == (["parent", "child"], 2)
-    process.runs.resumes(process.begun[0], resumed := LightFuture())
+    assert {each.slots for each in process.works if each.task == "parent"} == {1}
+    process.runs.resumes(process.begun[0])
     process.run(0.0)
-    assert (resumed.done, process.works[-1].pool_slots) == (False, 1)
-    process.finish(process.begun[1])
-    assert resumed.done
+    assert process.works[-1].pool_slots == 1
 
 
 def test_a_function_for_child_processes_has_slots_only_while_children_are_ready():
@@ -312,6 +327,13 @@ def test_a_task_that_seems_expired_is_called_only_if_the_leader_sends_it_again()
     assert process.called == ["late"]
 
 
+def test_a_coroutine_that_expires_behind_a_blocked_event_loop_is_not_called():
+    process = Upgraded(TaskOptions("task", on_loop=True))
+    process.give("late", expires=101_000, confirm=True)
+    process.run(2.0)
+    assert not process.begun[0].enter()
+
+
 def test_a_coroutine_has_begun_only_when_its_event_loop_has_called_it():
     """Otherwise a process that is killed for its blocked loop would cost the task a retry."""
     process = Upgraded(TaskOptions("task", on_loop=True))
@@ -323,14 +345,24 @@ def test_a_coroutine_has_begun_only_when_its_event_loop_has_called_it():
     assert process.ends == [NoteAttempt("a", 11, "begun")]
 
 
-@pytest.mark.parametrize(("retries", "third"), [(3, "rejected"), (4, "raised")])
-def test_a_task_that_keeps_hanging_gives_up_only_its_last_retry(retries, third):
-    process = Upgraded(TaskOptions("task", concurrency=4, retries=retries))
-    for failures in range(3):
+def test_the_retries_of_a_task_that_keeps_hanging_leave_the_last_slot_to_others():
+    process = Upgraded(TaskOptions("task", concurrency=4))
+    for failures in range(4):
         process.give("hangs", timeout=1.0, failures=failures)
         process.run(1.0)
-    assert [each.ending for each in process.ends if isinstance(each, EndAttempt)] == ["raised", "raised", third]
+    assert process.endings == ["raised", "raised", "raised", "stopped"]
     assert (process.works[-1].slots, len(process.works[-1].overdue)) == (1, 3)
+    process.give("healthy")
+    assert process.called == ["hangs", "hangs", "hangs", "healthy"]
+
+
+def test_a_freeze_after_the_other_tasks_have_ended_is_a_timeout_of_its_own():
+    process = Upgraded(TaskOptions("task", concurrency=4))
+    process.give("freezer", timeout=1.0)
+    process.give("short")
+    process.finish(process.begun[1])
+    process.run(3.0)
+    assert (process.endings, process.causes) == (["succeeded", "raised"], [])
 
 
 def test_timeouts_during_a_freeze_with_several_tasks_are_reported_as_such():

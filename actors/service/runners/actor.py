@@ -6,7 +6,7 @@ import contextlib
 import inspect
 import random
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -15,7 +15,7 @@ import pykka
 from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, clock
 from coterie.actors.service.holder import HolderPorts, Item
 from coterie.actors.service.link import Link
-from coterie.actors.service.runners import shutdown
+from coterie.actors.service.runners import shutdown, signals
 from coterie.actors.service.runners.attempts import Attempt
 from coterie.actors.service.runners.calls import Definition, Invocation
 from coterie.actors.service.runners.core import Ending, Execution, Runner, RunnerPorts
@@ -25,8 +25,8 @@ from coterie.actors.service.runners.jobs import JobRuns
 from coterie.actors.service.runners.loop import EventLoop
 from coterie.actors.service.runners.options import TaskOptions
 from coterie.actors.service.runners.places import OnEventLoop, OwnThreads, Place, ThreadPool
-from coterie.actors.service.runners.run import ON_FOREIGN_WAIT
 from coterie.actors.service.runners.tasks import TaskRuns
+from coterie.actors.service.runners.waits import ON_FOREIGN_WAIT
 from coterie.actors.state.messages import OwnedChanges, TaskChanges, WatchOwned
 from coterie.actors.state.task_commands import CHILDREN, THREADS, Progress
 from coterie.transport.logs import Log
@@ -65,17 +65,10 @@ class _Resized(NamedTuple):
 
 
 class _Waits(NamedTuple):
-    """A function waits for a task of this name."""
+    """A function waits for a task of this name. "": one of its waits has ended."""
 
     attempt: Attempt
     name: str
-
-
-class _Resumes(NamedTuple):
-    """It has stopped waiting. `reply` is resolved when it has its place again."""
-
-    attempt: Attempt
-    reply: LightFuture
 
 
 class _ForeignWait(NamedTuple):
@@ -109,9 +102,7 @@ class _Confirm(NamedTuple):
     item: Item
 
 
-RunnerMessage = (
-    Add | Leave | HandOver | TaskChanges | OwnedChanges | _Ended | _Resized | _Confirm | _Waits | _Resumes | _Reporter | _ForeignWait
-)
+RunnerMessage = Add | Leave | HandOver | TaskChanges | OwnedChanges | _Ended | _Resized | _Confirm | _Waits | _Reporter | _ForeignWait
 
 
 class RunnerActor(Actor[RunnerMessage]):
@@ -132,7 +123,7 @@ class RunnerActor(Actor[RunnerMessage]):
         self._node_ref = ref
         self._definitions: dict[tuple[str, str], Definition] = {}  # by kind and name
         holder = HolderPorts(clock.now, lambda message: ref.ask(message, block=False), self.when_done)
-        self._runner = Runner(holder, RunnerPorts(time.time, random.Random().random, self._start))
+        self._runner = Runner(holder, RunnerPorts(time.time, random.Random().random, self._start, signals.server_is_stopping))
         self._jobs: JobRuns | None = None  # a source begins with its first function
         self._tasks: TaskRuns | None = None
         self._places: dict[str, Place] = {
@@ -164,7 +155,7 @@ class RunnerActor(Actor[RunnerMessage]):
                 self._add_pool(definition, message.children)
         elif isinstance(message, _Resized) and self._tasks is not None:
             self._tasks.set_pool(CHILDREN, message.slots)
-        elif isinstance(message, (_Waits, _Resumes, _Reporter, _ForeignWait)):
+        elif isinstance(message, (_Waits, _Reporter, _ForeignWait)):
             self._note(message)
         elif isinstance(message, _Confirm):
             self._runner.holder.confirm(message.item, self.reply_to or LightFuture())
@@ -178,17 +169,17 @@ class RunnerActor(Actor[RunnerMessage]):
             return LATER
         return None
 
-    def _note(self, message: _Waits | _Resumes | _Reporter | _ForeignWait) -> None:
+    def _note(self, message: _Waits | _Reporter | _ForeignWait) -> None:
         assert self._tasks is not None
-        if isinstance(message, _Waits):
+        if isinstance(message, _Waits) and message.name:
             self._tasks.waits(*message)
-        elif isinstance(message, _Resumes):
-            self._tasks.resumes(*message)
+        elif isinstance(message, _Waits):
+            self._tasks.resumes(message.attempt)
         elif isinstance(message, _ForeignWait):
             # The thread may work for one of the functions, as that of a `ThreadPoolExecutor` does. Then none of them would ever end.
             if not message.stuck:
                 self._foreign_waits.discard(message.wait)
-            elif self._tasks.long_running(STALL) >= self._task_threads:
+            elif self._tasks.slots.busy_threads(clock.now() - STALL) >= self._task_threads:
                 self._foreign_waits.add(message.wait)
             self._tasks.set_pool(THREADS, self._task_threads + len(self._foreign_waits))
         else:
@@ -229,16 +220,15 @@ class RunnerActor(Actor[RunnerMessage]):
     def _start(self, execution: Execution) -> None:
         shutdown.watch_server()  # the application may have imported it after the start
         call = execution.call
-        invocation = Invocation(self._definitions[call.kind, call.name], call, execution, self._confirm, execution.source.log)
+        definition = self._definitions[call.kind, call.name]
+        invocation = Invocation(definition, call, execution, self._confirm, execution.judge, execution.source.log)
         execution.stopping.on_done(invocation.run.stopping.set)
         execution.interrupted.on_done(invocation.run._cancel)
         if isinstance(execution, Attempt):
             invocation.run._on_progress = _Reporter(execution, self.ref)
-            invocation.run._on_wait = partial(self._waits, execution) if execution.pool == THREADS else None
+            invocation.run._on_wait = partial(self._waits, execution) if execution.options.pool == THREADS else None
         try:
-            if (place := self._place_of(invocation)) is not self._places["async"]:  # that one asks when the loop gets to the call
-                execution.enter()
-            place.start(execution, invocation, partial(self._ended, execution))
+            self._place_of(invocation).start(execution, invocation, partial(self._ended, execution))
         except Exception as error:  # noqa: BLE001 - for example, the system refused to create a thread
             self._ended(execution, invocation.not_started(error))
 
@@ -252,20 +242,9 @@ class RunnerActor(Actor[RunnerMessage]):
     def _ended(self, execution: Execution, ending: Ending) -> None:
         self.ref.send(_Ended(execution, ending))
 
-    def _waits(self, attempt: Attempt, name: str) -> Callable[[], LightFuture]:
-        """See `run.OnWait`."""
-
-        def resume() -> LightFuture:
-            reply, returned = LightFuture(), LightFuture()
-            reply.pass_to(returned)
-            attempt.interrupted.pass_to(returned)  # it should end now, and this actor may never answer
-            if self.ref.started_before_fork or not self.ref.send(_Resumes(attempt, reply)):
-                reply.set(True)
-            return returned
-
-        if not self.ref.started_before_fork:  # the function has forked, and its place is in the parent
+    def _waits(self, attempt: Attempt, name: str) -> None:
+        if not self.ref.started_before_fork:  # the function has forked, and its share is in the parent
             self.ref.send(_Waits(attempt, name))
-        return resume
 
     def _waits_elsewhere(self, wait: object, stuck: bool) -> None:
         if not self.ref.started_before_fork:

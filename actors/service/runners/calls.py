@@ -16,11 +16,12 @@ from functools import partial
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeAlias
 
-from coterie.actors.errors import CoterieError, RejectRecord, Retry, UndecodablePayload, describe
+from coterie.actors.errors import CoterieError, RejectRecord, Retry, RunLost, UndecodablePayload, describe, meaning
 from coterie.actors.runtime import forks
 from coterie.actors.runtime.databases import FreshConnections, like_a_request
 from coterie.actors.runtime.durations import seconds
 from coterie.actors.service.holder import Item
+from coterie.actors.service.runners import signals
 from coterie.actors.service.runners.core import Call, Ending
 from coterie.actors.service.runners.definitions.job import Job
 from coterie.actors.service.runners.interruptions import LoopEnded
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
 START_PAUSE: Final = 1.0  # seconds until a task that could not be called is tried again
 
 Definition: TypeAlias = "Job | Task[..., Any, Any]"
+Judge = Callable[[Ending], Ending | None]  # see `Execution.judge`
 
 
 class HandBack(Retry):
@@ -54,12 +56,17 @@ class Invocation:
             `run._on_progress` receives what it reports.
     """
 
-    def __init__(self, definition: Definition, call: Call, item: Item, confirm: Callable[[Item], bool], log: Log) -> None:
-        self.definition, self.call, self._log = definition, call, log
+    def __init__(self, definition: Definition, call: Call, item: Item, confirm: Callable[[Item], bool], judge: Judge, log: Log) -> None:
+        self.definition = definition
+        self.call = call
+        self._log = log
         due = datetime.fromtimestamp(call.due // 1000, UTC).replace(microsecond=call.due % 1000 * 1000)
         due = due.astimezone(definition.tz) if isinstance(definition, Job) else due
         self.run = Run(call.id, due, call.attempt, call.token, item, confirm)
-        self.run._call, self.run.name = call, (call.task and call.task.label) or call.name
+        self.run.name = (call.task and call.task.label) or call.name
+        self.run._call = call
+        self.run._judge = partial(_ask, judge, forks.count)
+        self.run._usage = None if call.task is None else signals.subprocess_usage()
         self._scope = Scope(call, self.run, () if isinstance(definition, Job) else definition.around)
         self._forks = forks.count
         self._undecodable: UndecodablePayload | None = None
@@ -82,7 +89,12 @@ class Invocation:
             if self.is_async:
                 return loop.coroutines().run(self.perform_async(loop), run._began_async)
             with FreshConnections(last=self.call.kind == "job", shared=True), self._scope.entered():
-                value = loop.resolve(self._call(), run._began_async)  # a plain wrapper may return a coroutine
+                try:
+                    value = loop.resolve(self._call(), run._began_async)  # a plain wrapper may return a coroutine
+                except BaseException as error:
+                    self._conclude(error)
+                    raise
+                self._conclude(None)
         except BaseException as error:
             if forks.count != self._forks:  # a copy of this thread in a forked child, which must not report for its parent
                 raise
@@ -102,7 +114,7 @@ class Invocation:
         CURRENT.set(self.run)
         task = loop.coroutines().current_task()
         try:
-            value = await like_a_request(self._await())
+            value = await like_a_request(self._await(loop))
         except BaseException as error:  # a cancellation ends the task anyway
             if loop.coroutines().current_task() is not task:  # the garbage collector closes the coroutine of a loop that has ended
                 raise
@@ -111,9 +123,29 @@ class Invocation:
             return self.failed(error)
         return self._succeeded(value)
 
-    async def _await(self) -> object:
+    async def _await(self, loop: EventLoop) -> object:
+        import asyncio  # a service without coroutines never imports it
+
         with self._scope.entered():
-            return await self._bound()()
+            try:
+                value = await self._bound()()
+            except GeneratorExit:  # no `await` may follow
+                raise
+            except BaseException as error:
+                if _is_failure(error) and (pause := self.run._take_pause()):  # here, so that it doesn't block the loop
+                    await asyncio.sleep(pause)
+                self._conclude(error, loop.coroutines().is_closing())
+                raise
+            self._conclude(None, loop.coroutines().is_closing())
+            return value
+
+    def _conclude(self, error: BaseException | None, loop_ends: bool = False) -> None:
+        """Raise the ending into hooks, spans and Sentry, unless it is the function's own."""
+        if not loop_ends and self.run._conclude(error is not None and _is_failure(error)):
+            return
+        if (ending := self.run._overruled) is not None and ending.ending == "raised" and not ending.cause:
+            raise RunLost(f"{self.run.id} is lost: {ending.error}") from error
+        raise Retry("it was interrupted or cancelled") from error  # no error for them
 
     def _bound(self) -> Callable[[], Any]:
         definition = self.definition
@@ -128,13 +160,13 @@ class Invocation:
         return partial(definition.function, *args, **kwargs)
 
     def _succeeded(self, value: object) -> Ending:
-        definition, warned = self.definition, self.run._warned
+        definition = self.definition
         try:
-            return Ending("succeeded", b"" if isinstance(definition, Job) else definition.codec().encode_result(value), warned=warned)
+            return Ending("succeeded", b"" if isinstance(definition, Job) else definition.codec().encode_result(value))
         except BaseException as error:  # noqa: BLE001 - the result's own methods run here; the work is done, so a retry would repeat it
             text = _storable(str(error) if isinstance(error, CoterieError) else describe(error))
             self._log.warning("%s has succeeded, but its result is not stored: %s", str(self.call), text)
-            return Ending("succeeded", error=text, warned=warned)
+            return Ending("succeeded", error=text)
 
     def crashed(self, error: Exception) -> Ending:
         """Like `failed`, but report a dead child process to spans and Sentry."""
@@ -142,6 +174,7 @@ class Invocation:
         def report() -> Ending:
             self._scope = Scope(self.call, self.run, ())  # the hooks have run in the child
             with contextlib.suppress(Exception), self._scope.entered():
+                self._conclude(error)
                 raise error
             return self.failed(error.with_traceback(None))  # these frames would only mislead
 
@@ -158,19 +191,22 @@ class Invocation:
     def failed(self, error: BaseException) -> Ending:
         """Log an error of the call, and return its ending. Never raises."""
         with contextlib.suppress(BaseException):  # the methods of the error are application code too
+            if not self.run._conclude(_is_failure(error)):
+                assert self.run._overruled is not None
+                return self.run._overruled
             context = self._scope.failed_in or contextvars.copy_context()  # so that the log has what the hooks have set
             return context.run(self._failed, error)._replace(data=self.run._notes)
         return Ending("raised", self.run._notes, f"{type(error).__name__}: (no text, because describing it raises an error)")
 
     def _failed(self, error: BaseException) -> Ending:
-        call, text, expected = self.call, _storable(explain(error)), self.run.stopping.is_set()
+        call = self.call
+        text = _storable(explain(error))
         if isinstance(error, LoopEnded):
-            if not expected:
+            if not self.run.stopping:
                 self._log.warning("%s is cut off: %s. Stop the cluster first, to give it its grace period", str(call), str(error))
             return Ending("stopped", cause="cut_off")
         if call.task is None or call.options is None:
-            if not expected:
-                self._log.error("%s failed: %s", call.id, text, exc_info=error)
+            self._log.error("%s failed: %s", call.id, text, exc_info=error)
             return Ending("raised", error=text)
         if self._undecodable is not None or isinstance(error, HandBack):
             text = _storable(describe(self._undecodable) if self._undecodable else str(error))
@@ -182,12 +218,21 @@ class Invocation:
                 return Ending("postponed", error=text, after=None if error.after is None else seconds(error.after))
             except ValueError as invalid:
                 text = _storable(f"Retry(after={error.after!r}): {invalid}")
-        if not expected:
-            last = isinstance(error, RejectRecord) or call.task.failures >= call.options.retries
-            then = "it is kept for `coterie tasks retry`" if last else "it will be retried"
-            log = self._log.error if last else self._log.warning
-            log("%s failed in attempt %d, and %s: %s", str(call), call.attempt, then, text, exc_info=error)
+        last = isinstance(error, RejectRecord) or call.task.failures >= call.options.retries
+        then = "it is kept for `coterie tasks retry`" if last else "it will be retried"
+        log = self._log.error if last else self._log.warning
+        log("%s failed in attempt %d, and %s: %s", str(call), call.attempt, then, text, exc_info=error)
         return Ending("rejected" if isinstance(error, RejectRecord) else "raised", error=text)
+
+
+def _is_failure(error: BaseException) -> bool:
+    return not isinstance(meaning(error), (Retry, LoopEnded))
+
+
+def _ask(judge: Judge, forks_before: int, raised: bool, warned: bool) -> Ending | None:
+    if forks.count != forks_before:  # the function has forked, and the attempt belongs to the parent
+        return None
+    return judge(Ending("raised" if raised else "succeeded", warned=warned))
 
 
 def _exit(code: object) -> NoReturn:

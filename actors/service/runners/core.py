@@ -1,11 +1,12 @@
 """The life of a run or an attempt in its process. Pure code: `actor` runs it.
 
-`Runner` takes a granted `Execution`, watches its lease, starts its function, and decides on exactly one `Ending`.
+`Runner` takes a granted `Execution`, watches its lease, starts its function, and reports exactly one `Ending`.
 A `Source` gets the executions of one kind from the cluster, and reports their endings with its own commands.
 """
 
 from __future__ import annotations
 
+import enum
 import math
 from collections.abc import Callable
 from functools import partial
@@ -60,7 +61,30 @@ class Ending(NamedTuple):
     warned: bool = False
 
 
-STOPPED: Final = Ending("stopped")
+STOPPED: Final = Ending("stopped")  # it runs again, and uses no retry
+UNSTARTED: Final = Ending("stopped", cause="unstarted")  # the same, and its function was not called
+FAILURES: Final = ("raised", "rejected")
+
+
+class LocalPhase(enum.Enum):
+    """Where an execution is in its process. A job is never QUEUED or OVERDUE."""
+
+    # The function was not called. It waits for a lease that lasts long enough, or for the log to have its start.
+    GRANTED = enum.auto()
+    # The function was not called. It waits for a slot, but so briefly that no other process idles for it.
+    QUEUED = enum.auto()
+    # The function runs, and has a slot.
+    RUNNING = enum.auto()
+    # The function runs past its timeout. The ending is decided but not reported, so the cluster holds back its key and its retry.
+    OVERDUE = enum.auto()
+    # The ending is reported, but Python can't end the thread. It keeps its slot, and its outcome is ignored.
+    ABANDONED = enum.auto()
+    # The ending is reported, and no function runs.
+    ENDED = enum.auto()
+
+
+_WORKING: Final = (LocalPhase.RUNNING, LocalPhase.OVERDUE, LocalPhase.ABANDONED)
+_REPORTED: Final = (LocalPhase.ABANDONED, LocalPhase.ENDED)
 
 
 class Execution(Item):
@@ -69,25 +93,34 @@ class Execution(Item):
     Attributes:
         call: Set by the source, once the cluster has granted the execution.
         grace: Seconds that the function has when its process stops.
-        timeout: Seconds that the function may take. 0: no limit. The source sets `limit` from it, and gives up then.
         stopping: Resolved when the function should end soon.
         interrupted: Resolved when it should end now, so that a coroutine is cancelled. Implies `stopping`.
         cut_off: Resolved when its grace period has ended before the function. Implies `interrupted`.
-        called: Whether the function has been called. `working`: and has not returned.
-        reported: Whether this process has decided how the execution ended.
     """
 
     call: Call
 
-    def __init__(self, source: Source, owned: Owned, ttl: float, now: Callable[[], float], grace: float, timeout: float = 0.0) -> None:
+    def __init__(self, source: Source, owned: Owned, ttl: float, now: Callable[[], float], grace: float) -> None:
         super().__init__(owned, ttl, now, Flag())
-        self.source, self.grace, self.timeout = source, grace, timeout
-        self.stopping, self.interrupted, self.cut_off = LightFuture(), LightFuture(), LightFuture()
-        self.called = self.working = self.reported = False
+        self.source = source
+        self.phase = LocalPhase.GRANTED
+        self.grace = grace
         self.grace_until = math.inf
+        self.stopping = LightFuture()
+        self.interrupted = LightFuture()
+        self.cut_off = LightFuture()
+        self._verdict: dict[None, Ending | None] = {}  # a dict, because `setdefault` is atomic
+
+    @property
+    def working(self) -> bool:
+        return self.phase in _WORKING
+
+    @property
+    def reported(self) -> bool:
+        return self.phase in _REPORTED
 
     def enter(self) -> bool:
-        """Return whether to call the function. Its place asks just before, in any thread."""
+        """Return whether to call the function. An event loop asks just before."""
         return True
 
     def warn(self) -> None:
@@ -101,9 +134,23 @@ class Execution(Item):
         if not self.interrupted.done:
             self.interrupted.set()
 
-    @property
-    def timed_out(self) -> Ending:
-        return Ending("raised", error=f"the attempt took longer than timeout={self.timeout:g} s")
+    def judge(self, own: Ending) -> Ending | None:
+        """Return the ending that overrules the function's `own`, or None if that stands.
+
+        This is the only place that decides. The function's thread asks before it tells hooks, spans and signals, and the runner asks at a
+        timeout and before it reports. The first question settles the answer for all.
+        """
+        if self._verdict:
+            return self._verdict[None]
+        return self._verdict.setdefault(None, self._overrule(own))
+
+    def _overrule(self, own: Ending) -> Ending | None:
+        if self.cut_off.done:  # its own grace period decides, and not whether the process happens to wait for another function
+            return STOPPED
+        if own.ending in FAILURES:
+            return STOPPED if self.stopping.done else None  # it was asked to stop, so the error is not its fault
+        has_obeyed = own.warned and (self.interrupted.done or not self.valid)
+        return STOPPED if has_obeyed else None  # it may have left work undone
 
 
 class Source(Protocol):
@@ -147,11 +194,13 @@ class RunnerPorts(NamedTuple):
         wall: Returns the seconds since the epoch.
         random: Returns a number from 0 to 1.
         start: Calls the function of an execution, in another place. `Runner.ended` must follow.
+        signalled: Returns whether the server of this process has begun to stop. `Runner.leave` may follow much later.
     """
 
     wall: Callable[[], float]
     random: Callable[[], float]
     start: Callable[[Execution], object]
+    signalled: Callable[[], bool] = lambda: False
 
 
 class Runner:
@@ -166,11 +215,14 @@ class Runner:
     """
 
     def __init__(self, holder_ports: HolderPorts, ports: RunnerPorts) -> None:
-        self.holder_ports, self.ports, self.now = holder_ports, ports, holder_ports.now
+        self.holder_ports = holder_ports
+        self.ports = ports
+        self.now = holder_ports.now
         self.holder = Holder(holder_ports)
         self.sources: list[Source] = []
-        self.leaving, self.drained = False, LightFuture()
-        self._open: dict[Execution, None] = {}  # until their ending is decided
+        self.leaving = False
+        self.drained = LightFuture()
+        self._open: dict[Execution, None] = {}  # until their ending is reported
         self._left: LightFuture | None = None  # see `hand_over`
         self._grace_at = math.inf  # when the next grace period ends
 
@@ -214,7 +266,7 @@ class Runner:
 
     def start(self, execution: Execution) -> None:
         """Call the function."""
-        execution.called = execution.working = True
+        execution.phase = LocalPhase.RUNNING
         self.ports.start(execution)
 
     def _lost(self, execution: Execution) -> None:
@@ -223,32 +275,17 @@ class Runner:
 
     def ended(self, execution: Execution, ending: Ending) -> None:
         """Process the end of a function."""
-        if not execution.called:  # see `withdraw`
+        if not execution.working:  # its call was refused, and that is reported
             return
-        execution.working, execution.over = False, True
+        if ending.cause != "unstarted":
+            ending = execution.judge(ending) or ending
+        execution.over = True
         execution.source.returned(execution)
-        if ending.ending == "succeeded" and ending.warned and (execution.interrupted.done or not execution.valid):
-            ending = STOPPED  # it has obeyed, and may have left work undone
-        elif ending.ending == "succeeded" and execution.cut_off.done:
-            ending = STOPPED  # its own grace period decides, and not whether the process happens to wait for another function
-        if self.now() >= execution.limit and ending.ending != "succeeded":
-            ending = execution.timed_out
-        elif (execution.stopping.done and ending.ending == "raised") or (execution.lost.is_set() and ending.ending == "rejected"):
-            ending = STOPPED  # it was asked to stop, so the error is not its fault. It may have taken RunLost for a final one
         self.finish(execution, ending)
-
-    def withdraw(self, execution: Execution) -> None:
-        """End a started execution whose `enter` will refuse the call."""
-        execution.called = execution.working = False
-        execution.source.returned(execution)
-        self.finish(execution, STOPPED)
+        execution.phase = LocalPhase.ENDED
 
     def give_up(self, execution: Execution, ending: Ending) -> None:
         """End an execution whose function may still run."""
-        if not execution.working:
-            ending = STOPPED
-        elif ending.error:
-            execution.source.log.error("%s failed: %s", str(execution.call), ending.error)
         self._lose(execution, ending.error or "its process stops")
         self.finish(execution, ending)
 
@@ -258,22 +295,25 @@ class Runner:
 
     def finish(self, execution: Execution, ending: Ending) -> None:
         """Report an ending, unless the execution has one."""
-        if not execution.reported:
-            execution.reported = True
-            if ending == STOPPED:
-                ending = ending._replace(cause="cut_off" if execution.cut_off.done else "" if execution.called else "unstarted")
-            self._open.pop(execution, None)
-            self.holder.drop(execution)
-            execution.source.report(execution, ending)
+        if execution.reported:
+            return
+        if ending == STOPPED and not execution.working:
+            ending = UNSTARTED
+        elif ending == STOPPED and execution.cut_off.done:
+            ending = ending._replace(cause="cut_off")
+        execution.phase = LocalPhase.ABANDONED if execution.working else LocalPhase.ENDED
+        self._open.pop(execution, None)
+        self.holder.drop(execution)
+        execution.source.report(execution, ending)
 
     # -- the end of the process -------------------------------------------------------------------------------------------------
 
     def leave(self) -> None:
         """Stop taking executions, and begin all grace periods. See `drained`."""
         if not self.leaving:
-            self.leaving, now = True, self.now()
+            self.leaving = True
             for execution in self._open:
-                execution.grace_until = now + execution.grace
+                execution.grace_until = self.now() + execution.grace
             for source in self.sources:
                 source.leave()
 
@@ -305,7 +345,7 @@ class Runner:
             if not self.drained.done:
                 self.drained.set(True)
             for execution in tuple(self._open) if self._left is not None else ():
-                self.give_up(execution, STOPPED)
+                self.give_up(execution, execution.judge(STOPPED) or STOPPED)  # an earlier timeout stands
 
     def stop(self) -> None:
         """Tell all functions that their executions are lost."""

@@ -1,4 +1,4 @@
-"""The decorators with which an application defines its topic functions, jobs, tasks and hooks."""
+"""The decorators for topic functions, jobs, tasks and hooks."""
 
 from __future__ import annotations
 

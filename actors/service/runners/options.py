@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from coterie.actors.state.task_commands import CHILDREN, THREADS
+
 
 class TaskOptions(NamedTuple):
     """The arguments of `Cluster.task`. Durations are seconds. 0 means no limit.
@@ -30,3 +32,8 @@ class TaskOptions(NamedTuple):
     function: str = ""
     hooks: tuple[str, ...] = ()
     on_loop: bool = False
+
+    @property
+    def pool(self) -> str:
+        """See `Work.pool`."""
+        return CHILDREN if self.process else THREADS if self.shared else ""

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 from coterie.actors.runtime import forks, green
 from coterie.actors.runtime.databases import close_old_connections
 from coterie.actors.service.runners.calls import Invocation
-from coterie.actors.service.runners.core import STOPPED, Ending, Execution
+from coterie.actors.service.runners.core import UNSTARTED, Ending, Execution
 from coterie.actors.service.runners.hogs import HogWatch
 from coterie.actors.service.runners.loop import EventLoop
 
@@ -142,7 +142,7 @@ class OnEventLoop:
                 check_at = time.monotonic() + LOOP_CHECK / 2
 
     async def _perform(self, execution: Execution, invocation: Invocation) -> Ending:
-        return await invocation.perform_async(self._loop) if execution.enter() else STOPPED
+        return await invocation.perform_async(self._loop) if execution.enter() else UNSTARTED
 
     def _begin(self, execution: Execution, invocation: Invocation, ended: Ended) -> None:
         try:

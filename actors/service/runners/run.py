@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import numbers
+import time
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from datetime import datetime
@@ -11,19 +12,15 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Final
 
 from coterie.actors.errors import InvalidRequest, RunLost
-from coterie.actors.runtime import LightFuture
+from coterie.actors.runtime import clock
 from coterie.actors.service.holder import Flag, Item, LostFlag
+from coterie.actors.service.runners import signals
 from coterie.actors.state.task_commands import MAX_SHORT, Progress
 
 if TYPE_CHECKING:
-    from coterie.actors.service.runners.core import Call
+    from coterie.actors.service.runners.core import Call, Ending
 
-
-# Gives up a function's place while it waits for a task of the given name. Returns a function that asks for the place again.
-OnWait = Callable[[str], Callable[[], LightFuture]]
-
-# The runners of this process. Each gets a wait by a thread without a `Run`, and whether its task has still not started.
-ON_FOREIGN_WAIT: Final[list[Callable[[object, bool], object]]] = []
+TIMEOUT_MARGIN: Final = 0.1  # seconds before its timeout at which a failure stops waiting for a signal
 
 
 class _Stopping(Flag):
@@ -70,8 +67,11 @@ class Run:
         self._item = item
         self._call: Call | None = None  # None in a plain call of a task
         self._on_progress: Callable[[Progress], object] = lambda progress: None
-        self._on_wait: OnWait | None = None  # None: the function has no place to give up
-        self._polled: dict[str, Callable[[], LightFuture] | None] = {}  # {id of a task: what `_on_wait` has returned for it}
+        self._on_wait: Callable[[str], object] | None = None  # gets the name of a task when a wait for it begins, and "" when it ends
+        self._polled: dict[str, bool] = {}  # {id of an unfinished task that it has looked at: whether that counts as a wait}
+        self._judge: Callable[[bool, bool], Ending | None] | None = None  # see `_conclude`. None once it has answered
+        self._overruled: Ending | None = None  # its answer
+        self._usage: object = None  # see `signals.subprocess_usage`. None: a failure waits for no signal
         self._cancelled = False
         self._cancel_function: Callable[[], object] | None = None  # of an `async` function
         self._notes = b""  # stored with the task if this attempt raises; the backend for Django keeps tracebacks there
@@ -111,6 +111,28 @@ class Run:
     def _warned(self) -> bool:
         """Whether the function has learnt that it should stop. See `Ending.warned`."""
         return self._lost.seen or self._stopping.seen or (self._cancelled and self._cancel_function is not None)
+
+    def _conclude(self, raised: bool) -> bool:
+        """Return whether the outcome of the function, which has ended, is the ending.
+
+        Call this in its thread before telling anybody of the outcome. The first call asks `Execution.judge`, and the answer stays.
+        """
+        if (judge := self._judge) is not None:
+            warned = self._warned
+            if raised and (pause := self._take_pause()):
+                time.sleep(pause)
+            if self._item.owned.kind == "task" and clock.now() < self._item.limit:
+                self._lost.verify()  # after a pause of the process, the runner may not know yet that the lease has ended
+            self._overruled = judge(raised, warned)
+            self._judge = None
+        return self._overruled is None
+
+    def _take_pause(self) -> float:
+        """Return the seconds for which a failure waits, since a stop may have caused it."""
+        usage, self._usage = self._usage, None
+        if usage is None or Flag.is_set(self._stopping) or not signals.subprocess_has_ended(usage):  # this look is no warning
+            return 0.0
+        return max(0.0, min(signals.SIGNAL_PATIENCE, self._item.limit - clock.now() - TIMEOUT_MARGIN))
 
     def _began_async(self, cancel: Callable[[], object]) -> None:
         self._cancel_function = cancel

@@ -19,11 +19,12 @@ import traceback
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 from coterie.actors.errors import InvalidRequest, describe
-from coterie.actors.runtime import LightFuture, clock, forks, gather, green
+from coterie.actors.runtime import clock, forks, green
 from coterie.actors.service.holder import Flag, Item
+from coterie.actors.service.runners import waits
 from coterie.actors.service.runners.calls import Invocation
 from coterie.actors.service.runners.children import role
 from coterie.actors.service.runners.children.channel import Channel
@@ -33,12 +34,14 @@ from coterie.actors.service.runners.children.messages import (
     CannotStart,
     Confirm,
     Ended,
+    Judge,
     Lease,
     Perform,
     Ready,
     Reported,
     Setup,
     Stop,
+    Verdict,
     Waits,
 )
 from coterie.actors.service.runners.children.telemetry import Forwarding
@@ -48,6 +51,8 @@ from coterie.actors.state.task_commands import Progress
 from coterie.transport.logs import Log
 
 REPORT_INTERVAL: Final = 0.05  # least seconds between two reports of progress
+
+Answer = TypeVar("Answer", Lease, Verdict)
 
 
 def main(descriptor: int) -> None:
@@ -78,6 +83,7 @@ class _Current:
         self.message, self.token = message, message.call.token
         self.item = Item(Owned(message.call.kind, message.call.id, ""), 1.0, clock.now, Flag())
         self.item.lease.until = message.lease.until
+        self.item.limit = message.limit
         self.invocation: Invocation | None = None
         self.stop: Stop | None = None
         self.progress: Progress | None = None  # not sent yet
@@ -97,7 +103,7 @@ class _Child:
         self._channel, self._loader, self._forwarding = channel, loader, forwarding
         self._logs = {kind: Log(f"coterie.{node}.{kind}s", node, f"{kind}s") for kind in ("job", "task")}
         self._calls: queue.SimpleQueue[_Current | None] = green.new_queue()
-        self._leases: queue.SimpleQueue[Lease] = green.new_queue()
+        self._answers: queue.SimpleQueue[Lease | Verdict] = green.new_queue()
         self._asking, self._reporting = threading.Lock(), threading.Lock()
         self._current: _Current | None = None
         self._last = False
@@ -137,9 +143,12 @@ class _Child:
         if isinstance(definition, InvalidRequest):
             self._logs[call.kind].error("%s failed: %s", str(call), definition)
             return Ending("raised", error=describe(definition))
-        current.invocation = invocation = Invocation(definition, call, current.item, partial(self._confirm, current), self._logs[call.kind])
+        confirm = partial(self._confirm, current)
+        invocation = Invocation(definition, call, current.item, confirm, partial(self._judge, current), self._logs[call.kind])
         invocation.run._on_progress = partial(self._report, current)
-        invocation.run._on_wait = partial(self._waits, current)
+        invocation.run._on_wait = lambda name: self._channel.send(Waits(current.token, bool(name)))
+        waits.IN_CHILD[:] = [invocation.run]
+        current.invocation = invocation
         current.pass_on_stop()
         return invocation.perform(self._loader.functions.loop)
 
@@ -148,8 +157,8 @@ class _Child:
             if isinstance(message, Perform):
                 self._current = _Current(message)
                 self._calls.put(self._current)
-            elif isinstance(message, Lease):
-                self._leases.put(message)
+            elif isinstance(message, (Lease, Verdict)):
+                self._answers.put(message)
             elif not isinstance(message, Stop):
                 self._calls.put(None)
             elif (current := self._current) is not None and current.token == message.token:
@@ -159,13 +168,20 @@ class _Child:
 
     # -- in any thread of the function ------------------------------------------------------------------------------------------
 
+    def _ask(self, question: Confirm | Judge, kind: type[Answer]) -> Answer:
+        with self._asking:
+            self._channel.send(question)
+            while not isinstance(answer := self._answers.get(), kind) or answer.token != question.token:
+                pass  # an exception of a signal handler has interrupted an earlier question
+        return answer
+
+    def _judge(self, current: _Current, own: Ending) -> Ending | None:
+        return self._ask(Judge(current.token, own), Verdict).ending
+
     def _confirm(self, current: _Current, item: Item) -> bool:
         if os.getpid() != self._pid:
             return False
-        with self._asking:
-            self._channel.send(Confirm(current.token))
-            while (lease := self._leases.get()).token != current.token:
-                pass  # an exception of a signal handler has interrupted an earlier question
+        lease = self._ask(Confirm(current.token), Lease)
         item.lease.until, item.why = lease.until, item.why or lease.why
         return lease.held
 
@@ -186,16 +202,6 @@ class _Child:
             progress, current.progress, current.reported_at = current.progress, None, time.monotonic()
             if progress is not None:
                 self._channel.send(Reported(current.token, progress))
-
-    def _waits(self, current: _Current, name: str) -> Callable[[], LightFuture]:
-        """Tell the pool that the function waits for a task. See `Run._on_wait`."""
-
-        def resume() -> LightFuture:
-            self._channel.send(Waits(current.token, False))
-            return gather(())  # it has kept its child
-
-        self._channel.send(Waits(current.token, True))
-        return resume
 
 
 def _resident_bytes() -> int:

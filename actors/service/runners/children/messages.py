@@ -43,7 +43,15 @@ class Perform(NamedTuple):
 
     call: Call
     lease: Lease
+    limit: float  # see `Item`
     application: Application | None
+
+
+class Verdict(NamedTuple):
+    """Answers `Judge`."""
+
+    token: int
+    ending: Ending | None
 
 
 class Stop(NamedTuple):
@@ -78,6 +86,13 @@ class Confirm(NamedTuple):
     """Ask for a `Lease`."""
 
     token: int
+
+
+class Judge(NamedTuple):
+    """Ask `Execution.judge`."""
+
+    token: int
+    own: Ending
 
 
 class Reported(NamedTuple):

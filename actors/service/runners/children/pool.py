@@ -28,6 +28,7 @@ from coterie.actors.service.runners.children.messages import (
     CannotStart,
     Confirm,
     Ended,
+    Judge,
     Lease,
     Perform,
     Quit,
@@ -35,9 +36,10 @@ from coterie.actors.service.runners.children.messages import (
     Reported,
     Setup,
     Stop,
+    Verdict,
     Waits,
 )
-from coterie.actors.service.runners.core import STOPPED, Ending, Execution
+from coterie.actors.service.runners.core import STOPPED, UNSTARTED, Ending, Execution
 from coterie.actors.service.runners.worker_settings import WorkerSettings
 from coterie.transport.logs import Log
 
@@ -47,7 +49,7 @@ SLOW_START: Final = 60.0  # seconds after which the log reports an import that h
 FIRST_PAUSE: Final = 0.5  # seconds after a child that has failed to start; doubles up to `LAST_PAUSE`
 LAST_PAUSE: Final = 30.0
 STABLE: Final = 2.0  # seconds; a child that dies earlier without a call counts as one that can't start
-UNSTARTED: Final = Ending("stopped", cause="unstarted")
+LINGER: Final = 10.0  # seconds for which a child that was added for a waiting function stays, since the next may wait soon
 
 
 class ChildCrashed(Exception):
@@ -118,6 +120,7 @@ class Pool:
         self._queued: collections.deque[_Work] = collections.deque()  # with a size of 0, until their children are ready
         self._threads: set[threading.Thread] = set()
         self._slots = 0
+        self._waited_at = -math.inf
         self._closed = threading.Event()
         self._warned_of_memory = False
         for _ in range(size):
@@ -169,7 +172,7 @@ class Pool:
         application = self._blueprint.application()
         changed = application if application is not member.application else None
         member.work, member.application, member.calls = work, application, member.calls + 1
-        member.child.channel.send_soon(Perform(work.execution.call, work.lease(True), changed))
+        member.child.channel.send_soon(Perform(work.execution.call, work.lease(True), work.execution.limit, changed))
         if (limit := work.execution.limit) < math.inf:  # so that the timeout holds even if this process is stuck
             member.child.kill_after(max(0.0, limit - clock.now()) + work.execution.grace + LATE)
 
@@ -191,6 +194,7 @@ class Pool:
 
     def _count(self) -> None:
         slots = sum(1 for each in self._members if each.ready_at and (each.work is not None or not each.doomed))
+        slots = min(slots, self._wanted())
         if slots != self._slots:
             self._slots = slots
             self._resized(slots)
@@ -211,10 +215,12 @@ class Pool:
                     elif lost or (isinstance(execution, Attempt) and execution.forced.done):
                         self._doom(member, execution.grace)
 
+    def _wanted(self) -> int:
+        """Return how many children may work. One that waits for a task doesn't count."""
+        return self._size + sum(1 for each in self._members if each.work is not None and each.work.waits)
+
     def _has_surplus(self) -> bool:
-        """Return whether a child that was added for waiting functions is not needed now."""
-        waiting = sum(1 for each in self._members if each.work is not None and each.work.waits)
-        return 0 < self._size < len(self._threads) and len(self._threads) > self._size + waiting
+        return self._size > 0 and len(self._threads) > self._wanted() and time.monotonic() > self._waited_at + LINGER
 
     # -- in the thread of a child -----------------------------------------------------------------------------------------------
 
@@ -275,6 +281,9 @@ class Pool:
         elif isinstance(message, Ended):
             assert work is not None
             self._ended(member, work, message)
+        elif isinstance(message, Judge):
+            assert work is not None
+            member.child.channel.send_soon(Verdict(message.token, work.execution.judge(message.own)))
         elif isinstance(message, Confirm):
             lease = (
                 work.lease(not work.invocation.run._lost.verify()) if work is not None else Lease(message.token, False, 0.0, "it has ended")
@@ -308,11 +317,12 @@ class Pool:
             self._count()
 
     def _waits(self, work: _Work, waits: bool) -> None:
-        """Add a child if all others wait for tasks, which may need one."""
         with self._lock:
             work.waits += 1 if waits else -1
-            if self._size and sum(1 for each in self._members if each.work is not None and each.work.waits) >= len(self._threads):
+            self._waited_at = time.monotonic()
+            if self._size and len(self._threads) < self._wanted():
                 self._grow()
+            self._count()
 
     def _ended(self, member: _Member, work: _Work, message: Ended) -> None:
         settings = self._blueprint.settings
@@ -328,9 +338,9 @@ class Pool:
             surplus = self._has_surplus() and not any(each.doomed for each in self._members)
             if too_large or not spared or message.last or surplus or 0 < settings.max_tasks <= member.calls:
                 self._retire(member)
-                self._count()
             else:
                 self._free(member)
+            self._count()
             work.ended(message.ending)
 
     def _bury(self, member: _Member) -> CannotStart | None:
@@ -363,11 +373,9 @@ class Pool:
         if not work.began or member.failure is not None:
             return UNSTARTED
         execution = work.execution
-        if clock.now() >= execution.limit:
-            how += f", because {execution.timed_out.error}"
-        elif expected:
+        if expected and clock.now() < execution.limit:
             self._log.warning("%s has not stopped in time, so %s", str(execution.call), how)
             return STOPPED
-        elif how.endswith("SIGKILL"):
+        if how.endswith("SIGKILL"):
             how += ", perhaps for lack of memory"
         return work.invocation.crashed(ChildCrashed(how))

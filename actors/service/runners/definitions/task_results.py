@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import threading
 import time
 from collections.abc import Callable, Iterator
 from datetime import timedelta
@@ -29,14 +28,15 @@ from coterie.actors.errors import (
     describe,
 )
 from coterie.actors.messages import Request
-from coterie.actors.runtime import LightFuture, gather
+from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.durations import seconds
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.link import Link
+from coterie.actors.service.runners import waits
 from coterie.actors.service.runners.definitions import deferred
 from coterie.actors.service.runners.definitions.deferred import Deferred
-from coterie.actors.service.runners.run import CURRENT, ON_FOREIGN_WAIT
+from coterie.actors.service.runners.run import CURRENT
 from coterie.actors.state.commands import Counted, check, decode_result
 from coterie.actors.state.messages import AppliedBatch, StateCommand, StateRead, request
 from coterie.actors.state.task_commands import ENDED, ChangeTasks, Enqueue, Progress, TaskRecord, TaskState, decode_task
@@ -46,7 +46,6 @@ R = TypeVar("R", covariant=True)
 
 LONGEST_WAIT: Final = 5.0  # seconds that the node holds one request for a result
 LEADER_PATIENCE: Final = 2.0  # seconds that a read may take, even if the caller waits for less
-RETURN_PATIENCE: Final = 5.0  # seconds for which a task waits for its place after a wait. Then it continues, and takes the next one
 PAUSE: Final = 0.1  # seconds before a read that has failed is repeated
 # The errors of a read while nodes start, stop, hang or elect a leader.
 _PASSING: Final = (NoQuorum, NotLeader, Indeterminate, Overloaded, Unreachable, StorageError, pykka.ActorDeadError)
@@ -79,77 +78,6 @@ async def ask_async(node: Link, message: Request[object]) -> LightFuture:
     return answer
 
 
-class _Absence:
-    """Lets a task give up its place while it waits for another one.
-
-    Args:
-        in_thread: The caller blocks its thread. Without a `Run`, that thread may still work for a task.
-    """
-
-    def __init__(self, in_thread: bool) -> None:
-        run = CURRENT.get(None)
-        self._leave = None if run is None else run._on_wait
-        self._return: Callable[[], LightFuture] | None = None
-        self._foreign, self._reported = in_thread and run is None and threading.current_thread() is not threading.main_thread(), False
-
-    def limit(self, until: float) -> float:
-        """Return until when to wait now. A task first looks whether it must wait."""
-        return until if self._leave is None else -math.inf
-
-    def begin(self, task: TaskRecord) -> None:
-        if self._leave is not None:
-            self._return, self._leave = self._leave(task.name), None
-        elif self._foreign and task.state == "waiting":
-            self._report(True)
-
-    def end(self) -> list[LightFuture]:
-        """Return the future of the place, if the task has given it up."""
-        if self._reported:
-            self._report(False)
-        return [] if self._return is None else [self._return()]
-
-    def _report(self, stuck: bool) -> None:
-        self._reported = stuck
-        for report in tuple(ON_FOREIGN_WAIT):
-            report(self, stuck)
-
-
-def _polled(task: TaskRecord) -> list[LightFuture]:
-    """Note that the caller has seen a task. Returns the same as `_Absence.end`.
-
-    A function that finds a task waiting for the second time waits for it, until it sees its end. `django.tasks` has no other way to wait.
-    """
-    run = CURRENT.get(None)
-    if run is None or run._on_wait is None:
-        return []
-    if task.state in ENDED:
-        return [resume()] if (resume := run._polled.pop(task.id, None)) is not None else []
-    if task.state == "waiting" and run._polled.get(task.id) is None:
-        run._polled[task.id] = run._on_wait(task.name) if task.id in run._polled else None
-    return []
-
-
-def _patience(until: float) -> float:
-    return max(0.0, min(until - time.monotonic(), RETURN_PATIENCE))
-
-
-def _take_place(returns: list[LightFuture], until: float = math.inf) -> None:
-    """Wait briefly for a place: the other tasks may need a lock of this one."""
-    if returns:
-        with contextlib.suppress(pykka.Timeout):
-            gather(returns).get(timeout=_patience(until))
-
-
-async def _atake_place(returns: list[LightFuture], until: float = math.inf) -> None:
-    if returns:
-        import asyncio  # the caller has imported it, and `_aask` the next module
-
-        from coterie.actors.service.futures import resolved
-
-        with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(resolved(gather(returns)), _patience(until))
-
-
 class TaskResult(Generic[R]):
     """A task in the cluster. `enqueue` and `cluster.task_result(id)` return one.
 
@@ -166,6 +94,7 @@ class TaskResult(Generic[R]):
         if self._deferred is None:
             check(Enqueue(self.id, "task", b""))
         self._node, self._decode = node, decode
+        self._maker = CURRENT.get(None)
 
     def __repr__(self) -> str:
         return f"TaskResult({self.id!r})"
@@ -183,20 +112,16 @@ class TaskResult(Generic[R]):
         """
         until = _deadline(timeout)
         self._send()
-        absence, returns = _Absence(in_thread=True), []
-        try:
+        with waits.Wait(waits.waiter(self._maker), blocks=True) as wait:
             while True:
                 try:
-                    task = self._found(self._ask(self._wait(absence.limit(until))))
+                    task = self._found(self._ask(self._wait(wait.limit(until))))
                 except _PASSING as error:
                     time.sleep(self._pause_after(error, until))
-                else:
-                    if task.state in ENDED or time.monotonic() >= until:
-                        returns = _polled(task)
-                        return self._value(task)
-                    absence.begin(task)
-        finally:
-            _take_place(returns + absence.end(), until)
+                    continue
+                if task.state in ENDED or time.monotonic() >= until:
+                    return self._value(self._polled(task))
+                wait.goes_on(task)
 
     async def aresult(self, timeout: str | float | timedelta | None = None) -> R:
         """Wait until the task has ended, and return its result. See `result`."""
@@ -204,20 +129,16 @@ class TaskResult(Generic[R]):
 
         until = _deadline(timeout)
         await self._asend()
-        absence, returns = _Absence(in_thread=False), []
-        try:
+        with waits.Wait(waits.waiter(self._maker), blocks=False) as wait:
             while True:
                 try:
-                    task = self._found(await self._aask(self._wait(absence.limit(until))))
+                    task = self._found(await self._aask(self._wait(wait.limit(until))))
                 except _PASSING as error:
                     await asyncio.sleep(self._pause_after(error, until))
-                else:
-                    if task.state in ENDED or time.monotonic() >= until:
-                        returns = _polled(task)
-                        return self._value(task)
-                    absence.begin(task)
-        finally:
-            await _atake_place(returns + absence.end(), until)
+                    continue
+                if task.state in ENDED or time.monotonic() >= until:
+                    return self._value(self._polled(task))
+                wait.goes_on(task)
 
     def status(self) -> TaskState:
         """Return `delayed`, `waiting`, `running`, `succeeded`, `failed` or `cancelled`.
@@ -228,9 +149,7 @@ class TaskResult(Generic[R]):
 
     def _record(self) -> TaskRecord:
         self._send()
-        task = self._found(self._ask(StateRead("task", pack((self.id,)))))
-        _take_place(_polled(task))
-        return task
+        return self._polled(self._found(self._ask(StateRead("task", pack((self.id,))))))
 
     async def astatus(self) -> TaskState:
         """Return the state of the task. See `status`."""
@@ -238,8 +157,10 @@ class TaskResult(Generic[R]):
 
     async def _arecord(self) -> TaskRecord:
         await self._asend()
-        task = self._found(await self._aask(StateRead("task", pack((self.id,)))))
-        await _atake_place(_polled(task))
+        return self._polled(self._found(await self._aask(StateRead("task", pack((self.id,))))))
+
+    def _polled(self, task: TaskRecord) -> TaskRecord:
+        waits.polled(waits.waiter(self._maker), task)
         return task
 
     def progress(self) -> Progress | None:

@@ -1,0 +1,33 @@
+"""Early signs that this process is being stopped.
+
+systemd and Heroku signal all processes of a service at once. So a task may fail with its subprocess before its worker begins to stop.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import resource
+import signal
+from typing import Final
+
+SIGNAL_PATIENCE: Final = 1.0  # seconds for which such a failure waits for this process's own signal
+
+
+def subprocess_usage() -> object:
+    """Return a value that changes whenever this process has waited for a subprocess."""
+    return resource.getrusage(resource.RUSAGE_CHILDREN)
+
+
+def subprocess_has_ended(usage: object) -> bool:
+    """Return whether a subprocess has ended since `subprocess_usage` returned this."""
+    with contextlib.suppress(ChildProcessError, AttributeError):  # there is none, or this is macOS before Python 3.13
+        if os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None:  # nobody has waited for it, as after a broken pipe
+            return True
+    return usage != subprocess_usage()
+
+
+def server_is_stopping() -> bool:
+    """Return whether gunicorn or uvicorn has had its signal. It may still serve."""
+    server = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
+    return getattr(server, "alive", None) is False or getattr(server, "should_exit", None) is True
