@@ -52,7 +52,7 @@ class Config:
 
     Attributes:
         hosts: The replicas of the cluster: a DNS name of all of them, or a list. With a `data_dir`, this process runs one of the nodes.
-            Without one, it is a client. Other settings override what `hosts` and `secret` imply.
+            Without one, it is a client. `localhost` means one host, which needs no secret. Other settings override what `hosts` and `secret` imply.
         secret: The secret of the cluster, from `coterie secret`. It secures all connections. `old,new` rotates it.
         secret_file: File that contains `secret`.
         node_id: Id of the node, unique in the cluster. With `hosts`, it may be empty: the node then chooses an id and keeps it.
@@ -86,7 +86,8 @@ class Config:
         worker: Whether this process runs tasks, jobs and topic functions. Without them, it can still enqueue, publish and use maps and locks.
             Such a process never changes the settings of a running node, and needs only its `data_dir`. If you don't set it, the
             environment variable `COTERIE_WORKER` does.
-        linger: Time after which a node in a process of its own stops, if all processes that used it have ended without stopping it.
+        linger: Time after which a node in a process of its own stops, if all processes that used it were killed. If you set it, the
+            node also outlives a script for this long.
         development: Keep free ports across restarts, keep the node while a server reloads, write a `.gitignore`, and log the address of the
             status page. `from_env` turns this on if there are no variables.
         bootstrap: Form a new cluster with this node as the only voter, if the node has no Raft state and finds no cluster. If the node has

@@ -1,6 +1,6 @@
 """The special behaviour of a node with `Config.development`.
 
-It keeps its free ports, stays out of version control and of tests, outlives the reloads of a server, and says where its status page is.
+It keeps its free ports, stays out of version control, images and tests, and says where its status page is.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ import logging
 import os
 import shutil
 import socket
-import sys
 import tempfile
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -22,6 +21,7 @@ from typing import Any, Final
 import attrs
 
 from coterie.actors.config import Config
+from coterie.actors.config.environment import DEVELOPMENT_DIRECTORY
 from coterie.actors.errors import BindFailed
 from coterie.actors.runtime import frames
 from coterie.transport.addresses import Address, parse_address
@@ -31,6 +31,7 @@ from coterie.transport.escaping import escaped
 # Not a `Log`: a short script must not end before the line is written.
 LOG: Final = logging.getLogger("coterie.cluster")
 PORTS_FILE: Final = "ports.json"
+MACHINE_FILE: Final = "machine"
 _OF_TESTS: Final = "coterie-tests-"
 _PURPOSES: Final = {"raft_addr": "raft", "mem_bind": "gossip", "mgmt_addr": "mgmt"}  # {setting: its key in the node's addresses}
 
@@ -53,7 +54,9 @@ def start_node(config: Config, start: Callable[[Config], Any]) -> Any:
     with contextlib.suppress(OSError):  # the node works without both
         if not (ignore := directory / ".gitignore").exists():
             ignore.write_text("*\n")
-        (directory / PORTS_FILE).write_text(json.dumps({name: parse_address(text).port for name, text in node.addresses().items() if text}))
+        ports = {name: parse_address(text).port for name, text in node.addresses().items() if text}
+        (directory / PORTS_FILE).write_text(json.dumps(ports))
+        (directory / MACHINE_FILE).write_text(socket.gethostname())
     return node
 
 
@@ -115,6 +118,24 @@ def _is_free(address: Address, setting: str) -> bool:
     return True
 
 
+def warn_of_copy(config: Config) -> None:
+    """Warn if the project has the directory for development of another machine.
+
+    Call this before the node starts. A build of an image has then created or copied the directory.
+    """
+    directory = Path(config.data_dir if config.development else DEVELOPMENT_DIRECTORY)
+    with contextlib.suppress(OSError):
+        machine = (directory / MACHINE_FILE).read_text(errors="replace")[:255]
+        if machine and machine != socket.gethostname():
+            LOG.warning(
+                "%s has the data of a node for development from the machine %s; if this is an image, add %s to .dockerignore, "
+                "and remove it after each step of the build that uses the cluster",
+                escaped(str(directory.absolute())),
+                escaped(machine),
+                DEVELOPMENT_DIRECTORY,
+            )
+
+
 def announce(config: Config, addresses: Mapping[str, str]) -> None:
     """Log that this process uses a node for development.
 
@@ -127,13 +148,3 @@ def announce(config: Config, addresses: Mapping[str, str]) -> None:
         addresses["http"],
         extra={"node": config.node_id, "concern": "cluster"},
     )
-
-
-def reloader() -> int:
-    """Return the id of the process that replaces this one after an edit, or 0."""
-    environ, multiprocessing = os.environ, sys.modules.get("multiprocessing")
-    if multiprocessing is not None and (parent := multiprocessing.parent_process()) is not None:  # uvicorn, hypercorn, granian
-        return int(parent.pid)
-    by_flask_or_django = "true" in (environ.get("WERKZEUG_RUN_MAIN"), environ.get("RUN_MAIN"))
-    by_gunicorn = environ.get("SERVER_SOFTWARE", "").startswith("gunicorn") and "--reload" in sys.argv
-    return os.getppid() if (by_flask_or_django or by_gunicorn) and os.getppid() > 1 else 0

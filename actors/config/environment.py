@@ -12,7 +12,8 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from coterie.actors.config.fields import HIDDEN, to_flag
+from coterie.actors.config.fields import HIDDEN, to_csv, to_flag
+from coterie.actors.config.hosts import is_one_host
 from coterie.actors.errors import ConfigError
 from coterie.actors.runtime.arguments import trimmed, warn_once
 
@@ -119,18 +120,28 @@ def combine(variables: Mapping[str, str], defaults: Mapping[str, Any]) -> dict[s
         return settings  # a script beside a node: without an id, it can't start one
     for field in _OF_A_REPLICA:
         if field in filled or (field in (*_SECRETS, "seeds_csv", "dns_names_csv", "file_path", "file_env") and settings.get(field)):
-            remedy = "needs COTERIE_HOSTS, the DNS name or the list of the replicas; for a single node on this machine, remove this setting"
+            remedy = "needs COTERIE_HOSTS, the DNS name or the list of the replicas, or localhost for one host; for development, remove this setting"
             raise ConfigError(field, HIDDEN if field in (*_SECRETS, "gossip_key") else settings[field], remedy)
     return _for_development(settings)
 
 
 def require_secret(settings: Mapping[str, Any], empty: Collection[str] = ()) -> None:
-    """Raise ConfigError if settings with `hosts` say nothing about security."""
+    """Raise ConfigError if settings with `hosts` say nothing about security.
+
+    One host needs no secret, because it listens only on loopback.
+    """
     if not any(settings.get(field) for field in (*_SECRETS, "tls_ca", "insecure_network")):
         for field in _SECRETS:
             if field in empty:
                 raise ConfigError(field, "", "is set, but empty; give it the secret of the cluster, which `coterie secret` makes")
-        raise ConfigError("hosts", settings["hosts"], "needs COTERIE_SECRET or COTERIE_SECRET_FILE; `coterie secret` makes a secret")
+        hosts = settings["hosts"]
+        if not is_one_host(str(to_csv(hosts))):
+            remedy = "needs COTERIE_SECRET or COTERIE_SECRET_FILE; `coterie secret` makes a secret. To run on one host, set it to localhost"
+            raise ConfigError("hosts", hosts, remedy)
+        if not settings.get("data_dir") or "data_dir" in empty:
+            raise ConfigError(
+                "hosts", hosts, "needs COTERIE_DATA, a directory that survives restarts; a client needs COTERIE_SECRET instead"
+            )
 
 
 def _with_hosts(settings: dict[str, Any], empty: Collection[str]) -> dict[str, Any]:

@@ -10,7 +10,7 @@ import ipaddress
 import socket
 from typing import Final, NamedTuple
 
-from coterie.transport.addresses import format_address, parse_address, plain_ip
+from coterie.transport.addresses import format_address, is_loopback, parse_address, plain_ip
 from coterie.transport.errors import AddressError
 
 VALID: Final = "give one DNS name of all replicas, or a list such as a,b,c; name:7000 means the five ports from 7000"
@@ -63,6 +63,18 @@ def parse_hosts(text: str) -> tuple[Host, ...]:
             if (owner := owners.setdefault((host.name, port), host)) != host:
                 raise AddressError(f"{owner} and {host} both need port {port}, because a node takes five ports; choose ports further apart")
     return hosts
+
+
+def is_one_host(text: str) -> bool:
+    """Return whether `hosts` is one entry that spells out this machine's loopback.
+
+    A name that only resolves to it doesn't count: it may be a mistake in DNS.
+    """
+    try:
+        hosts = parse_hosts(text)
+    except AddressError:
+        return False
+    return len(hosts) == 1 and is_loopback(hosts[0].name)
 
 
 def _parse(entry: str) -> Host:

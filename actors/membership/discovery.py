@@ -144,7 +144,7 @@ def configured_discovery(config: Config) -> Discovery:
         return RecentSeeds(_of_kind(config, static))
     hosts, bind = parse_hosts(config.hosts), parse_address(config.mem_bind)
     source = _WithStaticSeeds(static, HostSeeds(hosts, "" if bind.everywhere else bind.host, config.disc_refresh))
-    return RecentSeeds(source, fixed=all(is_ip(host.name) for host in hosts))
+    return RecentSeeds(source, fixed=all(is_ip(host.name) or host.name == "localhost" for host in hosts))
 
 
 def _of_kind(config: Config, static: StaticSeeds) -> Discovery:

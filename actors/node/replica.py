@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 import attrs
 
 from coterie.actors.config import Config
-from coterie.actors.config.hosts import Host, Ports, parse_hosts
+from coterie.actors.config.hosts import Host, Ports, is_one_host, parse_hosts
 from coterie.actors.disk.data_dir import write_durably
 from coterie.actors.disk.node_id import with_node_id
 from coterie.actors.errors import BindFailed, ConfigError
@@ -59,6 +59,9 @@ def as_replica(config: Config) -> Iterator[Config]:
         return
     if not config.data_dir:
         raise ConfigError("hosts", config.hosts, "a node needs data_dir, because a voter must remember its votes; without it, run a client")
+    if _is_only_node(config) and not _runs_alone(config) and _expects_three(config) and not Path(config.data_dir, "node.json").exists():
+        remedy = "names only this machine, but the secret or other security settings are for replicas; list them all, or for one host remove those settings or set"
+        raise ConfigError("hosts", config.hosts, f"{remedy} bootstrap_expect=1 (COTERIE_BOOTSTRAP_EXPECT)")
     config = with_node_id(config)
     places = _own_places(config)
     if len(places) == 1:
@@ -93,7 +96,9 @@ def implied(config: Config, place: Endpoint) -> Config:
     if not config.is_explicit("mgmt_addr"):  # otherwise the other protocol has the next port, as without `hosts`
         settings[other] = format_address(ip, other_port)
     if not config.bootstrap:
-        settings["bootstrap_expect"] = min(FOUNDERS, config.max_voters)
+        settings["bootstrap_expect"] = 1 if _runs_alone(config) else min(FOUNDERS, config.max_voters)
+    if _runs_alone(config):
+        del settings["client_addr"]  # its processes use the socket in the data directory
     settings = {name: value for name, value in settings.items() if not config.is_explicit(name)}
     try:
         return attrs.evolve(config, **settings)
@@ -102,6 +107,24 @@ def implied(config: Config, place: Endpoint) -> Config:
             raise
         remedy = f"other machines can reach this node at {ip}; set secret to the output of `coterie secret`, the same on all replicas"
         raise ConfigError("hosts", config.hosts, remedy) from error
+
+
+def _is_only_node(config: Config) -> bool:
+    """Return whether no setting leaves room for another node."""
+    names_others = config.seeds_csv or config.mem_adv or config.discovery_kind != "static"
+    return is_one_host(config.hosts) and not names_others and not config.is_explicit("mem_bind") and not config.is_explicit("raft_addr")
+
+
+def _runs_alone(config: Config) -> bool:
+    """Return whether the node founds a cluster without waiting for others.
+
+    With the credentials of a replica, `localhost` may be a mistake, and each replica would run a cluster of its own.
+    """
+    return _is_only_node(config) and not (config.has_secret or config.tls_enable or config.insecure_network)
+
+
+def _expects_three(config: Config) -> bool:
+    return not config.bootstrap and not config.is_explicit("bootstrap_expect") and config.max_voters > 1
 
 
 def wait_for_own_name(given: Config, running: Config, stopped: threading.Event) -> BindFailed | None:

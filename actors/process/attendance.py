@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+from pathlib import Path
 
 
 class Attendance:
@@ -17,18 +19,38 @@ class Attendance:
         self._until = when
 
     def add_reloader(self, pid: int) -> None:
-        """Note a process that starts the service again after each edit."""
+        """Note a process that replaces the processes of the service."""
         if pid > 0:
             self._reloaders.add(pid)
+
+    def remove_reloader(self, pid: int) -> None:
+        self._reloaders.discard(pid)
+
+    def server_stops(self, master: int) -> None:
+        """Note that a server replaces no worker, not even one that has vanished."""
+        self.remove_reloader(master)
+        self._until = 0.0
 
     def expects_service(self, now: float) -> bool:
         self._reloaders = set(filter(_runs, self._reloaders))
         return bool(self._reloaders) or now < self._until
 
 
+def own_unit() -> str:
+    """Return a name of the container or systemd unit of this process, or "".
+
+    A platform ends the processes of a unit together. A process id means nothing in another unit.
+    """
+    with contextlib.suppress(OSError):
+        return f"{Path('/proc/self/ns/pid').readlink()} {Path('/proc/self/cgroup').read_text(errors='replace')}"
+    return ""
+
+
 def _runs(pid: int) -> bool:
     try:
         os.kill(pid, 0)
-    except OSError:  # also if the id now belongs to another user
+    except PermissionError:  # a master often runs as root, and its workers don't
+        return True
+    except OSError:
         return False
     return True

@@ -24,7 +24,9 @@ class Hello:
         falls_back: Whether it starts a node with `Welcome.settings` if none starts with its own.
         failure: Why it had to do so for this node, or "".
         guest: The node ignores its settings and its version, and never restarts for it.
-        reloader: The id of a process that starts this one again after an edit, or 0. The node stays as long as that process.
+        reloader: The id of a process that replaces this one, such as a server's master, or 0. The node stays as long as that process.
+        unit: The result of `attendance.own_unit`. "": that of the node.
+        child: It runs the functions of another process, and ends with that one.
     """
 
     version: str
@@ -36,6 +38,8 @@ class Hello:
     failure: str = ""
     guest: bool = False
     reloader: int = 0
+    unit: str = ""
+    child: bool = False
 
 
 @attrs.define(eq=False)
@@ -182,6 +186,26 @@ class Detach:
 
     If it was the last one, the node ends first.
     """
+
+
+@attrs.define(eq=False)
+class Ending(Request[bool]):
+    """A process is about to exit. It sends this on a new connection, without `Hello`.
+
+    Returns whether the node stops. The process then waits until the connection closes.
+
+    Attributes:
+        pid, unit: As in `Hello`.
+        master: The id of its server's master, or 0.
+        master_stops: That master replaces no worker.
+        ends_container: The end of the master, or else of the process, kills all others of the unit.
+    """
+
+    pid: int
+    unit: str
+    master: int = 0
+    master_stops: bool = False
+    ends_container: bool = False
 
 
 # -- clients on other machines ----------------------------------------------------------------------------------------------------

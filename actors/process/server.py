@@ -49,7 +49,7 @@ from coterie.actors.memory.live_messages import LIVE_REQUESTS, MAX_QUEUED, Liste
 from coterie.actors.messages import ElectionEnd, ElectionStart, Event, Publish, RegisterHandler, Subscribe
 from coterie.actors.node.messages import CheckTracer, SetProblem
 from coterie.actors.node.reference import ClusterRef
-from coterie.actors.process.attendance import Attendance
+from coterie.actors.process.attendance import Attendance, own_unit
 from coterie.actors.process.connection import Connection, Unanswered
 from coterie.actors.process.launch import SOCKET, listen, node_settings, same_user, with_absolute_paths
 from coterie.actors.process.messages import (
@@ -59,6 +59,7 @@ from coterie.actors.process.messages import (
     CloseWatch,
     ConfirmLeadership,
     Detach,
+    Ending,
     GetAccess,
     Hello,
     Leaving,
@@ -87,18 +88,21 @@ DETACH_PATIENCE: Final = 2.0  # seconds for a handler to finish its records befo
 CHECK_INTERVAL: Final = 0.02  # seconds between checks whether it has
 RETURN_INTERVAL: Final = 0.5  # seconds between checks whether the service may still return
 RETIRE_PATIENCE: Final = 60.0  # seconds; systemd kills a service 90 s after SIGTERM
-_FOR_SERVER: Final = frozenset({Hello, OfferHandler, Restart, Detach, GetAccess})
+_FOR_SERVER: Final = frozenset({Hello, OfferHandler, Restart, Detach, Ending, GetAccess})
 _SECURITY: Final = (
     *("node_id", "secret", "secret_file", "tls_from_secret", "tls_enable"),
     *("tls_ca", "tls_cert", "tls_key", "tls_server_name", "tls_skip_verify", "tls_verify_ids"),
 )
 
 
+_ForServer = Hello | OfferHandler | Restart | Detach | Ending | GetAccess
+
+
 class _Received(NamedTuple):
     """A message of a process that the server answers itself."""
 
     process: ServiceProcess
-    message: Hello | OfferHandler | Restart | Detach | GetAccess
+    message: _ForServer
 
 
 class _Closed(NamedTuple):
@@ -344,6 +348,8 @@ class ServiceServer(Actor[ServiceServerMessage]):
         self._leaving = False
         self._requested = False  # whether an operator has asked for the restart
         self._attendance = Attendance()
+        self._unit = own_unit()
+        self._ending: set[ServiceProcess] = set()  # those that have announced their exit
         self._served = False  # whether a process has used the node
         self._parent, self._installed = os.getppid(), _installed()
         self._parent_version = __version__  # of the process that has started this node; it differs after an upgrade on disk
@@ -423,11 +429,13 @@ class ServiceServer(Actor[ServiceServerMessage]):
             return self._retire()
         return self._answer(*message)
 
-    def _answer(self, process: ServiceProcess, request: Hello | OfferHandler | Restart | Detach | GetAccess) -> Any:
+    def _answer(self, process: ServiceProcess, request: _ForServer) -> Any:
         if isinstance(request, Hello):
             return LATER if self._leaving else self._attach(process, request)
         if isinstance(request, Detach):
             return self._detach(process)
+        if isinstance(request, Ending):
+            return self._note_ending(request)
         if isinstance(request, Restart):
             self._requested = self._restart("as requested")
             return True
@@ -459,7 +467,8 @@ class ServiceServer(Actor[ServiceServerMessage]):
         if hello.pid == self._parent:
             self._parent_version = hello.version
         problem = self._check_settings({process: hello})
-        self._attendance.add_reloader(hello.reloader)
+        if self._is_own(hello.unit):
+            self._attendance.add_reloader(hello.reloader)
         if self._served and not self._service() and not hello.guest and self._outdated({process: hello}):
             self._restart("with the settings of the service, which has restarted")
             return LATER  # the connection closes when the node has ended
@@ -542,15 +551,56 @@ class ServiceServer(Actor[ServiceServerMessage]):
         """
         now = time.monotonic()
         self._detaching[process] = now + DETACH_PATIENCE
-        if self._linger is not None and all(other in self._detaching for other in self._processes) and not self._expects_service(now):
-            self._detaching.clear()  # all of them wait for the end of the node
-            with contextlib.suppress(pykka.ActorDeadError):  # the node stops already
-                for hello in self._processes.values():
-                    self._node.tell(ProcessEnded(hello.process))
+        if self._linger is not None and not self._staying() and not self._expects_service(now):
+            self._release_leavers()
             self._end()
         else:
             self._withdraw(process)
         return True
+
+    def _note_ending(self, ending: Ending) -> bool:
+        """End the node if nothing will keep it alive. Returns whether it ends."""
+        if self._linger is None or self._leaving:
+            return self._leaving
+        for process, hello in self._processes.items():
+            if (hello.pid, hello.unit) == (ending.pid, ending.unit):
+                self._ending.add(process)
+        own = self._is_own(ending.unit)
+        if own:
+            self._attendance.remove_reloader(ending.pid)  # its children from multiprocessing may have named it
+        if own and ending.master_stops:
+            self._attendance.server_stops(ending.master)
+        staying = keepers = self._staying()
+        if own:  # the platform would kill the node with its unit. Processes of other units start the next one in theirs
+            keepers = [hello for hello in keepers if self._is_own(hello.unit)]
+        if own and ending.ends_container:  # it would kill these too, such as a shell, except the server's other workers
+            keepers = [hello for hello in keepers if ending.master and hello.reloader == ending.master]
+        if keepers or self._expects_service(time.monotonic()):
+            return False
+        self._release_leavers()
+        if any(not self._is_own(hello.unit) for hello in staying):
+            self._return()
+        else:
+            self._end()
+        return True
+
+    def _is_own(self, unit: str) -> bool:
+        return unit in ("", self._unit)
+
+    def _leavers(self) -> set[ServiceProcess]:
+        return self._ending | self._detaching.keys()
+
+    def _staying(self) -> list[Hello]:
+        """Return the processes that go on using the node."""
+        leavers = self._leavers()
+        return [hello for process, hello in self._processes.items() if process not in leavers and not hello.child]
+
+    def _release_leavers(self) -> None:
+        """Free the locks and runs of the processes that wait for the end of the node."""
+        with contextlib.suppress(pykka.ActorDeadError):  # the node stops already
+            for process in self._leavers() & self._processes.keys():
+                self._node.tell(ProcessEnded(self._processes[process].process))
+        self._detaching.clear()
 
     def _expects_service(self, now: float) -> bool:
         return self._retire_at is None and self._attendance.expects_service(now)
@@ -558,7 +608,9 @@ class ServiceServer(Actor[ServiceServerMessage]):
     def _closed(self, process: ServiceProcess, unanswered: Unanswered) -> None:
         process.stop_listening()
         hello = self._processes.pop(process, None)
-        detached = self._detaching.pop(process, None) is not None
+        detached = process in self._leavers()
+        self._detaching.pop(process, None)
+        self._ending.discard(process)
         self._refuse(process, "")
         # Register the next handler before failing the requests. Otherwise the node would briefly have no handler,
         # and would acknowledge records that nobody has handled. An earlier call may have begun that registration.
@@ -571,7 +623,7 @@ class ServiceServer(Actor[ServiceServerMessage]):
                 self._node.tell(ProcessEnded(hello.process))
         self._inform()
         service = self._service()
-        if service.keys() <= self._detaching.keys() and not hello.guest and not detached:
+        if service.keys() <= self._leavers() and not hello.guest and not detached:
             self._attendance.expect_until(time.monotonic() + (self._linger or 0.0))  # a guest that stops meanwhile must not end the node
         if not self._processes:
             self._wait_for_processes()

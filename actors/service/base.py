@@ -13,6 +13,8 @@ import attrs
 from coterie.actors.config import Config, check_names
 from coterie.actors.config.keywords import ConfigKeywords
 from coterie.actors.service import reminders
+from coterie.actors.service.link import ending
+from coterie.actors.service.runners import shutdown
 from coterie.actors.service.runners.children import role
 from coterie.actors.service.runners.decorators import Decorators
 from coterie.actors.service.runners.functions import Functions
@@ -29,6 +31,8 @@ class ClusterBase(Decorators):
         remind = functools.partial(reminders.expect_start, self.__given.node_id, _called_from_main())
         self._functions = Functions(blocking, (lambda: None) if role.is_child() else remind)
         role.created(self)
+        ending.prepare(self.__given)
+        shutdown.watch_server()
         if self.__given.app_handlers not in (None, [], ()) and not role.is_child():
             remind()
 

@@ -28,6 +28,7 @@ from django.core.signals import request_started
 from coterie.actors.errors import CoterieError, describe
 from coterie.actors.runtime import LightFuture, forks
 from coterie.actors.service.futures import resolved
+from coterie.actors.service.link import ending
 from coterie.django import surroundings
 from coterie.django.project import cluster, has_channel_layer
 
@@ -48,7 +49,7 @@ def watch() -> None:
         ImproperlyConfigured: A server loads the project, and a setting of coterie is invalid.
     """
     if surroundings.in_server():
-        _ = cluster.config  # so that the deploy fails, and not each request
+        ending.prepare(cluster.config)  # invalid settings fail the deploy here, and not each request
     request_started.connect(_on_request)
     _serve_before(runserver.Command, "on_bind")
     if (gunicorn := sys.modules.get("gunicorn.workers.base")) is not None:

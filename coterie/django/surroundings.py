@@ -12,6 +12,7 @@ from typing import Final
 from coterie.actors.runtime.frames import frames_of, in_test_runner
 
 _TEST_COMMANDS: Final = (["test"], ["testserver"])
+_BUILD_COMMANDS: Final = (["collectstatic"], ["compress"], ["compilemessages"])
 
 
 def has_test_environment() -> bool:
@@ -23,9 +24,17 @@ def runs_tests() -> bool:
     """Return whether this process runs tests, or loads the project for that."""
     if has_test_environment() or in_test_runner():
         return True
-    # `manage.py test` loads the apps before it creates the runner.
+    return _runs_command(_TEST_COMMANDS)  # `manage.py test` loads the apps before it creates the runner
+
+
+def builds_files() -> bool:
+    """Return whether this process runs a command of the build of an image."""
+    return _runs_command(_BUILD_COMMANDS)
+
+
+def _runs_command(commands: tuple[list[str], ...]) -> bool:
     callers = (frame.f_locals.get("self") for frame in frames_of("django.core.management") if frame.f_code.co_name == "execute")
-    return any(getattr(caller, "argv", [])[1:2] in _TEST_COMMANDS for caller in callers)
+    return any(getattr(caller, "argv", [])[1:2] in commands for caller in callers)
 
 
 def uwsgi_worker() -> int | None:

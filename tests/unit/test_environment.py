@@ -72,6 +72,13 @@ def test_from_env_knows_every_variable_of_the_command():
     ("variables", "message"),
     [
         ({"HOSTS": "shop", "DATA": "/data"}, "COTERIE_HOSTS='shop': needs COTERIE_SECRET"),
+        ({"HOSTS": "10.0.0.1", "DATA": "/data"}, "To run on one host, set it to localhost"),
+        ({"HOSTS": "localhost,b", "DATA": "/data"}, "needs COTERIE_SECRET"),
+        ({"HOSTS": "127.0.0.1:7100,127.0.0.1:7110", "DATA": "/data"}, "needs COTERIE_SECRET"),
+        ({"HOSTS": "localhost"}, "COTERIE_HOSTS='localhost': needs COTERIE_DATA"),
+        ({"HOSTS": "localhost", "DATA": ""}, "needs COTERIE_DATA"),
+        ({"HOSTS": "localhost", "DATA": "/data", "SECRET": ""}, "COTERIE_SECRET='': is set, but empty"),
+        ({"HOSTS": "localhost", "DATA": "/data", "RAFT_ADDR": ":9520"}, "other machines can reach this address"),
         ({"SECRET": SECRET}, "COTERIE_SECRET='(hidden)': needs COTERIE_HOSTS"),
         ({"SECRET": SECRET, "DATA": "/data", "ID": "n1"}, "needs COTERIE_HOSTS"),
         ({"SECRET_FILE": SECRET}, "needs COTERIE_HOSTS"),

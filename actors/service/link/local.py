@@ -14,7 +14,6 @@ from typing import Final
 import pykka
 
 from coterie import __version__
-from coterie.actors.config import development
 from coterie.actors.errors import (
     CoterieError,
     StorageError,
@@ -23,19 +22,22 @@ from coterie.actors.errors import (
 from coterie.actors.messages import (
     Request,
 )
+from coterie.actors.process.attendance import own_unit
 from coterie.actors.process.connection import Connection, DirectConnection, Unanswered
 from coterie.actors.process.launch import OUTPUT, RETRY_PAUSE, Launcher, connect, lock_directory, node_settings, unlock
 from coterie.actors.process.messages import (
     Detach,
+    Ending,
     Hello,
     Leaving,
     Restart,
     Welcome,
 )
 from coterie.actors.runtime import LightFuture, green, presence, run_in_thread
-from coterie.actors.service.link import R
+from coterie.actors.service.link import R, ending, masters
 from coterie.actors.service.link.requests import ANSWER_PATIENCE
 from coterie.actors.service.link.session import Session
+from coterie.actors.service.runners.children import role
 
 GREET_TIMEOUT: Final = 60.0  # seconds for a running node to accept this process, or to end
 GREETINGS: Final = 600  # attempts to find a node that does not end before it has accepted this process
@@ -63,6 +65,8 @@ class LocalRoute:
         self._pause, self._connected_at, node = FIRST_PAUSE, 0.0, self._config.node_id
         self.ended, self.absent = f"the process of node {node} ended", f"the node {node} is not running"
         self.unreached = f"the node {node} can't be reached: "
+        if not role.is_child():
+            ending.watch(self._config)
 
     def for_child(self, session: Session) -> LocalRoute:
         return LocalRoute(session, may_start=self._launcher.may_start)
@@ -77,14 +81,12 @@ class LocalRoute:
         """
         problem: BaseException | None = None
         for _ in range(GREETINGS):
+            ending.hold_back()
             sock, failure = self._launcher.connect()
             connection = Connection(sock, f"{self._config.node_id}/node", self._respond, self._session.closed)
             connection.start()
             welcome = LightFuture()
-            settings = {"node_id": self._config.node_id} if self._guest else node_settings(self._config)
-            level, reloader = logging.getLogger("coterie").getEffectiveLevel(), development.reloader() if self._config.development else 0
-            guest = self._guest or not self._config.worker
-            connection.ask(Hello(__version__, os.getpid(), settings, level, self._session.process, True, failure, guest, reloader), welcome)
+            connection.ask(self._hello(failure), welcome)
             try:
                 self._has_cache = welcome.get(timeout=GREET_TIMEOUT).has_cache
                 return connection, welcome.get(), self._connect_directly()
@@ -101,6 +103,22 @@ class LocalRoute:
                 connection.close()
                 raise
         raise Unreachable(f"cannot connect to the node {self._config.node_id}: {problem}; see {OUTPUT} in its data_dir")
+
+    def _hello(self, failure: str) -> Hello:
+        config = self._config
+        return Hello(
+            version=__version__,
+            pid=os.getpid(),
+            settings={"node_id": config.node_id} if self._guest else node_settings(config),
+            log_level=logging.getLogger("coterie").getEffectiveLevel(),
+            process=self._session.process,
+            falls_back=True,
+            failure=failure,
+            guest=self._guest or not config.worker,
+            reloader=masters.reloader(config.development),
+            unit=own_unit(),
+            child=role.is_child(),
+        )
 
     def _connect_directly(self) -> DirectConnection | None:
         """Open a second connection to the node.
@@ -200,7 +218,7 @@ def ask_node(directory: Path, message: Request[R], timeout: float) -> R:
     except (pykka.Timeout, pykka.ActorDeadError) as error:
         raise Unreachable(f"the node of {str(directory)!r} did not answer: {error}") from None
     finally:
-        if isinstance(message, Restart) and answer.done and answer.error is None:
+        if isinstance(message, (Restart, Ending)) and answer.done and answer.error is None and answer.get():
             connection.wait_closed(STOP_TIMEOUT)
         connection.close()
 

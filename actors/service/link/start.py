@@ -57,6 +57,8 @@ class ClusterSupervisor(pykka.ThreadingActor):
             config = attrs.evolve(config, node_id=_running_node(config))
         elif not config.is_client:
             config = with_node_id(config)
+        if config.hosts or config.development:
+            development.warn_of_copy(config)
         forks.prepare_uwsgi()
         if config.switch_interval:
             sys.setswitchinterval(config.switch_interval)

@@ -11,6 +11,7 @@ import contextlib
 import functools
 import importlib
 import inspect
+import signal
 import sys
 import threading
 import weakref
@@ -19,6 +20,7 @@ from functools import partial
 from typing import Any, Final, Protocol
 
 from coterie.actors.runtime import forks, run_in_thread
+from coterie.actors.service.link import ending, masters
 
 JOIN_PATIENCE: Final = 5.0  # seconds that the hand-over waits for the threads that Python joins, which may work for a function
 THREAD_CHECK: Final = 0.1  # seconds between checks whether the application's threads have ended
@@ -240,6 +242,9 @@ def _watch_uvicorn(server: Any) -> None:
         # A program may also stop a server of its own and go on, and a node in a thread has one.
         ends = getattr(self, "_captured_signals", None) or self.config.limit_max_requests is not None
         if ends and threading.current_thread() is threading.main_thread():
+            masters.uvicorn_has_stopped(self)
             await resolved(run_in_thread("coterie/exit", lambda: _end(_drain())))
+            if signal.SIGTERM in getattr(self, "_captured_signals", ()):  # no exit handler will run
+                await resolved(run_in_thread("coterie/exit", ending.tell_nodes))
 
     server.shutdown = stop
