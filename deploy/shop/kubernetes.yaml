@@ -107,7 +107,7 @@ spec:
           resources:
             # A node whose publishes wait for a quorum needs 768 MiB. The rest is for the shop and the page cache.
             requests: {cpu: 250m, memory: 1Gi}
-            limits: {memory: 1280Mi}
+            limits: {memory: 1280Mi} # with cgroup v2, exceeding it kills all processes of the container, also the node
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -18,7 +18,12 @@ for name in $replicas; do
 done
 
 # Without --scale, Compose would return to the number in compose.yaml.
-workers=$(docker compose ps --all --quiet worker)
-# shellcheck disable=SC2086 # one argument for each container
-set -- $workers
-docker compose up --detach --wait --no-deps --scale "worker=$#" worker
+containers=$(docker compose ps --all --quiet worker)
+workers=0
+for container in $containers; do
+  # `compose run` also leaves containers of this service.
+  if [ "$(docker inspect --format '{{index .Config.Labels "com.docker.compose.oneoff"}}' "$container")" != True ]; then
+    workers=$((workers + 1))
+  fi
+done
+docker compose up --detach --wait --no-deps --scale "worker=$workers" worker

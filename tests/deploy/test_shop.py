@@ -62,7 +62,9 @@ DOCKER = """#!/bin/sh
 echo "$*" >> "$CALLS"
 case "$*" in
   *"$FAILS"*) exit 1 ;;
-  "compose ps"*) printf 'w1\\nw2\\nw3\\nw4\\nw5\\n' ;;
+  "compose ps"*) printf 'w1\\nw2\\nw3\\nw4\\nw5\\nof-run\\n' ;;
+  inspect*oneoff*of-run) echo True ;;
+  inspect*oneoff*) echo False ;;
 esac
 """
 
