@@ -56,6 +56,7 @@ __all__ = ["LocalCluster", "LocalNode", "in_memory"]
 FREE_PORT: Final = "127.0.0.1:0"
 TIMEOUT: Final = 20.0  # seconds; long enough for a machine that runs many tests at the same time
 POLL_INTERVAL: Final = 0.01
+LONGEST_POLL_INTERVAL: Final = 0.1
 
 T = TypeVar("T")
 Handler = type[HandlerActor] | Callable[[], object]
@@ -341,7 +342,7 @@ class LocalCluster(Decorators):
         Raises:
             TimeoutError: The condition was not true in time.
         """
-        until = time.monotonic() + timeout
+        began = time.monotonic()
         while True:
             last_error = ""
             try:
@@ -349,10 +350,11 @@ class LocalCluster(Decorators):
                     return value
             except CoterieError as error:
                 last_error = f" ({type(error).__name__}: {error})"
-            if time.monotonic() >= until:
+            passed = time.monotonic() - began
+            if passed >= timeout:
                 wanted = what() if callable(what) else what or getattr(condition, "__name__", "the condition")
                 raise TimeoutError(f"not within {timeout:g} s: {wanted}{last_error}")
-            time.sleep(POLL_INTERVAL)
+            time.sleep(min(max(POLL_INTERVAL, passed / 8), LONGEST_POLL_INTERVAL))  # the nodes need the interpreter too
 
     def wait_delivered(self, topic: str, *data: bytes, timeout: float = TIMEOUT) -> None:
         """Wait until all running nodes have processed these records of a topic.
