@@ -27,7 +27,7 @@ help:
 	@echo "make chaos-tasks  20,000 tasks while workers, nodes and hosts are killed and paused"
 	@echo "make chaos-replicas  identical replicas found one cluster, and are all replaced under load (needs root)"
 	@echo "make chaos-clients  five clients work while their nodes are killed, paused and cut off (needs root)"
-	@echo "make chaos-deploys  a Django project goes through ten rolling deploys, and no task fails"
+	@echo "make chaos-deploys  a Django project is deployed as platforms do it, and keeps its tasks and its cache"
 	@echo "make failover   time without writes after a leader fails, beside hashicorp/raft"
 	@echo "make calm       ten minutes of full load without an election"
 	@echo "make endurance  half an hour of light load without growing memory, files or threads"
@@ -82,9 +82,9 @@ alone: install
 test: install
 	@$(MAKE) --no-print-directory --keep-going -j 2 quick lint contracts types
 
-# The tests build the Go peers themselves. This target only does it ahead of time.
+# The tests build the Go peers themselves. This target only does it ahead of time. GOGC saves the compiler's time.
 peers:
-	cd tests/interop/go && CGO_ENABLED=0 GOWORK=off go build ./... && CGO_ENABLED=0 GOWORK=off go build -modfile=raft_1_6.mod -o /dev/null ./quorum
+	cd tests/interop/go && export CGO_ENABLED=0 GOWORK=off GOGC=400 && go build ./... && go build -modfile=raft_1_6.mod -o /dev/null ./quorum
 
 # The tests with Go peers and the examples mostly wait. Each of the others keeps a core busy.
 integration: install

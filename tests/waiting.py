@@ -11,7 +11,7 @@ from typing import Final, TypeVar
 T = TypeVar("T")
 
 TIMEOUT: Final = 30.0  # seconds; only a failing test waits that long, and the machine may be busy
-FIRST_PAUSE: Final = 0.002
+FIRST_PAUSE: Final = 0.004
 LONGEST_PAUSE: Final = 0.25
 
 
@@ -42,7 +42,7 @@ def eventually(condition: Callable[[], T], what: str = "", within: float = TIMEO
         passed = time.monotonic() - began
         if passed >= within:
             raise AssertionError(f"not within {within:g} s: {what or _source(condition)}; last value: {state!r:.200}")
-        time.sleep(min(max(FIRST_PAUSE, passed / 20), longest_pause))
+        time.sleep(min(max(FIRST_PAUSE, passed / 8), longest_pause))
 
 
 def _source(condition: Callable[[], object]) -> str:
@@ -51,5 +51,5 @@ def _source(condition: Callable[[], object]) -> str:
     return repr(condition)
 
 
-# Settings for a test that relies on its leader. With the defaults, a pause of half a second on a busy machine causes an election.
+# Settings for nodes that tests/patience.py does not reach. With the defaults, a pause of half a second causes an election.
 PATIENT = dict.fromkeys(("lease_timeout", "heartbeat_timeout", "election_timeout"), "4s")

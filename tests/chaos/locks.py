@@ -22,6 +22,7 @@ LOCK_SOCKET: Final = "lock.sock"
 JOB_SOCKET: Final = "job.sock"
 TTL: Final = 3.0  # seconds; shorter than most faults, so that leases end
 WARNING: Final = TTL / 20  # seconds; a holder learns of the loss at least so long before another one can write
+LONGEST_PAUSE: Final = 0.06  # seconds between the writes of a holder, so that every worker gets its turn under a light load too
 
 
 class Resource:
@@ -104,7 +105,7 @@ class Holder(Client):
                         )
                         held.check()
                         raise AssertionError(f"two holders: {holder} was refused with the token {held.token}, and its check still passes")
-                    time.sleep(self.pause)
+                    time.sleep(min(self.pause, LONGEST_PAUSE))
 
 
 class LockClient(Holder):

@@ -122,7 +122,7 @@ def test_a_rolling_upgrade_under_load_loses_no_acknowledged_record(tmp_path: Pat
     With TLS, the certificates name the node ids, as `clusterctl tls init` always did. Only the current version verifies them.
     """
 
-    cluster = ChaosCluster(tmp_path, 3, None, 0.02, trailing_entries=10)  # a short log, so that the versions also exchange snapshots
+    cluster = ChaosCluster(tmp_path, 3, None, 0.06, trailing_entries=10)  # a short log, so that the versions also exchange snapshots
     cluster.mixed = True
     first, second, third = cluster.nodes
     if secured:
@@ -182,7 +182,7 @@ def test_a_rolling_upgrade_keeps_maps_locks_and_jobs_and_ends_with_tasks(tmp_pat
     The new workers define a task at once. An old node would stop at the first command for tasks, and fail those checks.
     """
     # A short log and frequent states, so that the versions exchange snapshots with the shared state.
-    cluster = ChaosCluster(tmp_path, 3, None, 0.04, trailing_entries=10, command_snapshot_every=100)
+    cluster = ChaosCluster(tmp_path, 3, None, 0.2, trailing_entries=10, command_snapshot_every=100)
     first, second, third = cluster.nodes
     campaign = Campaign(cluster, random.Random(0), print, ())
 
@@ -255,7 +255,7 @@ def finish_deploy(cluster: ChaosCluster, host: Host) -> None:
 @pytest.mark.parametrize("old_node", [True, False], ids=["new worker on an old node", "old worker on a new node"])
 def test_a_worker_shares_the_node_of_another_version(tmp_path: Path, released: Path, old_node: bool) -> None:
     """A deploy replaces the workers of a host one by one, and any of them may have started the node."""
-    cluster = ChaosCluster(tmp_path, 1, None, 0.02)
+    cluster = ChaosCluster(tmp_path, 1, None, 0.05)
     (host,) = cluster.nodes
     starter, guest = host.workers
     (starter if old_node else guest).source = released

@@ -5,7 +5,6 @@ Leaders of both kinds die, Go nodes lead while publishes wait, Go nodes join and
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -13,9 +12,8 @@ from typing import Any
 import pytest
 
 from tests.interop.go_node import GoNode
-from tests.interop.mixed import join, make_go_lead, roster, wait_rosters, who_leads
-from tests.product.checks import check_outcomes, check_same
-from tests.product.failover import first_write
+from tests.interop.mixed import join, make_go_lead, roster, wait_rosters
+from tests.product.checks import check_same
 from tests.product.nodes import CommandFailed, Node, ProcessCluster
 from tests.waiting import eventually
 
@@ -58,43 +56,6 @@ def warned(node: Node) -> bool:
 
 
 # -- leaders of both kinds ------------------------------------------------------------------------------------------------------------
-
-
-def test_five_killed_leaders_of_both_kinds_lose_no_acknowledged_record(ours: Callable[..., ProcessCluster], go_node: StartGo) -> None:
-    cluster = ours().start()
-    go = go_node("g1", [cluster.seed])
-    join(cluster.leader(), go)
-    wait_rosters(cluster.nodes, [go], {"n1", "n2", "g1"})
-    died, publishers = [], []
-    for round_ in range(5):
-        loads = {
-            node.name: node.load(f"{node.name}.{round_}", topics=["a", "b/c"], seed=round_, pause=0.001, timeout=5)
-            for node in cluster.nodes
-        }
-        time.sleep(0.3)  # of load
-        if round_ in (1, 3):
-            make_go_lead(cluster, go)
-        leader = who_leads(cluster, go)
-        leader.kill()
-        died.append(leader.name)
-        survivors = cluster.others()
-        first_write(survivors[round_ % len(survivors)], deadline=20)
-        leader.start()
-        time.sleep(0.3)  # of load, while the old leader catches up
-        for node in survivors:
-            node.load_done(loads[node.name], stop=True)
-            publishers.append(loads[node.name])
-        cluster.wait_all_alive(30)
-    assert "g1" in died and {"n1", "n2"} & set(died)
-
-    cluster.wait_settled()
-    counts = check_outcomes(check_same(cluster.nodes), cluster.nodes, publishers)
-    assert counts["acked"] > 0
-    rows = wait_rosters(cluster.nodes, [go], {"n1", "n2", "g1"})
-    assert {row["ID"]: row["Addr"] for row in rows} == {"g1": go.gossip, **{node.name: node.config["mem_bind"] for node in cluster.nodes}}
-    applied = go.state()["applied"]
-    assert go.peer.ask("roster")["skipped"] > 0  # it received our publishes, and skipped them
-    print(f"died: {', '.join(died)}; outcomes: {counts}; Go applied {applied} entries")
 
 
 # -- a Go leader and our publishes --------------------------------------------------------------------------------------------------

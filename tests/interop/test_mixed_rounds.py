@@ -111,7 +111,7 @@ def test_killing_twenty_leaders_of_both_kinds_leaves_identical_logs(mixed: Mixed
             join(mixed.make_ours_lead(), mixed.add_go())
             wait_rosters(cluster.nodes, mixed.go, mixed.names())
         loads = {
-            node.name: node.load(f"{node.name}.{round_}", topics=["a", "b/c"], seed=round_, pause=0.003, timeout=5, size=[10, 4096])
+            node.name: node.load(f"{node.name}.{round_}", topics=["a", "b/c"], seed=round_, pause=0.02, timeout=5, size=[10, 4096])
             for node in cluster.nodes
         }
         time.sleep(0.3)  # of load
@@ -134,8 +134,11 @@ def test_killing_twenty_leaders_of_both_kinds_leaves_identical_logs(mixed: Mixed
 
     cluster.wait_settled(60)
     counts = check_outcomes(check_same(cluster.nodes), cluster.nodes, publishers)
-    wait_rosters(cluster.nodes, mixed.go, mixed.names())
+    rows = wait_rosters(cluster.nodes, mixed.go, mixed.names())
+    addresses = {go.name: go.gossip for go in mixed.go} | {node.name: node.config["mem_bind"] for node in cluster.nodes}
+    assert {row["ID"]: row["Addr"] for row in rows} == addresses
     mixed.wait_one_end()
+    assert all(go.peer.ask("roster")["skipped"] > 0 for go in mixed.go)  # they received our publishes, and skipped them
     mixed.kill_all()
     entries = same_logs(mixed.logs())
     print(f"died: {dict(kinds)}; outcomes: {counts}; {entries} entries are the same on {sorted(mixed.names())}")

@@ -56,6 +56,7 @@ def test_records_are_on_disk_before_they_are_acknowledged(tmp_path):
         assert [(seq, history["a"][seq - 1].index, history["a"][seq - 1].head) for seq, _, _ in acked] == acked
 
 
+@pytest.mark.impatient
 def test_a_deposed_leader_does_not_act_when_it_returns(tmp_path):
     """etcd #15247; stale reads: Jepsen on etcd and Consul 2014, Redis-Raft 2020.
 
@@ -243,6 +244,7 @@ def test_subscribers_continue_within_ten_seconds_after_every_fault(tmp_path):
         check_outcomes(check_same(cluster.nodes), cluster.nodes, [name for _, name in loaded])
 
 
+@pytest.mark.alone
 def test_every_call_keeps_its_deadline(tmp_path):
     """Jepsen on TigerBeetle: retries without end.
 
@@ -365,6 +367,7 @@ def test_an_asyncio_application_can_cancel_calls_and_needs_no_ticks(tmp_path):
     asyncio.run(main())
 
 
+@pytest.mark.impatient
 def test_a_client_that_retries_a_publish_of_unknown_outcome_publishes_it_once(tmp_path):
     """Jepsen on jetcd 0.8.2. The leader is paused while it has the publish."""
     with process_cluster(tmp_path) as cluster:

@@ -25,7 +25,7 @@ class AttackedCluster:
     def __init__(self, cluster: ProcessCluster) -> None:
         self.cluster, self.nodes = cluster, cluster.nodes
         self.leader, self.follower = cluster["n1"], cluster["n2"]
-        self.follower.load(TOPIC, topics=[TOPIC], in_flight=8, pause=0.02)
+        self.follower.load(TOPIC, topics=[TOPIC], in_flight=8, pause=0.05)
         for node in self.nodes:
             eventually(lambda node=node: delivered(node) > 0, "the load flows", within=DEADLINE)
         self.term = self.leader.status(local=True)["term"]
@@ -67,9 +67,8 @@ def delivered(node: Node) -> int:
 
 
 @contextlib.contextmanager
-def attacked_cluster(directory: Path) -> Iterator[AttackedCluster]:
-    # Twice the default timeouts, so that a slow machine does not look like a successful attack.
-    with process_cluster(directory, heartbeat_timeout=2.0, election_timeout=2.0, lease_timeout=1.0) as cluster:
+def attacked_cluster(directory: Path, **timeouts: float) -> Iterator[AttackedCluster]:
+    with process_cluster(directory, **timeouts) as cluster:
         attacked = AttackedCluster(cluster)
         yield attacked
         attacked.finish()

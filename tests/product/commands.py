@@ -6,46 +6,39 @@ import os
 import signal
 import subprocess
 import sys
-import tempfile
 import threading
 from collections.abc import Callable
 from pathlib import Path
 
-from tests.product.scripts import start_script
+from tests.product.scripts import run_script, start_script
+from tests.product.template import ForkedProcess
 
 ROOT = Path(__file__).parents[2]
+CLI = "coterie.cli"  # for `ForkedNode`
 CLUSTERCTL = str(Path(sys.executable).parent / "coterie")
 
-# Only the parent of a process gets its exit code, so the script writes the code to a file.
-MAIN = """
-import pathlib, sys
+MODULE = (
+    "import runpy, sys; sys.stdout.reconfigure(line_buffering=True); runpy.run_module(sys.argv.pop(1), run_name='__main__', alter_sys=True)"
+)
+CRASHED = 99  # an exit code
+MAIN = f"""
+import sys, traceback
 from coterie import cli
 
 try:
-    cli.main(sys.argv[2:])
-except SystemExit as end:
-    pathlib.Path(sys.argv[1]).write_text(str(end.code))
+    cli.main(sys.argv[1:])
+except Exception:
+    traceback.print_exc()
+    sys.exit({CRASHED})
 """
 
 
 def clusterctl(*arguments: str, timeout: float = 60) -> subprocess.CompletedProcess[str]:
     """Run `coterie` to its end in another process, with standard output in a pipe."""
-    with tempfile.NamedTemporaryFile("w+") as code, tempfile.TemporaryFile("w+") as stderr:
-        process = start_script(MAIN, code.name, *arguments, stderr=stderr, cwd=ROOT, node=arguments[:1] == ("run",))
-        deadline = threading.Timer(timeout, process.kill)
-        deadline.start()
-        try:
-            process.stdin.close()
-            with process.stdout:
-                output = process.stdout.read()
-            process.wait()
-        finally:
-            deadline.cancel()
-            process.kill()
-        stderr.seek(0)
-        errors, returncode = stderr.read(), code.read()
-    assert returncode, f"coterie {' '.join(arguments)} crashed, or did not end within {timeout} s:\n{output}{errors}"
-    return subprocess.CompletedProcess(["coterie", *arguments], int(returncode), output, errors)
+    done = run_script(MAIN, *arguments, node=arguments[:1] == ("run",), timeout=timeout)
+    crashed = done.returncode < 0 or done.returncode == CRASHED
+    assert not crashed, f"coterie {' '.join(arguments)} crashed, or did not end within {timeout} s:\n{done.stdout}{done.stderr}"
+    return done
 
 
 class Program:
@@ -56,8 +49,13 @@ class Program:
         self.lines: list[str] = []
         self._changed = threading.Condition()
         self._ended = False
-        self.process = subprocess.Popen(
-            arguments,
+        self.process = self._start(cwd)
+        self._reader = threading.Thread(target=self._read, daemon=True)
+        self._reader.start()
+
+    def _start(self, cwd: Path) -> subprocess.Popen[str] | ForkedProcess:
+        return subprocess.Popen(
+            self.arguments,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -65,8 +63,6 @@ class Program:
             cwd=cwd,
             env=os.environ | {"PYTHONUNBUFFERED": "1"},
         )
-        self._reader = threading.Thread(target=self._read, daemon=True)
-        self._reader.start()
 
     def _read(self) -> None:
         assert self.process.stdout is not None
@@ -96,7 +92,8 @@ class Program:
         if self.process.poll() is None:
             self.process.send_signal(number)
         try:
-            return self.process.wait(deadline)
+            self.process.wait(deadline)
+            return self.process.returncode
         finally:
             self.kill()
 
@@ -108,3 +105,12 @@ class Program:
         assert self.process.stdout is not None
         if not self._reader.is_alive():  # a child that still runs holds the output, and close() would wait for it
             self.process.stdout.close()
+
+
+class ForkedNode(Program):
+    """A module that runs a node in its own process, like `python -m`, but without the time for imports."""
+
+    def _start(self, cwd: Path) -> subprocess.Popen[str] | ForkedProcess:
+        process = start_script(MODULE, *self.arguments, stderr=None, cwd=cwd, node=True)
+        process.stdin.close()
+        return process

@@ -11,6 +11,8 @@ import os
 import socket
 import subprocess
 import sys
+import tempfile
+import threading
 import types
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -28,17 +30,40 @@ def _template(*, node: bool) -> Template:
     return Template("tests.product.node_script" if node else "tests.product.client_script", ROOT)
 
 
-def start_script(source: str, *arguments: str, stderr: IO[Any], cwd: Path, node: bool = False) -> ForkedProcess | subprocess.Popen[str]:
+def start_script(
+    source: str, *arguments: str, stderr: IO[Any] | None, cwd: Path, node: bool = False
+) -> ForkedProcess | subprocess.Popen[str]:
     """Start a script, with pipes for its standard input and output.
 
     Args:
+        stderr: None for the pipe of its standard output.
         node: Whether the script runs a node itself.
     """
     if SUPPORTED:
         shared = [int(os.environ[NODE_TEMPLATE])] if NODE_TEMPLATE in os.environ else []
         return _template(node=node).start([str(cwd), source, *arguments], stderr, shared)
     command = [sys.executable, "-c", source, *arguments]
-    return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=stderr, cwd=cwd, text=True)
+    return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=stderr or subprocess.STDOUT, cwd=cwd, text=True)
+
+
+def run_script(
+    source: str, *arguments: str, cwd: Path = ROOT, node: bool = False, timeout: float = 100
+) -> subprocess.CompletedProcess[str]:
+    """Run a script to its end, and return its output and exit code. It is killed after `timeout` seconds."""
+    with tempfile.TemporaryFile("w+") as stderr:
+        process = start_script(source, *arguments, stderr=stderr, cwd=cwd, node=node)
+        deadline = threading.Timer(timeout, process.kill)
+        deadline.start()
+        try:
+            process.stdin.close()
+            with process.stdout:
+                output = process.stdout.read()
+            process.wait()
+        finally:
+            deadline.cancel()
+            process.kill()
+        stderr.seek(0)
+        return subprocess.CompletedProcess(arguments, process.returncode, output, stderr.read())
 
 
 @contextlib.contextmanager
@@ -71,10 +96,10 @@ class _NodeLauncher:
         stdin, to_stdin = os.pipe()
         files = {0: stdin, 1: stdout.fileno(), 2: stderr.fileno()} | {file: file for file in pass_fds}
         try:
-            pid, descriptor = fork(self._requests, [str(Path.cwd()), f"import os; os.setsid(); {command[2]}", *command[3:]], files)
+            forked = fork(self._requests, [str(Path.cwd()), f"import os; os.setsid(); {command[2]}", *command[3:]], files)
         finally:
             os.close(stdin)
-        return ForkedProcess(pid, descriptor, os.fdopen(to_stdin, "wb"), None)
+        return ForkedProcess(*forked, os.fdopen(to_stdin, "wb"), None)
 
 
 def main() -> None:

@@ -29,14 +29,21 @@ SUPPORTED: Final = hasattr(os, "pidfd_open")
 
 
 class ForkedProcess:
-    """A forked process, with the methods of `subprocess.Popen` that the tests need. Its exit code is unknown."""
+    """A forked process, with the methods of `subprocess.Popen` that the tests need. Only `returncode` has its exit code."""
 
-    def __init__(self, pid: int, descriptor: int, stdin: IO[Any], stdout: IO[Any] | None) -> None:
+    def __init__(self, pid: int, descriptor: int, answers: int, stdin: IO[Any], stdout: IO[Any] | None) -> None:
         self.pid, self.stdin, self.stdout = pid, stdin, stdout
+        self._answers = answers  # where the template writes the exit code
         self._descriptor = descriptor  # refers to this process, even after another one got its id
 
     def __del__(self) -> None:
         os.close(self._descriptor)
+        os.close(self._answers)
+
+    @functools.cached_property
+    def returncode(self) -> int:
+        """The exit code. Waits for the end of the process."""
+        return int(os.read(self._answers, MOST))
 
     def poll(self) -> int | None:
         """Return None while the process runs."""
@@ -69,16 +76,20 @@ class Template:
             )
         atexit.register(self._close)
 
-    def start(self, arguments: Sequence[str], stderr: IO[Any], shared: Sequence[int] = ()) -> ForkedProcess:
-        """Run the program's `main` in a new process, which also gets the descriptors `shared`."""
+    def start(self, arguments: Sequence[str], stderr: IO[Any] | None, shared: Sequence[int] = ()) -> ForkedProcess:
+        """Run the program's `main` in a new process, which also gets the descriptors `shared`.
+
+        Without `stderr`, it writes its errors to its standard output.
+        """
         stdin, to_stdin = os.pipe()
         from_stdout, stdout = os.pipe()
+        files = {0: stdin, 1: stdout, 2: stdout if stderr is None else stderr.fileno()} | {file: file for file in shared}
         try:
-            pid, descriptor = fork(self.requests, arguments, {0: stdin, 1: stdout, 2: stderr.fileno()} | {file: file for file in shared})
+            forked = fork(self.requests, arguments, files)
         finally:
             os.close(stdin)
             os.close(stdout)
-        return ForkedProcess(pid, descriptor, os.fdopen(to_stdin, "w"), os.fdopen(from_stdout))
+        return ForkedProcess(*forked, os.fdopen(to_stdin, "w"), os.fdopen(from_stdout))
 
     def _close(self) -> None:
         self.requests.shutdown(socket.SHUT_WR)  # other processes may have a copy
@@ -86,22 +97,22 @@ class Template:
         self._process.wait()
 
 
-def fork(requests: socket.socket, arguments: Sequence[str], files: Mapping[int, int]) -> tuple[int, int]:
+def fork(requests: socket.socket, arguments: Sequence[str], files: Mapping[int, int]) -> tuple[int, int, int]:
     """Ask a template for a process with this process' environment. Several threads and processes may ask at once.
 
     Args:
         files: {descriptor in the new process: descriptor in this one}
 
     Returns:
-        The id of the process, and a descriptor that refers to it.
+        The id of the process, a descriptor that refers to it, and one that gets its exit code.
     """
     answers, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with answers:
         with theirs:
             socket.send_fds(requests, [json.dumps([arguments, dict(os.environ), list(files)]).encode()], [theirs.fileno(), *files.values()])
         pid, descriptors, _, _ = socket.recv_fds(answers, MOST, 1)
-    assert descriptors, "the template process has ended"
-    return int(pid), descriptors[0]
+        assert descriptors, "the template process has ended"
+        return int(pid), descriptors[0], answers.detach()
 
 
 @functools.cache
@@ -117,19 +128,20 @@ def template(program: str, directory: Path, node: str) -> Template:
     return _templates(program, directory)[ord(node[-1]) % 3]
 
 
-def reap(_signal: int, _frame: FrameType | None) -> None:
-    """Remove the ended children, so that they don't look like running processes."""
-    try:
-        while os.waitpid(-1, os.WNOHANG)[0]:
-            pass
-    except ChildProcessError:
-        pass
+def reap(callers: dict[int, socket.socket], _signal: int, _frame: FrameType | None) -> None:
+    """Remove the ended children, so that they don't look like running processes, and report their exit codes."""
+    with contextlib.suppress(ChildProcessError):
+        while (ended := os.waitpid(-1, os.WNOHANG))[0]:
+            pid, status = ended
+            with callers.pop(pid) as answers, contextlib.suppress(ConnectionError):
+                answers.send(str(os.waitstatus_to_exitcode(status)).encode())
 
 
 def main() -> None:
     program = importlib.import_module(sys.argv[1])
     gc.freeze()  # collections would copy the shared pages
-    signal.signal(signal.SIGCHLD, reap)
+    callers: dict[int, socket.socket] = {}  # by the id of the child
+    signal.signal(signal.SIGCHLD, functools.partial(reap, callers))
     with socket.socket(fileno=int(sys.argv[2])) as requests:
         while True:
             request, files, _, _ = socket.recv_fds(requests, MOST, MOST_FILES)
@@ -140,11 +152,14 @@ def main() -> None:
             if pid == 0:
                 break
             descriptor = os.pidfd_open(pid)
-            with socket.socket(fileno=files.pop(0)) as answers, contextlib.suppress(ConnectionError):  # a test has killed the caller
+            answers = callers[pid] = socket.socket(fileno=files.pop(0))
+            with contextlib.suppress(ConnectionError):  # a test has killed the caller
                 socket.send_fds(answers, [str(pid).encode()], [descriptor])
             signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD])
             for file in (descriptor, *files):
                 os.close(file)
+    for answers in callers.values():
+        answers.close()
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD])
     arguments, environment, targets = json.loads(request)

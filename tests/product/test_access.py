@@ -7,10 +7,10 @@ import http.client
 import json
 import os
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import grpc
 import pytest
@@ -34,6 +34,7 @@ from coterie.transport.http_server import HttpServer
 from coterie.transport.tls import Tls
 from coterie.transport.tokens import TokenFile, line_of, new_token
 from tests.authority import CLIENT, Authority, Files
+from tests.product import commands
 from tests.product.management_world import FakeCluster
 from tests.waiting import eventually
 
@@ -385,10 +386,8 @@ def test_nodes_with_an_auth_file_authenticate_each_other_by_certificate(nodes: N
 
 
 def clusterctl(*words: str, **variables: str) -> subprocess.CompletedProcess[str]:
-    environment = {**os.environ, **variables}
-    return subprocess.run(
-        [sys.executable, "-m", "coterie.cli", *words], capture_output=True, text=True, timeout=60, check=False, env=environment
-    )
+    with mock.patch.dict(os.environ, variables):
+        return commands.clusterctl(*words)
 
 
 def test_clusterctl_creates_and_uses_a_token_and_sends_it_only_over_verified_tls(nodes: Nodes, tmp_path: Path) -> None:

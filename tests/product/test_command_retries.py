@@ -19,6 +19,7 @@ import pytest
 
 from coterie import AlreadyApplied, Apply, Cluster, HandlerActor, Indeterminate
 from coterie.actors.commands.sessions import STATE_ROWS, Sessions
+from coterie.actors.process import launch
 from coterie.actors.replication.forwarding import Reception
 from coterie.actors.replication.publish_queue import ForwardedChunk
 from coterie.actors.state.commands import PutKey
@@ -28,6 +29,7 @@ from tests.product.nodes import node_of, pause_process
 
 pytestmark = pytest.mark.usefixtures("forked_nodes")
 
+FEW_ROWS = 1024  # instead of 65,536 commands for the handler; the map has its real limit
 LOST = Indeterminate("the connection ended before the answer")
 BOTH_ENDS = pytest.mark.parametrize("end", [signal.SIGCONT, signal.SIGKILL], ids=["the node continues", "the node restarts"])
 
@@ -61,7 +63,7 @@ class MapChannel:
 
 
 class HandlerChannel:
-    rows = Sessions.max_rows
+    rows = FEW_ROWS
 
     @staticmethod
     def put(node: Any, key: str, value: str) -> int:
@@ -81,9 +83,16 @@ def channel(request: pytest.FixtureRequest) -> Any:
     return request.param
 
 
+@pytest.fixture(autouse=True)
+def _few_rows(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lower the limit in this process and in that of the member's node. All nodes must have the same."""
+    monkeypatch.setattr(Sessions, "max_rows", FEW_ROWS)
+    monkeypatch.setattr(launch, "_MAIN", f"from {Sessions.__module__} import Sessions; Sessions.max_rows = {FEW_ROWS}; {launch._MAIN}")
+
+
 @pytest.fixture
 def leader() -> Iterator[LocalNode]:
-    with LocalCluster(1, handler=Keys, repl_window=4 * Sessions.max_rows) as cluster:  # so that no change waits for a paused member
+    with LocalCluster(1, handler=Keys, repl_window=4 * STATE_ROWS) as cluster:  # so that no change waits for a paused member
         yield cluster.leader
 
 

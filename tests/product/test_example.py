@@ -6,7 +6,6 @@ import http.client
 import itertools
 import json
 import signal
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,7 +14,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from tests.metrics_contract import CONTRACT
 from tests.ports import free_port
-from tests.product.commands import Program, clusterctl
+from tests.product.commands import ForkedNode, Program, clusterctl
 from tests.waiting import eventually
 
 NAMES = ("n1", "n2", "n3")
@@ -28,8 +27,8 @@ class Services:
         self.running: dict[str, Program] = {}
 
     def start(self, name: str) -> None:
-        self.running[name] = Program(
-            *(sys.executable, "-m", "examples.three_node_service", name),
+        self.running[name] = ForkedNode(
+            *("examples.three_node_service", name),
             *("--data", str(self.directory / name)),
             *("--ports", ",".join(map(str, self.ports[name]))),
             *("--seed", f"127.0.0.1:{self.ports['n1'][1]}"),

@@ -23,6 +23,7 @@ from coterie.actors.service.runners import jobs as jobs_module
 from coterie.actors.state.job_commands import ChangeJob
 from coterie.actors.state.messages import request
 from coterie.testing import LocalCluster, in_memory
+from tests.product.commands import clusterctl
 from tests.waiting import eventually
 
 
@@ -172,25 +173,6 @@ def test_a_job_continues_when_a_wrong_clock_is_set_back(monkeypatch: pytest.Monk
         assert len({run.id for run in runs}) == len(runs)
 
 
-def test_a_run_whose_host_dies_is_repeated_once_elsewhere() -> None:
-    runs: list[tuple[Run, str]] = []
-    with LocalCluster(nodes=3) as cluster:
-
-        @cluster.job(every="1s", ttl="1s")
-        def report(run: Run) -> None:
-            if runs and run.attempt == 1:  # a later run can go first if it is claimed just as the lease ends
-                return
-            runs.append((run, threading.current_thread().name.split("/")[0]))
-            run.stopping.wait()
-
-        for attempt in (1, 2):
-            run, node = eventually(lambda attempt=attempt: len(runs) >= attempt and runs[attempt - 1])  # type: ignore[misc]
-            assert (run.id, run.attempt) == (runs[0][0].id, attempt)
-            if attempt == 1:
-                cluster.kill(node)
-                assert run.lost
-
-
 def test_a_run_is_lost_with_the_cluster() -> None:
     lost: list[Exception] = []
     with LocalCluster(nodes=3) as cluster:
@@ -223,11 +205,14 @@ def test_processes_that_disagree_about_a_schedule_cause_a_warning_that_names_bot
         eventually(lambda: not [text for text in cluster["n2"].status(local=True).warnings if "report" in text])
 
 
-def test_clusterctl_shows_jobs_also_when_no_process_registers_them() -> None:
+def test_clusterctl_shows_jobs_also_when_no_process_registers_them(monkeypatch: pytest.MonkeyPatch) -> None:
     def show(node: Any, *more: str, what: str = "jobs") -> str:
         address = node.ref.addresses()["http"]
-        command = [sys.executable, "-m", "coterie.cli", what, "--addr", address, *more]
-        return subprocess.run(command, capture_output=True, text=True, check=what == "jobs", env={"COLUMNS": "200", "PATH": ""}).stdout
+        done = clusterctl(what, "--addr", address, *more)
+        assert done.returncode == 0 or what != "jobs", done.stderr
+        return done.stdout
+
+    monkeypatch.setenv("COLUMNS", "200")
 
     with LocalCluster(nodes=3) as cluster:
         assert json.loads(show(cluster["n1"])) == {"Jobs": []}

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from tests.ports import free_address
-from tests.product.commands import CLUSTERCTL, Program, clusterctl
+from tests.product.commands import CLI, ForkedNode, clusterctl
 from tests.waiting import eventually
 
 NAMES = ("n1", "n2", "n3")
@@ -33,8 +33,8 @@ class Logging:
         seed, self.running = free_address(), {}
         for name in NAMES:
             first = name == "n1"
-            self.running[name] = Program(
-                *(CLUSTERCTL, "run", "--id", name, "--raft-addr", self.raft[name], "--mgmt-addr", self.mgmt[name]),
+            self.running[name] = ForkedNode(
+                *(CLI, "run", "--id", name, "--raft-addr", self.raft[name], "--mgmt-addr", self.mgmt[name]),
                 *("--mem-bind", seed if first else "127.0.0.1:0", "--data", str(directory / name)),
                 *(("--bootstrap",) if first else ("--join", seed)),
                 *("--log-format", "json", "--gossip-key", KEY),

@@ -14,6 +14,7 @@ import pytest
 
 from coterie import AsyncCluster, Cluster, Config, HandlerActor, InvalidRequest, UnknownMember, deprecated
 from coterie.testing import FREE_PORT
+from tests.product.scripts import run_script
 
 pytestmark = pytest.mark.usefixtures("forked_nodes")
 WAIT = 60
@@ -151,7 +152,8 @@ os.wait()
     ids=["keeps running", "ends", "has no work", "replaced", "imported", "spawns", "forks"],
 )
 def test_a_cluster_with_work_that_nobody_starts_warns_once(program: str, warned: list[str]) -> None:
-    done = subprocess.run([sys.executable, "-c", PROGRAM.format(program)], capture_output=True, text=True, timeout=120, check=True)
+    done = run_script(PROGRAM.format(program), node=True)
+    assert done.returncode == 0, done.stderr
     assert [line.partition(":")[0] for line in done.stdout.splitlines() if "has not started it" in line] == warned
 
 

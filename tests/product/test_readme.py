@@ -158,6 +158,7 @@ def test_what_is_no_handler_is_refused(handler: Any) -> None:
 
 
 @pytest.mark.parametrize("isolation", ["thread", "process"])
+@pytest.mark.usefixtures("forked_nodes")
 def test_a_node_whose_handler_has_stopped_is_stopped_again(tmp_path: Path, isolation: str) -> None:
     chosen = config(data_dir=tmp_path / "n1", isolation=isolation)
     handler = Recorder.start()

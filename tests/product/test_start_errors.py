@@ -25,7 +25,7 @@ import pytest
 from coterie import BindFailed, ClusterSupervisor, Config, ConfigError, CoterieError, Publish, Status, StorageError
 from coterie.actors.raft.actor import RaftActor
 from tests.ports import free_address, free_port
-from tests.product.commands import CLUSTERCTL, Program, clusterctl
+from tests.product.commands import CLI, ForkedNode, clusterctl
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.usefixtures("forked_nodes")
@@ -276,7 +276,7 @@ def test_a_data_directory_without_write_permission_is_refused(tmp_path: Path) ->
 
 
 def test_a_second_process_cannot_use_the_same_data_directory(tmp_path: Path) -> None:
-    first = Program(CLUSTERCTL, "run", "--id", "n1", "--bootstrap", *flags(settings(tmp_path / "n1")))
+    first = ForkedNode(CLI, "run", "--id", "n1", "--bootstrap", *flags(settings(tmp_path / "n1")))
     try:
         first.wait_line("node n1 is running")
         said = refused("--id", "n1", "--bootstrap", *flags(settings(tmp_path / "n1")))

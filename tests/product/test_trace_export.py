@@ -19,7 +19,7 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTrace
 
 from tests.http import fetch
 from tests.ports import free_address
-from tests.product.commands import CLUSTERCTL, Program
+from tests.product.commands import CLI, ForkedNode
 from tests.waiting import eventually
 
 DEADLINE = 30.0
@@ -75,8 +75,8 @@ def collector() -> Iterator[Collector]:
 class Running:
     def __init__(self, *flags: str) -> None:
         self.mgmt = free_address()
-        self.program = Program(
-            *(CLUSTERCTL, "run", "--id", "n1", "--bootstrap", "--raft-addr", "127.0.0.1:0", "--mem-bind", "127.0.0.1:0"),
+        self.program = ForkedNode(
+            *(CLI, "run", "--id", "n1", "--bootstrap", "--raft-addr", "127.0.0.1:0", "--mem-bind", "127.0.0.1:0"),
             *("--mgmt-addr", self.mgmt, *flags),
         )
         eventually(self.ready, "the node is ready", within=DEADLINE)

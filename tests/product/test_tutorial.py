@@ -24,7 +24,7 @@ from typing import Any
 import pytest
 
 from tests.ports import documented_ports, free_port
-from tests.product.commands import CLUSTERCTL, Program, clusterctl
+from tests.product.commands import CLI, CLUSTERCTL, ForkedNode, Program, clusterctl
 from tests.waiting import eventually
 
 RUN = """
@@ -75,7 +75,7 @@ class Tutorial:
         self.nodes: dict[str, Program] = {}
 
     def start(self, name: str) -> None:
-        self.nodes[name] = Program(CLUSTERCTL, *self.commands[name])
+        self.nodes[name] = ForkedNode(CLI, *self.commands[name])
         self.nodes[name].wait_line(f"node {name} is running")
 
     def status(self, name: str = "n2") -> dict[str, Any]:

@@ -16,6 +16,8 @@ from benchmarks import common, trials
 from benchmarks.rows import Row, number, ratio
 from benchmarks.summary import summarize
 
+pytestmark = pytest.mark.ci
+
 ROOT = Path(__file__).parents[2]
 
 

@@ -42,6 +42,8 @@ from coterie.proto.raft_messages import COMMAND, CONFIGURATION, Configuration, L
 from coterie.testing import LocalCluster
 from tests.unit.stored import BLOCKS, ROW, SERVERS, STATE, TERM, add_state, change, command, fingerprints, make, rows
 
+pytestmark = pytest.mark.ci
+
 Change = Callable[[Path], None]
 
 RETURNS = '{"format": 1, "cluster": "c2", "directories": {}, "founder": "", "returns_to": "c1"}'  # quorum.json after a second cluster

@@ -37,6 +37,8 @@ from tests.product.management_world import FakeCluster
 from tests.unit.stored import change, fingerprints, make, rows
 from tests.waiting import eventually
 
+pytestmark = pytest.mark.ci
+
 ANY = "127.0.0.1:0"
 
 
