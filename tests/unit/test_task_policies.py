@@ -199,6 +199,22 @@ def test_tasks_with_two_deaths_start_one_after_the_other_and_others_as_usual(sta
     assert set(state.running) == {"c", "a", "new"}
 
 
+@pytest.mark.parametrize("returns", [True, False])
+def test_the_order_in_which_a_process_registers_its_names_decides_no_head_start(state, returns):
+    state.add("healthy", name="video")
+    state.add("killer")
+    for _ in range(2):
+        state.work(name="video")
+        state.work()
+        state.note("healthy", "killer")
+        state.die()
+    state.work(name="video")
+    state.wait(POLICY.head_start - 1)
+    assert not state.running
+    state.work() if returns else state.wait(1)
+    assert set(state.running) == {"killer" if returns else "healthy"}
+
+
 def test_each_process_gives_its_own_head_start(state):
     die_twice(state, *"abc")
     state.work("p", 4)

@@ -67,6 +67,8 @@ class Scheduler:
             if task.name in full or not queue.may_start:
                 continue
             free = [(slots, each) for slots, each in self._free_workers(queue) if (each.node, each.process) not in taken]
+            if not free and store.settles_at:  # its name may be the next that a restarted process registers
+                return
             if not free:
                 full.add(task.name)
             elif (worker := choose_worker(task, free)) is not None:

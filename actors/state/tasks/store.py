@@ -22,6 +22,7 @@ from coterie.actors.state.ownership import Lost, Owned, Ownership
 from coterie.actors.state.task_commands import ENDED, Assignment, SetTaskPolicy, TaskRecord, decode_tasks
 from coterie.actors.state.tasks.queue import Pool, ProcessKey, Stamp, TaskQueue, Worker
 
+UNTIMED: Final = -1
 SPARE: Final = 1000  # outdated entries that a heap may have, beyond one for each current entry
 SHORT_LINE: Final = 64  # tasks of one key that a list holds; an OrderedDict needs ten times the memory of a short list
 ROW_BYTES: Final = 1 << 19  # of the tasks in one row of a snapshot
@@ -68,6 +69,8 @@ class TaskStore:
         unchecked: The ids of the tasks with a time that the leader must still set. See `TaskRecord.pause` and `Assignment.head_start_until`.
         open_bytes, result_bytes, failed_bytes: As `MAX_OPEN_BYTES` and `MAX_ENDED_BYTES` limit them.
         policy: The numbers for the rules. `spaced` and `TaskQueue.interrupted` depend on them.
+        settles_at: Until this time of the leader, no task in `spaced` overtakes another, because a new process may still be registering
+            its names. 0: no process is new. `UNTIMED`: the leader must still set it.
         order: The latest `TaskRecord.order`.
         clock: The leader's time in the latest `AdvanceTasks`.
         stirred: The queues in which a task may be able to start. In all others, none can.
@@ -86,6 +89,7 @@ class TaskStore:
         self.head_starts: dict[str, None] = {}
         self.unchecked: dict[str, None] = {}
         self.open_bytes = self.result_bytes = self.failed_bytes = self.clock = self.order = 0
+        self.settles_at = 0
         self.stirred: dict[str, TaskQueue] = {}
         self._lines: dict[str, list[str] | OrderedDict[str, None]] = {}  # {key: the ids of its due tasks}; only the first may run
         self._expiring: dict[str, int] = {}  # {id: `expires`} of the tasks that have not started
@@ -224,6 +228,9 @@ class TaskStore:
     def end_head_start(self, task_id: str) -> None:
         del self.head_starts[task_id]
         self.unchecked.pop(task_id, None)
+        self.stir_spaced()
+
+    def stir_spaced(self) -> None:
         for task in self.spaced.values():
             self.stirred[task.name] = self.queues[task.name]
 

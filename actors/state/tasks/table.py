@@ -30,7 +30,7 @@ from coterie.actors.state.tasks.attempts import RunningAttempt
 from coterie.actors.state.tasks.endings import end
 from coterie.actors.state.tasks.queue import TaskQueue, Worker
 from coterie.actors.state.tasks.scheduler import Scheduler
-from coterie.actors.state.tasks.store import TaskAssigned, TaskChange, TaskStore, snapshot_rows
+from coterie.actors.state.tasks.store import UNTIMED, TaskAssigned, TaskChange, TaskStore, snapshot_rows
 
 
 class TaskTable(TaskStore):
@@ -85,6 +85,8 @@ class TaskTable(TaskStore):
         worker = Worker(command.node, command.process, command.slots, command.ttl, command.timeout, index, since, *rest)
         self.add_worker(queue, worker, command.pool_slots)
         queue.adopt_options()
+        if before is None and self.spaced and not self.settles_at:
+            self.settles_at = UNTIMED
         return Granted(index)
 
     def assign(self, index: int, time: int) -> None:
@@ -192,7 +194,7 @@ class TaskTable(TaskStore):
 
     def rows(self) -> Iterator[tuple[Any, ...]]:
         """Return the rows for a snapshot as of now. Any thread may read them."""
-        head = [("task_policy", self.policy, self.clock, self.pool_rows()), ("task_order", self.order), *self.queue_rows()]
+        head = [("task_policy", self.policy, self.clock, self.pool_rows(), self.settles_at), ("task_order", self.order), *self.queue_rows()]
         return snapshot_rows(head, list(self.records.values()))
 
     @classmethod
@@ -201,12 +203,13 @@ class TaskTable(TaskStore):
         table = cls(ownership, changed, of_row(SetTaskPolicy, row[0]))
         table.clock = row[1]
         table.load_pools(row[2])
+        table.settles_at = row[3]
         return table
 
     @classmethod
     def of_store(cls, store: TaskStore, policy: SetTaskPolicy) -> Self:
         """Return a table with the content of `store`, indexed for another policy."""
-        table = cls.of_row(store.ownership, store.changed, [policy, store.clock, store.pool_rows()])
+        table = cls.of_row(store.ownership, store.changed, [policy, store.clock, store.pool_rows(), store.settles_at])
         table.order = store.order
         for kind, *row in store.queue_rows():
             table.load(kind, row)

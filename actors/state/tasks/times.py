@@ -18,7 +18,7 @@ from coterie.actors.state.ownership import Lost, Owned
 from coterie.actors.state.task_commands import MAX_STEP, TaskRecord
 from coterie.actors.state.tasks.endings import end
 from coterie.actors.state.tasks.queue import Stamp, TaskQueue
-from coterie.actors.state.tasks.store import TaskStore
+from coterie.actors.state.tasks.store import UNTIMED, TaskStore
 
 CHECK_WITHIN: Final = 1000  # milliseconds after which the leader checks the time of a retry or of a head start
 SKEW: Final = 5000  # milliseconds by which another clock may differ from the leader's before the leader corrects its times
@@ -27,7 +27,7 @@ EXPIRED: Final = "it expired before it could start"
 
 def advance_at(store: TaskStore) -> float:
     """Return when the leader must propose `AdvanceTasks`, in milliseconds since 1970."""
-    times = [math.inf]
+    times = [store.settles_at if store.settles_at > 0 else math.inf]
     for queue in store.queues.values():
         if queue.delayed and (task := store.next_delayed(queue)) is not None:
             times.append(task.due)
@@ -43,13 +43,14 @@ def advance_at(store: TaskStore) -> float:
 def advance_within(store: TaskStore) -> float:
     """Return the milliseconds for which new periods may wait for the leader's time."""
     waits = [queue.slack / 2 for queue in store.queues.values() if _unstamped(store, queue)]
-    return min([*waits, CHECK_WITHIN if store.unchecked else math.inf])
+    return min([*waits, CHECK_WITHIN if store.unchecked or store.settles_at == UNTIMED else math.inf])
 
 
 def advance(store: TaskStore, time: int) -> bool:
     """Do up to `MAX_STEP` things that are due. Returns whether there were any."""
     left = _expire(store, time, MAX_STEP)
     _set_clock(store, time)
+    _time_head_starts(store, time)
     left = _release_delayed(store, time, left)
     left = _forget_results(store, time, left)
     return left < MAX_STEP
@@ -77,7 +78,7 @@ def _unstamped(store: TaskStore, queue: TaskQueue) -> int:
 
 
 def _set_clock(store: TaskStore, time: int) -> None:
-    """Let the new periods count from the leader's time, and end head starts."""
+    """Let the new periods count from the leader's time."""
     for queue in store.queues.values():
         if time < store.clock:  # the periods that a wrong clock has begun would last too long
             queue.stamps = deque(Stamp(each.order, min(each.time, time), min(each.opened, time)) for each in queue.stamps)
@@ -89,6 +90,14 @@ def _set_clock(store: TaskStore, time: int) -> None:
             wrong = abs(task.due - task.pause - time) > SKEW
             store.put(replace(task, due=time + task.pause if wrong else task.due, pause=0))
     store.unchecked.clear()
+
+
+def _time_head_starts(store: TaskStore, time: int) -> None:
+    if store.settles_at == UNTIMED or store.settles_at > time + store.policy.head_start:
+        store.settles_at = time + store.policy.head_start
+    elif 0 < store.settles_at <= time:
+        store.settles_at = 0
+        store.stir_spaced()
     for task in [store.running[each] for each in store.head_starts]:
         assert task.run is not None
         until = min(task.run.head_start_until or math.inf, time + task.run.head_start)
