@@ -57,10 +57,12 @@ nav:
       - Tasks and your database: recipes/database.md
       - Autoscaling with KEDA: recipes/autoscaling.md
       - From Celery: from-celery.md
+      - "Celery: results and beat": celery-results.md
   - Instead of Redis:
       - Cache: cache.md
       - Broadcasts: broadcasts.md
       - Locks: locks.md
+      - Stores: stores.md
       - Rate limits: recipes/rate-limits.md
       - Cache invalidation: recipes/cache-invalidation.md
       - WebSocket fan-out: recipes/websockets.md

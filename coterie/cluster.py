@@ -61,6 +61,7 @@ if TYPE_CHECKING:
     from coterie.caches import Cache, Caches
     from coterie.locks import Lock, Locks
     from coterie.maps import Map, Maps
+    from coterie.stores import Store
 
 T = TypeVar("T")
 
@@ -450,6 +451,24 @@ class Cluster(ClusterBase):
 
                 self.__maps = self.__maps or Maps(lambda: self.ref, Map)
         return self.__maps.get(name, type)
+
+    @overload
+    def store(self, name: str, *, budget: int | str = ...) -> Store[Any]: ...
+
+    @overload
+    def store(self, name: str, type: type[T], *, budget: int | str = ...) -> Store[T]: ...
+
+    def store(self, name: str, type: Any = None, *, budget: int | str = 64 << 20) -> Store[Any]:  # noqa: A002 - as in `map`
+        """Return a store, for results and other values that are needed for a while.
+
+        See `coterie.stores.Store`. `name` and `type` are the same as for `map`.
+
+        Args:
+            budget: The bytes that its values may take, such as "256MiB". Beyond that, the oldest are dropped.
+        """
+        with IMPORTING:
+            from coterie.stores import Store
+        return Store(lambda: self.ref, self.lock, name, type, budget)
 
     @overload
     def cache(self, name: str) -> Cache[Any]: ...

@@ -49,6 +49,7 @@ from coterie.caches import Cache
 from coterie.cluster import Cluster
 from coterie.locks import Lock
 from coterie.maps import Map
+from coterie.stores import Store
 from coterie.transport.addresses import parse_address
 
 __all__ = ["LocalCluster", "LocalNode", "in_memory"]
@@ -252,6 +253,10 @@ class LocalCluster(Decorators):
     def map(self, name: str, type: Any = None) -> Map[Any]:  # noqa: A002 - as in `Cluster`
         """Return a map through any running node. See `Cluster.map`."""
         return self._any_node().map(name, type)
+
+    def store(self, name: str, type: Any = None, **more: Any) -> Store[Any]:  # noqa: A002 - as in `Cluster`
+        """Return a store through any running node. See `Cluster.store`."""
+        return self._any_node().store(name, type, **more)
 
     def cache(self, name: str, type: Any = None) -> Cache[Any]:  # noqa: A002 - as in `Cluster`
         """Return a cache through any running node. See `Cluster.cache`."""

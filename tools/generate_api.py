@@ -41,6 +41,7 @@ SECTIONS = (
     Section("The node", "Cluster AsyncCluster ClusterSupervisor Config"),
     Section("Tasks and jobs", "Task TaskResult Run current_run"),
     Section("Maps", "maps.Map maps.View maps.Watch maps.Snapshot maps.Put maps.Deleted maps.Expired maps.Entry maps.AsyncMap"),
+    Section("Stores", "stores.Store stores.StoreWatch stores.Group"),
     Section("Caches", "caches.Cache caches.AsyncCache"),
     Section("Broadcasts", "broadcasts.Listener broadcasts.AsyncListener"),
     Section("Locks", "locks.Lock locks.Held locks.AsyncLock locks.AsyncHeld"),

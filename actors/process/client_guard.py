@@ -16,7 +16,7 @@ import attrs
 from opentelemetry.trace import SpanContext
 
 from coterie.actors import messages
-from coterie.actors.errors import AccessDenied, CoterieError, HandlerFailed, InvalidRequest, Overloaded, PayloadTooLarge, VersionMismatch
+from coterie.actors.errors import AccessDenied, CoterieError, HandlerFailed, InvalidRequest, Overloaded, VersionMismatch
 from coterie.actors.handler import CommandSupport, Deliver, Delivered, GetTurn
 from coterie.actors.management.access import describe_caller, shown_error, shown_status
 from coterie.actors.memory import live_messages as live
@@ -29,7 +29,6 @@ from coterie.actors.runtime import LightFuture
 from coterie.actors.state import commands
 from coterie.actors.state.messages import (
     MAX_BATCH,
-    MAX_REQUEST,
     BatchOfFormat7,
     NewTaskBatch,
     StateBatch,
@@ -38,6 +37,7 @@ from coterie.actors.state.messages import (
     TaskBatch,
     WatchMap,
     WatchOwned,
+    check_size,
 )
 from coterie.actors.state.ownership import client_node
 from coterie.actors.tracing import Traced
@@ -79,14 +79,14 @@ ROLES: Final[dict[type, Role]] = {
     **dict.fromkeys((messages.Join, messages.Leave, messages.TransferLeadership, messages.SetRetention, messages.DeleteTopics), Role.ADMIN),
 }
 CLASSES: Final = frozenset({*ROLES, Traced, WatchMap, WatchOwned, messages.RegisterHandler, messages.Retention, CommandSupport, Delivered})
-# The other queries renew leases, or return the error texts of jobs and tasks.
+# The other queries renew leases, or return the error texts of jobs and tasks, or their results in stores.
 _QUERIES_OF_READERS: Final = frozenset({"get", "items", "keys", "maps", "locks", "task_counts", "age", "progress"})
 # The other commands are those of the leader and of a restore.
 _OPS: Final = frozenset(
     {
         *("put", "delete", "acquire", "release", "break_lock", "move_positions", "end_process"),
         *("register_job", "unregister_job", "claim", "finish", "change_job", "enqueue", "work", "end_attempt", "change_tasks"),
-        "note_attempt",
+        *("note_attempt", "put_stored", "delete_stored", "expect_parts", "add_part"),
     }
 )
 
@@ -164,8 +164,7 @@ def _check_fields(message: Any) -> None:
 
 def _check_commands(message: StateCommand, process: str) -> None:
     """Raise an error unless nodes can apply the commands and `process` may send them."""
-    if len(message.data) > MAX_REQUEST:
-        raise PayloadTooLarge(f"the request has {len(message.data)} bytes, and the limit is {MAX_REQUEST}; store less")
+    check_size(message, len(message.data))
     try:
         batch = unpack(message.data, "batch", MAX_BATCH) if isinstance(message, StateBatch) else [(message.op, message.data)]
         if batch.__class__ is not list or not batch:

@@ -21,6 +21,7 @@ import msgspec
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime.durations import LONGEST
 from coterie.actors.state.job_commands import CHANGES, JOB_OPS, JobCommand
+from coterie.actors.state.store_commands import MAX_CONTENT, MAX_PARTS, MAX_STORED, STORE_OPS, StoreCommand
 from coterie.actors.state.task_commands import (
     ACTIONS,
     CAUSES,
@@ -337,6 +338,7 @@ Command = (
     | SkipTo
     | TaskCommand
     | JobCommand
+    | StoreCommand
 )
 OPS: Final[dict[str, type[Any]]] = {
     "put": PutKey,
@@ -358,14 +360,16 @@ OPS: Final[dict[str, type[Any]]] = {
     "skip_to": SkipTo,
     **TASK_OPS,
     **JOB_OPS,
+    **STORE_OPS,
 }
-OF_FORMAT_7: Final[frozenset[type[Any]]] = frozenset()  # the commands that no earlier format has
+OF_FORMAT_7: Final[frozenset[type[Any]]] = frozenset(STORE_OPS.values())  # the commands that no earlier format has
 GATED: Final = frozenset({*TASK_OPS, *(op for op, kind in OPS.items() if kind in OF_FORMAT_7)})  # their version may be above 1
 _NAMES: Final = {kind: op for op, kind in OPS.items()}
 _APPENDED: Final = {kind: tuple(kind._field_defaults[name] for name in kind._fields[first:]) for kind, first in FIELDS_IN_5.items()}
 ACQUIRING: Final = frozenset({"acquire", "register_job", "claim", "work"})  # a node that can't apply the log refuses these
-GROWING: Final = ACQUIRING | {"put", "enqueue"}  # all other commands free or maintain, and get into the log despite full queues and disks
-WINDOWED: Final = frozenset({"put", "delete", "enqueue"})  # these stay in order, and wait if many are under way
+_ADDING: Final = frozenset({"put", "enqueue", "put_stored", "expect_parts", "add_part"})
+GROWING: Final = ACQUIRING | _ADDING  # all other commands free or maintain, and get into the log despite full queues and disks
+WINDOWED: Final = _ADDING | {"delete", "delete_stored"}  # these stay in order, and wait if many are under way
 
 
 class _Result(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -432,7 +436,7 @@ class Registered(_Result, frozen=True, tag=6):
 
 
 class Counted(_Result, frozen=True, tag=7, omit_defaults=True):
-    """The command has changed `count` tasks or queues.
+    """`count` tasks or queues have changed, or a group lacks `count` parts.
 
     Attributes:
         began: It has cancelled one task by its id, of which an earlier attempt may have begun.
@@ -527,7 +531,8 @@ def skip_command(epoch: int, now: float) -> bytes:
 
 # -- checks ---------------------------------------------------------------------------------------------------------------------
 
-_BYTES: Final = dict.fromkeys(("map", "lock", "job", "node", "process", "task", "id"), MAX_NAME) | {"key": MAX_KEY, "schedule": MAX_KEY}
+_BYTES: Final = dict.fromkeys(("map", "lock", "job", "node", "process", "task", "id", "store"), MAX_NAME)
+_BYTES.update(dict.fromkeys(("key", "schedule", "part"), MAX_KEY))
 
 
 def _accepted(hint: Any) -> Any:
@@ -545,6 +550,7 @@ def _accepted(hint: Any) -> Any:
 
 _CHOICES: Final = {"outcome": OUTCOMES, "ending": ENDINGS, "action": ACTIONS, "change": CHANGES, "cause": CAUSES, "event": EVENTS}
 _CONTENT: Final = frozenset({"leases", "keys", "positions", "arguments", "data", "order_key", *_CHOICES})
+_OF_STORES: Final = frozenset({"content", "budget", "parts", "reason"})
 _SHORT: Final = frozenset({"label", "queue", "function", "pool"})
 _APPENDED_CONTENT: Final = _SHORT | {"headers", "priority", "hooks", "overdue"}
 _FIELDS: Final = {
@@ -558,7 +564,9 @@ def check(command: Command) -> None:
         return
     for (name, accepted, most), value in zip(_FIELDS[type(command)], command, strict=True):
         if not isinstance(value, accepted):
-            shown = name if name in ("arguments", "data", "headers", "value") else f"{name}={value!r:.80}"  # these are users' data
+            shown = (
+                name if name in ("arguments", "data", "headers", "value", "content") else f"{name}={value!r:.80}"
+            )  # these are users' data
             raise InvalidRequest(f"{shown} has the type {type(value).__name__}; use {getattr(accepted, '__name__', accepted)}")
         if most is not None:
             assert isinstance(value, str)
@@ -575,6 +583,8 @@ def check(command: Command) -> None:
                 raise InvalidRequest(f"ttl must be more than 0 seconds and at most 30 years, got {value}")
         elif name in _CONTENT:
             _check_content(name, value)
+        elif name in _OF_STORES:
+            _check_for_store(name, value)
         elif value and name in _APPENDED_CONTENT:
             _check_appended(name, value)
 
@@ -594,6 +604,17 @@ def _check_content(name: str, value: Any) -> None:
         raise InvalidRequest(f"a task takes up to {MAX_ARGUMENTS} bytes of result, got {len(value)}")
     if name == "order_key" and len(utf8("key", value)) > MAX_KEY:
         raise InvalidRequest(f"key must have up to {MAX_KEY} bytes in UTF-8, got {len(value.encode())}")
+
+
+def _check_for_store(name: str, value: Any) -> None:
+    if name == "content" and len(value) > MAX_CONTENT:
+        raise InvalidRequest(f"the value has {len(value)} bytes; a store takes up to {MAX_CONTENT} bytes per key or part")
+    if name == "budget" and not 0 < value <= MAX_STORED:
+        raise InvalidRequest(f"budget must be from 1 to {MAX_STORED} bytes, got {value}")
+    if name == "parts" and not 0 <= value <= MAX_PARTS:
+        raise InvalidRequest(f"parts must be from 0 to {MAX_PARTS}, got {value}")
+    if name == "reason" and len(utf8(name, value)) > MAX_KEY:
+        raise InvalidRequest(f"reason must have up to {MAX_KEY} bytes in UTF-8, got {len(value.encode())}")
 
 
 def _check_appended(name: str, value: Any) -> None:

@@ -30,20 +30,18 @@ from coterie.actors.errors import (
     InvalidRequest,
     NoQuorum,
     Overloaded,
-    PayloadTooLarge,
     describe,
 )
 from coterie.actors.replication.messages import Topology
 from coterie.actors.replication.publish_queue import check_command, check_data, check_timeout
 from coterie.actors.runtime import LightFuture
-from coterie.actors.state import job_reports, queries, task_reports
+from coterie.actors.state import job_reports, queries, store_node, task_reports
 from coterie.actors.state.clients import Clients
 from coterie.actors.state.commands import ACQUIRING, GATED, GROWING, WINDOWED, Command, decode, encode
 from coterie.actors.state.job_commands import JOB_OPS
 from coterie.actors.state.leading import DELAY, Leading
 from coterie.actors.state.locks import LockGranted
 from coterie.actors.state.messages import (
-    MAX_REQUEST,
     AppliedBatch,
     ClientsHeard,
     GetJobs,
@@ -59,6 +57,7 @@ from coterie.actors.state.messages import (
     StopWatch,
     WatchMap,
     WatchOwned,
+    check_size,
     format_of,
 )
 from coterie.actors.state.ports import Ports
@@ -114,6 +113,7 @@ class StateCore:
         self._watches = StateWatches(node, self.state, ports, self.progress)
         self._tasks = TaskNode(node, self.state, ports, self._propose, self._processes.is_attached)
         self._format = TaskFormat(node, self.state, ports, self._propose, self._admit)
+        self._stores = store_node.StoreNode(self.state, ports)
         self._bulk_reads: deque[tuple[StateRead, LightFuture]] = deque()  # the first one is being answered
 
     # -- messages ---------------------------------------------------------------------------------------------------------------
@@ -131,7 +131,8 @@ class StateCore:
         elif isinstance(message, GetJobs):
             reply.set(job_reports.jobs_status(self.state, int(self._ports.wall() * 1000)))
         elif isinstance(message, GetTasks):
-            reply.set(task_reports.report(self.state, int(self._ports.wall() * 1000)))
+            report = task_reports.report(self.state, int(self._ports.wall() * 1000))
+            reply.set(report._replace(warnings=report.warnings + self._stores.warnings(self._ports.now())))
         else:
             self._note(message)
             reply.set(True)
@@ -176,7 +177,7 @@ class StateCore:
     @property
     def wake_at(self) -> float:
         parts = self._proposals, self._reads, self._processes, self._clients, self._leading, self._watches, self._tasks, self._format
-        return min([part.wake_at for part in parts])
+        return min(self._stores.wake_at, *[part.wake_at for part in parts])
 
     def wake(self) -> None:
         """Do the timed work. Call `flush` next."""
@@ -189,6 +190,8 @@ class StateCore:
             self._format.check(now)
         if now >= self._tasks.wake_at:
             self._tasks.check(now)
+        if now >= self._stores.wake_at:
+            self._stores.check(now)
         if now >= self._processes.wake_at:
             self._processes.check(now, not self._processes.settled and self.progress.replaying(now))
         if now >= self._clients.wake_at:
@@ -198,6 +201,7 @@ class StateCore:
         self._proposals.fail_all(Indeterminate("the node stopped before the outcome was known"))
         self._reads.fail_all(NoQuorum("the node is stopping; nothing was read"))
         self._tasks.stop()
+        self._stores.stop()
         self._format.stop()
         for _, reply in tuple(self._bulk_reads):
             reply.fail(NoQuorum("the node is stopping; nothing was read"))
@@ -267,6 +271,7 @@ class StateCore:
         self._format.applied()
         if state.tasks.used:
             self._tasks.applied(state.changes, now, self._leads and index >= self.progress.stored)
+        self._stores.applied(state.changes, now, self._leads and index >= self.progress.stored)
         self._watches.take(state.changes)
         state.changes.clear()
         if state.ownership.version != version:
@@ -322,6 +327,7 @@ class StateCore:
         self._leading.restored(state)
         self._watches.restored(state)
         self._tasks.restored(state)
+        self._stores.restored(state)
         self._format.applied()
         self._proposals.restored()
 
@@ -349,6 +355,8 @@ class StateCore:
     def _answer(self, message: StateRead, reply: LightFuture) -> None:
         if message.op == "await_task":
             self._await_task(message.data, reply)
+        elif message.op in store_node.QUERIES:
+            self._stores.read(message.op, message.data, reply)
         elif not queries.is_bulk(self.state, message.op, message.data):
             reply.settle(lambda: _finished(self._query(message)))
         elif len(self._bulk_reads) >= MAX_BULK_READS:
@@ -389,8 +397,7 @@ def _leaves(data: bytes) -> bool:
 
 def _request(message: StateCommand, reply: LightFuture) -> Request:
     data = check_command(message)
-    if len(data) > MAX_REQUEST:
-        raise PayloadTooLarge(f"{message.op}: the request has {len(data)} bytes, and the limit is {MAX_REQUEST}; store less")
+    check_size(message, len(data))
     batch = isinstance(message, StateBatch)
     request = Request(message, msgpack.unpackb(data, use_list=False) if batch else [(message.op, data)], len(data), reply)
     request.batch = AppliedBatch if batch else None

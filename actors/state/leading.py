@@ -18,6 +18,8 @@ from coterie.actors.state.messages import RenewLease
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.processes import Propose
 from coterie.actors.state.state import Change, SharedState
+from coterie.actors.state.store_commands import ExpireStored
+from coterie.actors.state.stores import StoreChanged
 from coterie.actors.state.task_commands import AdvanceTasks
 from coterie.actors.state.tasks.times import SKEW
 from coterie.proto.record_batch import BULK
@@ -38,6 +40,7 @@ class Leading:
         self._topology = Topology()
         self._leases: LeaderLeases | None = None  # of the last term in which this node led
         self._keys: KeyTimers | None = None
+        self._stored: KeyTimers | None = None  # of the stores; it counts only while `_keys` exists
         self._mark = 0, ports.now()  # the revision of the last recorded time, and when this node applied it
         self._advancing: LightFuture | None = None
         self._untimed_since: float | None = None  # since when periods of tasks have waited for this leader's time
@@ -68,11 +71,13 @@ class Leading:
         state = self._state
         if state.elapsed.revision != self._mark[0]:
             self._mark = state.elapsed.revision, now
-        if self._keys is not None:
+        if self._keys is not None and self._stored is not None:
             for change in changes:
                 if change.__class__ is KeyChanged:
                     self._keys.changed(change, now)
-        if self._topology.leads and (state.maps.expiring or state.ownership.nodes or state.tasks.records):
+                elif change.__class__ is StoreChanged:
+                    self._stored.changed(change.entry, now)
+        if self._topology.leads and (state.expiring or state.ownership.nodes or state.tasks.records):
             self.wake_at = min(self.wake_at, now + DELAY)
 
     def check(self, now: float) -> None:
@@ -86,13 +91,16 @@ class Leading:
         self.wake_at = min(leases.wake_at, self._advance_tasks(now))
         if state.term != leases.term:  # this node may still be applying earlier terms, whose keys are older than they seem
             return
-        if self._keys is None:
+        if self._keys is None or self._stored is None:
             self._keys = KeyTimers(state.maps, state.elapsed, self._mark[1], now)
+            self._stored = KeyTimers(state.stores.entries, state.elapsed, self._mark[1], now)
         self._expire(self._keys.check(now))
-        if self._keys.records_time(now):
+        if expired := self._stored.check(now):
+            self._propose(ExpireStored(list(expired)), None)
+        if self._keys.records_time(now) | self._stored.records_time(now):  # both must be asked
             since, marked_at = self._mark
             self._propose(BeginTerm(leases.term, since, int((now - marked_at) * 1000)), None)
-        self.wake_at = min(self.wake_at, self._keys.wake_at, self._keys.record_at)
+        self.wake_at = min(self.wake_at, self._keys.wake_at, self._keys.record_at, self._stored.wake_at, self._stored.record_at)
 
     def _advance_tasks(self, now: float) -> float:
         """Let due tasks start, and forget old results. Returns when to check again."""

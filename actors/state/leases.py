@@ -91,7 +91,7 @@ class LeaderLeases:
         state, latest = self.state, self.state.ownership.latest
         for gone in self._leases.keys() - latest.keys():
             del self._leases[gone]
-        if not (latest or state.maps.expiring) or state.term > self.term:
+        if not (latest or state.expiring) or state.term > self.term:
             return None
         if state.term < self.term:
             return BeginTerm(self.term) if self._may_propose(now) else None

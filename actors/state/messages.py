@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import attrs
 
-from coterie.actors.errors import CoterieError
+from coterie.actors.errors import CoterieError, PayloadTooLarge
 from coterie.actors.messages import Apply, Consistency, Read, Request
 from coterie.actors.runtime import LightFuture, forks
 from coterie.actors.runtime.imports import IMPORTING
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from coterie.actors.state.commands import Command
 
 MAX_REQUEST: Final = 2 << 20  # bytes. A value in a map may have 1 MiB, whatever `max_payload` is
+MAX_LARGE_REQUEST: Final = 17 << 20  # bytes of a `BatchOfFormat7`, whose last command may have a value of 16 MiB
 MAX_BATCH: Final = 128  # commands in a `StateBatch`; the cluster remembers this many of one session
 MAX_BATCH_BYTES: Final = 1 << 18  # a batch ends with the command that exceeds this
 _TASK_OPS: Final = frozenset(
@@ -115,6 +116,13 @@ def request(command: Command, timeout: float | None = None) -> StateCommand:
         from coterie.actors.state.commands import encode
 
     return request_encoded([encode(command)], timeout)
+
+
+def check_size(message: StateCommand, size: int) -> None:
+    """Raise PayloadTooLarge if a request's data may not have `size` bytes."""
+    most = MAX_LARGE_REQUEST if isinstance(message, BatchOfFormat7) else MAX_REQUEST
+    if size > most:
+        raise PayloadTooLarge(f"{message.op:.80}: the request has {size} bytes, and the limit is {most}; store less")
 
 
 def format_of(data: bytes) -> int:

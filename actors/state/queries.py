@@ -19,6 +19,7 @@
     age     []              seconds since the node's copy was last known to be current
     progress []             [index of the last command, skipped, epoch]; the last two change when the cluster is restored
 
+`store_node` answers the reads of stores.
 Data and answers are msgpack. A named tuple, such as `maps.StoredValue` or `locks.LockRequest`, becomes an array of its values.
 """
 

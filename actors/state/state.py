@@ -1,4 +1,4 @@
-"""The shared state: maps, locks, jobs and tasks in one state machine.
+"""The shared state: maps, stores, locks, jobs and tasks in one state machine.
 
 Every node applies the same commands in the same order, so all nodes have the same state and give the same results.
 The code uses no clock: the leader times leases and expiries (`leases`, `expiry`), and proposes commands when they end.
@@ -51,6 +51,8 @@ from coterie.actors.state.jobs import JobChanged, JobRecord, JobTable
 from coterie.actors.state.locks import LockGranted, LockRequest, LockTable
 from coterie.actors.state.maps import KeyChanged, MapTable, StoredValue, sorted_keys
 from coterie.actors.state.ownership import Lost, Owned, Ownership
+from coterie.actors.state.store_commands import AddPart, DeleteStored, ExpectParts, ExpireStored, PutStored
+from coterie.actors.state.stores import STORE_ROWS, StoreChanged, StoreTable
 from coterie.actors.state.task_commands import (
     AdvanceTasks,
     ChangeTasks,
@@ -63,15 +65,16 @@ from coterie.actors.state.task_commands import (
 )
 from coterie.actors.state.tasks import TaskAssigned, TaskEnded, TaskTable, TaskTrouble
 from coterie.proto.command import UnknownCommand
+from coterie.proto.command_state import MAX_CHUNK
 
 SNAPSHOT: Final = 1  # version of the snapshot's format; a later one may append values to rows that earlier versions can ignore
 CHUNK_BYTES: Final = 1 << 20
 
-Change = KeyChanged | LockGranted | Lost | JobChanged | TaskAssigned | TaskEnded | TaskTrouble
+Change = KeyChanged | StoreChanged | LockGranted | Lost | JobChanged | TaskAssigned | TaskEnded | TaskTrouble
 
 
 class SharedState:
-    """Maps, locks, jobs and tasks.
+    """Maps, stores, locks, jobs and tasks.
 
     Attributes:
         revision: The revision after the last command: its index plus `skipped`.
@@ -88,6 +91,7 @@ class SharedState:
         self.changes: list[Change] = []
         self.ownership, self.elapsed = Ownership(), Elapsed()
         self.maps = MapTable(self.changes.append)
+        self.stores = StoreTable(self.changes.append)
         self.locks = LockTable(self.ownership, self.changes.append)
         self.jobs = JobTable(self.ownership, self.changes.append)
         self._commands: dict[type[Command], Callable[[Any, int], Result]] = {
@@ -95,6 +99,11 @@ class SharedState:
             Delete: self.maps.delete,
             Expire: self.maps.expire,
             ExpireMany: self.maps.expire_many,
+            PutStored: self.stores.put,
+            DeleteStored: self.stores.delete,
+            ExpireStored: self.stores.expire,
+            ExpectParts: self.stores.expect,
+            AddPart: self.stores.add_part,
             Acquire: self.locks.acquire,
             Release: self.locks.release,
             BreakLock: self._break_lock,
@@ -160,6 +169,11 @@ class SharedState:
     def index(self) -> int:
         """Index of the last command."""
         return self.revision - self.skipped
+
+    @property
+    def expiring(self) -> bool:
+        """Whether a key of a map or a store has a time to live."""
+        return bool(self.maps.expiring or self.stores.entries.expiring)
 
     def applied(self, index: int) -> None:
         """Note that the command at `index` is applied, or failed on every node."""
@@ -271,7 +285,7 @@ class SharedState:
         locks = [("lock", name, list(requests.values())) for name, requests in self.locks.items()]
         # Version 0.1.0 would ignore a pause in the row of a job, and diverge. It refuses a row of another kind.
         jobs = [("controlled_job" if job.controlled else "job", *job.row()) for job in self.jobs.values()]
-        return _chunks(chain(head, keys, locks, jobs, self.tasks.rows()))
+        return _chunks(chain(head, keys, locks, jobs, self.tasks.rows(), self.stores.rows()))
 
     @classmethod
     def restored(cls, chunks: Iterable[bytes]) -> Self:
@@ -281,9 +295,9 @@ class SharedState:
             UnknownCommand: The snapshot needs a later version.
         """
         state = cls()
+        unpacker = msgpack.Unpacker(max_buffer_size=0)
         for chunk in chunks:
-            unpacker = msgpack.Unpacker(max_buffer_size=0)
-            unpacker.feed(chunk)
+            unpacker.feed(chunk)  # a row may continue in the next chunk
             for kind, *row in unpacker:
                 state._load(kind, row)
         state.tasks.loaded()
@@ -300,6 +314,8 @@ class SharedState:
         elif kind == "key":
             name, key, *values = row
             self.maps.load(name, key, of_row(StoredValue, values))
+        elif kind in STORE_ROWS:
+            self.stores.load(kind, row)
         elif kind == "lock":
             name, requests, *_ = row
             self.locks.load(name, [of_row(LockRequest, values) for values in requests])
@@ -320,7 +336,7 @@ def _chunks(rows: Iterable[tuple[Any, ...]]) -> Iterator[bytes]:
     for row in rows:
         chunk += pack(row)
         if len(chunk) >= CHUNK_BYTES:
-            yield bytes(chunk)
+            yield from (bytes(chunk[start : start + MAX_CHUNK]) for start in range(0, len(chunk), MAX_CHUNK))
             chunk.clear()
     if chunk:
         yield bytes(chunk)

@@ -1,0 +1,84 @@
+"""The commands of stores. `commands` encodes them, and `stores` applies them.
+
+They belong to format 7 of the log. A `budget` is in bytes, and a `ttl` in seconds.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final, NamedTuple
+
+# These limits are part of the protocol, since nodes with other limits would give other results.
+MAX_CONTENT: Final = 16 << 20  # bytes of a value or a part
+MAX_PARTS: Final = 1 << 24  # that a group can expect for one reason; no budget holds more
+MAX_STORED: Final = 2 << 30  # bytes in all stores, whatever their budgets are
+
+
+class PutStored(NamedTuple):
+    """Set a key of a store, and drop the oldest values if they exceed `budget`.
+
+    It closes a group with this key. Returns Done, with revision 0 if the key has a final value.
+
+    Attributes:
+        final: Later puts leave this value as it is.
+    """
+
+    store: str
+    key: str
+    content: bytes
+    budget: int
+    ttl: float | None = None
+    final: bool = False
+
+
+class DeleteStored(NamedTuple):
+    """Delete a value or a group. Returns Done, with revision 0 if there was none."""
+
+    store: str
+    key: str
+
+
+class ExpireStored(NamedTuple):
+    """Like `ExpireMany`, for `StoreTable.entries`. The leader proposes this."""
+
+    keys: list[tuple[str, str, int]]
+
+
+class ExpectParts(NamedTuple):
+    """Set how many parts a group needs. It replaces a value with this key.
+
+    Returns Counted with the number of missing parts.
+
+    Attributes:
+        reason: The counts of different reasons add up. The group is incomplete until it has a count for the reason "".
+    """
+
+    store: str
+    key: str
+    reason: str
+    parts: int
+    budget: int
+    ttl: float | None = None
+
+
+class AddPart(NamedTuple):
+    """Add a part to a group, unless it has a part with this name.
+
+    Returns Counted with the number of missing parts, or Done with revision 0 if the key has a value, as that of a closed group has.
+    """
+
+    store: str
+    key: str
+    part: str
+    content: bytes
+    budget: int
+    ttl: float | None = None
+
+
+StoreCommand = PutStored | DeleteStored | ExpireStored | ExpectParts | AddPart
+STORE_OPS: Final[dict[str, type[Any]]] = {
+    "put_stored": PutStored,
+    "delete_stored": DeleteStored,
+    "expire_stored": ExpireStored,
+    "expect_parts": ExpectParts,
+    "add_part": AddPart,
+}

@@ -1,0 +1,228 @@
+"""A node's own work for stores: it answers reads, and reports dropped values.
+
+    op      data                                    answer
+    stored  [store, {key: revision}, wait, every]   [[[key, value, revision], …], whether further values did not fit]
+    parts   [store, key, first]                     [[[part, value], …], whether further parts did not fit], or nil
+
+`stored` has the values with a later revision, and waits up to `wait` seconds for one. With `every`, it also has recently replaced values.
+`parts` is nil unless the group is complete and open.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from typing import Annotated, Any, Final, NamedTuple
+
+import attrs
+import msgspec
+
+from coterie.actors.errors import InvalidRequest, NoQuorum, Overloaded
+from coterie.actors.runtime import LightFuture
+from coterie.actors.state.maps import StoredValue
+from coterie.actors.state.ports import Ports
+from coterie.actors.state.state import Change, SharedState
+from coterie.actors.state.stores import VALUES, StoreChanged
+from coterie.proto.packing import pack
+
+QUERIES: Final = ("stored", "parts")
+MAX_AWAITED: Final = 1 << 20  # keys for which callers wait
+MAX_WAIT: Final = 60.0  # seconds
+ANSWER_BYTES: Final = 1 << 20  # an answer ends with the value that exceeds this
+MAX_REPLACED: Final = 10_000  # replaced values that a node remembers
+MAX_REPLACED_BYTES: Final = 16 << 20
+TICK: Final = 0.25  # least seconds between two searches for callers whose time has passed
+WARNING_TIME: Final = 900.0  # seconds for which the status reports dropped values, and between two such lines in the log
+
+Place = tuple[str, str]  # the name of a map in `StoreTable.entries`, and a key
+
+
+class _Question(NamedTuple):
+    store: str
+    after: dict[str, int]
+    wait: Annotated[float, msgspec.Meta(ge=0, le=MAX_WAIT)]
+    every: bool
+
+
+@attrs.define(eq=False)
+class _Waiter:
+    question: _Question
+    deadline: float
+    reply: LightFuture
+
+    @property
+    def places(self) -> Iterator[Place]:
+        name = VALUES + self.question.store
+        return ((name, key) for key in self.question.after)
+
+
+class _Replaced:
+    """The latest replaced values, so that a watch sees each step of a quick progress."""
+
+    def __init__(self) -> None:
+        self._of_key: dict[Place, deque[StoredValue]] = {}
+        self._order: deque[tuple[Place, StoredValue]] = deque()
+        self._size = 0
+
+    def add(self, place: Place, entry: StoredValue) -> None:
+        self._of_key.setdefault(place, deque()).append(entry)
+        self._order.append((place, entry))
+        self._size += len(entry.value)
+        while len(self._order) > MAX_REPLACED or self._size > MAX_REPLACED_BYTES:
+            place, entry = self._order.popleft()
+            self._size -= len(entry.value)
+            entries = self._of_key.get(place)
+            if entries and entries[0] is entry:
+                entries.popleft()
+                if not entries:
+                    del self._of_key[place]
+
+    def forget(self, place: Place) -> None:
+        self._of_key.pop(place, None)
+
+    def after(self, place: Place, revision: int) -> list[StoredValue]:
+        return [entry for entry in self._of_key.get(place, ()) if entry.revision > revision]
+
+
+class StoreNode:
+    """Call `applied` after commands, and `check` at `wake_at`."""
+
+    def __init__(self, state: SharedState, ports: Ports) -> None:
+        self._state, self._ports = state, ports
+        self._waiters: dict[_Waiter, None] = {}
+        self._by_place: dict[Place, dict[_Waiter, None]] = {}
+        self._awaited = 0
+        self._replaced = _Replaced()
+        self._dropped: dict[str, int] = {}  # {store: its `dropped`, as last seen}
+        self._dropped_at: dict[str, float] = {}
+        self._logged_at = -math.inf
+        self.wake_at = math.inf
+
+    def restored(self, state: SharedState) -> None:
+        self._state = state
+        self._replaced = _Replaced()
+        self._dropped = {name: store.dropped for name, store in state.stores.items()}
+        self._answer(self._waiters)
+
+    def applied(self, changes: Iterable[Change], now: float, logs: bool) -> None:
+        """Process the changes of commands. If `logs`, this node leads and they are new."""
+        woken: dict[_Waiter, None] = {}
+        shrunk = set()
+        for change in changes:
+            if change.__class__ is not StoreChanged:
+                continue
+            place = change.entry.map, change.entry.key
+            if change.entry.value is None:
+                self._replaced.forget(place)
+                shrunk.add(change.entry.map[1:])
+                continue
+            if change.replaced is not None:
+                self._replaced.add(place, change.replaced)
+            woken.update(self._by_place.get(place, {}))
+        self._answer(woken)
+        for name in shrunk:
+            self._note_drops(name, now, logs)
+
+    # -- reads ------------------------------------------------------------------------------------------------------------------
+
+    def read(self, op: str, data: bytes, reply: LightFuture) -> None:
+        """Answer one of `QUERIES`, now or later."""
+        try:
+            if op == "parts":
+                reply.set(self._parts(*msgspec.msgpack.decode(data, type=tuple[str, str, int])))
+            else:
+                self._wait(msgspec.msgpack.decode(data, type=_Question), reply)
+        except (msgspec.DecodeError, ValueError) as error:
+            reply.fail(InvalidRequest(f"{op}: the data is not valid: {error}"))
+
+    def _parts(self, name: str, key: str, first: int) -> bytes:
+        group = self._state.stores.group(name, key)
+        if group is None or group.missing:
+            return pack(None)
+        return pack(_page(islice(group.parts.items(), first, None)))
+
+    def _values(self, question: _Question) -> Iterator[tuple[str, bytes, int]]:
+        name = VALUES + question.store
+        entries = self._state.stores.entries.get(name, {})
+        for key, revision in question.after.items():
+            entry = entries.get(key)
+            if entry is not None and entry.revision > revision:
+                earlier = self._replaced.after((name, key), revision) if question.every else []
+                yield from ((key, each.value, each.revision) for each in (*earlier, entry))
+
+    def _wait(self, question: _Question, reply: LightFuture) -> None:
+        rows, more = _page(self._values(question))
+        if rows or not question.wait or not question.after:
+            reply.set(pack((rows, more)))
+        elif self._awaited + len(question.after) > MAX_AWAITED:
+            reply.fail(Overloaded(f"callers already wait for {MAX_AWAITED} keys on this node, which is the limit; wait for fewer at once"))
+        else:
+            waiter = _Waiter(question, self._ports.now() + question.wait, reply)
+            self._waiters[waiter] = None
+            for place in waiter.places:
+                self._by_place.setdefault(place, {})[waiter] = None
+            self._awaited += len(question.after)
+            self.wake_at = min(self.wake_at, waiter.deadline)
+
+    def _answer(self, waiters: Iterable[_Waiter]) -> None:
+        for waiter in tuple(waiters):
+            self._remove(waiter)
+            waiter.reply.set(pack(_page(self._values(waiter.question))))
+
+    def _remove(self, waiter: _Waiter) -> None:
+        del self._waiters[waiter]
+        self._awaited -= len(waiter.question.after)
+        for place in waiter.places:
+            del self._by_place[place][waiter]
+            if not self._by_place[place]:
+                del self._by_place[place]
+
+    def check(self, now: float) -> None:
+        self._answer(waiter for waiter in self._waiters if waiter.deadline <= now)
+        self.wake_at = max(now + TICK, min((waiter.deadline for waiter in self._waiters), default=math.inf))
+
+    def stop(self) -> None:
+        for waiter in tuple(self._waiters):
+            self._remove(waiter)
+            waiter.reply.fail(NoQuorum("the node is stopping; nothing was read"))
+
+    # -- dropped values ---------------------------------------------------------------------------------------------------------
+
+    def _note_drops(self, name: str, now: float, logs: bool) -> None:
+        store = self._state.stores.get(name)
+        before = self._dropped.pop(name, 0)
+        if store is None:
+            self._dropped_at.pop(name, None)
+            return
+        self._dropped[name] = store.dropped
+        if store.dropped > before and logs:
+            self._dropped_at[name] = now
+            if now >= self._logged_at + WARNING_TIME:
+                self._logged_at = now
+                self._ports.log.warning("%s", self._warning(name))
+
+    def warnings(self, now: float) -> tuple[str, ...]:
+        """Return a text for each store that has recently dropped values."""
+        recent = [name for name, when in self._dropped_at.items() if now < when + WARNING_TIME]
+        return tuple(self._warning(name) for name in recent if name in self._state.stores)
+
+    def _warning(self, name: str) -> str:
+        store = self._state.stores[name]
+        return (
+            f"the store {name!r} has reached its budget of {store.budget:,} bytes, and has dropped its oldest values "
+            f"({store.dropped:,} so far); let them expire sooner, or raise the budget"
+        )
+
+
+def _page(rows: Iterable[tuple[Any, ...]]) -> tuple[list[tuple[Any, ...]], bool]:
+    """Return the rows that fit into an answer, and whether there are more."""
+    page: list[tuple[Any, ...]] = []
+    size = 0
+    for row in rows:
+        if size >= ANSWER_BYTES:
+            return page, True
+        page.append(row)
+        size += len(row[0]) + len(row[1])
+    return page, False

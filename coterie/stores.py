@@ -1,0 +1,308 @@
+"""Stores: results and other values that are written once and needed for a while.
+
+A store is as durable as a map, but no process has a copy, and a full store drops its oldest values instead of refusing new ones.
+A caller that waits for keys has requests open, which its node answers as soon as it has applied a put.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import math
+import queue
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Any, Final, Generic, TypeVar
+
+import msgpack
+import pykka
+
+from coterie.actors.errors import Indeterminate, InvalidRequest, NoQuorum, NotLeader, Overloaded, StorageError, Unreachable
+from coterie.actors.runtime import LightFuture, arguments, green
+from coterie.actors.runtime.arguments import plain
+from coterie.actors.runtime.durations import Duration, seconds
+from coterie.actors.service.link import Link
+from coterie.actors.service.payloads import decoder, encoder
+from coterie.actors.state import commands
+from coterie.actors.state.messages import StateRead, request
+from coterie.actors.state.store_commands import MAX_STORED, AddPart, DeleteStored, ExpectParts, PutStored
+from coterie.proto.packing import pack
+
+__all__ = ["Group", "Store", "StoreWatch"]
+
+T = TypeVar("T")
+
+MAX_BUDGET: Final = MAX_STORED // 2  # values and open groups may each take the budget
+KEYS_AT_ONCE: Final = 200  # in one request, so that one new value costs the same however many keys a caller waits for
+LONGEST_WAIT: Final = 5.0  # seconds that the node holds one request
+LEADER_PATIENCE: Final = 2.0  # seconds that a read may take besides
+PAUSE: Final = 0.1  # seconds before a read that has failed is repeated
+# The errors of a request while nodes start, stop, hang or elect a leader.
+_PASSING: Final = (NoQuorum, NotLeader, Indeterminate, Overloaded, Unreachable, StorageError)
+
+
+class Store(Generic[T]):
+    """Shared values within a budget. Create it with `cluster.store(name)`.
+
+    ```python
+    exports = cluster.store("exports", bytes, budget="256MiB")
+    exports.put("order-42", document, ttl="1h")
+    exports.wait("order-42", timeout=30)  # in any process
+    ```
+
+    The methods ask the cluster, and see every earlier change. Their errors are those of `Map`.
+
+    Attributes:
+        budget: The bytes that the values may take. Each also counts its key and 128 bytes. Open groups may take as much again.
+    """
+
+    def __init__(
+        self, node: Callable[[], Link], lock: Callable[[str], AbstractContextManager[object]], name: str, kind: Any, budget: int | str
+    ) -> None:
+        self.name = plain(name)
+        commands.check(DeleteStored(self.name, "key"))
+        self.budget: int = _parsed("budget", arguments.size, budget)
+        if not 0 < self.budget <= MAX_BUDGET:
+            raise InvalidRequest(f"budget must be from 1 to {MAX_BUDGET} bytes, got {budget!r}")
+        self._node, self._lock, self._kind = node, lock, kind
+        self._encode: Callable[[T], bytes] = encoder(kind)
+        self._decode: Callable[[bytes], T] = decoder(kind)
+
+    def __repr__(self) -> str:
+        return f"Store({self.name!r})"
+
+    def put(self, key: str, value: T, ttl: Duration | None = None, *, final: bool = False) -> bool:
+        """Set a key. Returns False, and changes nothing, if the key has a final value.
+
+        If the values then exceed the budget, the oldest are dropped, and the status has a warning.
+
+        Args:
+            value: Up to 16 MiB.
+            ttl: Remove the key after this time.
+            final: Keep this value until it is deleted, expires or is dropped.
+        """
+        return self._apply(PutStored(self.name, plain(key), self._content(value), self.budget, _ttl(ttl), bool(final))) != commands.NOTHING
+
+    def get(self, key: str) -> T | None:
+        """Return the value of a key, or None."""
+        return self.get_many([key]).get(key)
+
+    def get_many(self, keys: Iterable[str]) -> dict[str, T]:
+        """Return {key: value} for those of the keys that have a value."""
+        found: dict[str, T] = {}
+        for some in _slices(self._checked(keys)):
+            wanted = dict.fromkeys(some, 0)
+            more = True
+            while more:
+                rows, more = msgpack.unpackb(self._node().ask(StateRead("stored", pack((self.name, wanted, 0.0, False)))))
+                for key, content, _ in rows:
+                    found[key] = self._decode(content)
+                    del wanted[key]
+        return found
+
+    def delete(self, key: str) -> bool:
+        """Delete a value or a group. Returns whether there was one."""
+        return self._apply(DeleteStored(self.name, plain(key))) != commands.NOTHING
+
+    def wait(self, key: str, timeout: Duration | None = None) -> T:
+        """Return the value of a key as soon as it has one, even after elections.
+
+        Raises:
+            TimeoutError: The key had no value within `timeout`. None waits without a limit.
+        """
+        if found := self.watch([key]).get(timeout):
+            return found[-1][1]
+        if late := self.get_many([key]):  # a short timeout may end before the first answer
+            return late[key]
+        raise TimeoutError(f"store {self.name!r}: the key {key!r} had no value within {timeout}; wait longer")
+
+    def watch(self, keys: Iterable[str] = (), *, every: bool = False) -> StoreWatch[T]:
+        """Follow the values of some keys. See `StoreWatch`.
+
+        Args:
+            every: Also report values that a later put has replaced, if the node still remembers them.
+        """
+        return StoreWatch(self, keys, every)
+
+    def group(self, key: str, ttl: Duration | None = None) -> Group[T]:
+        """Return the group that collects parts under a key. See `Group`.
+
+        Args:
+            ttl: Remove the group when it has not changed for this time.
+        """
+        return Group(self, plain(key), _ttl(ttl))
+
+    def _checked(self, keys: Iterable[str]) -> list[str]:
+        if isinstance(keys, str):
+            raise InvalidRequest(f"keys={keys!r:.80}: give a list of keys")
+        checked = [plain(key) for key in keys]
+        for key in checked:
+            commands.check(DeleteStored(self.name, key))
+        return checked
+
+    def _content(self, value: T) -> bytes:
+        if isinstance(value, (bytes, bytearray, memoryview)) != (self._kind is bytes):
+            remedy = "this store has the type bytes" if self._kind is bytes else "use `cluster.store(name, bytes)` for bytes"
+            raise InvalidRequest(f"store {self.name!r}: got {type(value).__name__}; {remedy}")
+        return self._encode(value)
+
+    def _apply(self, command: commands.Command) -> commands.Result:
+        result = commands.decode_result(self._node().ask(request(command)).result)
+        if isinstance(result, commands.Refused):
+            raise InvalidRequest(result.text)
+        return result
+
+
+class StoreWatch(Generic[T]):
+    """Follows keys of a store. Create it with `store.watch(keys)`.
+
+    One thread calls `get`, and any thread may call `add` and `discard`. A watch needs no closing.
+    """
+
+    def __init__(self, store: Store[T], keys: Iterable[str], every: bool) -> None:
+        self._store, self._every = store, every
+        self._seen: dict[str, int] = {}  # {key: the revision of its last reported value}
+        # Each key is in one entry of this queue, or in one open request that becomes an entry. None stands for keys to ask about.
+        self._events: queue.SimpleQueue[tuple[list[str], LightFuture | None]] = green.new_queue()
+        self._ask_at = -math.inf
+        self._unasked: list[str] = []
+        self.add(keys)
+
+    def add(self, keys: Iterable[str]) -> None:
+        """Follow these keys too."""
+        checked = self._store._checked(keys)
+        new = [key for key in checked if key not in self._seen]
+        self._seen.update(dict.fromkeys(new, 0))
+        self._events.put((new, None))
+
+    def discard(self, key: str) -> None:
+        """Stop following a key."""
+        self._seen.pop(key, None)
+
+    def get(self, timeout: Duration | None = None) -> list[tuple[str, T]]:
+        """Wait for values that are new to this watch, and return (key, value) of each.
+
+        The first are those that the keys have already. Returns an empty list after `timeout`, also while the cluster doesn't answer.
+        """
+        until = math.inf if timeout is None else time.monotonic() + _parsed("timeout", seconds, timeout)
+        while True:
+            now = time.monotonic()
+            if self._unasked and now >= self._ask_at and self._events.empty():
+                self._ask()
+            wake_at = min(until, self._ask_at if self._unasked else now + LONGEST_WAIT)
+            try:
+                keys, answer = self._events.get(timeout=max(0.0, wake_at - now))
+            except queue.Empty:
+                pass
+            else:
+                self._unasked += keys
+                if answer is not None and (found := self._news(answer)):
+                    return found
+            if time.monotonic() >= until and self._events.empty():
+                return []
+
+    def _ask(self) -> None:
+        unasked, self._unasked = self._unasked, []
+        wanted = {key: revision for key in unasked if (revision := self._seen.get(key)) is not None}
+        for keys in _slices(list(wanted)):
+            question = pack((self._store.name, {key: wanted[key] for key in keys}, LONGEST_WAIT, self._every))
+            answer = self._store._node().ask(StateRead("stored", question, LONGEST_WAIT + LEADER_PATIENCE), block=False)
+            answer.on_done(partial(self._events.put, (keys, answer)))
+
+    def _news(self, answer: LightFuture) -> list[tuple[str, T]]:
+        node_ended = isinstance(answer.error, pykka.ActorDeadError) and self._store._node().is_alive()
+        if isinstance(answer.error, _PASSING) or node_ended:
+            self._ask_at = time.monotonic() + PAUSE
+            return []
+        found = []
+        for key, content, revision in msgpack.unpackb(answer.get())[0]:
+            if revision > self._seen.get(key, math.inf):
+                self._seen[key] = revision
+                found.append((key, self._store._decode(content)))
+        return found
+
+
+class Group(Generic[T]):
+    """Collects parts from many processes, and gives them to one when all are there.
+
+    ```python
+    pages = cluster.store("exports").group("report-7", ttl="1d")
+    pages.expect(40)
+    if pages.add("page-3", text):  # in each of 40 tasks
+        with pages.claim() as parts:
+            if parts is not None:
+                send(parts)
+    ```
+
+    A full store never drops an open group. `expect` and `add` raise InvalidRequest if the open groups would exceed the budget.
+    You can safely repeat both. A closed group leaves an empty value under its key, so that late parts change nothing.
+    """
+
+    def __init__(self, store: Store[T], key: str, ttl: float | None) -> None:
+        self._store, self._key, self._ttl = store, key, ttl
+
+    def expect(self, parts: int, *, reason: str = "") -> bool:
+        """Set the number of parts, before or after they arrive. Returns like `add`.
+
+        This opens a closed group again, without its parts.
+
+        Args:
+            reason: Expect these parts in addition. Each reason counts once.
+        """
+        store = self._store
+        return store._apply(ExpectParts(store.name, self._key, plain(reason), parts, store.budget, self._ttl)) == commands.Counted(0)
+
+    def add(self, name: str, value: T) -> bool:
+        """Add a part. Returns whether the group is complete and not yet closed.
+
+        If the group has a part with this name, it keeps that one.
+        """
+        store = self._store
+        return store._apply(
+            AddPart(store.name, self._key, plain(name), store._content(value), store.budget, self._ttl)
+        ) == commands.Counted(0)
+
+    @contextlib.contextmanager
+    def claim(self) -> Iterator[dict[str, T] | None]:
+        """Give {name: value} of a complete group to one caller, and None to all others.
+
+        The end of the block closes the group. If the block raises or its process dies, the next caller gets the parts instead.
+        """
+        store = self._store
+        with store._lock(f"coterie.group/{hashlib.sha256(pack((store.name, self._key))).hexdigest()[:32]}"):
+            parts = self._parts()
+            yield parts
+            if parts is not None:
+                self.close()
+
+    def close(self) -> None:
+        """Drop the parts, and ignore those that come later."""
+        self._store._apply(PutStored(self._store.name, self._key, b"", self._store.budget, self._ttl))
+
+    def _parts(self) -> dict[str, T] | None:
+        parts: dict[str, T] = {}
+        more = True
+        while more:
+            page = msgpack.unpackb(self._store._node().ask(StateRead("parts", pack((self._store.name, self._key, len(parts))))))
+            if page is None:
+                return None
+            rows, more = page
+            parts.update((name, self._store._decode(content)) for name, content in rows)
+        return parts
+
+
+def _slices(keys: list[str]) -> list[list[str]]:
+    return [keys[first : first + KEYS_AT_ONCE] for first in range(0, len(keys), KEYS_AT_ONCE)]
+
+
+def _ttl(ttl: Duration | None) -> float | None:
+    return None if ttl is None else _parsed("ttl", seconds, ttl)
+
+
+def _parsed(name: str, parse: Callable[[Any], T], value: object) -> T:
+    try:
+        return parse(value)
+    except ValueError as error:
+        raise InvalidRequest(f"{name}={value!r:.80}: {error}") from None
