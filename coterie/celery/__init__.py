@@ -8,8 +8,21 @@ Importing this package makes both names known. `coterie.django` and the `celery`
 
 from __future__ import annotations
 
+from typing import Any
+
+from celery import signals
 from celery.app.backends import BACKEND_ALIASES
 from kombu.transport import TRANSPORT_ALIASES
 
 TRANSPORT_ALIASES["coterie"] = "coterie.celery.transport:Transport"  # kombu has no entry point for transports
 BACKEND_ALIASES["coterie"] = "coterie.celery.backend:Backend"
+
+
+def _beat_starts(sender: Any, **_: Any) -> None:
+    if setting := sender.app.conf.get("coterie_beat"):
+        from coterie.celery.beat import run_one  # only here, because every `celery` command imports this package
+
+        run_one(sender, setting)
+
+
+signals.beat_init.connect(_beat_starts)

@@ -1,0 +1,130 @@
+"""Celery's chords, as groups of a store.
+
+Each task of the header adds its outcome as a part, so a chord needs no other result. The worker that completes the group sends the callback.
+If it dies first and its task is delivered again, the next worker does.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+from collections.abc import Iterable
+from typing import Any, Final, NamedTuple
+
+from celery import states
+from celery.canvas import maybe_signature
+from celery.exceptions import ChordError
+from celery.result import ResultSet, allow_join_result
+from kombu.exceptions import EncodeError
+
+from coterie.actors.errors import InvalidRequest, LockLost
+from coterie.celery.storage import Storage
+from coterie.stores import MAX_BUDGET, Group
+
+LOG: Final = logging.getLogger("coterie.celery")
+SHAPE: Final = "shape"  # the part with the ids of a header that has nested groups, as nested lists
+
+Shape = list["str | Shape"]
+
+
+class _Outcome(NamedTuple):
+    """A part. `position` is that of its task in the header."""
+
+    id: str
+    position: int | None
+    state: str
+    result: Any
+
+
+class Chord:
+    """One chord, by the id of its header."""
+
+    def __init__(self, backend: Storage, group_id: str) -> None:
+        self._backend, self._id = backend, group_id
+        self._sent = False
+
+    def _group(self, budget: int | None = None) -> Group[bytes]:
+        backend = self._backend
+        expires = getattr(backend, "chord_expires", backend.expires)  # Celery has it from 5.7 on
+        return backend.store(budget).group(backend.get_key_for_chord(self._id), expires or None)
+
+    def begin(self, header: Iterable[Any]) -> None:
+        """Open the group, even if a chord with this id has run before."""
+        # A header that a generator yields must stay unread, and Celery flattens its results.
+        nested = isinstance(header, list | tuple) and any(isinstance(each, ResultSet) for each in header)
+        self.expect(int(nested), reason=SHAPE)
+        if nested:
+            self._backend.retried(lambda: self._group().add(SHAPE, json.dumps(_shape(header)).encode()))
+
+    def expect(self, parts: int, reason: str = "") -> None:
+        self._backend.retried(lambda: self._group().expect(parts, reason=reason))
+
+    def add(self, request: Any, state: str, result: Any) -> None:
+        """Add the outcome of a task, and send the callback if it was the last."""
+        try:
+            complete = self._add(request, state, result)
+        except (EncodeError, InvalidRequest) as error:
+            # The chord must fail rather than wait for ever. This small part may exceed the budget.
+            failure = ChordError(f"the chord can't keep this result: {error}; see result_backend_transport_options")
+            complete = self._add(request, states.FAILURE, failure, min(2 * self._backend.budget, MAX_BUDGET))
+        if complete:
+            try:
+                self._backend.retried(lambda: self._finish(request))
+            except LockLost:
+                LOG.warning("this worker was cut off while it sent the callback of the chord %s, which may run twice", self._id)
+
+    def _add(self, request: Any, state: str, result: Any, budget: int | None = None) -> bool:
+        backend = self._backend
+        position = request.group_index
+        content = backend.encoded([request.id, position, state, backend.encode_result(result, state)], request.id, request)
+        # A frozen signature can be in a header twice, with one id.
+        return backend.retried(lambda: self._group(budget).add(f"{request.id}:{position}", content))
+
+    def _finish(self, request: Any) -> None:
+        with self._group().claim() as parts:
+            if parts is None or self._sent:  # only closing the group has failed
+                return
+            self._sent = True
+            callback = maybe_signature(request.chord, app=self._backend.app)
+            step = "Join"
+            try:
+                results = self._results(parts)
+                step = "Callback"
+                callback.delay(results)
+            except Exception as error:
+                LOG.exception("the chord %s has failed", self._id)
+                failure = error if isinstance(error, ChordError) else ChordError(f"{step} error: {error!r}")
+                self._backend.chord_error_from_stack(callback, failure)
+
+    def _results(self, parts: dict[str, bytes]) -> list[Any]:
+        """Return the results in the header's order. Raises ChordError for a failure."""
+        outcomes = [_Outcome(*self._backend.decode(content)) for name, content in parts.items() if name != SHAPE]
+        if self._backend.options.get("result_chord_ordered", True):
+            outcomes.sort(key=lambda each: math.inf if each.position is None else each.position)
+        results = [self._value(each) for each in outcomes]
+        if SHAPE not in parts:
+            return results
+        by_id = {each.id: value for each, value in zip(outcomes, results, strict=True)}
+        return [self._nested(each, by_id) for each in json.loads(parts[SHAPE])]
+
+    def _value(self, outcome: _Outcome) -> Any:
+        if outcome.state not in states.EXCEPTION_STATES:
+            return outcome.result
+        error = self._backend.exception_to_python(outcome.result)
+        if outcome.state in states.PROPAGATE_STATES:
+            raise ChordError(f"Dependency {outcome.id} raised {error!r}") from error
+        return error
+
+    def _nested(self, shape: str | Shape, results: dict[str, Any]) -> Any:
+        if isinstance(shape, list):
+            return [self._nested(each, results) for each in shape]
+        if shape in results:
+            return results[shape]
+        app = self._backend.app
+        with allow_join_result():  # another task has reported to the chord in its place
+            return app.AsyncResult(shape, backend=self._backend).get(timeout=app.conf.result_chord_join_timeout)
+
+
+def _shape(results: Iterable[Any]) -> Shape:
+    return [_shape(each.results) if isinstance(each, ResultSet) else each.id for each in results]

@@ -1,0 +1,127 @@
+"""Keeps Celery's results in a store. `backend` adds waiting and chords."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, Final, TypeVar
+from urllib.parse import urlsplit
+
+from celery import states
+from celery.backends.base import KeyValueStoreBackend
+from celery.exceptions import ImproperlyConfigured
+from kombu.exceptions import EncodeError
+from kombu.utils.encoding import bytes_to_str, ensure_bytes
+from kombu.utils.functional import retry_over_time
+
+from coterie.actors.runtime import arguments
+from coterie.actors.state.store_commands import MAX_CONTENT
+from coterie.celery.process import UNAVAILABLE, cluster, namespace
+from coterie.stores import MAX_BUDGET, Store
+
+T = TypeVar("T")
+
+LOG: Final = logging.getLogger("coterie.celery")
+STORE: Final = "celery-results"
+OPTIONS: Final = "result_backend_transport_options"
+BUDGET: Final = 128 << 20
+
+
+class Storage(KeyValueStoreBackend):
+    """Keeps the states and results of tasks, and saved groups.
+
+    Attributes:
+        budget: Bytes for results, and as many again for open chords.
+        max_size: Bytes of one encoded result.
+    """
+
+    key_t = staticmethod(bytes_to_str)
+    supports_autoexpire = True
+    supports_result_compression = True
+    supports_failure_expires = True
+
+    def __init__(self, url: str | None = None, **more: Any) -> None:
+        super().__init__(url=url, **more)
+        self.options: dict[str, Any] = self.app.conf.get(OPTIONS) or {}
+        self.budget = self._size("budget", BUDGET, MAX_BUDGET)
+        self.max_size = self._size("max_size", MAX_CONTENT, MAX_CONTENT)
+        self.retry_policy = {**KeyValueStoreBackend.retry_policy, **self.options.get("retry_policy", {})}
+        failure_expires = self.app.conf.get("result_failure_expires")
+        self.failure_expires = self.expires if failure_expires is None else self.prepare_expires(failure_expires)
+        self._name = namespace(urlsplit(url or "").path, {}) + STORE  # Celery applies `global_keyprefix` itself
+        self.thread_safe = True
+
+    def _size(self, option: str, default: int, most: int) -> int:
+        given = self.options.get(option, default)
+        try:
+            size = arguments.size(given)
+        except ValueError as error:
+            raise ImproperlyConfigured(f"{OPTIONS}[{option!r}] is {given!r}: {error}") from None
+        if not 1024 <= size <= most:
+            raise ImproperlyConfigured(f"{OPTIONS}[{option!r}] must be from 1 KiB to {most >> 20} MiB, got {given!r}")
+        return size
+
+    def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
+        return super().__reduce__(args, {**(kwargs or {}), "expires": self.expires, "url": self.url})
+
+    def as_uri(self, include_password: bool = False) -> str:
+        return self.url or "coterie://"
+
+    def store(self, budget: int | None = None) -> Store[bytes]:
+        """Return the store, in the cluster that this process uses now."""
+        return cluster().store(self._name, bytes, budget=budget or self.budget)
+
+    def retried(self, write: Callable[[], T]) -> T:
+        """Repeat a write by `retry_policy` while the cluster doesn't take it."""
+
+        def pause(error: Exception, intervals: Iterator[float], retries: int) -> float:
+            LOG.warning("a result is not stored yet, trying again: %s", error)
+            return next(intervals)
+
+        result: T = retry_over_time(write, UNAVAILABLE, errback=pause, **self.retry_policy)
+        return result
+
+    def exception_safe_to_retry(self, exc: BaseException) -> bool:
+        return isinstance(exc, UNAVAILABLE)
+
+    def get(self, key: str) -> bytes | None:
+        return self.store().get(key)
+
+    def mget(self, keys: Iterable[str]) -> dict[str, bytes]:
+        return self.store().get_many(keys)
+
+    def set(self, key: str, value: str | bytes) -> None:
+        self.retried(lambda: self.store().put(key, ensure_bytes(value), self.expires or None))
+
+    def delete(self, key: str) -> None:
+        self.retried(lambda: self.store().delete(key))
+
+    def _store_result(self, task_id: str, result: Any, state: str, traceback: str | None = None, request: Any = None, **_: Any) -> Any:
+        meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)
+        meta["task_id"] = bytes_to_str(task_id)
+        try:
+            content = self.encoded(meta, task_id, request)
+        except EncodeError as error:
+            if state not in states.EXCEPTION_STATES:
+                raise  # Celery lets the task fail with this error
+            brief = self._get_result_meta(self.prepare_exception(error), state, None, None)
+            content = ensure_bytes(self.encode({**brief, "task_id": meta["task_id"]}))
+        key = self.get_key_for_task(task_id)
+        ttl = self.failure_expires if state == states.FAILURE else self.expires
+        # A second run of the task, for example by a worker that was cut off, must not replace a success.
+        self.retried(lambda: self.store().put(key, content, ttl or None, final=state == states.SUCCESS))
+        return result
+
+    def encoded(self, value: object, task_id: str, request: Any) -> bytes:
+        """Serialize what a task has returned. Raises EncodeError."""
+        content: bytes = ensure_bytes(self.encode(value))
+        most = min(self.max_size, self.budget // 2)
+        if len(content) <= most:
+            return content
+        task = getattr(request, "task", None) or ""  # a name in a task, and the task itself in the worker's main process
+        option = "max_size" if most == self.max_size else "budget"
+        remedy = "store it elsewhere, and return its address" if len(content) > MAX_CONTENT else "raise that setting, or return less"
+        raise EncodeError(
+            f"the result of the task {getattr(task, 'name', task)}[{task_id}] has {len(content):,} bytes, "
+            f"and {OPTIONS}[{option!r}] allows {most:,}; {remedy}"
+        )
