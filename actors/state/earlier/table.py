@@ -359,7 +359,8 @@ class EarlierTable(EarlierStore):
             self.queues[hook] = TaskQueue(hook)
         while (task_id := f"on_task_failed-{self.next_order()}") in self.records:
             pass
-        task = TaskRecord(0, task_id, hook, msgspec.msgpack.encode(failed), "delayed", time, time, trace=failed.trace)
+        arguments = msgspec.msgpack.encode(msgspec.structs.astuple(failed)[:30])  # later fields would change its size
+        task = TaskRecord(0, task_id, hook, arguments, "delayed", time, time, trace=failed.trace)
         task.label, task.headers = failed.label or failed.name, failed.headers
         self.become_due(task)
 
