@@ -13,6 +13,7 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -67,7 +68,8 @@ def misbehave(label: str, order: Order, *tags: str, copy_to: str | None = "nobod
     return step(label, order, *tags, copy_to=copy_to, **more)
 
 
-def make(target: Path) -> None:
+def make(target: Path, add: Callable[..., object] | None = None, workers: Sequence[subprocess.Popen[bytes]] = ()) -> None:
+    """Write the files. `add` may add tasks to each part, and the processes that run them to `workers`."""
     directory = target / "n1"
 
     def command(*words: str) -> None:
@@ -79,6 +81,7 @@ def make(target: Path) -> None:
     cluster.start()
     producer = Cluster(cluster.config, worker=False)
     unknown = producer.task(step, name="unknown")
+    tasks = {"paused": paused, "unknown": unknown}
     enqueue(paused, "first").result(timeout=20)
     command("tasks", "pause", "paused")
     for part in PARTS:
@@ -86,15 +89,19 @@ def make(target: Path) -> None:
             options = (
                 {"key": part} if "key" in label or label == "running" else {"delay": CENTURY} if label in ("delayed", "cancelled") else {}
             )
-            handle = enqueue({"paused": paused, "unknown": unknown}.get(label, task), f"{part} {label}", **options)
+            handle = enqueue(tasks.get(label, task), f"{part} {label}", **options)
             if label == "cancelled":
                 assert handle.cancel()
             while handle.status() != STATES[label] or (label == "running" and not Path(handle.id).exists()):
                 time.sleep(0.05)
+        if add is not None:
+            add(cluster, producer, tasks, part)
         for number in range(50 if part == "stored" else 0):  # so that the node stores its state
             cluster.map("numbers", int).put("last", number)
         time.sleep(1)
     command("backup", str(target / "n1.backup"))
+    for worker in workers:  # they would start another node
+        worker.send_signal(signal.SIGSTOP)
     os.kill(int((directory / "LOCK").read_text()), signal.SIGKILL)  # a node that stops would hand the running tasks back
     for name in ("LOCK", "node.sock", "node.log", "members.json", "raft/lock.mdb", "buffer/lock.mdb"):
         (directory / name).unlink(missing_ok=True)

@@ -1,10 +1,12 @@
-"""A data directory and a backup of version 0.2.0 open with their tasks in every state.
+"""Data directories and backups of versions 0.2.0 and 0.3.0 open with their tasks in every state.
 
-`tools/make_data_dir_tasks.py` wrote tests/data/tasks on a little-endian 64-bit machine. Never regenerate it to make this test pass.
+`tools/make_data_dir_tasks.py` wrote tests/data/tasks, and `tools/make_data_dir_suspects.py` tests/data/suspects, on a little-endian 64-bit
+machine. Never regenerate them to make a test pass.
 """
 
 from __future__ import annotations
 
+import itertools
 import shutil
 import struct
 import sys
@@ -16,20 +18,24 @@ from coterie import Cluster, TaskCancelled, TaskFailed
 from coterie.testing import wait_for_tasks
 from tests.ports import free_address
 from tests.product.test_stored_shared_state import answer
+from tools import make_data_dir_suspects as suspects
 from tools.make_data_dir_tasks import ANYWHERE, HERE, PARTS, STATES, Order, enqueue, expected, step
 
 pytestmark = pytest.mark.usefixtures("forked_nodes")
 
 
 @pytest.mark.parametrize("source", ["data directory", "backup"])
-def test_tasks_of_the_second_release_open_whole_and_run(directory: Path, source: str) -> None:
+@pytest.mark.parametrize(("files", "more"), [(HERE, {}), (suspects.HERE, suspects.STATES)], ids=["0.2.0", "0.3.0"])
+def test_tasks_of_an_earlier_release_open_whole_and_run(directory: Path, source: str, files: Path, more: dict[str, str]) -> None:
+    """The processes of the running tasks have died. In 0.3.0, that would have failed a suspect that ran alone without retries."""
+    states = STATES | more
     address = free_address()
     if source == "backup":
-        answer("restore", str(HERE / "n1.backup"), str(directory), "--id", "n1", "--raft-addr", address)
+        answer("restore", str(files / "n1.backup"), str(directory), "--id", "n1", "--raft-addr", address)
     elif sys.byteorder != "little" or struct.calcsize("P") != 8:
         pytest.skip("the LMDB files need a little-endian 64-bit machine")
     else:
-        shutil.copytree(HERE / "n1", directory)
+        shutil.copytree(files / "n1", directory)
     assert answer("check", str(directory))["sound"]
     cluster = Cluster(node_id="n1", data_dir=str(directory), request_timeout=30.0, **ANYWHERE | {"raft_addr": address})
     calls: list[str] = []
@@ -40,9 +46,10 @@ def test_tasks_of_the_second_release_open_whole_and_run(directory: Path, source:
 
     with cluster:
         for part in PARTS:
-            found = {label: cluster.task_result(f"{part} {label}").status() for label in STATES}
-            assert found.pop("running") in ("running", "waiting", "delayed"), "its process has ended"
-            assert found == {label: state for label, state in STATES.items() if label != "running"}
+            for label, state in states.items():
+                is_stirred = state == "running" or "suspect" in label  # by the end of its process, which may still be registered
+                possible = ("running", "waiting", "delayed") if is_stirred else (state,)
+                assert cluster.task_result(f"{part} {label}").status() in possible, f"{part} {label}"
             with pytest.raises(TaskFailed, match=r"attempt 2: .*no such customer"):
                 cluster.task_result(f"{part} failed").result(timeout=30)
             with pytest.raises(TaskCancelled):
@@ -51,15 +58,19 @@ def test_tasks_of_the_second_release_open_whole_and_run(directory: Path, source:
 
         task = cluster.task(noted, name="step", keep="24h")
         assert enqueue(task, "logged succeeded").result(timeout=30) == expected("logged succeeded"), "its id is still taken"
-        for name in ("paused", "unknown"):
-            cluster.task(noted, name=name)
+        for name in ("paused", "unknown", *(suspects.NAMES if more else ())):
+            cluster.task(noted, name=name, concurrency=1)
         answer("tasks", "resume", "paused", "--data", str(directory))
-        answer("tasks", "retry", "--all", "--data", str(directory))
+        assert answer("tasks", "retry", "--all", "--data", str(directory))["count"] == len(PARTS), "no other task has failed"
         wait_for_tasks(cluster, timeout=60, delayed=True)
 
-    assert sorted(calls) == sorted(f"{part} {label}" for part in PARTS for label in STATES if label not in ("succeeded", "cancelled"))
-    for part in PARTS:
-        line = [f"{part} {label}" for label in ("running", "second of its key", "third of its key")]
+    unfinished = [label for label, state in states.items() if state not in ("succeeded", "cancelled")]
+    assert sorted(calls) == sorted(f"{part} {label}" for part in PARTS for label in unfinished)
+    lines = [("running", "second of its key", "third of its key")]
+    if more:
+        lines += [("suspect alone", "behind the suspect"), ("urgent", "paused")]
+    for part, labels in itertools.product(PARTS, lines):
+        line = [f"{part} {label}" for label in labels]
         assert [label for label in calls if label in line] == line
     with cluster:  # from what this version has stored
         for label in calls:
