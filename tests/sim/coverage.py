@@ -154,17 +154,35 @@ STATE: Final = {
 MOVING: Final = {"clients": ("clients moved", "holders moved", "watches resumed", "items released by the leader")}
 
 TASKS: Final = {
-    "outcomes": ("tasks succeeded", "tasks failed", "tasks cancelled", "tasks expired", "tasks retried", "ended tasks evicted"),
+    "outcomes": (
+        "tasks succeeded",
+        "tasks failed",
+        "tasks cancelled",
+        "tasks expired",
+        "assigned tasks expired",
+        "tasks retried",
+        "ended tasks evicted",
+    ),
     "functions": (
         "functions that obeyed RunLost",
         "processes killed by a task",
-        "suspects called alone",
+        "deaths counted",
+        "head starts",
+        "head starts that ran out",
+        "tasks failed by their deaths",
         "processes frozen by a task",
         "frozen processes abandoned",
         "retries beside an overdue thread",
     ),
-    "deploys": ("workers stopped", "functions cut off", "stops with a full disk", "stops below the reserve", "tasks not decoded"),
-    "surroundings": ("clocks stepped", "upgrades from format 5", "clients moved"),
+    "deploys": (
+        "workers stopped",
+        "failures by the signal to stop",
+        "functions cut off",
+        "stops with a full disk",
+        "stops below the reserve",
+        "tasks not decoded",
+    ),
+    "surroundings": ("runs with one worker", "clocks stepped", "upgrades from format 5", "upgrades from format 6", "clients moved"),
     "slots": (
         "tasks overtaken by a priority",
         "shared limits reached",

@@ -54,7 +54,7 @@ class Kernel:
         self._trace.append((self.now, who, what, detail))
 
     def trace(self, lines: int = 60) -> str:
-        return "\n".join(f"{time:9.4f} {who:>4} {what:<12} {detail}" for time, who, what, detail in list(self._trace)[-lines:])
+        return "\n".join(f"{time:9.4f} {who:>4} {what:<12} {detail}" for time, who, what, detail in list(self._trace)[-lines:] if lines)
 
     def require(self, condition: bool, text: str) -> None:
         """Fail unless the condition is true.

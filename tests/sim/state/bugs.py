@@ -14,6 +14,7 @@ from coterie.actors.commands.progress import CommandProgress
 from coterie.actors.runtime import clock
 from coterie.actors.service.holder import HolderLease
 from coterie.actors.service.runners import tasks as task_runs
+from coterie.actors.service.runners.slots import Slots
 from coterie.actors.service.runners.tasks import TaskRuns
 from coterie.actors.service.shared.lock_requests import LockRequests
 from coterie.actors.service.shared.map_copy import MapCopy
@@ -23,7 +24,9 @@ from coterie.actors.state.expiry import Elapsed
 from coterie.actors.state.leases import LeaderLeases, NodeLease
 from coterie.actors.state.processes import Processes
 from coterie.actors.state.state import SharedState
-from coterie.actors.state.tasks import TaskQueue, TaskTable
+from coterie.actors.state.tasks.attempts import RunningAttempt
+from coterie.actors.state.tasks.endings import end
+from coterie.actors.state.tasks.queue import TaskQueue
 from coterie.actors.state.watches import _History
 
 Patch = tuple[Any, str, Any]
@@ -122,47 +125,43 @@ def late_caller_keeps_its_place() -> Patch:
 
 def interrupted_task_dropped() -> Patch:
     """A task ends with its process, as if it had been acknowledged at its start."""
-
-    def interrupt(self: TaskTable, task_id: str, died: bool, time: int) -> None:
-        self._end(self.running[task_id], "succeeded", "", time)
-
-    return TaskTable, "interrupt", interrupt
+    return RunningAttempt, "interrupt", lambda self, died: end(self._store, self._task, "succeeded", "", self._time)
 
 
 def attempt_begins_without_a_lease() -> Patch:
     """A process begins each attempt that it hears of, however late."""
     original = TaskRuns._take
 
-    def take(self: TaskRuns, task: Any, doubtful: bool) -> None:
+    def take(self: TaskRuns, task: Any, maybe_ended: bool) -> None:
         with (
             mock.patch.object(HolderLease, "extend"),
             mock.patch.object(task_runs, "HolderLease", lambda ttl, _: HolderLease(ttl, clock.now())),
         ):
-            original(self, task, doubtful)
+            original(self, task, maybe_ended)
 
     return TaskRuns, "_take", take
 
 
 def retry_loses_its_turn() -> Patch:
     """A task that is retried goes behind the other tasks of its key."""
-    original = TaskTable._repeat
+    original = RunningAttempt._repeat
 
-    def repeat(self: TaskTable, task: Any, error: str, due: int, time: int, counts: bool) -> None:
-        if task.key:
-            self.leave_line(task)
-            self.join_line(task)
-        original(self, task, error, due, time, counts)
+    def repeat(self: RunningAttempt, *given: Any) -> Any:
+        if self._task.key:
+            self._store.leave_line(self._task)
+            self._store.join_line(self._task)
+        return original(self, *given)
 
-    return TaskTable, "_repeat", repeat
+    return RunningAttempt, "_repeat", repeat
 
 
 def overdue_function_frees_its_slot() -> Patch:
     """A process takes another task while the function of a lost attempt still runs."""
 
-    def count_overdue(self: TaskRuns, attempt: Any) -> None:
-        attempt.registration.working -= attempt.working
+    def keep(self: Slots, attempt: Any) -> None:
+        self.free = lambda attempt: 1
 
-    return TaskRuns, "_count_overdue", count_overdue
+    return Slots, "keep", keep
 
 
 def limit_counts_each_process() -> Patch:

@@ -79,17 +79,17 @@ class _Errors(logging.Handler):
 
 
 @contextmanager
-def simulated(kernel: Kernel, time: Time, begun: dict[str, tuple[str, int]], warnings: list[str]) -> Iterator[None]:
+def simulated(kernel: Kernel, time: Time, begun: set[tuple[str, str, int]], warnings: list[str]) -> Iterator[None]:
     """Let the real code use the time and the randomness of a run.
 
     Args:
-        begun: Replaces the files in which processes note the attempt that they begin.
+        begun: Replaces the files in which processes note the attempts that they begin.
         warnings: Gets the warnings of the nodes.
     """
     logger = logging.getLogger("coterie")
     replaced = [
         *((module, "time", time) for module in (clock, map_copy)),
-        (presence, "note_begun", lambda process, *attempt: begun.update({process: attempt})),
+        (presence, "note_begun", lambda *mark: begun.add(mark)),
         (messages, "_sessions", Random(kernel.seed)),
         (logs.backlog, "put", lambda item: item[0].handle(item[1])),  # its thread would ignore the exceptions of `_Errors`
         (logger, "handlers", [_Errors(kernel, warnings)]),

@@ -136,13 +136,13 @@ class NodeRun:
             all_read=lambda form: True,
             can_store=lambda: not node.full,
             has_ended=node.proven_dead.__contains__,
-            has_begun=lambda process, *attempt: node.has_file(process) and self.world.begun.get(process) == attempt,
+            has_begun=lambda process, *attempt: node.has_file(process) and (process, *attempt) in self.world.begun,
         )
         self.core = StateCore(node.id, self.kernel.random.randbytes(ORIGIN_BYTES), TIMEOUT, ports)
         self.core.progress.stored = self.stored_at_start = len(self.buffer.commands)
         self.attached: set[str] = set()
         self._noticed: tuple[Any, ...] = ()
-        self._topology = Topology(behind=self.world.behind)
+        self._topology = Topology(**self.world.older)
         self._queue: list[Publish] = []
         self._forwarded: dict[int, Publish] = {}
         self._forwards = self._skipped_in = 0
@@ -225,10 +225,10 @@ class NodeRun:
         """Pass a change of the leader on, with the delay of a message."""
         core = self.node.core
         leads = core.role is RaftRole.LEADER and term_of(self.node, core.commit) == core.term
-        noticed = core.term, core.leader.id if core.leader else "", leads, self.world.behind
+        noticed = core.term, core.leader.id if core.leader else "", leads, self.world.older
         if noticed != self._noticed:
             self._noticed = noticed
-            self.thread.post(partial(self._set_topology, Topology(*noticed[:3], behind=self.world.behind)))
+            self.thread.post(partial(self._set_topology, Topology(*noticed[:3], **self.world.older)))
         self.thread.resume()
 
     def _set_topology(self, topology: Topology) -> None:

@@ -6,6 +6,7 @@ A stand-in replaces its connection to the node. Like the real one, it sends unan
 from __future__ import annotations
 
 import itertools
+import math
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -101,6 +102,7 @@ class Process:
         working: The locks, runs and attempts that its application uses now.
         waiting: The locks for which it waits.
         paused_since: When its latest pause began.
+        pauses: The beginning and the end of each.
         crashed: Whether it was killed, even during a graceful stop.
     """
 
@@ -109,6 +111,8 @@ class Process:
         self.id = self.process = name
         self.alive = True
         self.paused_since = self._paused_until = 0.0
+        self.pauses: list[tuple[float, float]] = []
+        self.died_at = math.inf
         self.crashed = False
         self._run: NodeRun | None = None  # the node to which it is attached
         self._requests: dict[int, _Request] = {}
@@ -145,6 +149,7 @@ class Process:
         if self.reachable():
             self.paused_since = self.kernel.now
         self._paused_until = max(self._paused_until, self.kernel.now + seconds)
+        self.pauses.append((self.paused_since, self._paused_until))
         for thread in self.threads:
             self.kernel.at(self._paused_until, thread.resume)
 
@@ -152,6 +157,7 @@ class Process:
         """End without a word. With `proof`, a later node can see that in the data directory."""
         self.kernel.note(self.id, "dies")
         self.alive = False
+        self.died_at = self.kernel.now
         self.node.processes.remove(self)
         for thread in self.threads:
             thread.ended = True

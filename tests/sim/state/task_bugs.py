@@ -7,24 +7,134 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any
-from unittest import mock
+
+from msgspec.structs import replace
 
 from coterie.actors.service.runners import tasks as task_runs
-from coterie.actors.service.runners.core import STOPPED, Runner
+from coterie.actors.service.runners.attempts import Attempt
+from coterie.actors.service.runners.core import FAILURES, STOPPED, Ending, Execution, Runner
 from coterie.actors.service.runners.slots import Slots
 from coterie.actors.service.runners.tasks import TaskRuns
-from coterie.actors.state import task_times
 from coterie.actors.state.commands import Counted
 from coterie.actors.state.processes import Processes
-from coterie.actors.state.task_scheduler import Scheduler
-from coterie.actors.state.tasks import TaskTable
+from coterie.actors.state.task_commands import Outcome
+from coterie.actors.state.tasks import TaskTable, attempts, endings, times
+from coterie.actors.state.tasks.attempts import RunningAttempt
+from coterie.actors.state.tasks.scheduler import Scheduler
 from tests.sim.state.bugs import Patch
+
+# -- 1. Only a task's own failure uses a retry ------------------------------------------------------------------------------------
+
+
+def death_uses_a_retry() -> Patch:
+    """All tasks in a process use a retry when it dies."""
+    return RunningAttempt, "_count_death", lambda self, error, may_be_frozen=False: self._fail(error)
+
+
+def failure_during_a_stop_counts() -> Patch:
+    """A task uses a retry when the signal for its worker ends its subprocess."""
+    original = Attempt._overrule
+    return Attempt, "_overrule", lambda self, own: None if own.ending in FAILURES and self.valid else original(self, own)
+
+
+# -- 2. An interrupted task runs again, and holds back only its key ---------------------------------------------------------------
 
 
 def assignment_counts_as_a_start() -> Patch:
-    """A task is charged for the end of a process that has never called it."""
-    original = TaskTable._interrupt
-    return TaskTable, "_interrupt", lambda self, task, *rest: original(self, self.amend(task, begun=True), *rest)
+    """A task counts the death of a process that has never called it."""
+    return RunningAttempt, "_offer_again", lambda self: self._count_death("")
+
+
+def head_start_closes_its_process() -> Patch:
+    """A process takes no other task during a head start."""
+    original = Scheduler._free_workers
+
+    def free_workers(self: Scheduler, queue: Any) -> Any:
+        closed = {self._store.running[each].run.process for each in self._store.head_starts}
+        return [(free, worker) for free, worker in original(self, queue) if worker.process not in closed]
+
+    return Scheduler, "_free_workers", free_workers
+
+
+def interrupted_tasks_start_together() -> Patch:
+    """No task has a head start, so the neighbours of a task die as often as it does."""
+    original = Scheduler._start
+    return Scheduler, "_start", lambda self, *given, reserved=False, head_start=0: original(self, *given, reserved)
+
+
+def deaths_are_never_enough() -> Patch:
+    """A task kills processes for ever."""
+    original = RunningAttempt._count_death
+
+    def count_death(self: RunningAttempt, *given: Any, **more: Any) -> None:
+        self._task = replace(self._task, deaths=min(self._task.deaths, 2))
+        original(self, *given, **more)
+
+    return RunningAttempt, "_count_death", count_death
+
+
+# -- 3. A thread that outlives its timeout keeps its slot and its key -------------------------------------------------------------
+
+
+def timeout_frees_the_key() -> Patch:
+    """An attempt with a key ends at its timeout, although its thread goes on."""
+    return TaskRuns, "_time_out", lambda self, attempt: self._withdraw(attempt) or self.runner.give_up(attempt, Ending("raised"))
+
+
+def frozen_process_loses_its_task() -> Patch:
+    """A retry starts elsewhere while the process of a hung attempt doesn't answer."""
+    return RunningAttempt, "_needs_wait", lambda self: False
+
+
+def frozen_neighbours_time_out() -> Patch:
+    """Each task in a frozen process uses a retry, whichever has frozen it."""
+    original = RunningAttempt.report
+
+    def report(self: RunningAttempt, command: Any) -> bool:
+        return original(self, command._replace(cause="") if command.outcome is Outcome.THAWED else command)
+
+    return RunningAttempt, "report", report
+
+
+# -- 4. A task that waits for a task frees its share ------------------------------------------------------------------------------
+
+
+def waiting_parent_keeps_its_thread() -> Patch:
+    """A task that waits for another one keeps its shared thread."""
+    return Slots, "_pool_size", lambda self, pool: self._sizes[pool]
+
+
+def waiting_parents_are_unbounded() -> Patch:
+    """A task that waits for another one doesn't count towards `concurrency`."""
+    return Slots, "_own_size", lambda self, registration: registration.options.concurrency + len(registration.running & self._waiting)
+
+
+# -- 5. A task has one ending, and everybody sees the same one --------------------------------------------------------------------
+
+
+def hooks_overlook_the_timeout() -> Patch:
+    """The hooks of a function that returns after its timeout see a success."""
+    original = Execution.judge
+    return Execution, "judge", lambda self, own: None if own.ending == "succeeded" and self.reported else original(self, own)
+
+
+def cancelled_task_runs_again() -> Patch:
+    """A running task that was cancelled is repeated like any other."""
+    original = RunningAttempt._repeat
+
+    def repeat(self: RunningAttempt, *given: Any) -> Any:
+        self._run = replace(self._run, cancelled=False)
+        return original(self, *given)
+
+    return RunningAttempt, "_repeat", repeat
+
+
+def waiting_task_never_expires() -> Patch:
+    """The leader doesn't look at `expires`."""
+    return TaskTable, "next_expiring", lambda self: None
+
+
+# -- other promises ---------------------------------------------------------------------------------------------------------------
 
 
 def check_asks_about_the_process() -> Patch:
@@ -34,39 +144,21 @@ def check_asks_about_the_process() -> Patch:
 
 def obeying_counts_as_success() -> Patch:
     """A function that returns because of `RunLost` has succeeded."""
-    original = Runner.ended
-    return Runner, "ended", lambda self, execution, ending: original(self, execution, ending._replace(warned=False))
-
-
-def timeout_frees_the_key() -> Patch:
-    """An attempt with a key ends at its timeout, although its thread goes on."""
-    return TaskRuns, "_time_out", lambda self, attempt: self.runner.give_up(attempt, attempt.timed_out)
-
-
-def frozen_process_loses_its_task() -> Patch:
-    """A retry starts elsewhere while the process of a hung attempt doesn't answer."""
-    original = TaskTable._hung
-
-    def hung(self: TaskTable, task: Any, run: Any, command: Any, index: int) -> bool:
-        return original(self, task, run, command._replace(cause=command.cause and "abandoned"), index)
-
-    return TaskTable, "_hung", hung
-
-
-def neighbours_are_charged() -> Patch:
-    """All tasks in a process use a retry when it dies."""
-    return TaskTable, "_is_crowded", lambda self, task, run: False
+    original = Execution.judge
+    return Execution, "judge", lambda self, own: original(self, own._replace(warned=False))
 
 
 def failures_evict_results() -> Patch:
     """Failed tasks and results share one budget."""
-    original = TaskTable._evict
 
-    def evict(self: TaskTable, time: int) -> None:
-        with mock.patch.object(self, "upgraded", False):
-            original(self, time)
+    def end(store: Any, *given: Any) -> Any:
+        ended = endings.end(store, *given)
+        for queue in store.queues.values():
+            while queue.results and store.ended_bytes > endings.MAX_ENDED_BYTES:
+                store.remove(next(iter(queue.results)))
+        return ended
 
-    return TaskTable, "_evict", evict
+    return attempts, "end", end
 
 
 def handed_over_after_its_own_grace() -> Patch:
@@ -83,7 +175,7 @@ def handed_over_after_its_own_grace() -> Patch:
 
 def older_worker_fails_a_task() -> Patch:
     """A task fails for good in a process that can't decode it."""
-    return TaskTable, "_decline", lambda self, task, run, error, time: self._end(task, "failed", error, time)
+    return RunningAttempt, "_decline", lambda self, error: self._end("failed", error)
 
 
 def options_outlive_their_process() -> Patch:
@@ -99,26 +191,21 @@ def cancel_forgets_earlier_attempts() -> Patch:
 
 def keep_follows_the_worker() -> Patch:
     """A result's `keep` counts from the time that its worker has reported."""
-    original = task_times.set_clock
+    original = times._set_clock
 
     def set_clock(store: Any, time: int) -> None:
         for queue in store.queues.values():
-            if order := task_times._unstamped(store, queue):
+            if order := times._unstamped(store, queue):
                 queue.stamp(order, min(time, store.records[next(reversed(queue.results))].ended))
         original(store, time)
 
-    return task_times, "set_clock", set_clock
+    return times, "_set_clock", set_clock
 
 
 def priority_counts_only_within_a_name() -> Patch:
     """Functions that share slots take turns, whatever the priorities of their tasks."""
     original = Scheduler._turn
     return Scheduler, "_turn", lambda self, queue: (turn := original(self, queue)) and (0, *turn[1:])
-
-
-def waiting_task_never_expires() -> Patch:
-    """The leader doesn't look at `expires`."""
-    return TaskTable, "next_expiring", lambda self: None
 
 
 def pool_has_a_thread_too_many() -> Patch:
@@ -132,11 +219,6 @@ def freed_thread_serves_only_its_name() -> Patch:
     return TaskTable, "_pool_changed", lambda self, place, name: None
 
 
-def waiting_parent_keeps_its_thread() -> Patch:
-    """A task that waits for another one keeps its place."""
-    return TaskRuns, "waits", lambda self, attempt, name="": setattr(attempt, "waits", attempt.waits + 1)
-
-
 def reserved_task_stays() -> Patch:
     """A process keeps its reserved tasks, even behind a slow one."""
     return task_runs, "RESERVE_PATIENCE", 1000.0
@@ -144,12 +226,22 @@ def reserved_task_stays() -> Patch:
 
 # {bug: (the promise that it breaks, a focus with which a run finds it soon)}
 BROKEN: dict[Callable[[], Patch], tuple[str, tuple[str, ...]]] = {
-    assignment_counts_as_a_start: ("never called", ("clients", "kill", "pause_process")),
-    check_asks_about_the_process: ("task twice", ("freeze", "restart")),
-    obeying_counts_as_success: ("false success", ("jobs", "stop_worker", "isolate")),
+    death_uses_a_retry: ("own failure", ("kills", "one worker")),
+    failure_during_a_stop_counts: ("own failure", ("stop_worker", "bursts")),
+    assignment_counts_as_a_start: ("interrupted", ("clients", "kill", "pause_process")),
+    head_start_closes_its_process: ("interrupted", ("kills", "one worker")),
+    interrupted_tasks_start_together: ("interrupted", ("kills", "one worker")),
+    deaths_are_never_enough: ("interrupted", ("kills", "one worker")),
     timeout_frees_the_key: ("overdue thread", ("hangs",)),
     frozen_process_loses_its_task: ("overdue thread", ("freezes",)),
-    neighbours_are_charged: ("harm", ("kills", "queues")),
+    frozen_neighbours_time_out: ("overdue thread", ("freezes", "one worker")),
+    waiting_parent_keeps_its_thread: ("waiting", ("parents", "one worker")),
+    waiting_parents_are_unbounded: ("waiting", ("parents", "bursts", "one worker")),
+    hooks_overlook_the_timeout: ("one ending", ("hangs",)),
+    cancelled_task_runs_again: ("one ending", ("hangs", "kill")),
+    waiting_task_never_expires: ("one ending", ("expiry", "hangs", "bursts")),
+    check_asks_about_the_process: ("task twice", ("freeze", "restart")),
+    obeying_counts_as_success: ("false success", ("jobs", "stop_worker", "isolate")),
     failures_evict_results: ("harm", ("small budgets",)),
     handed_over_after_its_own_grace: ("deploy", ("jobs", "queues", "stop_worker")),
     older_worker_fails_a_task: ("deploy", ("versions",)),
@@ -157,10 +249,8 @@ BROKEN: dict[Callable[[], Patch], tuple[str, tuple[str, ...]]] = {
     cancel_forgets_earlier_attempts: ("answer", ("bursts", "kill")),
     keep_follows_the_worker: ("answer", ("step_clock",)),
     priority_counts_only_within_a_name: ("task priority", ("priorities", "shared", "bursts")),
-    waiting_task_never_expires: ("task expiry", ("expiry", "hangs", "bursts")),
     pool_has_a_thread_too_many: ("shared limit", ("shared", "bursts")),
     freed_thread_serves_only_its_name: ("idle worker", ("shared", "bursts")),
-    waiting_parent_keeps_its_thread: ("liveness", ("parents", "bursts")),
     reserved_task_stays: ("idle worker", ("reserves", "lasting fault")),
 }
 TASK_BUGS = {bug.__name__: bug for bug in BROKEN}

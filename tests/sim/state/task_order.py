@@ -1,21 +1,37 @@
-"""Checks which task gets a slot: due times, keys, limits, priorities, and that no slot idles."""
+"""Checks which task gets a slot: due times, keys, limits, priorities, head starts, and that no slot idles."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
 
+from coterie.actors.state import task_format
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.task_commands import Enqueue, TaskRecord
-from coterie.actors.state.tasks import TaskTable, Worker
-from tests.sim.kernel import Kernel
+from coterie.actors.state.tasks import TaskTable
+from coterie.actors.state.tasks.queue import Worker
+
+SETTLED = 4.0  # seconds after the faults from which the leader's commands carry its current time
+COMMIT = 0.1  # seconds that such a command may take
+
+
+class HeadStart(NamedTuple):
+    """The latest attempt with repeated deaths in a process."""
+
+    id: str
+    token: int
+    began: float
+    seconds: float
 
 
 class TaskOrder:
     """Follows the order of the tasks from the commands alone."""
 
-    def __init__(self, kernel: Kernel) -> None:
-        self._kernel = kernel
+    def __init__(self, world: Any) -> None:
+        self._world = world
+        self._kernel = world.kernel
+        self._head_starts: dict[str, HeadStart] = {}  # by process
         self._enqueued: set[str] = set()
         self._delayed: list[Enqueue] = []
         self._open: dict[str, Enqueue] = {}  # in the order in which they became due
@@ -50,11 +66,37 @@ class TaskOrder:
             self._check_turn(task)
             if 0 < (limit := table.queues[task.name].limit) < running[task.name]:
                 kernel.fail(f"task limit: {list(table.running)} run, with limit={limit} for {task.name}")
-        if any(task.deaths > 1 for task in map(table.records.get, self._open)):  # processes may be kept empty for a suspect
+            if state.format == 7 and _is_spaced(task):
+                self._begin_head_start(table, task)
+        if state.format < 7 and any(map(_is_spaced, table.records.values())):  # the earlier rules keep processes empty
             return
         for task in self._next(table):
             if not 0 < table.queues[task.name].limit <= running[task.name]:
                 self._check_waiting(table, task, started)
+
+    def _head_start(self, table: TaskTable, process: str) -> HeadStart | None:
+        """Return the latest head start in a process, unless its attempt has ended."""
+        latest = self._head_starts.get(process)
+        task = latest and table.running.get(latest.id)
+        return latest if task and task.run.token == latest.token else None
+
+    def _begin_head_start(self, table: TaskTable, task: TaskRecord) -> None:
+        now = self._kernel.now
+        policy = task_format.POLICY
+        earlier = self._head_start(table, task.run.process)
+        if earlier is not None:
+            self._kernel.seen["head starts that ran out"] += 1
+            exact = earlier.began > self._world.healed_at + SETTLED
+            if now == earlier.began or (exact and now < earlier.began + earlier.seconds - COMMIT):
+                self._kernel.fail(f"interrupted: {task.id} starts during {earlier}")
+        seconds = policy.head_start / 1000 * 2 ** (task.deaths - policy.spaced_after)
+        self._head_starts[task.run.process] = HeadStart(task.id, task.run.token, now, seconds)
+
+    def overlong_head_starts(self, state: SharedState) -> Iterator[str]:
+        for process in self._head_starts:
+            latest = self._head_start(state.tasks, process)
+            if latest and self._kernel.now > latest.began + latest.seconds and state.tasks.running[latest.id].run.head_start:
+                yield f"interrupted: {latest} doesn't end"
 
     def _check_turn(self, task: TaskRecord) -> None:
         kernel, ids = self._kernel, list(self._open)
@@ -62,7 +104,7 @@ class TaskOrder:
         for earlier in (self._open[each] for each in ids[: ids.index(task.id)]):
             if task.key and earlier.order_key == task.key:
                 kernel.fail(f"task order: {task.id} starts before {earlier.id} of its key has ended")
-            rival = earlier.task == task.name and earlier.priority == task.priority and task.deaths < 2
+            rival = earlier.task == task.name and earlier.priority == task.priority and not _is_spaced(task)
             if rival and not earlier.order_key and earlier.id not in self._started:
                 kernel.fail(f"task order: {task.id} starts before {earlier.id}, which was due earlier")
 
@@ -78,15 +120,23 @@ class TaskOrder:
 
     def _check_waiting(self, table: TaskTable, task: TaskRecord, started: Sequence[TaskRecord]) -> None:
         for worker in table.queues[task.name].workers.values():
+            if _is_spaced(task) and self._head_start(table, worker.process):
+                continue
             here = _running_in(table, worker)
             own = worker.slots - sum(each.name == task.name for each in here)
             shared = [each for each in here if each.run and worker.pool and each.run.pool == worker.pool]
             if own > 0 and (not worker.pool or len(shared) < table.pools[worker.node, worker.process, worker.pool].slots):
-                self._kernel.fail(f"idle worker: {task.id} waits, although {worker.process} has a free slot")
+                promise = "interrupted" if any(table.records[each].deaths for each in self._open) else "idle worker"
+                self._kernel.fail(f"{promise}: {task.id} waits, although {worker.process} has a free slot")
             for other in started:
-                if other.priority < task.priority and other.deaths < 2 and (other.name == task.name or (own > 0 and other in shared)):
+                rival = other.name == task.name or (own > 0 and other in shared)
+                if other.priority < task.priority and rival and not (_is_spaced(other) or _is_spaced(task)):
                     self._kernel.fail(f"task priority: {other.id} starts before {task.id}")
                 self._kernel.seen["tasks overtaken by a priority"] += other.priority > task.priority and other.order > task.order
+
+
+def _is_spaced(task: TaskRecord) -> bool:
+    return task.deaths >= task_format.POLICY.spaced_after
 
 
 def _running_in(table: TaskTable, worker: Worker) -> list[TaskRecord]:

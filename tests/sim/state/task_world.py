@@ -1,6 +1,7 @@
 """The `tasks` world: the `state` world with tasks that misbehave, and workers that differ.
 
-Each run draws some features of `workload`, and may begin in format 5. Some of its processes are clients.
+Each run draws some features of `workload`, and may begin in format 5 or 6. Some of its processes are clients.
+Some runs never have more than one worker.
 Periods of minutes are shortened to seconds, so that a run reaches their ends.
 """
 
@@ -10,31 +11,36 @@ from collections.abc import Callable, Collection
 from contextlib import ExitStack
 from unittest import mock
 
-from coterie.actors.service.runners import attempts
-from coterie.actors.state import task_node, task_scheduler, task_times, tasks
+from coterie.actors.service.runners import slots
+from coterie.actors.state import task_format
+from coterie.actors.state.task_commands import SetTaskPolicy
+from coterie.actors.state.tasks import endings
 from tests.sim.state.clients import ClientWorld
 from tests.sim.state.faults import StateFaults
 from tests.sim.state.node import StateNode
 from tests.sim.state.process import Process
 from tests.sim.state.workload import FEATURES, Plan, Workload
 
-SHORTENED = (
-    *((module, "FROZEN_TIME", 4000) for module in (tasks, task_node)),
-    *((module, "DRAIN_TIME", 5000) for module in (task_scheduler, task_times)),
-    (task_scheduler, "ALONE_TIME", 5000),
-    (tasks, "MAX_SUSPECT_PAUSE", 500),
-    (attempts, "SAMPLE", 3),
-)
+SHORTENED = ((task_format, "POLICY", SetTaskPolicy(head_start=400, frozen=4000)), (slots, "SAMPLE", 3))
 NODE_FAULTS = ("crash", "transfer", "isolate", "restart", "freeze", "lag", "fill_disk", "use_reserve")
 WORKER_FAULTS = ("kill", "pause_process", "stop_worker", "stop_worker", "stop_with_a_full_disk", "step_clock")
-CONDITIONS = {"clients": 0.3, "format 5": 0.15, "small budgets": 0.25, "jobs": 0.3, "lasting fault": 0.4}  # with their probabilities
+CONDITIONS = {  # with their probabilities
+    "one worker": 0.35,
+    "clients": 0.3,
+    "format 5": 0.1,
+    "format 6": 0.1,
+    "small budgets": 0.25,
+    "jobs": 0.3,
+    "lasting fault": 0.2,
+}
+OLD = frozenset({"old"})  # a member of an earlier version
 SMALL_BUDGET = 2000  # bytes of results, and of failed tasks: four of each
 PROMPTLY = 1.5  # seconds in which a healthy cluster runs a few tiny tasks
 
 
 def size_of(seed: int) -> int:
     """Return the number of nodes. One is three times as cheap, and has the same rules for tasks."""
-    return 3 if seed % 5 == 0 else 1
+    return 3 if seed % 10 == 0 else 1
 
 
 class TaskFaults(StateFaults):
@@ -68,19 +74,22 @@ class TaskWorld(ClientWorld):
         focus: The features, faults and conditions of the run. By default, it draws them.
     """
 
-    healing_time = 60.0
+    healing_time = 120.0
 
     def __init__(self, seed: int, nodes: int = 3, focus: Collection[str] = ()) -> None:
         super().__init__(seed, nodes)
         self._focus = focus = focus or self._draw_focus()
         self._views, self._tasks, self._jobs, self._locks, self.ttls = False, True, "jobs" in focus, (), (1.0, 2.0)
-        self._lasts = "lasting fault" in focus
+        self._lasts = "lasting fault" in focus and "one worker" not in focus
         self.client_share, self.lost_forwards = (
             0.5 * ("clients" in focus or ("step_clock" in focus and nodes == 1)),
             self.kernel.random.choice((0.0, 0.0, 0.1)),
         )
         self.workload = Workload(self, focus)
-        self.behind = frozenset({"old"} if "format 5" in focus and "step_clock" not in focus else ())  # it trusts the clocks
+        if "format 5" in focus and "step_clock" not in focus:  # it trusts the clocks
+            self.older = {"behind": OLD, "outdated": OLD}
+        elif "format 6" in focus:
+            self.older = {"outdated": OLD}
         self.chaos = TaskFaults(self, [each for each in focus if each in NODE_FAULTS + WORKER_FAULTS])
 
     def _draw_focus(self) -> list[str]:
@@ -94,29 +103,33 @@ class TaskWorld(ClientWorld):
 
     def run(self) -> None:
         with ExitStack() as stack:
-            budget = [(tasks, "MAX_ENDED_BYTES", SMALL_BUDGET)] if "small budgets" in self._focus else []
+            budget = [(endings, "MAX_ENDED_BYTES", SMALL_BUDGET)] if "small budgets" in self._focus else []
             for target, name, value in (*SHORTENED, *budget):
                 stack.enter_context(mock.patch.object(target, name, value))
             super().run()
 
     def _begin(self) -> None:
         super()._begin()
-        if self.behind:
+        if self.older:
             self.kernel.after(self.kernel.between(0.5, 4.0), self._upgrade)
+
+    def _workers(self) -> list[Process]:
+        return [each for each in self.processes() if each.worker is not None and each.worker.runs_tasks]
+
+    def _needs_worker(self) -> bool:
+        return not self._workers() if "one worker" in self._focus else super()._needs_worker()
 
     def _heal(self) -> None:
         super()._heal()
-        if {"parents", "kills"} <= set(self._focus):
-            self.kernel.after(self.healing_time / 2, self._second_worker)
-
-    def _second_worker(self) -> None:
-        """Follow the manual: in the only process, each suspect that waits for a task stands still until its time alone ends."""
-        if sum(each.worker is not None and len(each.worker.options) == len(self.workload.names) for each in self.processes()) < 2:
-            self.spawn(self.nodes["n1"])
+        if "one worker" in self._focus:
+            self.kernel.seen["runs with one worker"] += 1
+            for process in self._workers():  # complete the deploy
+                if (process.worker.version + 1, len(process.worker.options)) != (len(self.workload.versions), len(self.workload.names)):
+                    self.chaos.stop(process)
 
     def _upgrade(self) -> None:
-        self.kernel.seen["upgrades from format 5"] += 1
-        self.behind = frozenset()
+        self.kernel.seen["upgrades from format 5" if "behind" in self.older else "upgrades from format 6"] += 1
+        self.older = {}
         for node in self.nodes.values():
             node.step()
 

@@ -28,6 +28,7 @@ ENDS = {
     "expire_leases": "items released by the leader",
     "end_process": "items released by their node",
     "break_lock": "locks broken",
+    "advance_tasks": "assigned tasks expired",
     "end_attempt": "hung attempts ended by their node",
 }
 BEGINNINGS = {"lock": "locks taken", "run": "runs begun", "task": "attempts begun"}
@@ -82,7 +83,7 @@ class Truth:
             kernel.seen["commands repeated"] += 1
             return
         holders = {name: state.locks.holder(name) for name in state.locks} if command.op == "break_lock" else {}
-        decoded = decode(command.op, command.data, state.tasks.upgraded)
+        decoded = decode(command.op, command.data, state.format)
         result = decode_result(state.apply(self.commands, command.op, command.data))
         kernel.note("log", command.op, (state.revision, decoded, tuple(state.changes)))
         for change in state.changes:

@@ -17,7 +17,8 @@ from coterie.actors.service.holder import HolderPorts
 from coterie.actors.service.runners.core import Ending, Execution, Runner, RunnerPorts
 from coterie.actors.service.runners.definitions.job import Job
 from coterie.actors.service.runners.jobs import JobRuns
-from coterie.actors.service.runners.tasks import TaskOptions, TaskRuns
+from coterie.actors.service.runners.options import TaskOptions
+from coterie.actors.service.runners.tasks import TaskRuns
 from coterie.actors.state.messages import TaskChanges, WatchOwned
 from coterie.actors.state.task_commands import CHILDREN, THREADS, Progress
 from tests.sim.state.machine import Thread
@@ -32,7 +33,11 @@ class Function:
 
     Attributes:
         seconds: How long its work takes.
+        limit: When its timeout passes.
         ending: What it has decided itself after all its work, "" if it has stopped early.
+        told: The ending that its hooks have seen, "" if the runner has overruled its own.
+        told_last_timeout: The runner has announced that a timeout fails its task for good.
+        strict: The five rules apply to it.
         released: The command with which the cluster has ended the attempt or the run, and when.
     """
 
@@ -41,10 +46,22 @@ class Function:
     plan: Plan
     began: float
     seconds: float = 0.0
-    ended: bool = False
+    limit: float = math.inf
+    ended_at: float = math.inf
     waits: bool = False
     ending: str = ""
+    told: str = ""
+    told_last_timeout: bool = False
+    strict: bool = False
     released: tuple[Any, float] | None = None
+
+    def held_at(self, time: float) -> bool:
+        """Return whether the cluster had its attempt at that time."""
+        return self.released is None or self.released[1] > time
+
+    @property
+    def ended(self) -> bool:
+        return self.ended_at < math.inf
 
     @property
     def runs(self) -> bool:
@@ -74,16 +91,16 @@ class Worker:
     """Connects a `Runner` to the node and to the functions, as the real actor does.
 
     Attributes:
-        functions: Those that run now.
-        leaving_since: When a graceful stop began.
-        killed_by, frozen_by: The functions that have done this to the process.
+        functions: Those that run now. `history` also has those that have ended.
+        leaving_since: When it got the signal to stop.
+        has_left: The cluster has confirmed its stop.
     """
 
     def __init__(self, process: Any) -> None:
         self._process, self._kernel, self._world = process, process.kernel, process.world
         self._checks = self._world.truth.tasks
         self.thread, self.log = Thread(process, self._wake, self._flush), _Log()
-        ports = RunnerPorts(self._world.time.time, self._kernel.random.random, self._start)
+        ports = RunnerPorts(self._world.time.time, self._kernel.random.random, self._start, lambda: self.leaving)
         self._runner = Runner(HolderPorts(clock.now, process.ask, self.thread.when_done), ports)
         self._jobs: Any = None
         self._tasks: Any = None
@@ -92,16 +109,29 @@ class Worker:
         self.pools = {THREADS: self._kernel.random.randint(1, 3), CHILDREN: self._kernel.random.randint(1, 2)}
         self.functions: list[Function] = []
         self.leaving_since = math.inf
-        self.killed_by: Function | None = None
-        self.frozen_by: list[Function] = []
+        self.has_left = False
+        self.history: list[Function] = []
+        self._awaited: set[tuple[str, str]] = set()  # the names of a function and of a task for which it has waited
 
     @property
     def leaving(self) -> bool:
         return self.leaving_since < math.inf
 
     @property
-    def saw_stop(self) -> bool:
-        return self._runner.leaving
+    def runs_tasks(self) -> bool:
+        return self._tasks is not None
+
+    @property
+    def has_died_stopping(self) -> bool:
+        """Whether its node may have reported for it."""
+        return self.leaving and not self._process.alive
+
+    def is_recursive(self, name: str) -> bool:
+        """Return whether the waits of a function have led back to it."""
+        reached = {child for parent, child in self._awaited if parent == name}
+        for _ in self.options:
+            reached |= {child for parent, child in self._awaited if parent in reached}
+        return name in reached
 
     def run_job(self, job: Job) -> None:
         process, self.job = self._process, job
@@ -125,7 +155,14 @@ class Worker:
     def leave(self) -> LightFuture:
         """Stop gracefully. The result says whether the cluster has confirmed that in time."""
         left, answer, self.leaving_since = LightFuture(), LightFuture(), self._kernel.now
-        self.thread.post(partial(self._runner.hand_over, left))
+        if self._kernel.chance(0.3):  # all processes get the signal at once, and the server finishes its requests first
+            for function in [each for each in self.functions if each.plan.kind == "usual" and each.task is not None]:
+                self._kernel.seen["failures by the signal to stop"] += 1
+                self._later(function, 0.0, partial(self._finish, ending="raised"))
+            self.thread.after(self._kernel.between(0.0, 0.3), partial(self._runner.hand_over, left))
+        else:
+            self.thread.post(partial(self._runner.hand_over, left))
+        left.on_done(partial(setattr, self, "has_left", True))
         left.on_done(lambda: answer.done or answer.set(True))
         self._runner.drained.on_done(lambda: self.thread.after(LEAVE_TIMEOUT, lambda: answer.done or answer.set(False)))
         return answer
@@ -148,7 +185,11 @@ class Worker:
             self.thread.post(partial(self._runner.ended, execution, Ending("postponed", error="unknown argument", cause="undecodable")))
             return
         function = Function(process, execution, plan, kernel.now, self._seconds(plan, task is None))
+        if task is not None:
+            function.limit = kernel.now + (execution.limit - clock.now()) / process.clock.rate
+            execution.on_last_timeout = lambda error: setattr(function, "told_last_timeout", True)
         self.functions.append(function)
+        self.history.append(function)
         process.working[execution] = None
         self._world.truth.began(process, execution)
         self._checks.began(function)
@@ -169,7 +210,7 @@ class Worker:
             case "slow":
                 return 2.5
             case "kills":
-                return kernel.random.choice((0.0, 0.01, 0.3))
+                return kernel.random.choice((0.0, 0.01, 0.3, 0.3, 1.0))
             case "hangs":
                 return kernel.between(1.0, 4.0)
             case "freezes":
@@ -211,18 +252,17 @@ class Worker:
 
     def _kill(self, function: Function) -> None:
         self._kernel.seen["processes killed by a task"] += 1
-        self.killed_by = function
         self._checks.kills(function)
         self._world.chaos.replace(self._process, True)
 
     def _freeze(self, function: Function) -> None:
         self._kernel.seen["processes frozen by a task"] += 1
-        self.frozen_by.append(function)
         self._process.pause(function.seconds)
         self._later(function, function.seconds + self._kernel.between(0.0, 0.01), self._finish)
 
     def _wait_for_child(self, function: Function) -> None:
-        workload, attempt, resumed = self._world.workload, function.execution, LightFuture()
+        workload = self._world.workload
+        attempt = function.execution
         name = self._kernel.random.choice(workload.names)
         child, stored = workload.enqueue(self._process, name, Plan("tiny"))
 
@@ -232,19 +272,19 @@ class Worker:
                 return
             self._kernel.seen["parents waiting"] += 1
             function.waits = True
+            self._awaited.add((function.task.name, name))
             self._tasks.waits(attempt, name)
-            self.thread.when_done(self._checks.end_of(child), lambda _: self._tasks.resumes(attempt, resumed))
+            self.thread.when_done(self._checks.end_of(child), proceed)
 
-        def proceed() -> None:
+        def proceed(_: LightFuture) -> None:
             function.waits = False
-            self._checks.check_slots(function)
+            self._tasks.resumes(attempt)
             self._later(function, function.seconds, self._finish)
 
         self.thread.when_done(stored, wait)
-        resumed.on_done(proceed)
 
     def _finish(self, function: Function, ending: str = "succeeded") -> None:
-        if function.task is not None and function.plan.kind == "usual" and self._kernel.chance(0.25):
+        if function.task is not None and function.plan.kind == "usual" and ending == "succeeded" and self._kernel.chance(0.25):
             ending = self._kernel.random.choice(("raised", "raised", "postponed", "rejected"))
             if self._kernel.chance(0.15):  # while it waits for its retry
                 self._world.workload.cancel(self._process, function.task.id, 0.05)
@@ -252,7 +292,17 @@ class Worker:
         self._return(function, Ending(ending))
 
     def _return(self, function: Function, ending: Ending) -> None:
-        function.ended = True
+        """End a function. Its hooks learn the outcome before the runner does, and may take a moment."""
+        function.ended_at = self._kernel.now
+        if function.execution.judge(ending) is None:
+            function.told = ending.ending
+            self._checks.told(function)
+        if self._kernel.chance(0.1):
+            self.thread.after(self._kernel.between(0.0, 0.05), partial(self._report, function, ending))
+        else:
+            self._report(function, ending)
+
+    def _report(self, function: Function, ending: Ending) -> None:
         self._kernel.note(self._process.id, "returns", (function.execution.call.id, ending))
         self._kernel.seen["items lost"] += function.execution.lost.is_set()
         self.functions.remove(function)

@@ -7,12 +7,12 @@ from collections.abc import Collection
 from typing import Any, NamedTuple
 
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.runners.tasks import TaskOptions
+from coterie.actors.service.runners.options import TaskOptions
 from coterie.actors.state.task_commands import ChangeTasks, Enqueue
 
 HARMFUL = ("kills", "hangs", "freezes")
 FEATURES = (*HARMFUL, "versions", "queues", "priorities", "expiry", "shared", "parents", "children", "bursts", "reserves")
-MAX_HARMFUL = 3  # tasks in a run that kill or freeze processes; each takes seconds to fail
+MAX_HARMFUL = 2  # tasks in a run that kill or freeze processes; each takes seconds to fail
 
 
 class Plan(NamedTuple):

@@ -45,7 +45,7 @@ class StateWorld(RaftWorld):
     Attributes:
         below_reserve: The leader accepts only commands that free or maintain.
         lost_forwards: The share of forwarded commands whose connection breaks.
-        behind: The members that keep the cluster in format 5.
+        older: The fields of `Topology` with the members that keep the cluster in an earlier format.
         all_processes: By name, also those that have ended.
     """
 
@@ -68,10 +68,11 @@ class StateWorld(RaftWorld):
         self._views, self._jobs, self._tasks = kernel.chance(0.4), kernel.chance(0.3), kernel.chance(0.5)
         choice = kernel.random.choice
         self.ttls = choice(((1.0, 2.0), (1.0, 4.0)))
-        self.workload, self.behind = Workload(self), frozenset[str]()
+        self.workload = Workload(self)
+        self.older: dict[str, frozenset[str]] = {}
         self._lasts = kernel.chance(0.4)  # whether a lasting fault follows
         self.warnings: list[str] = []
-        self.begun: dict[str, tuple[str, int]] = {}
+        self.begun: set[tuple[str, str, int]] = set()
         self.all_processes: dict[str, Process] = {}
         self._schedule = kernel.random.choice(("every 1s", "always"))
         self._locks = ("a", "b")[: kernel.random.randint(1, 2)]
@@ -98,9 +99,12 @@ class StateWorld(RaftWorld):
             process.open_view()
         if self._jobs and kernel.chance(0.5):
             process.as_worker().run_job(Job(print, "job", self._schedule, UTC, True, 1.0, kernel.random.choice(self.ttls), False, print))
-        if self._tasks and (kernel.chance(0.5 if self._locks else 0.8) or self.healing):
+        if self._tasks and self._needs_worker():
             process.as_worker().run_tasks(*self.workload.options(kernel.random.choice(self.ttls)))
         return process
+
+    def _needs_worker(self) -> bool:
+        return self.kernel.chance(0.5 if self._locks else 0.8) or self.healing
 
     def run(self) -> None:
         with simulated(self.kernel, self.time, self.begun, self.warnings):
