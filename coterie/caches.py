@@ -123,7 +123,7 @@ class Cache(_Calls[T]):
         """Set the value and the expiry of a key.
 
         Raises:
-            PayloadTooLarge: The encoded value has more than 1 MiB. The key is now absent.
+            PayloadTooLarge: The encoded value has more than 16 MiB, or exceeds `cache_size`. The key is now absent.
         """
         checked_key(key)
         self._client.run(self._put({key: value}, ttl, timeout))

@@ -15,6 +15,7 @@ import re
 import struct
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import Final, NamedTuple, Protocol
 
 from coterie.actors.memory import cache_messages as wire
@@ -29,7 +30,12 @@ TICK: Final = 0.25  # seconds
 SILENCE: Final = 3.0  # seconds without progress after which a stream or a handover is given up
 LONGEST_HANDOVER: Final = 8.0  # seconds; changes wait for it, and time out after 10 s by default
 REDIAL: Final = 0.05  # seconds between the end of a stream and the next one
-WINDOW: Final = 24  # unanswered requests on a stream. They fit into its backlog, and so do their answers
+# A stream ends if its backlog exceeds 64 MiB. So it carries a limited number of requests, and only one with a large answer.
+WINDOW: Final = 24  # unanswered requests on a stream
+WINDOW_BYTES: Final = 40 << 20  # of those requests
+SMALL_ANSWER: Final = wire.BATCH_BYTES + wire.SMALL_VALUE + (1 << 16)  # bytes
+MAX_LARGE_READS: Final = 64  # that wait for their turn
+LARGE_PART: Final = 8 << 20  # bytes of a part of a handover from which an empty part follows it, for the same reason
 MAX_WAITING: Final = 64 << 20  # bytes of requests that wait for the window, or for the proof of leadership
 REQUEST_BYTES: Final = 1024  # memory that a waiting request takes besides its data
 MAX_SESSIONS: Final = 1 << 16
@@ -37,7 +43,9 @@ STEP: Final = 2000  # entries that are handed over or freed at a time
 PARTS_AHEAD: Final = 4  # of a handover, so that both nodes work at the same time
 MOST_LISTED: Final = 100  # caches in the status
 
-_HEAD: Final = struct.Struct(">Q?")  # the number of a request on its stream, and whether it is a change
+_HEAD: Final = struct.Struct(">QB")  # the number of a request on its stream, and its kind
+# The kinds. The leader marks an answer as _LARGE if it has left a value out, and the relay then repeats the read with that kind.
+_READ, _CHANGE, _LARGE = range(3)
 _TERM: Final = struct.Struct(">Q")
 _COUNT: Final = re.compile(rb"-?\d{1,19}")
 _NO_LEADER: Final = refusal(NO_LEADER, "no leader with a quorum is known")
@@ -126,6 +134,7 @@ class Keeper:
         self._sealed = False  # from then on, the entries of this term never change and answer nothing
         self._loaded = False  # the entries come from a file, and this keeper has not led since
         self._given_at: float | None = None  # when the next leader first asked for them
+        self._gave_large = False  # whether the latest part was large
         self._give_until = 0.0  # until when the next leader may ask for more entries
         self._transfer_term = 0  # the term for which the previous leader has asked this node to campaign
         self._offer_until = 0.0  # until when this node expects to win that term
@@ -238,6 +247,13 @@ class Keeper:
                 break
         return DONE, values
 
+    def without_large_value(self, answer: bytes) -> bytes:
+        """Turn the last value of a read's answer into a miss. Only that one can be large."""
+        outcome, values, epoch, now = unpack(answer, "answer of the cache")
+        self.hits -= len(values) - values.count(None)  # the read will come again
+        self.misses -= values.count(None)
+        return pack((outcome, [*values[:-1], None], epoch, now))
+
     def _change_once(self, operation: Operation, fence: Fence, now: float) -> Result:
         if fence.epoch != self._epoch or not now < fence.deadline:
             return STALE, "the leader got the request too late"
@@ -257,6 +273,8 @@ class Keeper:
     def _change(self, operation: Operation, now: float) -> Result:
         kind, cache, keys, values, ttl, by = operation
         store, expiry = self.store, math.inf if ttl is None else now + ttl
+        if kind in (wire.PUT, wire.ADD) and not all(map(store.fits, keys, values or ())):
+            return INVALID, f"{wire.NO_ROOM} {store.size:,} bytes"
         if kind == wire.PUT:
             for key, value in zip(keys, values or (), strict=True):
                 store.put(cache, key, value, expiry, now)
@@ -345,7 +363,9 @@ class Keeper:
         if self._given_at is None:
             self._given_at = now
         self._give_until = now + SILENCE
-        return self._next_part(self._given_at, now)
+        part = pack(((), 0, (), True)) if self._gave_large else self._next_part(self._given_at, now)
+        self._gave_large = len(part) > LARGE_PART and self._has_parts
+        return part
 
     def _next_part(self, since: float, now: float) -> bytes:
         """Remove sessions and entries, and return them with expiries that count from `since`."""
@@ -452,9 +472,12 @@ class Relay:
         self._dial_at = self._heard_at = 0.0
         self._refused = False  # whether the leader has not accepted the latest stream
         self._number = 0
-        self._sent: dict[int, Answer] = {}
+        self._sent: dict[int, _Request] = {}
+        self._sent_bytes = 0
         self._waiting: deque[_Request] = deque()
         self._waiting_bytes = 0
+        self._large_read = 0  # the number of the one that is under way, or 0
+        self._large_reads: deque[_Request] = deque()  # these wait for it
 
     def set_view(self, view: View) -> None:
         before, self._view = self._view, view
@@ -465,8 +488,8 @@ class Relay:
     def request(self, answer: Answer, changes: bool, data: bytes, now: float) -> None:
         if self._stream is None and not self._dial(now):
             answer(self._refusal())
-        elif len(self._sent) < WINDOW:
-            self._send(answer, changes, data, now)
+        elif not self._waiting and self._has_room(data):
+            self._send(_Request(answer, changes, data), now)
         elif self._waiting_bytes > MAX_WAITING:
             answer(_FULL)
         else:
@@ -488,23 +511,43 @@ class Relay:
             return refusal(OLD_NODES, wire.too_old(self._view.old))
         return refusal(NO_LEADER, f"the Raft port of the leader {self._view.leader} does not answer") if self._refused else _NO_LEADER
 
-    def _send(self, answer: Answer, changes: bool, data: bytes, now: float) -> None:
+    def _has_room(self, data: bytes) -> bool:
+        return len(self._sent) < WINDOW and self._sent_bytes + len(data) <= WINDOW_BYTES
+
+    def _send(self, request: _Request, now: float, large: bool = False) -> None:
         assert self._stream is not None
         if not self._sent:
             self._heard_at = now
         self._number += 1
-        self._sent[self._number] = answer
-        self._stream.send(_HEAD.pack(self._number, changes) + data)  # if that fails, `_closed` follows
+        self._sent[self._number] = request
+        self._sent_bytes += len(request.data)
+        kind = _LARGE if large else _CHANGE if request.changes else _READ
+        self._stream.send(_HEAD.pack(self._number, kind) + request.data)  # if that fails, `_closed` follows
 
     def _answered(self, message: bytes, now: float) -> None:
         self._heard_at = now
-        answer = self._sent.pop(_HEAD.unpack_from(message)[0], None)
-        if self._waiting:
+        number, kind = _HEAD.unpack_from(message)
+        if (request := self._sent.pop(number, None)) is None:
+            return
+        self._sent_bytes -= len(request.data)
+        if number == self._large_read:
+            self._large_read = 0
+        if kind != _LARGE:
+            request.answer(message[_HEAD.size :])
+        elif len(self._large_reads) < MAX_LARGE_READS:
+            self._large_reads.append(request)
+        else:
+            request.answer(_FULL)
+        self._send_waiting(now)
+
+    def _send_waiting(self, now: float) -> None:
+        if self._large_reads and not self._large_read:  # it takes the place of the request that was just answered
+            self._send(self._large_reads.popleft(), now, large=True)
+            self._large_read = self._number
+        while self._waiting and self._has_room(self._waiting[0].data):
             request = self._waiting.popleft()
             self._waiting_bytes -= len(request.data) + REQUEST_BYTES
-            self._send(*request, now)
-        if answer is not None:
-            answer(message[_HEAD.size :])
+            self._send(request, now)
 
     def _closed(self, reached: bool, now: float) -> None:
         self._dial_at, self._refused = now + REDIAL, not reached
@@ -522,10 +565,15 @@ class Relay:
         """End the stream, and answer its requests."""
         if self._stream is not None:
             self._stream.close()
-        sent, waiting = self._sent, self._waiting
-        self._stream, self._sent, self._waiting, self._waiting_bytes = None, {}, deque(), 0
-        for answer in sent.values():
-            answer(refusal(UNKNOWN, "the leader did not answer") if reached else self._refusal())
+        sent = [*self._sent.values()]
+        waiting = [*self._large_reads, *self._waiting]
+        self._stream = None
+        self._sent.clear()
+        self._waiting.clear()
+        self._large_reads.clear()
+        self._sent_bytes = self._waiting_bytes = self._large_read = 0
+        for request in sent:
+            request.answer(refusal(UNKNOWN, "the leader did not answer") if reached else self._refusal())
         for request in waiting:
             request.answer(self._refusal())
 
@@ -553,8 +601,16 @@ class CacheCore:
         """Answer a message on the stream of another node."""
         if method == HANDOVER:
             send(self.keeper.give(message, now))
-        elif len(head := message[: _HEAD.size]) == _HEAD.size:
-            self.keeper.request(lambda answer: send(head + answer), bool(head[-1]), message[_HEAD.size :], now, lease)
+        elif len(message) >= _HEAD.size:
+            number, kind = _HEAD.unpack_from(message)
+            self.keeper.request(partial(self._reply, send, number, kind), kind == _CHANGE, message[_HEAD.size :], now, lease)
+
+    def _reply(self, send: Answer, number: int, kind: int, answer: bytes) -> None:
+        if kind == _READ and len(answer) > SMALL_ANSWER:
+            # A relay of 0.3.0 ignores the kind, and passes the miss on.
+            send(_HEAD.pack(number, _LARGE) + self.keeper.without_large_value(answer))
+        else:
+            send(_HEAD.pack(number, _CHANGE if kind == _CHANGE else _READ) + answer)
 
     @property
     def idle(self) -> bool:

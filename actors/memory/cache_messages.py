@@ -15,12 +15,13 @@ from coterie.actors.messages import Request
 from coterie.proto.errors import WireError
 from coterie.proto.packing import pack, unpack
 
-MAX_VALUE: Final = 1 << 20  # bytes
+MAX_VALUE: Final = 16 << 20  # bytes
+SMALL_VALUE: Final = 1 << 20  # bytes that every leader takes, whatever its version and its `cache_size`
 MAX_KEY: Final = 1024  # bytes
 MAX_NAME: Final = 255  # bytes
 MAX_KEYS: Final = 1000  # in one request
 BATCH_BYTES: Final = 1 << 19  # a request or an answer ends with the key or value that exceeds this
-MAX_REQUEST: Final = 2 << 20
+MAX_REQUEST: Final = MAX_VALUE + (1 << 20)
 LONGEST_CALL: Final = 300.0  # seconds; the leader remembers the result of a change for that long
 HANDOVER_BITS: Final = 20  # the low bits of an epoch count handovers. Epochs that differ only in those remember the same results
 COUNTS: Final = range(-(1 << 63), 1 << 63)
@@ -35,6 +36,8 @@ BUSY: Final = 3
 NO_LEADER: Final = 4
 UNKNOWN: Final = 5
 OLD_NODES: Final = 6
+
+NO_ROOM: Final = "the leader's cache_size is only"  # begins the text of INVALID for a value that doesn't fit
 
 
 @attrs.define

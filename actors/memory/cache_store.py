@@ -72,7 +72,7 @@ class Store:
             used: The time of use that another store has given it. The entries of a cache must come with the latest first.
         """
         self.delete(cache, key, now)
-        if expiry <= now:
+        if expiry <= now or not self.fits(key, value):  # it would evict everything, and then itself
             return
         self._uses = max(self._uses, used) + 1
         space = self.spaces.get(cache) or self._new_space(cache)
@@ -89,6 +89,10 @@ class Store:
         while self.bytes > self.size or self._entries > MOST_ENTRIES:
             if not self._reclaim_one():
                 self._evict(now)
+
+    def fits(self, key: bytes, value: bytes) -> bool:
+        """Return whether the empty store has room for an entry."""
+        return PREFIX + len(key) + len(value) + ENTRY_BYTES + SPACE_BYTES <= self.size
 
     def delete(self, cache: str, key: bytes, now: float) -> bool:
         """Remove an entry. Returns whether there was one that had not expired."""

@@ -7,9 +7,10 @@ from importlib.util import find_spec
 
 from django.apps import AppConfig
 from django.conf import settings
+from django.core import checks
 from django.utils.module_loading import autodiscover_modules, import_string
 
-from coterie.django import servers, transactions
+from coterie.django import cache_checks, servers, transactions
 from coterie.django.project import cluster
 
 if find_spec("celery") is not None:  # before any `ready`, which may send a task
@@ -28,6 +29,7 @@ class CoterieConfig(AppConfig):
         transactions.of_project()  # raises if the setting is invalid
         if not cluster.in_tests():
             servers.watch()
+        checks.register(cache_checks.check_options, checks.Tags.caches)
         autodiscover_modules("tasks")
         for alias, params in getattr(settings, "TASKS", {}).items():
             if str(params.get("BACKEND")).startswith("coterie."):  # a worker serves the queues before it has imported any of their tasks

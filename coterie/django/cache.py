@@ -6,53 +6,64 @@ Whole numbers are stored as text, so that the leader can add to them. All other 
 from __future__ import annotations
 
 import hashlib
+import math
 import pickle
-from collections.abc import Iterable, Mapping
-from typing import Any, Final, TypeVar
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Any, Final
 
+import pykka
 from asgiref.sync import sync_to_async
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.core.exceptions import ImproperlyConfigured
 
-from coterie.actors.errors import InvalidRequest, PayloadTooLarge, VersionMismatch
-from coterie.actors.memory.cache_calls import Steps, checked_name
-from coterie.actors.memory.cache_messages import COUNTS, MAX_KEY, MAX_VALUE
+from coterie.actors.errors import ConfigError, CoterieError, InvalidRequest, PayloadTooLarge, Unreachable, VersionMismatch, describe
+from coterie.actors.memory.cache_calls import PROBE_TIMEOUT, Steps, checked_name
+from coterie.actors.memory.cache_messages import COUNTS, MAX_KEY
+from coterie.actors.runtime import clock
 from coterie.actors.runtime.arguments import warn_once
 from coterie.actors.runtime.durations import LONGEST
-from coterie.actors.service.shared.cache_client import CacheClient
+from coterie.actors.service.shared.cache_client import CacheClient, too_large
 from coterie.django.project import cluster
+from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
+from coterie.transport.logs import Log
 
-T = TypeVar("T")
-
+LOG: Final = Log("coterie.django")
 DEFAULT_NAME: Final = "django"
-_MISS: Final[list[bytes | None]] = [None]
+OUTAGE: Final = 60.0  # seconds after an ignored error in which changes only probe, unless one succeeds
+_ABSENT: Final = object()
+_UNLOADABLE: Final = object()
+_IGNORED: Final = object()  # the result of a call whose error was ignored
 
-# Django creates a backend for each thread.
+
+def _started_for_probe(_: float | None) -> bool:
+    if not cluster._started_for_cache(PROBE_TIMEOUT):
+        raise Unreachable("this client has reached no node with a quorum yet; see `coterie status`")
+    return True
+
+
+# Django creates a backend for each thread, so these belong to the module.
 _client: Final = CacheClient(lambda: cluster.ref, lambda: cluster.config.request_timeout, cluster._started_for_cache)
+_probing_client: Final = CacheClient(lambda: cluster.ref, lambda: PROBE_TIMEOUT, _started_for_probe)
+_warnings: Final = Repeats(FAILURES_EVERY)
+
+
+def _warn(subject: object, text: str) -> None:
+    if (held := _warnings.held_back(subject)) is not None:
+        LOG.warning("%s%s", text, not_logged(held))
 
 
 def _dumps(value: object) -> bytes:
     return b"%d" % value if type(value) is int and value in COUNTS else pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
 
 
-def _loads(data: bytes) -> Any:
-    return pickle.loads(data) if data.startswith(pickle.PROTO) else int(data)
-
-
-def _run(steps: Steps[T], while_old: T) -> T:
-    """Run a call. While old nodes keep the cache empty, answer as `DummyCache` does."""
-    try:
-        return _client.run(steps)
-    except VersionMismatch as error:
-        warn_once(f"Django's cache only misses: {error}")
-        return while_old
-
-
 class Cache(BaseCache):
     """Keeps Django's cache in the cluster. `LOCATION` is the name of the cache."""
 
+    _outage_until = -math.inf  # of the whole process
+
     def __init__(self, location: str, params: Mapping[str, Any]) -> None:
         super().__init__(params)
+        self._ignores_errors = bool(params.get("OPTIONS", {}).get("IGNORE_EXCEPTIONS"))
         try:
             self._name = checked_name(location or DEFAULT_NAME)
         except InvalidRequest as error:
@@ -70,57 +81,125 @@ class Cache(BaseCache):
         data: bytes = self.make_and_validate_key(key, version).encode(errors="surrogatepass")
         return data if len(data) < MAX_KEY else data[: MAX_KEY - 32] + hashlib.sha256(data).digest()
 
-    def _get(self, keys: list[object], version: int | None) -> list[bytes | None]:
-        misses: list[bytes | None] = [None] * len(keys)
-        return _run(_client.get(self._name, [self._key(key, version) for key in keys]), misses)
+    def _call(self, call: Callable[[CacheClient], Steps[Any]], client: CacheClient, while_old: object) -> Any:
+        """Run a call. While old nodes keep the cache empty, answer as `DummyCache` does."""
+        try:
+            return client.run(call(client))
+        except VersionMismatch as error:
+            warn_once(f"Django's cache only misses: {error}")
+            return while_old
+        except (InvalidRequest, PayloadTooLarge, ConfigError):  # mistakes, which no outage explains
+            raise
+        except (CoterieError, pykka.ActorDeadError) as error:
+            if not self._ignores_errors:
+                raise
+            _warn(type(error), f"Django's cache ignores an error: {describe(error)}")
+            return _IGNORED
+
+    def _change(self, call: Callable[[CacheClient], Steps[Any]], while_old: object = None, ignored: object = None) -> Any:
+        """Run a change. Returns `ignored` in place of an error that the options ignore."""
+        # A page that waits for the full timeout at each change fails too, only later.
+        probes = self._ignores_errors and clock.now() < Cache._outage_until
+        result = self._call(call, _probing_client if probes else _client, while_old)
+        if result is not _IGNORED:
+            Cache._outage_until = -math.inf
+            return result
+        if not probes:
+            Cache._outage_until = clock.now() + OUTAGE
+        return ignored
+
+    def _get(self, keys: list[object], version: int | None) -> list[object]:
+        """Return the value of each key, or `_ABSENT`, or `_UNLOADABLE`."""
+        encoded = [self._key(key, version) for key in keys]
+        found = self._call(lambda client: client.get(self._name, encoded), _client, _IGNORED)
+        if found is _IGNORED:
+            return [_ABSENT] * len(keys)
+        return [_ABSENT if data is None else self._loads(data) for data in found]
+
+    def _loads(self, data: bytes) -> object:
+        try:
+            return pickle.loads(data) if data.startswith(pickle.PROTO) else int(data)
+        except Exception as error:  # noqa: BLE001 - entries outlive their classes, and unpickling runs the application's code
+            # Other errors may quote the value.
+            cause = describe(error) if isinstance(error, (ImportError, AttributeError)) else type(error).__name__
+            _warn((self._name, type(error)), f"cache {self._name!r}: a value can't be loaded, and counts as a miss: {cause}")
+            return _UNLOADABLE
 
     def get(self, key: object, default: Any = None, version: int | None = None) -> Any:
-        (data,) = _run(_client.get(self._name, [self._key(key, version)]), _MISS)
-        return default if data is None else _loads(data)
+        (value,) = self._get([key], version)
+        return value if _is_hit(value) else default
 
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         keys = list(keys)
-        return {key: _loads(data) for key, data in zip(keys, self._get(keys, version), strict=True) if data is not None}
+        return {key: value for key, value in zip(keys, self._get(keys, version), strict=True) if _is_hit(value)}
 
     def has_key(self, key: object, version: int | None = None) -> bool:
-        return self._get([key], version) != [None]
+        return _is_hit(self._get([key], version)[0])
+
+    def get_or_set(self, key: object, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> Any:
+        (value,) = self._get([key], version)
+        if _is_hit(value):
+            return value
+        return self._fill(key, value, default() if callable(default) else default, timeout, version)
+
+    def _fill(self, key: object, found: object, value: object, timeout: Any, version: int | None) -> Any:
+        """Store the value for a key that has missed, and return the key's value."""
+        if found is _UNLOADABLE:  # `add` would leave it there, and each call would compute the value again
+            self.set(key, value, timeout, version)
+        else:
+            self.add(key, value, timeout, version)
+        return self.get(key, value, version)  # another process may have been first
 
     def set(self, key: object, value: object, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> None:
-        _run(_client.put(self._name, {self._key(key, version): _dumps(value)}, self.get_backend_timeout(timeout)), None)
+        self._put({self._key(key, version): _dumps(value)}, timeout)
 
     def set_many(self, data: Mapping[Any, object], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> list[Any]:
-        """Set several keys. Returns those that it has deleted as too large."""
-        values = {key: _dumps(value) for key, value in data.items()}
-        items = {self._key(key, version): value for key, value in values.items()}
+        """Set several keys. Returns those that it may have failed to set."""
+        encoded = {key: self._key(key, version) for key in data}
+        failed = self._put({encoded[key]: _dumps(value) for key, value in data.items()}, timeout)
+        return [key for key in data if encoded[key] in failed]
+
+    def _put(self, items: Mapping[bytes, bytes], timeout: Any) -> Collection[bytes]:
+        """Store values, and skip those that are too large. Returns the keys that have failed."""
+        ttl = self.get_backend_timeout(timeout)
+        refused: dict[bytes, str] | None = self._change(lambda client: client.put_fitting(self._name, items, ttl), while_old={})
+        if refused is None:
+            return items
+        for key, reason in refused.items():
+            _warn((self._name, PayloadTooLarge), str(too_large(self._name, key, reason, "the key is now absent")))
+        return refused
+
+    def add(self, key: object, value: object, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> Any:
+        encoded, data, ttl = self._key(key, version), _dumps(value), self.get_backend_timeout(timeout)
         try:
-            _run(_client.put(self._name, items, self.get_backend_timeout(timeout)), None)
+            return self._change(lambda client: client.add(self._name, encoded, data, ttl), while_old=True)
         except PayloadTooLarge as error:
-            warn_once(str(error))  # few callers read the result
-        return [key for key, value in values.items() if len(value) > MAX_VALUE]
+            _warn((self._name, PayloadTooLarge), str(error))
+            return False
 
-    def add(self, key: object, value: object, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
-        return _run(_client.add(self._name, self._key(key, version), _dumps(value), self.get_backend_timeout(timeout)), True)
+    def touch(self, key: object, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> Any:
+        ttl = self.get_backend_timeout(timeout)
+        return self._change(lambda client: client.touch(self._name, self._key(key, version), ttl), while_old=False)
 
-    def touch(self, key: object, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
-        return _run(_client.touch(self._name, self._key(key, version), self.get_backend_timeout(timeout)), False)
-
-    def incr(self, key: object, delta: int = 1, version: int | None = None) -> int:
+    def incr(self, key: object, delta: int = 1, version: int | None = None) -> Any:
         try:
-            count = _run(_client.incr_existing(self._name, self._key(key, version), delta), None)
+            count = self._change(lambda client: client.incr_existing(self._name, self._key(key, version), delta), ignored=_IGNORED)
         except InvalidRequest as error:  # a ValueError, which Django's callers take for an absent key
             raise TypeError(str(error)) from None
         if count is None:
             raise ValueError(f"Key '{key}' not found")
-        return count
+        return None if count is _IGNORED else count
 
-    def delete(self, key: object, version: int | None = None) -> bool:
-        return bool(_run(_client.delete(self._name, [self._key(key, version)]), 0))
+    def delete(self, key: object, version: int | None = None) -> Any:
+        count = self._change(lambda client: client.delete(self._name, [self._key(key, version)]), while_old=0)
+        return None if count is None else bool(count)
 
     def delete_many(self, keys: Iterable[object], version: int | None = None) -> None:
-        _run(_client.delete(self._name, [self._key(key, version) for key in keys]), 0)
+        encoded = [self._key(key, version) for key in keys]
+        self._change(lambda client: client.delete(self._name, encoded))
 
     def clear(self) -> None:
-        _run(_client.clear(self._name), None)
+        self._change(lambda client: client.clear(self._name))
 
     # `BaseCache` runs the other methods in a thread too, since pickling may query the database. It would make these of several calls.
 
@@ -138,3 +217,14 @@ class Cache(BaseCache):
 
     async def adelete_many(self, keys: Iterable[object], version: int | None = None) -> None:
         await sync_to_async(self.delete_many)(keys, version)
+
+    async def aget_or_set(self, key: object, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> Any:
+        (value,) = await sync_to_async(self._get)([key], version)
+        if _is_hit(value):
+            return value
+        # `default` runs on the event loop, as with Django's own backends.
+        return await sync_to_async(self._fill)(key, value, default() if callable(default) else default, timeout, version)
+
+
+def _is_hit(value: object) -> bool:
+    return value is not _ABSENT and value is not _UNLOADABLE

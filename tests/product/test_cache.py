@@ -78,11 +78,25 @@ def test_many_keys_and_large_values_take_several_requests(nodes):
     assert (cache.delete_many([*items, "absent"]), cache.get_many(items), cache.get_many([])) == (len(items), {}, {})
 
 
+def test_the_largest_values_pass_clients_and_handovers(nodes):
+    items = {str(number): bytes([number]) * 16 * MIB for number in range(5)}  # more than the backlog of a stream
+    leader, follower = nodes.leader, nodes.followers[0]
+    with client_of(follower) as client, ThreadPoolExecutor(len(items)) as pool:
+        cache = follower.cache("largest", bytes)
+        list(pool.map(cache.put, items, items.values()))
+        assert list(pool.map(cache.get, items)) == list(items.values())
+        client.cache("largest", bytes).put("0", items["0"])
+        leader.transfer(follower.name)
+        follower.transfer(leader.name)
+        assert client.cache("largest", bytes).get_many(items) == items
+        cache.clear()
+
+
 def test_a_value_that_is_too_large_removes_the_old_one(nodes):
     cache = nodes["n2"].cache("large", bytes)
     cache.put("a", b"old")
-    with pytest.raises(PayloadTooLarge, match="key 'a': the value has 1,048,577 bytes"):
-        cache.put_many({"a": bytes(MIB + 1), "b": b"new"})
+    with pytest.raises(PayloadTooLarge, match="key 'a': the value has 16,777,217 bytes"):
+        cache.put_many({"a": bytes(16 * MIB + 1), "b": b"new"})
     assert cache.get_many(["a", "b"]) == {"b": b"new"}
 
 
@@ -114,7 +128,9 @@ def test_bad_input_is_refused(nodes):
         (lambda: cache.put("a", 1, ttl="soon"), "ttl='soon'"),
         (lambda: cache.put("a", b""), "got bytes"),
         (lambda: cache.put("a", object()), "key 'a'"),
-        (lambda: cache.incr("a", 1.5), "whole number"),
+        (lambda: cache.incr("a", 1.5), "must be a whole number, got float"),
+        (lambda: cache.incr("a", 2**63), "between .* got 9223372036854775808;"),
+        (lambda: cache.incr("a", 1 << 20_000), "got a number of 20,001 bits"),
         (lambda: cache.incr("text"), "key 'text': its value is not a whole number"),
         (lambda: cache.incr("most"), "more than 64 bits"),
         (lambda: nodes.cache("bad", Price).incr("a"), "another type than int"),
@@ -215,7 +231,7 @@ def test_a_crash_empties_the_cache_and_without_a_quorum_reads_miss(monkeypatch):
         cluster.kill(list(cluster.nodes)[-1])
         monkeypatch.setattr(cache_calls, "READ_OUTAGE", 0.1)
         eventually(lambda: cache.get("n") is None)
-        for change in (lambda: cache.delete("n", timeout=0.2), lambda: cache.put("n", "x" * MIB, timeout=0.2)):
+        for change in (lambda: cache.delete("n", timeout=0.2), lambda: cache.put("n", "x" * 16 * MIB, timeout=0.2)):
             with pytest.raises((NoQuorum, Indeterminate), match="cache 'c'"):  # PayloadTooLarge would say that the key is gone
                 change()
 
@@ -226,6 +242,9 @@ def test_an_operator_sees_the_cache_and_removes_keys():
         for key in "abc":
             cache.put(key, bytes(800_000))
             cache.get("a")
+        for call in (cache.put, cache.add):  # neither evicts anything
+            with pytest.raises(PayloadTooLarge, match="cache_size is only 2,097,152 bytes"):
+                call("b", bytes(2 * MIB))
         assert set(cache.get_many(["a", "b", "c"])) == {"a", "c"}
         shown = json.loads(clusterctl("cache", *where).stdout)
         assert [shown[name] for name in ("Keys", "Limit", "Hits", "Misses", "Evictions")] == [2, 2 * MIB, 5, 1, 1]

@@ -18,7 +18,6 @@ django.test.utils.setup_test_environment()
 
 import attrs
 from django.core.cache import cache, caches
-from coterie import PayloadTooLarge
 from coterie.actors.memory import cache_calls
 from coterie.django import cluster
 
@@ -35,9 +34,19 @@ assert (cache.touch("true", -1), cache.get_many(["one", "true"])) == (True, {})
 with warnings.catch_warnings(action="ignore"):
     cache.set_many({"k" * 2000 + "a": 1, "k" * 2000 + "b": 2})
     assert cache.get("k" * 2000 + "a") == 1
-pytest.raises(PayloadTooLarge, cache.set, "text", "x" * 2**20)
-assert cache.set_many({"date": "x" * 2**20, "small": 0}) == ["date"]
+page, huge = "x" * 2**21, "x" * 2**24
+assert (cache.set("page", page), cache.get("page")) == (None, page)
+assert (cache.set("text", huge), cache.add("text", huge), cache.get_or_set("text", huge)) == (None, False, huge)
+assert cache.set_many({"date": huge, "small": 0}) == ["date"]
 assert cache.get_many(["text", "date", "small"]) == {"small": 0}
+
+class Removed: pass
+cache.set_many({"old": Removed(), "older": Removed()})
+del Removed
+cluster.cache("django").put(":1:json", "no pickle")
+assert (cache.get("old", "miss"), cache.has_key("old"), cache.get_many(["old", "json", "small"])) == ("miss", False, {"small": 0})
+assert (cache.get_or_set("old", 1), asyncio.run(cache.aget_or_set("older", lambda: 2))) == (1, 2)
+assert cache.get_many(["old", "older"]) == {"old": 1, "older": 2}
 
 async def count():
     await cache.aset_many({"n": 0})
@@ -76,10 +85,24 @@ from coterie.transport.secret import new_secret
 reserved = socket.socket()  # it refuses connections
 reserved.bind(("127.0.0.1", 0))
 client = {"HOSTS": f"127.0.0.1:{reserved.getsockname()[1] - 4}", "SECRET": new_secret(), "REQUEST_TIMEOUT": 0.2}
-settings.configure(INSTALLED_APPS=["coterie.django"], COTERIE=client, CACHES={"default": {"BACKEND": "coterie.django.Cache"}})
+backend = {"BACKEND": "coterie.django.Cache"}
+lenient = backend | {"OPTIONS": {"IGNORE_EXCEPTIONS": True, "PASSWORD": "hunter2"}, "MAX_ENTRIES": 5, "TIMEOUT": 5}
+local = {"BACKEND": "django.core.cache.backends.locmem.LocMemCache", "OPTIONS": {"MAX_ENTRIES": 5}}
+aliases = {"default": backend, "lenient": lenient, "local": local}
+settings.configure(INSTALLED_APPS=["coterie.django"], COTERIE=client, CACHES=aliases, DJANGO_REDIS_IGNORE_EXCEPTIONS=True)
 django.setup()
 
-from django.core.cache import cache
+from django.core.cache import cache, caches
+from django.core.checks import run_checks
+
+assert [each.msg.partition(" has no effect")[0] for each in run_checks()] == [
+    "CACHES['lenient']['MAX_ENTRIES']",
+    "CACHES['lenient']['OPTIONS']['PASSWORD']",
+    "For CACHES['default'], DJANGO_REDIS_IGNORE_EXCEPTIONS",
+]
+lenient = caches["lenient"]
+changes = [lenient.set("a", 1), lenient.add("a", 1), lenient.incr("a"), lenient.touch("a"), lenient.delete("a"), lenient.clear()]
+assert (changes, lenient.set_many({"a": 1}), lenient.get_or_set("a", 7)) == ([None] * 6, ["a"], 7)
 
 assert (cache.get("a", "miss"), cache.get_many(["a"]), cache.has_key("a")) == ("miss", {}, False)
 try:  # with pytest on the stack, the project would use a node in memory
@@ -89,5 +112,5 @@ except Unreachable:
 """
 
 
-def test_a_client_that_reaches_no_node_misses(tmp_path: Path) -> None:
+def test_a_client_that_reaches_no_node_misses_and_may_ignore_errors(tmp_path: Path) -> None:
     assert "done" in output_of(tmp_path, WITHOUT_NODES).split()

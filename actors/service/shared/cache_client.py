@@ -9,7 +9,7 @@ import asyncio
 import random
 import time
 from collections.abc import Callable, Mapping
-from typing import TypeVar
+from typing import Final, TypeVar
 
 import pykka
 
@@ -24,6 +24,12 @@ from coterie.actors.service.link import Link
 
 T = TypeVar("T")
 Started = Callable[[float | None], bool]
+
+SHOWN_KEY: Final = 32  # characters
+
+
+class _Refused(Exception):
+    """A value is too large. The text gives its size and the limit."""
 
 
 class CacheClient:
@@ -59,20 +65,48 @@ class CacheClient:
         return self._caller().get(cache, keys, timeout)
 
     def put(self, cache: str, items: Mapping[bytes, bytes], ttl: float | None, timeout: float | None = None) -> Steps[None]:
-        """Store values. Deletes the keys of large ones, then raises PayloadTooLarge."""
-        large = [key for key, value in items.items() if len(value) > wire.MAX_VALUE]
-        fitting = {key: value for key, value in items.items() if len(value) <= wire.MAX_VALUE} if large else items
-        if large:
-            yield from self.delete(cache, large, timeout)
-        for keys, values in batches([*fitting], [*fitting.values()]):
+        """Store values. Deletes the keys of those that are too large, then raises PayloadTooLarge."""
+        for key, reason in (yield from self.put_fitting(cache, items, ttl, timeout)).items():
+            raise too_large(cache, key, reason, "the key is now absent")
+
+    def put_fitting(
+        self, cache: str, items: Mapping[bytes, bytes], ttl: float | None, timeout: float | None = None
+    ) -> Steps[dict[bytes, str]]:
+        """Store values, and delete the keys of those that are too large. Returns {key: reason} for these."""
+        small = {key: value for key, value in items.items() if len(value) <= wire.SMALL_VALUE}
+        refused: dict[bytes, str] = {}
+        for key, value in items.items():
+            if key not in small:
+                try:
+                    yield from self._store_large(Operation(wire.PUT, cache, [key], [value], ttl), timeout)
+                except _Refused as error:
+                    refused[key] = str(error)
+                    yield from self.delete(cache, [key], timeout)
+        for keys, values in batches([*small], [*small.values()]):
             yield from self._caller().change(Operation(wire.PUT, cache, keys, values, ttl), timeout or self._timeout())
-        if large:
-            raise _too_large(cache, large[0], items[large[0]], "the key is now absent")
+        return refused
 
     def add(self, cache: str, key: bytes, value: bytes, ttl: float | None, timeout: float | None = None) -> Steps[bool]:
-        if len(value) > wire.MAX_VALUE:
-            raise _too_large(cache, key, value, "nothing was added")
-        return self._caller().change(Operation(wire.ADD, cache, [key], [value], ttl), timeout or self._timeout())
+        operation = Operation(wire.ADD, cache, [key], [value], ttl)
+        try:
+            if len(value) > wire.SMALL_VALUE:
+                return bool((yield from self._store_large(operation, timeout)))
+        except _Refused as error:
+            raise too_large(cache, key, str(error), "nothing was added") from None
+        return bool((yield from self._caller().change(operation, timeout or self._timeout())))
+
+    def _store_large(self, operation: Operation, timeout: float | None) -> Steps[object]:
+        """Send one value that a node may refuse for its size. Raises _Refused."""
+        size = sum(map(len, operation.values or ()))
+        if size > wire.MAX_VALUE:
+            raise _Refused(f"the value has {size:,} bytes, and the limit is {wire.MAX_VALUE:,}")
+        caller = self._caller()
+        try:
+            return (yield from caller.change(operation, timeout or self._timeout()))
+        except InvalidRequest as error:  # the rest of the request is checked, so this is about the size
+            _, found, room = str(error).rpartition(wire.NO_ROOM)
+            limit = found + room if found else f"a node of version 0.3.0 takes only {wire.SMALL_VALUE:,} until it is upgraded"
+            raise _Refused(f"the value has {size:,} bytes, and {limit}") from None
 
     def touch(self, cache: str, key: bytes, ttl: float | None, timeout: float | None = None) -> Steps[bool]:
         return self._caller().change(Operation(wire.TOUCH, cache, [key], None, ttl), timeout or self._timeout())
@@ -154,13 +188,16 @@ def _explained(error: Exception, link: Link) -> Exception:
 
 
 def _checked(by: int) -> int:
-    if not isinstance(by, int) or int(by) not in wire.COUNTS:
-        raise InvalidRequest(f"an increment must be a whole number of 64 bits, got a {type(by).__name__} that is none")
+    if not isinstance(by, int):
+        raise InvalidRequest(f"an increment must be a whole number, got {type(by).__name__}; use int()")
+    if int(by) not in wire.COUNTS:
+        shown = int(by) if by.bit_length() <= 128 else f"a number of {by.bit_length():,} bits"  # `str` refuses very long ones
+        raise InvalidRequest(f"an increment must be between -2**63 and 2**63 - 1, got {shown}; count in larger units")
     return int(by)
 
 
-def _too_large(cache: str, key: bytes, value: bytes, effect: str) -> PayloadTooLarge:
-    return PayloadTooLarge(
-        f"cache {cache!r}, key {key.decode(errors='replace')!r:.80}: the value has {len(value):,} bytes, and the limit is {wire.MAX_VALUE:,}, "
-        f"so {effect}; compress or split the value"
-    )
+def too_large(cache: str, key: bytes, reason: str, effect: str) -> PayloadTooLarge:
+    # Only the beginning of the key, whose rest may be the id of a session.
+    shown = key.decode(errors="replace")
+    shown = shown if len(shown) <= SHOWN_KEY else shown[:SHOWN_KEY] + "…"
+    return PayloadTooLarge(f"cache {cache!r}, key {shown!r}: {reason}, so {effect}; compress or split the value")
