@@ -203,7 +203,7 @@ class Cluster(ClusterBase):
             InvalidRequest, PayloadTooLarge, VersionMismatch, AccessDenied: The message was not sent.
             NoQuorum, Indeterminate: This process has not reached a node within `timeout`.
         """
-        self.__live().send(name, message, timeout).get()
+        self._live().send(name, message, timeout).get()
 
     @overload
     def listen(self, name: str, *, capacity: int = ..., max_age: Duration = ...) -> Listener[Any]: ...
@@ -225,9 +225,9 @@ class Cluster(ClusterBase):
             InvalidRequest: An argument is invalid.
             VersionMismatch: Some nodes are too old. The error names them.
         """
-        return self.__live().listen(name, type, capacity, max_age)
+        return self._live().listen(name, type, capacity, max_age)
 
-    def __live(self) -> Broadcasts:
+    def _live(self) -> Broadcasts:
         if self.__broadcasts is None:
             with IMPORTING:
                 from coterie.broadcasts import Broadcasts

@@ -9,7 +9,7 @@ from __future__ import annotations
 import itertools
 import math
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final, NamedTuple, Protocol
 
 import attrs
@@ -45,7 +45,6 @@ class _Waiting(NamedTuple):
     name: str  # EVERY_NAME: the member gets it whatever it wants
     data: bytes
     until: float
-    to_one: bool = False  # the member gets it also if its listener has left, since there is no other copy
 
 
 @attrs.define(eq=False)
@@ -107,6 +106,7 @@ class Router:
         self._senders: list[tuple[str, Callable[[bool], object]]] = []  # (name, answer), while streams open
         self._kept: dict[str, deque[_Waiting]] = {}  # of `send_to_one`; none is empty
         self._kept_cost = 0
+        self._declined: set[str] = set()  # names that other members should hold back, because no process here has room
         self._turns = itertools.count()
         self._sent_at = -math.inf  # of the latest broadcast
         self._gone: dict[str, float] = {}  # {member: when its outlet was removed}
@@ -121,7 +121,7 @@ class Router:
     @property
     def waits(self) -> bool:
         """Whether `tick` has anything to do."""
-        own = self._owed or self._new_listeners or self._senders or self._kept
+        own = self._owed or self._new_listeners or self._senders or self._kept or self._declined
         return bool(own or self._due_report() or any(o.waiting or (o.lost and o.live) for o in self._outlets.values()))
 
     def status(self, me: str) -> tuple[BroadcastStatus, ...]:
@@ -194,8 +194,9 @@ class Router:
     def send_to_one(self, name: str, data: bytes, capacity: int, ttl: float, now: float) -> None:
         """Send a message to one listener, now or within `ttl`. Raises Overloaded."""
         self._expire_kept(name, now)
-        if len(self._kept.get(name, ())) >= capacity or not self._keep(name, data, now + ttl):
+        if len(self._kept.get(name, ())) >= capacity or self._kept_cost + len(data) + OVERHEAD > MAX_WAITING:
             raise Overloaded(f"too many messages wait for a listener of {name!r}; start one", reason="queue_full")
+        self._keep(name, data, now + ttl)
         self.sent += 1
         self._hand_out([name], now)
         for outlet in self._outlets.values():
@@ -208,11 +209,15 @@ class Router:
             self._send(outlet, EVERY_NAME, encode(frames.DISCARD, prefix), now)
 
     def _deliver(self, receiver: Receiver, message: LiveMessage) -> None:
-        if (receiver not in self._owed or self._settle(receiver)) and receiver.deliver(message):
-            self.delivered += 1
-        else:
+        if not self._try_deliver(receiver, message):
             self.dropped[PROCESS] += 1
             self._owed.setdefault(receiver, Counter())[message.name] += 1
+
+    def _try_deliver(self, receiver: Receiver, message: LiveMessage) -> bool:
+        """Pass a message to a process. Returns False if that has no room."""
+        taken = (receiver not in self._owed or self._settle(receiver)) and receiver.deliver(message)
+        self.delivered += taken
+        return taken
 
     def _missed(self, name: str, count: int) -> None:
         for receiver in self._names if name == EVERY_NAME else self._receivers.get(name, ()):
@@ -243,12 +248,11 @@ class Router:
 
     # -- messages for one listener --------------------------------------------------------------------------------------------
 
-    def _keep(self, name: str, data: bytes, until: float) -> bool:
-        if self._kept_cost + len(data) + OVERHEAD > MAX_WAITING:
-            return False
+    # Such a message has no other copy. So only `send_to_one` refuses it, and afterwards it waits here until a taker has room.
+
+    def _keep(self, name: str, data: bytes, until: float) -> None:
         self._kept.setdefault(name, deque()).append(_Waiting(name, data, until))
         self._kept_cost += len(data) + OVERHEAD
-        return True
 
     def _take(self, name: str) -> _Waiting:
         kept = self._kept[name].popleft()
@@ -261,15 +265,41 @@ class Router:
         """Pass kept messages on, to the processes and members in turn."""
         for name in names:
             self._expire_kept(name, now)
-            while name in self._kept:
-                takers = [*self._receivers.get(name, ()), *(o for o in self._outlets.values() if o.ready and name in o.names)]
-                if not takers:
-                    break
-                taker, kept = takers[next(self._turns) % len(takers)], self._take(name)
-                if isinstance(taker, Outlet):
-                    self._send(taker, name, encode(frames.TO_ONE, name, kept.data, float(kept.until - now)), now, to_one=True)
-                else:
-                    self._deliver(taker, LiveMessage(name, kept.data))
+            takers = [*self._receivers.get(name, ()), *(o for o in self._outlets.values() if name in o.names)]
+            while name in self._kept and self._give_to_one(takers, self._kept[name][0], now):
+                self._take(name)
+
+    def _give_to_one(self, takers: Sequence[Receiver | Outlet], kept: _Waiting, now: float) -> bool:
+        """Pass a message to the next of the takers that has room. Returns False if none has."""
+        first = next(self._turns) if takers else 0
+        for turn in range(first, first + len(takers)):
+            taker = takers[turn % len(takers)]
+            if not isinstance(taker, Outlet):
+                if self._try_deliver(taker, LiveMessage(kept.name, kept.data)):
+                    return True
+            elif taker.ready and taker.unconfirmed < WINDOW:
+                frame = encode(frames.TO_ONE, kept.name, kept.data, float(kept.until - now))
+                taker.unconfirmed += len(frame) + OVERHEAD
+                self._write(taker, frame, now)
+                if taker.ready:  # otherwise the stream had ended
+                    return True
+        return False
+
+    def _receive_for_one(self, source: Source, kept: _Waiting, now: float) -> None:
+        name = kept.name
+        if name not in self._kept and self._give_to_one([*self._receivers.get(name, ())], kept, now):
+            return
+        self._keep(*kept)  # the sender's window limits how many more can come
+        if name in self._receivers:
+            self._declined.add(name)
+            self._tell([source], frames.UNWANT, [name])
+        self._hand_out([name], now)
+
+    def _ask_again(self) -> None:
+        """Ask for the declined names whose messages have all found a taker."""
+        names = sorted(self._declined - self._kept.keys())
+        self._declined.difference_update(names)
+        self._tell(self._sources.values(), frames.WANT, [name for name in names if name in self._receivers])
 
     def _expire_kept(self, name: str, now: float) -> None:
         while name in self._kept and self._kept[name][0].until <= now:
@@ -329,10 +359,11 @@ class Router:
         elif frame[0] == frames.TAKEN:
             outlet.unconfirmed -= frame[1]
             self._pump(outlet, now)
+            self._hand_out(tuple(self._kept), now)
         self._answer_senders(now)
 
-    def _send(self, outlet: Outlet, name: str, frame: bytes, now: float, to_one: bool = False) -> None:
-        outlet.waiting.append(_Waiting(name, frame, now + MAX_WAIT, to_one))
+    def _send(self, outlet: Outlet, name: str, frame: bytes, now: float) -> None:
+        outlet.waiting.append(_Waiting(name, frame, now + MAX_WAIT))
         outlet.cost += len(frame) + OVERHEAD
         self._pump(outlet, now)
 
@@ -343,11 +374,11 @@ class Router:
         while outlet.ready and outlet.unconfirmed < WINDOW and (outlet.lost or outlet.waiting):
             if outlet.lost:
                 name, count = outlet.lost.popitem()
-                frame, to_one = encode(frames.MISSED, name, count), False
+                frame = encode(frames.MISSED, name, count)
             else:
-                name, frame, _, to_one = outlet.waiting.popleft()
+                name, frame, _ = outlet.waiting.popleft()
                 outlet.cost -= len(frame) + OVERHEAD
-            if name in outlet.names or name == EVERY_NAME or to_one:
+            if name in outlet.names or name == EVERY_NAME:
                 outlet.unconfirmed += len(frame) + OVERHEAD
                 self._write(outlet, frame, now)
 
@@ -355,9 +386,9 @@ class Router:
         """Drop the oldest messages, while they are too old or too many."""
         waiting, lost = outlet.waiting, outlet.lost
         while waiting and (waiting[0].until <= now or outlet.cost > MAX_WAITING):
-            name, frame, _, to_one = waiting.popleft()
+            name, frame, _ = waiting.popleft()
             outlet.cost -= len(frame) + OVERHEAD
-            if name in outlet.names or to_one:
+            if name in outlet.names:
                 self.dropped[NODE] += 1
                 lost[name if name in lost or len(lost) < MAX_LOST_NAMES else EVERY_NAME] += 1
             elif not outlet.ready and name != EVERY_NAME:  # probably nobody wanted it
@@ -384,7 +415,13 @@ class Router:
         outlet.attempt += 1
 
     def close(self, now: float) -> None:
-        """Tell the members that this node has sent everything, if it has."""
+        """Leave the kept messages to other members, and tell them if that was everything."""
+        for name in tuple(self._kept):
+            self._expire_kept(name, now)
+            # One member at a time, which keeps their order.
+            for outlet in sorted(self._outlets.values(), key=lambda each: name not in each.names):
+                while name in self._kept and self._give_to_one([outlet], self._kept[name][0], now):
+                    self._take(name)
         for outlet in self._outlets.values():
             if outlet.ready and not outlet.waiting and not outlet.lost:
                 self._write(outlet, encode(frames.BYE), now)
@@ -425,12 +462,7 @@ class Router:
             for receiver in self._receivers.get(message.name, ()):
                 self._deliver(receiver, message)
         elif frame[0] == frames.TO_ONE:
-            if takers := list(self._receivers.get(frame[1], ())):
-                self._deliver(takers[next(self._turns) % len(takers)], LiveMessage(frame[1], frame[2]))
-            elif self._keep(frame[1], frame[2], now + frame[3]):  # the listener has just left
-                self._hand_out([frame[1]], now)
-            else:
-                self.dropped[UNCLAIMED] += 1
+            self._receive_for_one(source, _Waiting(frame[1], frame[2], now + frame[3]), now)
         elif frame[0] == frames.DISCARD:
             self._discard(frame[1])
         elif frame[0] == frames.MISSED:
@@ -454,8 +486,8 @@ class Router:
         """Retry and expire. Call it every `TICK` while `waits`."""
         for receiver in tuple(self._owed):
             self._settle(receiver)
-        for name in tuple(self._kept):
-            self._expire_kept(name, now)
+        self._hand_out(tuple(self._kept), now)
+        self._ask_again()
         for outlet in self._outlets.values():
             self._pump(outlet, now)
         if now >= self._report_at and (report := self._due_report()):

@@ -7,6 +7,7 @@ for each group. Nothing here belongs to an event loop.
 from __future__ import annotations
 
 import asyncio
+import atexit
 import contextlib
 import functools
 import secrets
@@ -16,11 +17,12 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 import msgpack
+import pykka
 from channels.exceptions import ChannelFull, MessageTooLarge
 from channels.layers import BaseChannelLayer
 from django.core.exceptions import ImproperlyConfigured
 
-from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, NoQuorum, Overloaded, Unreachable
+from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, NoQuorum, Overloaded, Unreachable, describe
 from coterie.actors.memory.live_messages import MAX_MESSAGE, RESERVED, DiscardKept, SendToOne
 from coterie.actors.runtime import LightFuture, forks, run_in_thread
 from coterie.actors.runtime.arguments import whole
@@ -35,7 +37,9 @@ from coterie.transport.logs import Log
 LOG: Final = Log("coterie.django")
 SWEEP_EVERY: Final = 5.0  # seconds between searches for expired messages and abandoned channels
 OWNER_PATIENCE: Final = 5.0  # seconds for another process to confirm a change of its channel's groups
+RETURN_PATIENCE: Final = 2.0  # seconds for the node to take unread messages back
 RETRY_PAUSE: Final = 0.1  # seconds before a worker asks for its node again
+UNLIMITED: Final = 1 << 30  # as a capacity
 TOKEN: Final = 16  # characters that name the owner of a channel, before the "!"
 
 # What a process asks of the owner of a channel: [kind, channel or request, …]
@@ -46,6 +50,10 @@ class _ProjectHubs(Hubs):
     """Starts the project's cluster in one thread, however many sockets wait."""
 
     _start: tuple[int, LightFuture[Hub]] | None = None  # with `forks.count`
+
+    def current(self) -> Hub:
+        self._hub = cluster._live().current()  # the cluster's own, which its `stop` ends
+        return self._hub
 
     async def started(self) -> Hub:
         if cluster._ref is not None:
@@ -58,6 +66,7 @@ class _ProjectHubs(Hubs):
 
 
 _hubs: Final = _ProjectHubs(lambda: cluster.ref)
+atexit.register(_hubs.close)  # so that named channels give back what nobody has read
 
 
 class _Channel(Inbox):
@@ -84,6 +93,33 @@ class _Channel(Inbox):
     def abandoned(self) -> bool:
         """Whether its consumer seems to have ended without `group_discard`."""
         return self.neglected and (self.task is None or self.task.done())
+
+
+class _NamedChannel(_Channel):
+    """A channel for which any process may receive.
+
+    It drops nothing for lack of room, since each `send` has succeeded. The nodes limit what they accept while this process doesn't ask.
+    """
+
+    _drops = False
+
+    def __init__(self, hub: Hub, name: str, capacity: int, expiry: float, address: str) -> None:
+        super().__init__(hub, name, capacity, expiry)
+        self._address = address
+
+    def end(self, error: CoterieError | None) -> None:
+        """Give the unread messages back to the node, for the next worker."""
+        super().end(error)
+        if error is not None:  # there is no node to take them
+            return
+        now = time.monotonic()
+        unread = [(data, born + self._max_age - now) for data, born in self.clear()]
+        asked = [self.hub.ask(SendToOne(self._address, data, UNLIMITED, ttl)) for data, ttl in unread if ttl > 0]
+        try:
+            for each in asked:
+                each.get(timeout=max(0.0, now + RETURN_PATIENCE - time.monotonic()))
+        except (CoterieError, pykka.Timeout, pykka.ActorDeadError) as problem:
+            LOG.warning("the channel %s may have lost messages that this process has not read: %s", self.name, describe(problem))
 
 
 class _Route:
@@ -137,10 +173,16 @@ class _Process:
     def channel(self, name: str) -> _Channel:
         with self._lock:
             if (channel := self.channels.get(name)) is None:
-                channel = self.channels[name] = _Channel(self.hub, name, self._layer.get_capacity(name), self._layer.expiry)
+                channel = self.channels[name] = self._new_channel(name)
                 if self.hub.ended:
                     channel.end(None)
             return channel
+
+    def _new_channel(self, name: str) -> _Channel:
+        layer = self._layer
+        if "!" in name:
+            return _Channel(self.hub, name, layer.get_capacity(name), layer.expiry)
+        return _NamedChannel(self.hub, name, layer.get_capacity(name), layer.expiry, layer.name_of("channel", name))
 
     def begin_receiving(self, name: str) -> _Channel:
         """Return a channel, which `sweep` keeps until `end_receiving`."""

@@ -101,6 +101,22 @@ async def a_named_channel_waits_for_a_worker_and_gives_each_message_to_one():
     assert not any(task.done() for task in workers)
 
 
+async def a_worker_keeps_more_than_its_capacity_of_what_was_accepted():
+    sender, worker = ChannelLayer(capacity=30), ChannelLayer(capacity=10)  # as if three nodes had accepted ten each
+    for number in range(30):
+        await sender.send("crowded", {"n": number})
+    assert [(await worker.receive("crowded"))["n"] for _ in range(30)] == list(range(30))
+
+
+async def a_worker_that_ends_gives_back_what_it_has_not_read():
+    layer = ChannelLayer()
+    for number in range(5):
+        await layer.send("shared", {"n": number})
+    assert await layer.receive("shared") == {"n": 0}
+    channel_layer._hubs.close()  # as at an exit. A stop would end the node in memory too
+    assert [(await layer.receive("shared"))["n"] for _ in range(4)] == [1, 2, 3, 4]
+
+
 async def a_process_that_no_longer_receives_takes_no_messages():
     done, cancelled, worker = layers = [ChannelLayer(prefix="once") for _ in range(3)]
     for layer in layers:
@@ -252,6 +268,8 @@ if __name__ == "__main__":
         another_process_changes_the_groups_of_a_channel,
         a_full_channel_refuses_sends_and_drops_those_of_groups,
         a_named_channel_waits_for_a_worker_and_gives_each_message_to_one,
+        a_worker_keeps_more_than_its_capacity_of_what_was_accepted,
+        a_worker_that_ends_gives_back_what_it_has_not_read,
         a_process_that_no_longer_receives_takes_no_messages,
         a_worker_that_cancels_its_reads_gets_all_in_order,
         a_change_of_a_large_group_follows_the_messages_before_it,

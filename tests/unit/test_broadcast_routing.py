@@ -215,6 +215,42 @@ def test_messages_for_one_listener_outlast_a_listener_that_leaves_meanwhile():
     assert [data[0] for data in second.got] == list(range(12))
 
 
+def accepted(net, node, count, size):
+    """Send messages for one listener until the node refuses one. Returns their numbers."""
+    for number in range(count):
+        try:
+            net[node].send_to_one("work", bytes([number]) * size, 100, 60.0, net.now)
+        except Overloaded:
+            return list(range(number))
+        net.run()
+    return list(range(count))
+
+
+@pytest.mark.parametrize("stuck", ["the sender's process", "a process elsewhere", "its node"])
+def test_a_stuck_listener_makes_the_sender_refuse_and_loses_nothing(stuck):
+    net = Net()
+    worker, _ = net.listen("a" if stuck == "the sender's process" else "b", "work")
+    net.send("a", "other", b"")
+    net.run()
+    worker.has_room, net.paused = stuck == "its node", {"b"} if stuck == "its node" else set()
+    sent = accepted(net, "a", 100, 1 << 20)
+    assert 15 <= len(sent) < 30
+    net.run(2 * routing.MAX_WAIT)
+    worker.has_room, net.paused = True, set()
+    net.run()
+    assert [data[0] for data in worker.got] == sent
+
+
+def test_a_node_that_stops_leaves_its_messages_for_one_listener_to_another():
+    net = Net()
+    sent = accepted(net, "a", 5, 1)
+    net["a"].close(net.now)
+    net.run()
+    worker, _ = net.listen("c", "work")
+    net.run(1)
+    assert [data[0] for data in worker.got] == sent
+
+
 @pytest.mark.parametrize("seed", range(40))
 def test_each_listener_gets_a_senders_messages_once_and_in_order_or_learns_of_a_gap(seed):
     net, rng, listeners = Net(), random.Random(seed), []

@@ -176,7 +176,9 @@ class Hub:
                 return message.number == latest or self.deliver(LiveMissed({message.name: 1}))
         born = time.monotonic() - (max(0.0, time.time() - message.time) if message.time else 0.0)
         sinks = self._sinks.get(message.name, {})
-        if self._working or len(sinks) > FEW_READERS or sum(sink.readers for sink in tuple(sinks)) > FEW_READERS:
+        if not message.sender:  # it has one reader and no other copy, so it must not meet a full backlog
+            self._put(message, born)
+        elif self._working or len(sinks) > FEW_READERS or sum(sink.readers for sink in tuple(sinks)) > FEW_READERS:
             self._defer(message, born)
         else:
             self._put(message, born)
@@ -287,6 +289,7 @@ class Inbox:
     """
 
     readers = 1
+    _drops = True  # whether `put` keeps the limits
 
     def __init__(self, hub: Hub, capacity: int, max_age: float, keeps_oldest: bool = False) -> None:
         self.hub, self._capacity, self._max_age, self._keeps_oldest = hub, capacity, max_age, keeps_oldest
@@ -314,7 +317,7 @@ class Inbox:
             messages, dropped = self._messages, self._expire()
             messages.append((data, born))
             self._bytes += len(data)
-            while len(messages) > self._capacity or self._bytes > MAX_QUEUED:
+            while self._drops and (len(messages) > self._capacity or self._bytes > MAX_QUEUED):
                 self._bytes -= len((messages.pop() if self._keeps_oldest else messages.popleft())[0])
                 dropped += 1
             waiters, self._waiters = self._waiters, []
@@ -408,10 +411,13 @@ class Inbox:
             self.hub.remove(name, self)
             self.clear()
 
-    def clear(self) -> None:
+    def clear(self) -> list[tuple[bytes, float]]:
+        """Remove the messages that wait, and return each with the time of its birth."""
         with self._lock:
+            messages = [*self._messages]
             self._messages.clear()
             self._bytes = 0
+        return messages
 
     def end(self, error: CoterieError | None) -> None:
         with self._lock:
