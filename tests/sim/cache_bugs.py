@@ -12,6 +12,7 @@ from coterie.actors.errors import Indeterminate
 from coterie.actors.memory import cache, cache_calls
 from coterie.actors.memory.cache import Keeper
 from coterie.actors.memory.cache_calls import Caller
+from coterie.actors.memory.cache_file import Moment, Position
 from coterie.actors.memory.cache_store import Store
 from tests.sim.state.bugs import Patch
 
@@ -109,7 +110,38 @@ def cache_keeps_entries_beside_old_nodes() -> Patch:
     return Keeper, "set_view", set_view
 
 
+def cache_file_fits_any_log() -> Patch:
+    """A file whose deletion was lost comes back after a crash."""
+    return Position, "__ne__", lambda self, other: False
+
+
+def cache_file_ignores_the_downtime() -> Patch:
+    return Moment, "since", lambda self, earlier: 0.0
+
+
+def cache_file_trusts_the_wall_clock() -> Patch:
+    """Keys outlive their ttl if the clock is set back during a restart."""
+    return Moment, "since", lambda self, earlier: self.wall - earlier.wall
+
+
+def cache_file_lacks_sessions() -> Patch:
+    """An increment whose answer was lost counts again after the restart."""
+    original = Keeper.save
+    return Keeper, "save", lambda self, now: self._sessions.clear() or original(self, now)
+
+
+def cache_is_not_saved_before_it_serves() -> Patch:
+    """A node that stops during its first election loses what it has loaded."""
+    original = Keeper.can_save
+    return Keeper, "can_save", lambda self, term: term == self._term and original(self, term)
+
+
 BROKEN = {
+    cache_file_fits_any_log: "lie",
+    cache_file_ignores_the_downtime: "expiry",
+    cache_file_trusts_the_wall_clock: "expiry",
+    cache_file_lacks_sessions: "count",
+    cache_is_not_saved_before_it_serves: "kept",
     cache_answers_without_a_proof: "lie",
     cache_request_joins_an_earlier_proof: "lie",
     cache_survives_its_term: "lie",

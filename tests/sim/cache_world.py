@@ -3,10 +3,12 @@
 The model gives only what the world `raft` checks: one leader in a term, proofs of leadership, and leases that end before the next term.
 Nodes learn of terms late or never. Messages arrive long after their stream or their call has ended, and each clock has its own speed.
 A third of the seeds have planned handovers and nothing else. In those, the cache must forget nothing.
+A fifth of the seeds have a sole voter, which saves its cache at each stop, and crashes at each step of that.
 """
 
 from __future__ import annotations
 
+import io
 import math
 from collections.abc import Callable
 from functools import partial
@@ -16,10 +18,11 @@ from unittest import mock
 import attrs
 
 from coterie.actors.errors import CoterieError, DeadlineExceeded, Indeterminate, InvalidRequest, VersionMismatch
-from coterie.actors.memory import cache
+from coterie.actors.memory import cache, cache_file
 from coterie.actors.memory import cache_messages as wire
 from coterie.actors.memory.cache import HANDOVER, CacheCore, View
 from coterie.actors.memory.cache_calls import Caller, Steps
+from coterie.actors.memory.cache_file import Moment, Position
 from coterie.actors.memory.cache_messages import CacheChange, Operation
 from tests.histories.cache import lies
 from tests.sim.kernel import Kernel
@@ -35,6 +38,8 @@ Action = Callable[[], object]
 
 
 def size_of(seed: int) -> int:
+    if seed % 5 == 4:
+        return 1
     return 5 if seed % 4 == 3 else 3
 
 
@@ -433,8 +438,92 @@ class CacheWorld:
                     self.kernel.fail(f"kept: {call} has missed")
 
 
+class SoleVoterWorld(CacheWorld):
+    """One node, whose runs pass the real `cache_file` to each other. In calm seeds, all its stops are clean."""
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed, 1)
+        self.troubles = [trouble for trouble in self.troubles if trouble != "late proofs"]  # those need a second node
+        self.file = b""
+        self.boots, self.wall_offset = 0, 1e9
+
+    def _moment(self, node: Node) -> Moment:
+        return Moment(node.clock(), f"boot {self.boots}", self.wall_offset + self.kernel.now)
+
+    def _happens(self, what: str, chance: float) -> bool:
+        if happens := self.faulty() and self.kernel.chance(chance):
+            self.kernel.note("n0", what)
+            self.kernel.seen[what] += 1
+        return happens
+
+    def elect(self, node: Node, transfer: bool = False) -> None:
+        if not self.term:
+            super().elect(node)
+        elif self.leader is not None and self.kernel.now < FAULTS_END:  # an answer was lost
+            self._stop()
+
+    def _fault(self) -> None:
+        if self.kernel.now < FAULTS_END - 1.5:
+            self.kernel.after(self.kernel.between(1.0, 2.0) if self.calm else self.kernel.between(0.3, 1.5), self._fault)
+            if self.leader is not None:
+                self._crash() if self._happens("crashes", 0.2) else self._stop()
+
+    def _stop(self) -> None:
+        kernel, node = self.kernel, self.running[0]
+        node.core.set_view(View(), node.clock())
+        node.core.close()
+        node.up = False
+        self.file = b"".join(cache_file.save(node.core.keeper, Position("n0", self.term, self.term), self._moment(node)))
+        kernel.seen["caches saved"] += bool(self.file)
+        if self.file and self._happens("crashes while saving", 0.2):
+            self.file = self.file[: kernel.random.randrange(len(self.file))] + bytes(kernel.random.choice((0, 64)))
+        self._crash()
+
+    def _crash(self) -> None:
+        """End the node's process. Requests wait for the next one."""
+        kernel, before = self.kernel, self.running[0]
+        downtime = kernel.between(0.01, 0.4)
+        before.up, self.leader = False, None
+        node = self.nodes["n0"] = Node(self, "n0")
+        self.running = [node]
+        if rebooted := kernel.chance(0.3):
+            self.boots += 1
+        else:
+            node.clock = before.clock
+        if self._happens("clocks set back", 0.3):  # after a reboot, nobody can notice a smaller step
+            self.wall_offset -= kernel.between(100.0, 200.0) if rebooted else kernel.between(0.0, 1.0)
+        node.paused_until = kernel.now + downtime
+        node.do(partial(self._load, node))
+        if self.calm:  # a link sends again what the old node has not read
+            before.up = True
+
+    def _load(self, node: Node) -> None:
+        kernel, file = self.kernel, self.file
+        # The deletion may be lost, as if an older version ran in between. The position alone must be enough.
+        self.file = file if self._happens("files not deleted", 0.4) else b""
+        if file:
+            problem = cache_file.load(node.core.keeper, io.BytesIO(file).read, Position("n0", self.term, self.term), self._moment(node))
+            kernel.note("n0", "loads", problem)
+            kernel.seen["caches refused or cut short" if problem else "caches loaded"] += 1
+        kernel.after(0.001, partial(self._campaign, node))
+
+    def _campaign(self, node: Node) -> None:
+        if self._happens("crashes while loading", 0.1):
+            self._crash()
+            return
+        if self.kernel.now < FAULTS_END and self.kernel.chance(0.15):
+            self.kernel.seen["stops before serving"] += 1
+            self.term += self.kernel.chance(0.5)  # Raft may have begun its term
+            self._stop()
+            return
+        self.term += 1
+        self.leader = node
+        node.tell(View(self.term), 0.0)
+        self._announce(node)
+
+
 def run(seed: int, nodes: int = 0) -> CacheWorld:
     """Run one seed; raises InvariantViolated if a promise is broken."""
-    world = CacheWorld(seed, nodes)
+    world = SoleVoterWorld(seed) if (nodes or size_of(seed)) == 1 else CacheWorld(seed, nodes)
     world.run()
     return world

@@ -225,6 +225,14 @@ RARE: Final = {"publish": frozenset({"servers rolled back"}), "founding": frozen
 CACHE: Final = {
     "leaders": ("elections", "transfers", "parts handed over", "handovers broken off", "proofs that arrive after the term"),
     "faults": ("pauses", "partitions", "crashes", "streams broken off", "calls interrupted", "answers after their call"),
+    "restarts": (
+        "caches saved",
+        "caches loaded",
+        "caches refused or cut short",
+        "crashes while saving",
+        "crashes while loading",
+        "clocks set back",
+    ),
     "calls": ("hits", "evictions", "calls refused for old nodes", *(f"calls with the outcome {name}" for name in ("ok", "no", "unknown"))),
 }
 
