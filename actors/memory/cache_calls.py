@@ -43,6 +43,8 @@ FIRST_PAUSE, LONGEST_PAUSE = 0.005, 0.1  # seconds between two attempts
 SLOWER: Final = 0.9  # the leader's clock runs at least at this share of the speed of ours, as Raft's lease assumes
 FASTER: Final = 1.25  # and at most at this multiple
 
+NEVER_FORMED: Final = "a new cluster waits for three replicas; on one host, set COTERIE_HOSTS=localhost or bootstrap_expect=1"
+
 _REFUSED: Final = -1  # the link has refused the attempt, and would refuse the next one
 
 
@@ -135,6 +137,8 @@ class Caller:
                 raise Indeterminate(
                     f"cache {operation.cache!r}: no answer within {timeout:g} s, and the change may have taken effect: {value}"
                 )
+            if outcome == NO_LEADER and not self._stamp[0]:  # this process has never heard of a leader
+                value = f"{value} ({NEVER_FORMED})"
             raise _error(outcome, value, operation)
         finally:
             with self._lock:
