@@ -399,7 +399,7 @@ class Supervisor(Actor[SupervisorMessage]):
     def _with_whole_cache(
         self, respond: Callable[[Any, LightFuture], None], message: Leave | TransferLeadership, reply: LightFuture
     ) -> None:
-        """Respond to a request that may end this node's leadership, once the cache has arrived.
+        """Delay a request that ends this node's leadership until the cache is here.
 
         The next leader gets only what this node has.
         """

@@ -368,7 +368,7 @@ class Keeper:
         return part
 
     def _next_part(self, since: float, now: float) -> bytes:
-        """Remove sessions and entries, and return them with expiries that count from `since`."""
+        """Remove and return the next part, whose expiries count from `since`."""
         sessions: list[object] = []
         entries: list[object] = []
         count = size = 0
@@ -402,7 +402,7 @@ class Keeper:
     # -- the restart of a sole voter ------------------------------------------------------------------------------------------
 
     def can_save(self, term: int) -> bool:
-        """Return whether this keeper has anything, and nobody else can have led up to `term`."""
+        """Return whether there are entries, and no other node has led up to `term`."""
         # After a load, only this node can win the next term. It may have done so without this keeper knowing.
         latest = self._term + 1 if self._loaded else self._term
         return self._has_parts and not self._sealed and term <= latest
@@ -414,7 +414,7 @@ class Keeper:
             yield self._next_part(now, now)
 
     def load(self, term: int, parts: Iterable[bytes], downtime: float, now: float) -> bool:
-        """Take the parts that `save` has yielded in `term`. Returns whether all were there."""
+        """Take the parts that were saved in `term`. Returns whether all were there."""
         self._forget()  # draws an epoch, for a file that ends among the sessions
         self._term = term
         self._loaded = True

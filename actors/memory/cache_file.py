@@ -48,7 +48,7 @@ class Moment(NamedTuple):
     wall: float
 
     def since(self, earlier: Moment) -> float:
-        """Return the seconds that have passed. In doubt, too many: no key may outlive its ttl."""
+        """Return the seconds that have passed, and in doubt too many."""
         by_wall = self.wall - earlier.wall
         if self.boot and self.boot == earlier.boot and self.now >= earlier.now:
             # The wall clock may have been set back, and the other one stands still in a paused virtual machine.
@@ -57,7 +57,7 @@ class Moment(NamedTuple):
 
 
 def save(keeper: Keeper, position: Position, moment: Moment) -> Iterator[bytes]:
-    """Empty the keeper, and yield the pieces of the file. Yields none if there is nothing to keep."""
+    """Empty the keeper, and yield the pieces of the file, if there is one."""
     if keeper.can_save(position.term):
         yield MAGIC
         yield from _framed([pack((position, moment))], keeper.save(moment.now))

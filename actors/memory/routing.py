@@ -270,7 +270,7 @@ class Router:
                 self._take(name)
 
     def _give_to_one(self, takers: Sequence[Receiver | Outlet], kept: _Waiting, now: float) -> bool:
-        """Pass a message to the next of the takers that has room. Returns False if none has."""
+        """Pass a message to the next taker with room. Returns False if none has any."""
         first = next(self._turns) if takers else 0
         for turn in range(first, first + len(takers)):
             taker = takers[turn % len(takers)]

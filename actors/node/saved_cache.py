@@ -68,7 +68,7 @@ class SavedCache:
             self._notes.info("the cache begins with its %d saved keys", keeper.status().keys)
 
     def save(self, keeper: Keeper) -> None:
-        """Move the entries of a keeper that no longer serves into the file. The log must be closed."""
+        """Move a stopped keeper's entries into the file. The log must be closed."""
         if keeper.idle:
             return
         try:

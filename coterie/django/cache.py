@@ -160,7 +160,7 @@ class Cache(BaseCache):
         return [key for key in data if encoded[key] in failed]
 
     def _put(self, items: Mapping[bytes, bytes], timeout: Any) -> Collection[bytes]:
-        """Store values, and skip those that are too large. Returns the keys that have failed."""
+        """Store the values that are not too large. Returns the keys that have failed."""
         ttl = self.get_backend_timeout(timeout)
         refused: dict[bytes, str] | None = self._change(lambda client: client.put_fitting(self._name, items, ttl), while_old={})
         if refused is None:

@@ -44,6 +44,7 @@ def read(listener, count):
     return [listener.get(WAIT) for _ in range(count)]
 
 
+@pytest.mark.smoke
 def test_all_listeners_get_the_messages_of_a_sender_in_order(nodes):
     before = nodes["n1"].status().last_index
     nodes["n2"].broadcast("order", "too early")

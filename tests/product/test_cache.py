@@ -53,6 +53,7 @@ def client_of(node: Cluster, kind=Cluster):
     return kind(hosts=f"127.0.0.1:{port - 4}", secret=SECRET, request_timeout=WAIT)
 
 
+@pytest.mark.smoke
 def test_all_nodes_and_clients_share_the_values(nodes):
     with client_of(nodes["n3"]) as client:
         here, there = nodes["n2"].cache("prices", Price), client.cache("prices", Price)
@@ -71,13 +72,14 @@ def test_all_nodes_and_clients_share_the_values(nodes):
 def test_many_keys_and_large_values_take_several_requests(nodes):
     cache = nodes["n2"].cache("many", bytes)
     items = {f"small {number}": b"%d" % number for number in range(2500)} | {
-        f"large {number}": bytes([number]) * MIB for number in range(4)
+        f"large {number}": bytes([number]) * 2 * MIB for number in range(4)
     }
     cache.put_many(items)
     assert cache.get_many(["absent", *items]) == items
     assert (cache.delete_many([*items, "absent"]), cache.get_many(items), cache.get_many([])) == (len(items), {}, {})
 
 
+@pytest.mark.long
 def test_the_largest_values_pass_clients_and_handovers(nodes):
     items = {str(number): bytes([number]) * 16 * MIB for number in range(5)}  # more than the backlog of a stream
     leader, follower = nodes.leader, nodes.followers[0]

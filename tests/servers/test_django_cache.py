@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.servers.support import output_of
 
 PROGRAM = """
@@ -71,6 +73,7 @@ print("done")
 """
 
 
+@pytest.mark.smoke
 def test_the_backend_has_the_whole_api_and_only_misses_beside_old_nodes(tmp_path: Path) -> None:
     assert output_of(tmp_path, "import django.test.utils\n" + PROGRAM).split()[-1] == "done"
 

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import math
 import random
+from collections import deque
 
+import msgpack
 import pytest
 
 from coterie import DeadlineExceeded, Indeterminate, NoQuorum
 from coterie.actors.memory import cache_messages as wire
-from coterie.actors.memory.cache import Keeper, View
+from coterie.actors.memory.cache import HANDOVER, PARTS_AHEAD, REQUESTS, CacheCore, Keeper, View
 from coterie.actors.memory.cache_calls import PROBE_TIMEOUT, READ_OUTAGE, READ_TIMEOUT, Caller
 from coterie.actors.memory.cache_store import ENTRY_BYTES, PREFIX, SPACE_BYTES, Store
+from coterie.transport.stream import BACKLOG_BYTES
 
 NO_LEADER = wire.refusal(wire.NO_LEADER, "no leader")
 
@@ -123,6 +126,56 @@ def test_an_interrupted_change_can_t_follow_a_later_one_of_its_process():
     finish(new)
     answer(late)
     assert finish(caller.get("c", [b"k"])) == [b"new"]
+
+
+class Pair:
+    """A leader with large values, and the stream of a follower to it."""
+
+    def __init__(self, count: int) -> None:
+        self.leader, self.follower = (CacheCore(name, 1 << 30, self, random.Random(0)) for name in "ab")
+        self.leader.set_view(View(1, "a", leads=True), 0.0)
+        self.follower.set_view(View(1, "a"), 0.0)
+        self.requests, self.value = deque(), bytes(wire.MAX_VALUE)
+        for number in range(count):
+            self.leader.keeper.store.put("c", b"%d" % number, self.value, math.inf, 0.0)
+
+    def open(self, method, member, on_message, on_closed):
+        self.on_message = on_message
+        return self
+
+    def send(self, message):
+        self.requests.append(message)
+
+    def run(self):
+        """Let each side read as late as possible."""
+        while self.requests:
+            assert sum(map(len, self.requests)) < BACKLOG_BYTES
+            answers = []
+            while self.requests:
+                self.leader.serve(REQUESTS, self.requests.popleft(), answers.append, 0.0, lease=1)
+            assert sum(map(len, answers)) < BACKLOG_BYTES
+            for answer in answers:
+                self.on_message(answer, 0.0)
+
+
+def test_large_reads_and_changes_fit_into_the_backlog_of_their_stream():
+    pair, caller, found, refused = Pair(1), Caller(1, lambda: 0.0), [], []
+    read = next(caller.get("c", [b"absent", b"0"])).data
+    change = next(caller.change(wire.Operation(wire.PUT, "c", [b"k"], [pair.value]), 5.0)).data
+    for _ in range(5):
+        pair.follower.request(lambda answer: found.append(msgpack.unpackb(answer)[1] == [None, pair.value]), False, read, 0.0, 0)
+        pair.follower.request(lambda answer: refused.append(msgpack.unpackb(answer)[0]), True, change, 0.0, 0)
+    pair.run()
+    assert (found, refused) == ([True] * 5, [wire.STALE] * 5)
+    assert (pair.leader.keeper.hits, pair.leader.keeper.misses) == (5, 5)
+
+
+def test_the_parts_of_a_handover_fit_into_the_backlog_of_their_stream():
+    pair, parts = Pair(PARTS_AHEAD), []
+    for _ in range(2 * PARTS_AHEAD):
+        pair.leader.serve(HANDOVER, (1).to_bytes(8), parts.append, 0.0, lease=0)
+        assert sum(map(len, parts[-PARTS_AHEAD:])) < BACKLOG_BYTES
+    assert sum(len(msgpack.unpackb(part)[2]) for part in parts) == PARTS_AHEAD
 
 
 def test_only_the_first_calls_of_an_outage_wait():

@@ -65,14 +65,14 @@ class CacheClient:
         return self._caller().get(cache, keys, timeout)
 
     def put(self, cache: str, items: Mapping[bytes, bytes], ttl: float | None, timeout: float | None = None) -> Steps[None]:
-        """Store values. Deletes the keys of those that are too large, then raises PayloadTooLarge."""
+        """Like `put_fitting`, but then raises PayloadTooLarge for a deleted key."""
         for key, reason in (yield from self.put_fitting(cache, items, ttl, timeout)).items():
             raise too_large(cache, key, reason, "the key is now absent")
 
     def put_fitting(
         self, cache: str, items: Mapping[bytes, bytes], ttl: float | None, timeout: float | None = None
     ) -> Steps[dict[bytes, str]]:
-        """Store values, and delete the keys of those that are too large. Returns {key: reason} for these."""
+        """Store values. Deletes the keys of too large ones, and returns {key: reason}."""
         small = {key: value for key, value in items.items() if len(value) <= wire.SMALL_VALUE}
         refused: dict[bytes, str] = {}
         for key, value in items.items():

@@ -15,6 +15,8 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final, Literal, Protocol, TypeVar
 
+import pykka
+
 from coterie.actors.errors import CoterieError, InvalidRequest
 from coterie.actors.memory.live_messages import (
     EVERY_NAME,
@@ -37,6 +39,7 @@ N = TypeVar("N", int, float)
 
 MAX_SENDERS: Final = 16_384  # whose latest number a process remembers
 FEW_READERS: Final = 8  # of a message that the connection's thread passes on itself
+END_PATIENCE: Final = 2.0  # seconds for which paused listeners wait for their last messages
 OVERHEAD: Final = 1024  # bytes that a message in the backlog costs besides its data
 
 
@@ -232,6 +235,9 @@ class Hub:
         """End all listeners. See `Sink.end`."""
         if self.forks != forks.count:
             return
+        if error is None and self._paused and not self.ended:
+            with contextlib.suppress(CoterieError, pykka.Timeout, pykka.ActorDeadError):
+                self.ask(LiveDropped(0)).get(timeout=END_PATIENCE)  # its answer follows the messages that are on their way
         with self._lock:
             self.ended, ended, self._sinks, self._registered = True, self._sinks, {}, {}
             self.link.ask(StopListening(None, self), block=False)
