@@ -8,9 +8,9 @@ from __future__ import annotations
 import re
 from typing import Final
 
-# Control characters, line separators, overrides of the writing direction, and lone surrogates.
+# Control characters, line separators, marks and overrides of the writing direction, and lone surrogates.
 # Not all that `str.isprintable` rejects: ordinary Persian text and emoji contain joiners.
-_UNSAFE: Final = re.compile("[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+_UNSAFE: Final = re.compile("[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u206f\ud800-\udfff]")
 _INDENT: Final = "    "
 
 

@@ -162,6 +162,32 @@ def test_the_page_begins_with_failed_jobs(browser: Browser, tmp_path: Path) -> N
         server.close()
 
 
+# Returns whether the 1 of "1 2" is drawn to the left of the 2, in each text of the jobs.
+IN_ORDER = """(() => {
+  const texts = document.createTreeWalker($("jobs"), NodeFilter.SHOW_TEXT), found = []
+  for (let text; text = texts.nextNode();) {
+    const at = text.data.indexOf("1 2"), range = new Range()
+    const left = place => (range.setStart(text, place), range.setEnd(text, place + 1), range.getBoundingClientRect().left)
+    if (at >= 0) found.push(left(at) < left(at + 2))
+  }
+  return found
+})()"""
+
+
+@pytest.mark.long
+@in_a_browser
+def test_the_text_of_users_does_not_reverse_its_neighbours(browser: Browser) -> None:
+    cluster = FakeCluster()
+    names = [f"job{text} 1 2" for text in ("\u202e", "\u2067", "\u200f", "\u061c", " שלום עולם", " می\u200cشود")]
+    cluster.answers[Status] = attrs.evolve(STATUS, jobs=tuple(JobStatus(name, "every 1h", 1, None, 1.0, "", ()) for name in names))
+    cluster.answers[Subscribe] = lambda message: EventStream(message.capacity, lambda: None)
+    with contextlib.closing(HttpServer("127.0.0.1:0", http_app(cluster.service()), "n1")) as server:
+        browser.open(f"http://127.0.0.1:{server.port}/")
+        browser.wait_for(r"job\u202e 1 2", "#jobs")
+        assert browser.run(IN_ORDER) == [True] * len(names)
+        assert names[-1] in browser.text("#jobs")
+
+
 class Shop:
     """Fails on one record, but only on the node that was started first."""
 

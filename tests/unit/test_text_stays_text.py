@@ -15,8 +15,8 @@ from coterie.testing import LocalCluster
 from tests.product.commands import CLUSTERCTL, Program
 from tests.waiting import eventually
 
-HOSTILE = "\x1b[2J\x9b\u202e\nforged"
-SHOWN = r"\x1b[2J\x9b\u202e\nforged"
+HOSTILE = "\x1b[2J\x9b\u200f\u202e\nforged"
+SHOWN = r"\x1b[2J\x9b\u200f\u202e\nforged"
 PERSIAN = "می\u200cشود"  # its joiner is ordinary text
 
 
@@ -119,5 +119,5 @@ def test_the_formatters_escape_the_records_of_the_application():
     error = ValueError(HOSTILE)
     record = logging.LogRecord("shop", logging.ERROR, "shop.py", 1, "order %s", (HOSTILE,), (ValueError, error, None))
     text, line = TextFormatter().format(record), JsonFormatter().format(record)
-    assert is_harmless(text) and text.endswith(f"shop: order {SHOWN}\n    ValueError: \\x1b[2J\\x9b\\u202e\n    forged")
+    assert is_harmless(text) and text.endswith(f"shop: order {SHOWN}\n    ValueError: \\x1b[2J\\x9b\\u200f\\u202e\n    forged")
     assert is_harmless(line) and json.loads(line)["message"] == "order " + HOSTILE
