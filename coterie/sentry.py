@@ -8,6 +8,7 @@ sentry_sdk.init(dsn=…, integrations=[CoterieIntegration()])
 from __future__ import annotations
 
 import contextlib
+import sys
 from collections.abc import Iterator, Mapping
 from concurrent.futures import CancelledError
 from typing import Any, Final
@@ -32,6 +33,7 @@ _TRACE: Final = "sentry-trace"
 _BAGGAGE: Final = "sentry-baggage"  # OpenTelemetry has the header `baggage`
 _ORIGIN: Final = "auto.queue.coterie"
 _sdk: Any = sentry_sdk  # its two versions start spans in different ways
+_scopes: Any = sentry_sdk if hasattr(sentry_sdk, "get_isolation_scope") else sentry_sdk.Scope  # version 2.12 added the functions
 
 
 class CoterieIntegration(Integration):
@@ -45,7 +47,7 @@ class CoterieIntegration(Integration):
     identifier = "coterie"
 
     def __init__(self) -> None:
-        self._base = sentry_sdk.get_isolation_scope()  # has the tags that the application sets next to `init`
+        self._base = _scopes.get_isolation_scope()  # has the tags that the application sets next to `init`
 
     @staticmethod
     def setup_once() -> None:
@@ -69,12 +71,11 @@ class _Hooks:
         if integration is None:
             yield
             return
-        with _own_scope(integration) as scope, contextlib.ExitStack() as span:
-            scope.set_tag(f"coterie.{kind}", run.name)
-            scope.set_tag("coterie.task_id" if kind == "task" else "coterie.run_id", run.id)
-            scope.set_context("coterie", {"name": run.name, "id": run.id, "attempt": run.attempt})
+        tags = {kind: run.name, "task_id" if kind == "task" else "run_id": run.id}
+        with _own_scope(integration, tags) as scope, contextlib.ExitStack() as span:
             with capture_internal_exceptions():
-                span.enter_context(_span(run, kind))
+                scope.set_context("coterie", {"name": run.name, "id": run.id, "attempt": run.attempt})
+                span.enter_context(_harmless(_span(run, kind)))
             try:
                 yield
             except Retry:
@@ -87,12 +88,34 @@ class _Hooks:
 
 
 @contextlib.contextmanager
-def _own_scope(integration: Any) -> Iterator[Any]:
-    with use_isolation_scope(integration._base.fork()) as scope:
-        scope.clear_breadcrumbs()
-        scope.set_user(None)
-        scope.set_new_propagation_context()
+def _own_scope(integration: Any, tags: Mapping[str, str]) -> Iterator[Any]:
+    """Give the block a scope, or None if Sentry fails. That must fail no call."""
+    scope = None
+    with contextlib.ExitStack() as stack:
+        with capture_internal_exceptions():
+            scope = integration._base.fork()
+            stack.enter_context(_harmless(use_isolation_scope(scope)))
+            scope.clear_breadcrumbs()
+            scope.set_user(None)
+            scope.set_new_propagation_context()
+            for name, value in tags.items():
+                scope.set_tag(f"coterie.{name}", value)
         yield scope
+
+
+@contextlib.contextmanager
+def _harmless(context: Any) -> Iterator[None]:
+    """Enter a context of Sentry, whose end may not change the outcome of the block."""
+    context.__enter__()
+    error: tuple[Any, Any, Any] = None, None, None
+    try:
+        yield
+    except BaseException:
+        error = sys.exc_info()
+        raise
+    finally:
+        with capture_internal_exceptions():
+            context.__exit__(*error)
 
 
 @contextlib.contextmanager
@@ -100,9 +123,7 @@ def _around_record(name: str, record: Record) -> Iterator[None]:
     if (integration := sentry_sdk.get_client().get_integration(CoterieIntegration)) is None:
         yield
         return
-    with _own_scope(integration) as scope:
-        for tag, value in {"function": name, "topic": record.topic, "seq": str(record.seq)}.items():
-            scope.set_tag(f"coterie.{tag}", value)
+    with _own_scope(integration, {"function": name, "topic": record.topic, "seq": str(record.seq)}) as scope:
         try:
             yield
         except Exception as error:
@@ -126,7 +147,7 @@ def _span(run: Run, kind: str) -> Any:
         _sdk.traces.continue_trace(incoming)
         attributes |= {"sentry.op": operation, "sentry.origin": _ORIGIN, "sentry.segment.name.source": "task"}
         span = _sdk.traces.start_span(name=run.name, attributes=attributes, parent_span=None)
-    _sdk.get_current_scope().set_transaction_name(run.name, source="task")
+    _scopes.get_current_scope().set_transaction_name(run.name, source="task")
     return span
 
 
@@ -145,6 +166,6 @@ def _report(error: BaseException, scope: Any) -> None:
     with capture_internal_exceptions():
         event, hint = _sdk.utils.event_from_exception(error, mechanism={"type": "coterie", "handled": False}, **_options())
         sentry_sdk.capture_event(event, hint=hint)
-    # coterie logs the error next, in this scope, and version 2 would turn that record into a second event.
-    reported = id(error)
-    scope.add_event_processor(lambda event, hint: None if id((hint.get("exc_info") or (None, None))[1]) == reported else event)
+        # coterie logs the error next, in this scope, and version 2 would turn that record into a second event.
+        reported = id(error)
+        scope.add_event_processor(lambda event, hint: None if id((hint.get("exc_info") or (None, None))[1]) == reported else event)

@@ -30,6 +30,8 @@ def part_of(module: str, packages: frozenset[str]) -> str:
         return SHARED
     if path[0] in ("transport", "proto"):
         return path[0]
+    if path == ["__main__"]:
+        return "coterie/cli"
     if path[0] != "actors":
         return f"coterie/{path[0]}" if path[0] in ("cli", "django") else "coterie"
     if f"coterie.actors.{path[1]}" in packages:

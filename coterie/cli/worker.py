@@ -145,6 +145,8 @@ def _work(cluster: Cluster | AsyncCluster, target: str, over: threading.Event) -
     while not over.wait(min(CHECK_INTERVAL, manager.ping_interval or CHECK_INTERVAL)):
         if failure := _failure(ref):
             raise CommandError(f"the node of {target} failed: {failure}", REFUSED)
+        if functions._children is not None and (failure := functions._children.failure):
+            raise CommandError(f"no child process of {target} has started for a minute: {failure}; start the worker again", REFUSED)
         manager.ping()
     manager.stopping("stopping")
     LOG.info("worker %d is stopping, and its functions have their grace period; a second signal ends it at once", os.getpid())

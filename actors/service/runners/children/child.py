@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _imp
 import contextlib
 import math
 import os
@@ -43,8 +44,7 @@ class Child:
             theirs.setblocking(True)
             descriptors = guards.fileno(), theirs.fileno()
             code = _MAIN.format(path=list(map(str, sys.path)), package=__package__, channel=theirs.fileno())
-            options = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]  # as `multiprocessing` does
-            command = [interpreter(), *(each for each in options if each != "-i"), "-c", code]
+            command = [interpreter(), *_interpreter_options(), "-c", code]
             try:
                 # -S: a `sitecustomize` may start threads. A session of its own: the guard must outlive a kill of the worker's group.
                 self._guard = subprocess.Popen(
@@ -98,6 +98,16 @@ class Child:
     def _close(self) -> None:
         for each in (self.channel, self._lines, self._control):
             each.close()
+
+
+def _interpreter_options() -> list[str]:
+    """Return the options with which this interpreter was started."""
+    options: list[str] = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]  # those that `multiprocessing` passes on
+    for name, value in sys._xoptions.items():
+        options += ["-X", name if value is True else f"{name}={value}"]
+    if getattr(sys.__stdout__, "write_through", False):  # `sys.flags` doesn't have it
+        options.append("-u")
+    return [*(each for each in options if each != "-i"), "--check-hash-based-pycs", _imp.check_hash_based_pycs]
 
 
 def _forget_parent() -> None:

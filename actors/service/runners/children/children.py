@@ -48,7 +48,13 @@ class Children:
 
     def setup(self) -> Setup:
         measures = bool(self.settings.max_memory)
-        return Setup(self._way_to_node(), self._identity, self._application, telemetry.observers(), list(sys.argv), measures)
+        limits = sys.getrecursionlimit(), sys.get_int_max_str_digits()  # the main function may have set them
+        return Setup(self._way_to_node(), self._identity, self._application, telemetry.observers(), list(sys.argv), measures, *limits)
+
+    @property
+    def failure(self) -> str:
+        """See `Pool.failure`."""
+        return next((pool.failure for pool in tuple(self._pools.values()) if pool.failure), "")
 
     def _way_to_node(self) -> Config:
         with self._lock:

@@ -16,6 +16,7 @@ import time
 
 CHECK_INTERVAL = 0.5  # seconds between checks that the worker lives, because a fork of the worker may keep CONTROL open
 SWEEP_PATIENCE = 5.0  # seconds for killed subprocesses to end; one may belong to another user, or wait for a disk
+TRACKER_PATIENCE = 2.0  # seconds for a resource tracker to free what the child has left
 PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
 
 
@@ -37,6 +38,7 @@ def main() -> None:
     except OSError:
         pass  # the worker has ended
     finally:
+        _let_trackers_finish(child)
         _sweep(child)
     with contextlib.suppress(OSError):
         control.sendall(b"killed\n" if code is None else b"%d\n" % code)
@@ -93,6 +95,28 @@ def _reap() -> dict[int, int]:
     return ended
 
 
+def _let_trackers_finish(child: int) -> None:
+    """Kill all but the resource trackers, and let those end.
+
+    Those of `multiprocessing` and joblib free shared memory, semaphores and temporary files once all their users have ended.
+    Only Linux shows us which process is one.
+    """
+    until, pause = time.monotonic() + TRACKER_PATIENCE, 0.001
+    while time.monotonic() < until:
+        living = [each for each, state, parent, group in _processes() if state != b"Z" and (parent == os.getpid() or group == child)]
+        others = [each for each in living if each == child or not _is_tracker(each)]
+        if len(others) == len(living):
+            return
+        for each in others:
+            with contextlib.suppress(OSError):
+                os.kill(each, signal.SIGKILL)
+        time.sleep(pause := min(2 * pause, 0.05))
+
+
+def _is_tracker(process: int) -> bool:
+    return b".resource_tracker import main" in _read(f"/proc/{process}/cmdline")
+
+
 def _sweep(child: int) -> None:
     """Kill the child's group, and each process that we inherit, until none is left."""
     with contextlib.suppress(OSError):
@@ -108,12 +132,23 @@ def _sweep(child: int) -> None:
 
 
 def _own_children() -> list[int]:
-    found, me = [], os.getpid()
+    return [each for each, _, parent, _ in _processes() if parent == os.getpid()]
+
+
+def _processes() -> list[tuple[int, bytes, int, int]]:
+    """Return the id, state, parent and group of each process. Only Linux has them."""
+    found = []
     for name in filter(str.isdigit, os.listdir("/proc") if sys.platform == "linux" and os.path.isdir("/proc") else ()):  # noqa: PTH112, PTH208
-        with contextlib.suppress(OSError, IndexError), open(f"/proc/{name}/stat", "rb") as stat:  # noqa: PTH123 - pathlib is slow to import
-            if int(stat.read().rpartition(b")")[2].split()[1]) == me:
-                found.append(int(name))
+        fields = _read(f"/proc/{name}/stat").rpartition(b")")[2].split()
+        if fields:  # otherwise it has just ended
+            found.append((int(name), fields[0], int(fields[1]), int(fields[2])))
     return found
+
+
+def _read(path: str) -> bytes:
+    with contextlib.suppress(OSError), open(path, "rb") as file:  # noqa: PTH123 - pathlib is slow to import
+        return file.read()
+    return b""
 
 
 if __name__ == "__main__":

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import faulthandler
+import io
 import os
 import queue
 import resource
@@ -64,6 +65,10 @@ def main(descriptor: int) -> None:
     if not isinstance(setup := channel.receive(), Setup):
         return
     sys.argv[:] = setup.argv
+    sys.setrecursionlimit(setup.recursion_limit)
+    sys.set_int_max_str_digits(setup.max_str_digits)
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(line_buffering=True)  # a kill would lose the buffer, and with it the last words of the function
     role.become_child(setup.cluster, setup.node)
     try:
         forwarding, loader = Forwarding(setup.observers, channel.send), Loader()
@@ -108,6 +113,7 @@ class _Child:
         self._current: _Current | None = None
         self._last = False
         self._pid = os.getpid()
+        self._guard = os.getppid()
 
     def serve(self, memory: Callable[[], int]) -> None:
         signal.signal(signal.SIGTERM, self._terminated)
@@ -164,7 +170,8 @@ class _Child:
             elif (current := self._current) is not None and current.token == message.token:
                 current.stop = message
                 current.pass_on_stop()
-        os.killpg(self._pid, signal.SIGKILL)  # the worker has ended, and our guard may have been killed with it
+        # The worker has ended. Our guard ends the subprocesses and frees their shared memory, unless it was killed too.
+        (os.kill if os.getppid() == self._guard else os.killpg)(self._pid, signal.SIGKILL)
 
     # -- in any thread of the function ------------------------------------------------------------------------------------------
 

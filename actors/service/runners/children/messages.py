@@ -24,6 +24,8 @@ class Setup(NamedTuple):
     observers: Observers
     argv: list[str]
     measures: bool  # whether the worker limits its memory
+    recursion_limit: int
+    max_str_digits: int
 
 
 class Lease(NamedTuple):

@@ -48,6 +48,7 @@ LATE: Final = 1.0  # seconds for this process to act on a timeout, before the gu
 SLOW_START: Final = 60.0  # seconds after which the log reports an import that hangs
 FIRST_PAUSE: Final = 0.5  # seconds after a child that has failed to start; doubles up to `LAST_PAUSE`
 LAST_PAUSE: Final = 30.0
+GIVE_UP_AFTER: Final = 60.0  # seconds; see `Pool.failure`
 STABLE: Final = 2.0  # seconds; a child that dies earlier without a call counts as one that can't start
 LINGER: Final = 10.0  # seconds for which a child that was added for a waiting function stays, since the next may wait soon
 
@@ -110,6 +111,10 @@ class Pool:
     Args:
         size: How many children to keep. 0: start one whenever a call finds none idle, as for jobs, which have no slots.
         resized: Gets the number of children that are ready or busy. A lower number arrives before the ending that causes it.
+
+    Attributes:
+        failure: Why no child has started for `GIVE_UP_AFTER`, although earlier ones did, or "". Only a new worker may help then,
+            for example after a deploy has removed the files of this one.
     """
 
     def __init__(self, blueprint: Blueprint, size: int, resized: Callable[[int], object] = lambda slots: None) -> None:
@@ -123,6 +128,9 @@ class Pool:
         self._waited_at = -math.inf
         self._closed = threading.Event()
         self._warned_of_memory = False
+        self.failure = ""
+        self._has_started = False
+        self._failing_since = math.inf
         for _ in range(size):
             self._grow()
 
@@ -230,6 +238,8 @@ class Pool:
         while True:
             failure = self._run_one()
             with self._lock:
+                if failure is not None:
+                    self._note_failure(failure)
                 if failure is not None and self._queued:
                     work = self._queued.popleft()
                     work.ended(work.invocation.crashed(ChildCrashed(f"no child process can start: {failure.error}\n{failure.traceback}")))
@@ -243,6 +253,12 @@ class Pool:
             self._log.error("no child process for process=True can start: %s; trying again in %g s%s", failure.error, pause, details)
             self._closed.wait(pause)
             pause = min(2 * pause, LAST_PAUSE)
+
+    def _note_failure(self, failure: CannotStart) -> None:
+        now = time.monotonic()
+        self._failing_since = min(self._failing_since, now)
+        if self._has_started and now - self._failing_since >= GIVE_UP_AFTER:
+            self.failure = failure.error
 
     def _run_one(self) -> CannotStart | None:
         """Start a child, and serve it until its end. Returns why it was of no use, if so."""
@@ -312,6 +328,9 @@ class Pool:
                 text = "a new child process uses %d MB, more than max_memory, so each task needs a new one; raise max_memory"
                 self._log.warning(text, message.memory // 10**6)
             member.ready_at = time.monotonic()
+            self.failure = ""
+            self._has_started = True
+            self._failing_since = math.inf
             if not member.doomed:
                 self._free(member)
             self._count()

@@ -14,10 +14,13 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 
+from coterie.actors.errors import describe
 from coterie.actors.process.telemetry import Spanned, export, forward_spans
+from coterie.actors.service.runners.children import log_files
 from coterie.actors.tracing import TRACING
 from coterie.transport import logs
 
+LOG: Final = logs.Log("coterie.functions")
 FLUSH_TIMEOUT: Final = 2.0  # seconds
 _FORMATTER: Final = logging.Formatter()
 # The options of Sentry that shape an event. The worker's client samples it, filters it and sends it.
@@ -45,19 +48,25 @@ class Observers(NamedTuple):
     Attributes:
         levels: {name of a logger: its level}.
         early: Whether the worker's log was set up before the import, so that `logging.basicConfig` had no effect.
+        files: The log files that the worker rotates.
     """
 
     levels: dict[str, int]
     early: bool
     traces: bool
     sentry: Sentry | None
+    files: tuple[str, ...]
 
 
 class Logged(NamedTuple):
-    """A log record with pickled `fields`. The loggers in `handled` have had it."""
+    """A log record with pickled `fields`. The loggers in `handled` have had it.
+
+    With a `file`, it is only for the handler of that file. See `log_files`.
+    """
 
     fields: dict[str, bytes]
     handled: tuple[str, ...]
+    file: str = ""
 
 
 class Captured(NamedTuple):
@@ -94,6 +103,20 @@ def _chain(logger: logging.Logger) -> Iterator[logging.Logger]:
         yield from _chain(logger.parent)
 
 
+@contextlib.contextmanager
+def _optional(library: str) -> Iterator[None]:
+    """Let a child start although a version of a library doesn't work as expected."""
+    try:
+        yield
+    except Exception as error:  # noqa: BLE001 - tasks matter more
+        LOG.warning("child processes run without %s, because setting it up has failed: %s; upgrade it", library, describe(error))
+
+
+def _global_scope() -> Any:
+    sdk = sys.modules["sentry_sdk"]
+    return (sdk if hasattr(sdk, "get_global_scope") else sdk.Scope).get_global_scope()  # version 2.12 added the function
+
+
 def _sentry_client() -> Any:
     client = getattr(sys.modules.get("sentry_sdk"), "get_client", lambda: None)()
     return client if client is not None and client.is_active() else None
@@ -107,13 +130,20 @@ def observers() -> Observers:
     loggers = [root, *(each for each in tuple(root.manager.loggerDict.values()) if isinstance(each, logging.Logger))]
     early = any(type(handler).__module__ == "coterie.logs" for handler in root.handlers)
     sentry = None
-    if (client := _sentry_client()) is not None:
-        options = {name: _pickled(client.options[name]) for name in _SENTRY_OPTIONS if client.options.get(name) is not None}
-        integrations = [_pickled(each) or _pickled(type(each)) for each in client.options.get("integrations") or ()]
-        scopes = sys.modules["sentry_sdk"].get_global_scope(), getattr(client.integrations.get("coterie"), "_base", None)
-        tags = {name: str(value) for scope in scopes for name, value in dict(getattr(scope, "_tags", {})).items()}
-        sentry = Sentry(options, integrations, tags)
-    return Observers({each.name: each.level for each in loggers if each.level}, early, TRACING.refresh(), sentry)
+    with _optional("Sentry"):
+        sentry = _sentry()
+    levels = {each.name: each.level for each in loggers if each.level}
+    return Observers(levels, early, TRACING.refresh(), sentry, tuple(log_files.rotating()))
+
+
+def _sentry() -> Sentry | None:
+    if (client := _sentry_client()) is None:
+        return None
+    options = {name: _pickled(client.options[name]) for name in _SENTRY_OPTIONS if client.options.get(name) is not None}
+    integrations = [_pickled(each) or _pickled(type(each)) for each in client.options.get("integrations") or ()]
+    scopes = _global_scope(), getattr(client.integrations.get("coterie"), "_base", None)
+    tags = {name: str(value) for scope in scopes for name, value in dict(getattr(scope, "_tags", {})).items()}
+    return Sentry(options, integrations, tags)
 
 
 def deliver(message: Logged | Spanned | Captured | Enveloped) -> None:
@@ -121,7 +151,11 @@ def deliver(message: Logged | Spanned | Captured | Enveloped) -> None:
     if isinstance(message, Spanned):
         export(message)
     elif isinstance(message, Logged):
-        _log(logging.makeLogRecord({name: _unpickled(data) for name, data in message.fields.items()}), message.handled)
+        record = logging.makeLogRecord({name: _unpickled(data) for name, data in message.fields.items()})
+        if message.file:
+            log_files.write(message.file, record)
+        else:
+            _log(record, message.handled)
     elif (client := _sentry_client()) is None:
         return
     elif isinstance(message, Enveloped):
@@ -154,6 +188,9 @@ class _Forwarder(logging.Handler):
         if os.getpid() != self._pid:  # a fork of a function has no channel to the worker
             logging.StreamHandler().emit(record)
             return
+        self.forward(record)
+
+    def forward(self, record: logging.LogRecord, file: str = "") -> None:
         try:
             fields = logs.span_fields() | vars(record) | {"args": None, "exc_info": None}
             if not isinstance(record.msg, dict) or record.args:  # structlog's formatter needs its dict
@@ -161,7 +198,7 @@ class _Forwarder(logging.Handler):
             if record.exc_info:
                 fields["exc_text"] = _FORMATTER.formatException(record.exc_info)
             handled = tuple(logger.name for logger in _chain(logging.getLogger(record.name)) if _handles(logger))
-            self._send(Logged({name: _pickled(value) or _pickled(str(value)) for name, value in fields.items()}, handled))
+            self._send(Logged({name: _pickled(value) or _pickled(str(value)) for name, value in fields.items()}, handled, file))
         except Exception:  # noqa: BLE001 - the `__str__` of a value can raise any exception
             self.handleError(record)
 
@@ -177,6 +214,7 @@ class Forwarding:
         self._worker, self._send, self._handler = worker, send, _Forwarder(send)
         self._set_levels()
         logging.lastResort = self._handler
+        log_files.leave_to_worker(worker.files, self._handler.forward, LOG)
         if worker.early:
             logging.getLogger().addHandler(self._handler)
 
@@ -190,10 +228,11 @@ class Forwarding:
         if not _handles(root := logging.getLogger()):
             root.addHandler(self._handler)
         if self._worker.traces:
-            with contextlib.suppress(ImportError):  # the worker's provider is not that of the SDK
+            with _optional("OpenTelemetry"), contextlib.suppress(ImportError):  # the worker's provider is not that of the SDK
                 forward_spans(self._send)
-        if self._worker.sentry is not None and _sentry_client() is None:
-            self._start_sentry(*self._worker.sentry)
+        with _optional("Sentry"):
+            if self._worker.sentry is not None and _sentry_client() is None:
+                self._start_sentry(*self._worker.sentry)
 
     def _start_sentry(self, pickled: dict[str, bytes], pickled_integrations: list[bytes], tags: dict[str, str]) -> None:
         import sentry_sdk
@@ -216,7 +255,8 @@ class Forwarding:
 
         if _sentry_client() is None:  # unpickling may have imported the module that starts it
             sentry_sdk.init(**options, integrations=integrations, transport=ToWorker)
-            sentry_sdk.get_global_scope().set_tags(tags)
+            for name, value in tags.items():
+                _global_scope().set_tag(name, value)
 
     def _capture(self, event: Any, hint: Any) -> None:
         self._send(Captured(_pickled(event), _pickled(hint["exc_info"][1]) if hint.get("exc_info") else b""))
