@@ -37,7 +37,8 @@ from coterie.actors.errors import CoterieError
 from coterie.actors.handler import HandlerActor, ObjectHandler
 from coterie.actors.messages import Applied, Published, PublishedMany
 from coterie.actors.service.runners.decorators import Decorators
-from coterie.actors.service.runners.definitions import deferred
+from coterie.actors.service.runners.definitions import deferred, eager_mode
+from coterie.actors.service.runners.definitions.eager import EagerTasks
 from coterie.actors.service.runners.functions import Functions
 from coterie.actors.service.runners.topics import TopicFunction
 from coterie.actors.state.commands import Counted, decode_result
@@ -52,7 +53,7 @@ from coterie.maps import Map
 from coterie.stores import Store
 from coterie.transport.addresses import parse_address
 
-__all__ = ["LocalCluster", "LocalNode", "in_memory"]
+__all__ = ["LocalCluster", "LocalNode", "eager", "in_memory"]
 
 FREE_PORT: Final = "127.0.0.1:0"
 TIMEOUT: Final = 20.0  # seconds; long enough for a machine that runs many tests at the same time
@@ -513,6 +514,31 @@ def in_memory(cluster: Cluster | AsyncCluster) -> Iterator[None]:
         if isinstance(cluster, Cluster):
             cluster.stop()  # a request may have started it
         cluster.config = before
+
+
+@contextlib.contextmanager
+def eager(cluster: Cluster | AsyncCluster | LocalCluster, on: bool = True, *, propagate: bool = False) -> Iterator[None]:
+    """Within the block, `enqueue` runs each task at once, in the caller's thread.
+
+    The encoding, the hooks and the retries are the real ones. The tasks need no node, and nothing makes them wait.
+
+        with eager(service.cluster):
+            assert service.add.enqueue(1, 2).result() == 3
+
+    Args:
+        on: False turns the mode off for the block, for example in a Django project with `EAGER`.
+        propagate: Whether `enqueue` raises the exception of a task that fails for good. Otherwise only `result` reports it.
+    """
+    mode = EagerTasks(cluster._functions.tasks, propagate) if on else None
+    before = eager_mode.MODES.get(cluster._task_node)
+    eager_mode.MODES[cluster._task_node] = lambda: mode
+    try:
+        yield
+    finally:
+        if before is None:
+            del eager_mode.MODES[cluster._task_node]
+        else:
+            eager_mode.MODES[cluster._task_node] = before
 
 
 _IN_MEMORY: Final[dict[str, Any]] = {

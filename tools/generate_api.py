@@ -52,7 +52,7 @@ SECTIONS = (
     Section("Logging: `coterie.logs`", "logs.configure logs.JsonFormatter logs.TextFormatter logs.BackgroundHandler logs.QuietLibraries"),
     Section(
         "Tests: `coterie.testing`",
-        "testing.in_memory testing.wait_for_tasks testing.run_delayed_tasks testing.LocalCluster testing.LocalNode",
+        "testing.in_memory testing.eager testing.wait_for_tasks testing.run_delayed_tasks testing.LocalCluster testing.LocalNode",
     ),
 )
 # Classes whose other members are internal, or have a page of their own.

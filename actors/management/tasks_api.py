@@ -83,17 +83,19 @@ def task_document(answer: bytes, role: Role) -> Document:
     if role < Role.OPERATE:
         return _summary(task, role) | dict.fromkeys(("arguments", "result", "headers", "traceback")) | {"hidden": True}
     result = _value(task.result) if task.result else None
+    is_report = task.name.startswith(DJANGO)
+    has_notes = task.state != "succeeded"  # of a failed attempt, in place of a result
     return _summary(task, role) | {
         "arguments": _arguments(task.arguments) if task.arguments else None,  # a task that has succeeded no longer has them
-        "result": result,
+        "result": result if is_report or not has_notes else None,
         "headers": task.headers,
-        "traceback": _traceback(result) if task.name.startswith(DJANGO) else None,
+        "traceback": _traceback(result) if is_report or has_notes else None,
         "hidden": False,
     }
 
 
 def _traceback(result: Any) -> str | None:
-    """Return the traceback of the last attempt in a report of `coterie.django`."""
+    """Return the traceback in the notes of a task, or in a report of Django."""
     try:
         text = result["value"]["attempts"][-1]["traceback"]
     except (LookupError, TypeError):

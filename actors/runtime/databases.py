@@ -2,6 +2,7 @@
 
 Django closes old connections and caches only when a request begins or ends. Without that, a thread keeps a broken connection forever.
 Its other state, such as language and time zone, is in context variables, so each call needs a context of its own.
+That context would lose the thread's cache backends with their connections, so `_Backends` carries them from call to call.
 Django is never imported here, so other applications pay nothing.
 """
 
@@ -9,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import sys
+import threading
 from collections.abc import Awaitable
 from concurrent.futures import Future
 from types import TracebackType
@@ -24,6 +26,51 @@ T = TypeVar("T")
 _queued: Final[list[Future[None]]] = []  # the latest call in the thread of `sync_to_async`
 forks.reset_after_fork(_queued.clear)
 
+# Where Django keeps an object for each thread and alias, in a context variable. Its databases are in real thread-local storage.
+_HANDLERS: Final = (
+    ("django.core.cache", "caches"),
+    ("django.tasks", "task_backends"),
+    ("django_tasks", "task_backends"),
+    ("django_tasks", "tasks"),
+)
+MAX_IDLE: Final = 64  # sets of backends that one thread keeps; an event loop needs one for each coroutine that runs at a time
+
+
+class _Backends:
+    """The backends that one call uses alone, and then leaves to its thread's next."""
+
+    _idle = threading.local()  # `sets` has those that no call uses
+
+    def __init__(self) -> None:
+        self._forks = forks.count
+        self._objects: dict[Any, tuple[object, dict[str, object]]] = {}  # {handler: (its storage, {alias: backend})}
+
+    @classmethod
+    def take(cls) -> _Backends | None:
+        """Give idle backends to the caller's context. Returns None if it has its own."""
+        if any(_opened(*each) for each in _HANDLERS):
+            return None
+        try:
+            backends: _Backends = vars(cls._idle)["sets"].pop()
+        except LookupError:
+            return cls()
+        if backends._forks != forks.count:  # the parent uses their connections
+            return cls()
+        for handler, (storage, objects) in backends._objects.items():
+            if handler._connections is storage:  # `override_settings` replaces it
+                for alias, backend in objects.items():
+                    handler[alias] = backend
+        return backends
+
+    def leave(self) -> None:
+        self._objects = {}
+        for handler in filter(None, (_handler(*each) for each in _HANDLERS)):
+            storage = handler._connections
+            self._objects[handler] = storage, {alias: handler[alias] for alias in handler if hasattr(storage, alias)}
+        sets = vars(self._idle).setdefault("sets", [])
+        if len(sets) < MAX_IDLE:
+            sets.append(self)
+
 
 class FreshConnections:
     """Does before and after a `with` block what Django does around a request.
@@ -37,10 +84,12 @@ class FreshConnections:
 
     def __init__(self, last: bool = False, shared: bool = False) -> None:
         self._last, self._shared = last, shared
+        self._backends: _Backends | None = None
 
     def __enter__(self) -> None:
         if "django.conf" in sys.modules:
             _set_script_prefix()
+            self._backends = _Backends.take()
             close_old_connections()
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
@@ -49,6 +98,8 @@ class FreshConnections:
                 _drop_open_transactions()
             close_old_connections(self._last)
             _close_caches()
+            if self._backends is not None:
+                self._backends.leave()
 
 
 def like_a_request(awaitable: Awaitable[T]) -> Awaitable[T]:
@@ -58,12 +109,15 @@ def like_a_request(awaitable: Awaitable[T]) -> Awaitable[T]:
 
 async def _like_a_request(awaitable: Awaitable[T]) -> T:
     _set_script_prefix()
+    backends = _Backends.take()
     close_old_async_connections()
     try:
         return await awaitable
     finally:
         close_old_async_connections()
         _close_caches()
+        if backends is not None:
+            backends.leave()
 
 
 def close_old_connections(everything: bool = False) -> None:
@@ -132,8 +186,15 @@ def _connections() -> list[Any]:
 
 def _opened(module: str, name: str) -> list[Any]:
     """Return the databases or caches that this thread or context has used."""
+    handler = _handler(module, name)
+    if handler is None:
+        return []
+    # Not `all(initialized_only=True)`, which Django 4.0 and earlier lack.
+    return [handler[alias] for alias in handler if hasattr(handler._connections, alias)]
+
+
+def _handler(module: str, name: str) -> Any:
+    """Return one of Django's handlers of connections, or None if nobody has used it."""
     handler = getattr(sys.modules.get(module), name, None)
     # Django caches `settings` at the first use. Reading it earlier would fix the settings, or raise.
-    if handler is None or "settings" not in vars(handler):
-        return []
-    return list(handler.all(initialized_only=True))
+    return handler if {"settings", "_connections"} <= getattr(handler, "__dict__", {}).keys() else None

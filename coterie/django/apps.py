@@ -11,7 +11,7 @@ from django.core import checks
 from django.utils.module_loading import autodiscover_modules, import_string
 
 from coterie.django import cache_checks, servers, transactions
-from coterie.django.project import cluster
+from coterie.django.project import SWITCHES, cluster, switch
 
 if find_spec("celery") is not None:  # before any `ready`, which may send a task
     import_module("coterie.celery")
@@ -26,7 +26,8 @@ class CoterieConfig(AppConfig):
 
     def ready(self) -> None:
         transactions.install()
-        transactions.of_project()  # raises if the setting is invalid
+        for name in SWITCHES:
+            switch(name)  # raises if the setting is invalid
         if not cluster.in_tests():
             servers.watch()
         checks.register(cache_checks.check_options, checks.Tags.caches)

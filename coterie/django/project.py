@@ -9,25 +9,31 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Mapping
-from importlib import import_module
 from pathlib import Path
-from typing import Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Self
 
 import attrs
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
+from django.utils.module_loading import import_string
 
 from coterie.actors.config import Config
 from coterie.actors.config.environment import DEVELOPMENT_DIRECTORY, DEVELOPMENT_ID
 from coterie.actors.errors import ConfigError, CoterieError
 from coterie.actors.runtime.imports import IMPORTING
-from coterie.actors.service.runners.definitions import deferred
+from coterie.actors.service.runners.definitions import deferred, eager_mode
 from coterie.actors.service.runners.functions import Functions
 from coterie.cluster import Cluster
 from coterie.django import surroundings
 from coterie.locks import Lock, Locks
 
-ON_COMMIT: Final = "on_commit"  # the key of `settings.COTERIE` that is no field of `Config`
+if TYPE_CHECKING:
+    from coterie.actors.service.runners.definitions.eager import EagerTasks
+
+ON_COMMIT: Final = "on_commit"
+EAGER: Final = "eager"
+EAGER_PROPAGATES: Final = "eager_propagates"
+SWITCHES: Final = (ON_COMMIT, EAGER, EAGER_PROPAGATES)  # the keys of `settings.COTERIE` that are no fields of `Config`
 
 
 class _ProjectFunctions(Functions):
@@ -64,6 +70,19 @@ class ProjectCluster(Cluster):
         self._locks = Locks(lambda: self.ref, "")  # without an id, which would need `config`, and differs in tests
         self._in_tests = False
         self._warm = False  # whether a node has started before the first test
+        self._eager: EagerTasks | None = None
+        eager_mode.MODES[self._task_node] = self._eager_mode
+
+    def _eager_mode(self) -> EagerTasks | None:
+        if not (settings.configured and switch(EAGER)):
+            return None
+        if self._eager is None:
+            with IMPORTING:
+                from coterie.actors.service.runners.definitions.eager import EagerTasks
+
+                self._eager = self._eager or EagerTasks(self._functions.tasks)
+        self._eager.propagates = switch(EAGER_PROPAGATES)
+        return self._eager
 
     @functools.cached_property
     def config(self) -> Config:
@@ -120,6 +139,7 @@ class ProjectCluster(Cluster):
                 from coterie.django.isolation import around_each_test
 
             self._in_tests = True
+            surroundings.pass_on_tests()
             self.reset()
             self._functions.wanted, self._functions.runs_jobs = True, False
             self._functions.uses_children = False  # a child would see neither the test's transaction nor its settings
@@ -133,7 +153,7 @@ class ProjectCluster(Cluster):
                 self._warm = True
                 try:
                     with IMPORTING:
-                        import_module("coterie.django.channel_layer")
+                        import_string(_channel_layers()[0])
                     self.start()
                 finally:
                     self.reset()
@@ -143,12 +163,26 @@ class ProjectCluster(Cluster):
         deferred.drop_all(self._task_node, "its test has ended")  # the transaction of a `TestCase` outlasts each test
         self.stop()
         self._ref = None
+        self._eager = None
         vars(self).pop("config", None)
 
 
 def has_channel_layer() -> bool:
     """Return whether the project uses coterie's layer for Channels."""
-    return any(str(layer.get("BACKEND")).startswith("coterie.") for layer in getattr(settings, "CHANNEL_LAYERS", {}).values())
+    return bool(_channel_layers())
+
+
+def _channel_layers() -> list[str]:
+    paths = (str(layer.get("BACKEND")) for layer in getattr(settings, "CHANNEL_LAYERS", {}).values())
+    return [path for path in paths if path.startswith("coterie.")]
+
+
+def switch(name: str) -> bool:
+    """Return one of `SWITCHES`. Raises ImproperlyConfigured."""
+    value = lower_keys("COTERIE", getattr(settings, "COTERIE", {})).get(name, False)
+    if not isinstance(value, bool):
+        raise ImproperlyConfigured(f"settings.COTERIE: {name.upper()} must be True or False, got {value!r:.80}")
+    return value
 
 
 def lower_keys(name: str, given: object) -> dict[str, Any]:
@@ -159,7 +193,7 @@ def lower_keys(name: str, given: object) -> dict[str, Any]:
 
 
 def _defaults() -> dict[str, Any]:
-    return {name: value for name, value in lower_keys("COTERIE", getattr(settings, "COTERIE", {})).items() if name != ON_COMMIT}
+    return {name: value for name, value in lower_keys("COTERIE", getattr(settings, "COTERIE", {})).items() if name not in SWITCHES}
 
 
 def _from_environment() -> Config:

@@ -7,20 +7,20 @@ its notes if it fails. An attempt whose process dies writes none, and `report_of
 from __future__ import annotations
 
 import json
-from traceback import format_exception
 from typing import Any, Final
 
 import msgpack
 import msgspec
 
 from coterie.actors.errors import PayloadTooLarge
+from coterie.actors.service.runners.definitions import notes
 from coterie.actors.state.task_commands import TaskRecord
 
 # Together, these limits keep a report below the 1 MiB of a result.
 MAX_CALL: Final = 512 << 10  # bytes of JSON
 MAX_VALUE: Final = 256 << 10
-MAX_TRACEBACK: Final = 16 << 10  # for the latest `FULL_TRACEBACKS` attempts
-MAX_OLD_TRACEBACK: Final = 500
+MAX_METADATA: Final = 16 << 10
+MAX_OLD_TRACEBACK: Final = 500  # the latest `FULL_TRACEBACKS` attempts have `notes.MAX_TRACEBACK`
 FULL_TRACEBACKS: Final = 5
 MAX_ATTEMPTS: Final = 100  # with details; a task that raises `Retry` may have any number
 
@@ -48,6 +48,7 @@ class Report(msgspec.Struct):
         omitted: The number of attempts before `attempts`.
         started: When the first known attempt began.
         call, value: The call and the return value, after a success.
+        metadata: Only django-tasks 0.11 has it.
     """
 
     seen: int = 0
@@ -57,13 +58,14 @@ class Report(msgspec.Struct):
     attempts: list[Attempt] = []
     call: Any = None
     value: Any = None
+    metadata: dict[str, Any] = {}
 
     def add(self, attempt: Attempt) -> None:
         self.started = self.started or attempt.started
         self.attempts.append(attempt)
         if len(self.attempts) > FULL_TRACEBACKS:
             old = self.attempts[-FULL_TRACEBACKS - 1]
-            self.attempts[-FULL_TRACEBACKS - 1] = msgspec.structs.replace(old, traceback=_end_of(old.traceback, MAX_OLD_TRACEBACK))
+            self.attempts[-FULL_TRACEBACKS - 1] = msgspec.structs.replace(old, traceback=notes.end_of(old.traceback, MAX_OLD_TRACEBACK))
         if len(self.attempts) > MAX_ATTEMPTS:
             del self.attempts[0]
             self.omitted += 1
@@ -76,18 +78,16 @@ class Report(msgspec.Struct):
 
     def fail(self, error: BaseException) -> None:
         """Add an error to the latest attempt."""
-        kind, text = type(error), _end_of("".join(format_exception(error)), MAX_TRACEBACK)
-        self.attempts[-1] = msgspec.structs.replace(self.attempts[-1], exception=f"{kind.__module__}.{kind.__qualname__}", traceback=text)
+        self.attempts[-1] = msgspec.structs.replace(self.attempts[-1], **notes.Raised.of(error)._asdict())
 
     def encode(self) -> bytes:
-        # Not msgspec's JSON, which lacks NaN and lone surrogates. Django's other backends accept both.
         fields = msgspec.structs.asdict(self) | {"attempts": [msgspec.structs.asdict(each) for each in self.attempts]}
         return to_json(fields)
 
 
 def to_json(value: Any, what: str = "", limit: int | None = None) -> bytes:
     """Encode a normalized value. Raises PayloadTooLarge."""
-    data = json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode(errors="surrogatepass")
+    data = notes.to_json(value)
     if limit is not None and len(data) > limit:
         raise PayloadTooLarge(f"{what} {len(data)} bytes of JSON, and the limit is {limit}; store the data elsewhere, and pass its id")
     return data
@@ -126,13 +126,3 @@ def decode_call(arguments: bytes) -> dict[str, Any]:
     """Return the call in `TaskRecord.arguments`."""
     call: dict[str, Any] = json.loads(msgpack.unpackb(arguments)["call"])
     return call
-
-
-def _end_of(text: str, limit: int) -> str:
-    """Return the end of a traceback, which has at most `limit` bytes as JSON."""
-    if len(to_json(text)) <= limit:
-        return text
-    text = text[-limit:]
-    while (excess := len(to_json(f"…{text}")) - limit) > 0:
-        text = text[max(1, excess // 6) :]  # a character has up to six bytes
-    return f"…{text}"

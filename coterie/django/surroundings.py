@@ -6,6 +6,9 @@ A wrong guess would let tests change real data, or keep real writes in memory.
 
 from __future__ import annotations
 
+import hashlib
+import multiprocessing
+import os
 import sys
 from typing import Final
 
@@ -13,6 +16,7 @@ from coterie.actors.runtime.frames import frames_of, in_test_runner
 
 _TEST_COMMANDS: Final = (["test"], ["testserver"])
 _BUILD_COMMANDS: Final = (["collectstatic"], ["compress"], ["compilemessages"])
+_FAMILY_OF_TESTS: Final = "_COTERIE_FAMILY_OF_TESTS"  # a variable; see `pass_on_tests`
 
 
 def has_test_environment() -> bool:
@@ -22,7 +26,7 @@ def has_test_environment() -> bool:
 
 def runs_tests() -> bool:
     """Return whether this process runs tests, or loads the project for that."""
-    if has_test_environment() or in_test_runner():
+    if has_test_environment() or in_test_runner() or os.environ.get(_FAMILY_OF_TESTS) == _family():
         return True
     return _runs_command(_TEST_COMMANDS)  # `manage.py test` loads the apps before it creates the runner
 
@@ -35,6 +39,19 @@ def builds_files() -> bool:
 def _runs_command(commands: tuple[list[str], ...]) -> bool:
     callers = (frame.f_locals.get("self") for frame in frames_of("django.core.management") if frame.f_code.co_name == "execute")
     return any(getattr(caller, "argv", [])[1:2] in commands for caller in callers)
+
+
+def pass_on_tests() -> None:
+    """Let the processes that `multiprocessing` spawns count as tests, as forks do.
+
+    The live server of Channels is one. Other subprocesses inherit the variable too, but they begin a family of their own.
+    """
+    os.environ[_FAMILY_OF_TESTS] = _family()
+
+
+def _family() -> str:
+    """Return a name that only the children of `multiprocessing` share."""
+    return hashlib.sha256(multiprocessing.current_process().authkey).hexdigest()  # a child gets the key before it imports anything
 
 
 def uwsgi_worker() -> int | None:

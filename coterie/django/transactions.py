@@ -20,7 +20,8 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from coterie.actors.errors import BatchFailed, Indeterminate, describe
 from coterie.actors.service.runners.definitions import deferred
 from coterie.actors.service.runners.definitions.deferred import Deferred
-from coterie.django.project import ON_COMMIT, lower_keys
+from coterie.django.project import ON_COMMIT, switch
+from coterie.transport.escaping import escaped
 
 # Not a `Log`, which may drop a line or write it after a short command has ended.
 LOG: Final = logging.getLogger("coterie.django")
@@ -60,7 +61,7 @@ def checked(name: str, on_commit: object) -> bool:
 
 def of_project() -> bool:
     """Return whether `@cluster.task` waits for the commit by default."""
-    return checked("COTERIE", lower_keys("COTERIE", getattr(settings, "COTERIE", {})).get(ON_COMMIT, False))
+    return switch(ON_COMMIT)
 
 
 async def _in_thread(on_commit: bool | None, defer: Callable[[], T]) -> T:
@@ -131,10 +132,10 @@ def _send(callbacks: list[_Send]) -> None:
                 LOG.error(
                     "the task %s (%s) %s: its transaction has committed, but sending it failed with %s. "
                     "Enqueue it again; an outbox table avoids such losses",
-                    task.name,
-                    task.id,
+                    escaped(task.name),
+                    escaped(task.id),
                     "may be lost" if task.error is None or isinstance(task.error, Indeterminate) else "is lost",
-                    describe(raised if task.error is None else task.error),
+                    escaped(describe(raised if task.error is None else task.error)),
                 )
         if not isinstance(raised, BatchFailed):
             raise

@@ -148,6 +148,26 @@ def test_a_failure_hook_gets_each_task_that_fails_for_good(cluster):
     (failure,) = failures
     assert (failure.id, failure.name, failure.error, failure.attempt, failure.key) == ("doomed-1", "doomed", "ValueError: no", 2, "k")
     assert (failure.headers, failure.arguments()) == ({"tenant": "acme"}, ((7,), {"note": "a"}))
+    assert failure.exception_type == "builtins.ValueError"
+    assert failure.traceback.endswith("""in doomed\n    raise ValueError("no")\nValueError: no\n""")
+
+
+def test_a_failure_hook_gets_no_traceback_of_an_earlier_attempt(cluster):
+    failures = queue.SimpleQueue()
+
+    @cluster.on_task_failed
+    def report(failure):
+        failures.put(failure)
+
+    @cluster.task(retries=1, backoff=0, timeout=0.5)
+    def slow() -> None:
+        assert current_run().attempt > 1
+        current_run().stopping.wait()
+
+    with acting_as("acme"):
+        slow.enqueue()
+    failure = failures.get(timeout=60)
+    assert "timeout" in failure.error and (failure.exception_type, failure.traceback) == ("", "")
 
 
 def test_a_hook_that_can_not_work_is_refused():
@@ -177,3 +197,15 @@ def note_failure(failure):
 
 def kill_own_process() -> None:
     os.kill(os.getpid(), signal.SIGKILL)
+
+
+def test_a_topic_function_on_a_method_is_refused_with_the_remedy():
+    cluster = Cluster(node_id="n1")
+
+    class Shop:
+        def book(self, order: int) -> None: ...
+
+    with pytest.raises(InvalidRequest, match=r"book is a method, .* cluster\.on\('orders'\)\(obj\.book\)"):
+        cluster.on("orders")(Shop.book)
+    cluster.on("orders")(Shop().book)
+    cluster.stop()

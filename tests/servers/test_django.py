@@ -306,14 +306,21 @@ def test_each_test_gets_an_empty_cluster_in_memory(project: Project, production,
 
 
 @long
+def test_a_process_that_a_test_spawns_is_isolated_too(project: Project, production) -> None:
+    assert "Ran 1 test" in project.manage("test", "shop.spawned", **production)
+    assert project.ran() == []
+
+
+@long
 def test_tests_leave_the_real_cluster_that_their_script_has_used(project: Project) -> None:
     use = "from shop import tasks; tasks.flags.put('sale', True); tasks.view['sale']; "
     assert "Ran 4 tests" in project.run("python", "-c", f"{SCRIPT}{use} call_command('test', 'shop.isolated')")
     assert project.shell("print(flags.items())") == "[('sale', True)]"
 
 
+@pytest.mark.smoke
 def test_the_backend_for_django_tasks(project: Project) -> None:
-    assert "Ran 13 tests" in project.manage("test", "shop.backend")
+    assert "Ran 18 tests" in project.manage("test", "shop.backend", "shop.eager")
     assert "undeclared" not in dict(project.ran())
 
 
@@ -324,7 +331,7 @@ def test_tasks_wait_for_the_commit(project: Project) -> None:
 @pytest.mark.skipif(not (find_spec("django.tasks") and find_spec("django_tasks")), reason="needs Django 6 and django-tasks")
 def test_the_backport_has_its_own_classes_signals_and_exceptions_on_django_6(project: Project) -> None:
     (project.directory / "shop" / "both.py").write_text(BOTH_PACKAGES)
-    assert "Ran 14 tests" in project.manage("test", "shop.backend", "shop.both", TASKS_PACKAGE="django_tasks")
+    assert "Ran 16 tests" in project.manage("test", "shop.backend", "shop.both", TASKS_PACKAGE="django_tasks")
 
 
 BOTH_PACKAGES = """

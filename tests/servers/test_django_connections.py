@@ -106,7 +106,7 @@ def test_persistent_connections_survive_a_restart_of_postgresql(tmp_path, postgr
 
 
 CUSTOMERS = """
-import queue
+import queue, threading
 import django
 from asgiref.sync import sync_to_async
 from django.conf import settings
@@ -118,6 +118,10 @@ from django.utils import timezone, translation
 from coterie import Cluster
 
 class Cache(LocMemCache):
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
+        created.append(threading.current_thread())
+
     def close(self):
         opened.clear()
 
@@ -125,6 +129,7 @@ database = {"ENGINE": "django.db.backends.sqlite3", "NAME": "shop.db", "CONN_MAX
 settings.configure(DEBUG=True, TIME_ZONE="UTC", FORCE_SCRIPT_NAME="/shop", DATABASES={"default": database}, CACHES={"default": {"BACKEND": "__main__.Cache"}})
 django.setup()
 cluster, seen, opened = Cluster(SETTINGS), queue.Queue(), []
+created = []
 
 def query(text="select 1"):
     earlier = len(connection.queries)
@@ -167,6 +172,7 @@ with cluster:
         check("topic")
     cluster.job()(lambda: plain())
     check("job")
+    assert len(created) == len(set(created)), "each thread keeps its cache backend, with its connections"
 """
 
 

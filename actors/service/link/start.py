@@ -16,7 +16,7 @@ from coterie.actors.disk.node_id import with_node_id
 from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.errors import ConfigError, Unreachable
 from coterie.actors.messages import Status
-from coterie.actors.runtime import forks, green
+from coterie.actors.runtime import forks, frozen_time, green
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.link import Link
 from coterie.actors.service.runners.children import role
@@ -41,6 +41,7 @@ class ClusterSupervisor(pykka.ThreadingActor):
         """
         if len(args) != 1 or not isinstance(args[0], Config) or kwargs:
             raise TypeError("ClusterSupervisor.start takes one argument, a Config")
+        frozen_time.keep_real_clocks()
         config = development.apart_from_tests(args[0])
         in_thread = config.runs_in_thread and not config.is_client
         if role.is_child() and not config.is_client:

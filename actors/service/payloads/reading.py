@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import datetime as dt
 import enum
 import functools
 import re
@@ -20,7 +21,17 @@ import attrs
 import msgspec
 
 from coterie.actors.errors import describe
-from coterie.actors.service.payloads.shapes import Shape, has_fields, is_model, is_pydantic, is_struct, is_table, is_typed_dict, tag_of
+from coterie.actors.service.payloads.shapes import (
+    Shape,
+    has_fields,
+    is_model,
+    is_pydantic,
+    is_struct,
+    is_table,
+    is_typed_dict,
+    tag_of,
+    unfrozen,
+)
 from coterie.actors.service.payloads.writing import AS_TEXT, write
 
 Reader = Callable[[Any], Any]  # takes bytes or `msgspec.Raw`
@@ -48,6 +59,8 @@ def reader(shape: Shape) -> Reader:
 
 
 def _is_unknown(cls: type) -> bool:
+    if unfrozen(cls) in (unfrozen(dt.date), unfrozen(dt.datetime)):  # under freezegun, `type_info` doesn't know them
+        return False
     return not issubclass(cls, (enum.Enum, dict)) and isinstance(msgspec.inspect.type_info(cls), msgspec.inspect.CustomType)
 
 
@@ -84,6 +97,8 @@ def _other(cls: Any, value: Any) -> Any:
         return _model_reader(cls)(write(value))
     if (get_origin(cls) or cls) in (OrderedDict, Counter, defaultdict):
         return _dict_reader(cls)(write(value))
+    if (real := unfrozen(cls)) is not cls:  # the annotation was resolved while a test had frozen the time
+        return msgspec.convert(value, real)
     name = getattr(cls, "__name__", cls)
     if not (sources := _from_plain(cls)):
         raise TypeError(f"a value of the type {name} can't be decoded from JSON")

@@ -129,6 +129,13 @@ class Shape:
         return hint.__name__ if isinstance(hint, type) else str(hint).replace("typing.", "")
 
 
+def unfrozen(cls: Any) -> Any:
+    """Return the real class for freezegun's `date` or `datetime`, else `cls` itself."""
+    if getattr(cls, "__module__", "") == "freezegun.api":
+        return next((base for base in cls.__mro__ if base.__module__ == "datetime"), cls)
+    return cls
+
+
 def own_shape(cls: type) -> Shape:
     """Return the shape of a value's own class, whose type arguments are open."""
     parameters = cls.__pydantic_generic_metadata__["parameters"] if is_model(cls) else getattr(cls, "__parameters__", ())  # type: ignore[attr-defined]

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
-from coterie.actors.service.payloads.shapes import has_fields, is_model, is_table, keys_of
+from coterie.actors.service.payloads.shapes import has_fields, is_model, is_table, keys_of, unfrozen
 
 # Classes that are written as `str(value)` and read as `cls(text)`.
 AS_TEXT: Final = (PurePath, ipaddress.IPv4Address, ipaddress.IPv6Address, ipaddress.IPv4Network, ipaddress.IPv6Network)
@@ -30,6 +30,8 @@ def plain(value: Any) -> Any:
     for base, convert in _BASES:
         if issubclass(type(value), base):
             return value if type(value) is bool else convert(value)
+    if (real := unfrozen(type(value))) is not type(value):
+        return real.combine(value, value.timetz()) if hasattr(real, "combine") else real(value.year, value.month, value.day)
     if _is_a(value, "numpy", "generic"):
         item = value.item()
         # For nanoseconds, `item` is a bare count.

@@ -225,6 +225,8 @@ class RunnerActor(Actor[RunnerMessage]):
         execution.stopping.on_done(invocation.run.stopping.set)
         execution.interrupted.on_done(invocation.run._cancel)
         if isinstance(execution, Attempt):
+            assert not isinstance(definition, Job)
+            execution.on_last_timeout = partial(definition._failed_outside, execution.task)
             invocation.run._on_progress = _Reporter(execution, self.ref)
             invocation.run._on_wait = partial(self._waits, execution) if execution.options.pool == THREADS else None
         try:

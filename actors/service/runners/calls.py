@@ -178,7 +178,13 @@ class Invocation:
                 raise error
             return self.failed(error.with_traceback(None))  # these frames would only mislead
 
-        return contextvars.Context().run(report)
+        ending = contextvars.Context().run(report)
+        task, options = self.call.task, self.call.options
+        if task is not None and options is not None and not isinstance(self.definition, Job):
+            is_own = ending.ending == "raised" and self.run._overruled is None  # the runner reports a timeout itself
+            if is_own and task.failures >= options.retries:
+                self.definition._failed_outside(task, ending.error)
+        return ending._replace(data=b"")  # the function has raised nothing
 
     def not_started(self, error: Exception) -> Ending:
         """Like `failed`, if this process could not call the function. That uses no retry."""
@@ -195,8 +201,13 @@ class Invocation:
                 assert self.run._overruled is not None
                 return self.run._overruled
             context = self._scope.failed_in or contextvars.copy_context()  # so that the log has what the hooks have set
-            return context.run(self._failed, error)._replace(data=self.run._notes)
-        return Ending("raised", self.run._notes, f"{type(error).__name__}: (no text, because describing it raises an error)")
+            return context.run(self._failed, error)._replace(data=context.run(self._notes, error))
+        return Ending("raised", error=f"{type(error).__name__}: (no text, because describing it raises an error)")
+
+    def _notes(self, error: BaseException) -> bytes:
+        if isinstance(self.definition, Job) or self.call.task is None:
+            return b""
+        return self.definition._notes(self.call.task, error)
 
     def _failed(self, error: BaseException) -> Ending:
         call = self.call

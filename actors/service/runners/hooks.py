@@ -14,7 +14,7 @@ import attrs
 from coterie.actors.errors import HookFailed, InvalidRequest, PayloadTooLarge, RejectRecord, Retry, UndecodablePayload, describe
 from coterie.actors.runtime.arguments import plain
 from coterie.actors.service.runners.children.origins import Origin
-from coterie.actors.service.runners.definitions import wrappers
+from coterie.actors.service.runners.definitions import notes, wrappers
 from coterie.actors.service.runners.definitions.signatures import is_redefinition, name_of, signature_of
 from coterie.actors.service.runners.run import Run
 from coterie.actors.state.task_commands import MAX_HEADER_BYTES, MAX_HEADERS, TaskRecord, decode_task
@@ -35,6 +35,9 @@ class TaskFailure:
         key: Its key, or "".
         headers: Those with which it was enqueued.
         enqueued_at, failed_at: When it was enqueued, and when it failed.
+        exception_type: The path of the class of that attempt's exception, such as `builtins.KeyError`.
+            "" if it has raised none, as after a timeout.
+        traceback: The last 16 KiB of that exception's traceback, or "".
     """
 
     id: str
@@ -46,6 +49,8 @@ class TaskFailure:
     enqueued_at: datetime
     failed_at: datetime
     _decode: Callable[[], Arguments] = attrs.field(repr=False, eq=False)
+    exception_type: str = ""
+    traceback: str = attrs.field(default="", repr=False)
 
     def arguments(self) -> Arguments:
         """Return the positional and the keyword arguments of the task.
@@ -76,7 +81,8 @@ class FailureCodec:
             return decode(task.arguments)
 
         name, headers = task.label or task.name, task.headers or {}
-        return (TaskFailure(task.id, name, task.error, task.attempt, task.key, headers, enqueued, failed, arguments),), {}
+        raised = notes.raised_by(task)
+        return (TaskFailure(task.id, name, task.error, task.attempt, task.key, headers, enqueued, failed, arguments, *raised),), {}
 
     def encode_result(self, value: object) -> bytes:
         return b"null"

@@ -74,7 +74,6 @@ class Run:
         self._usage: object = None  # see `signals.subprocess_usage`. None: a failure waits for no signal
         self._cancelled = False
         self._cancel_function: Callable[[], object] | None = None  # of an `async` function
-        self._notes = b""  # stored with the task if this attempt raises; the backend for Django keeps tracebacks there
 
     def __repr__(self) -> str:
         return f"<run {self.id}, attempt {self.attempt}>"

@@ -135,6 +135,11 @@ class TopicFunction:
             if found := typed[:1] or [each for each in required if each.name in ("data", "payload")]:
                 return found[0]
         if extra := [each for each in required if each is not takers[0]]:
+            if takers[0].name in ("self", "cls"):
+                raise InvalidRequest(
+                    f"{self} is a method, and no object supplies its {takers[0].name!r}; decorate a plain function, "
+                    f"or register the method of an object with cluster.on({self.handler_topics!r})(obj.{self.defined.__name__})"
+                )
             raise InvalidRequest(
                 f"{self} has the parameter {extra[0].name!r}; take only the content, and if you need it, a parameter of the type Record"
             )

@@ -3,6 +3,7 @@
 import json
 import math
 import sys
+import threading
 from datetime import timedelta
 from unittest import mock
 
@@ -137,7 +138,30 @@ class Backend(TransactionTestCase):
         failure = next(each for each in tasks.failures if each.id == bad.id)
         assert (failure.name, failure.headers["tenant"]) == ("shop.tasks.succeed_in", "acme")
         assert failure.arguments() == ((2,), {"padding": 1})
+        assert failure.exception_type == "builtins.KeyError" and "in succeed_in\n" in failure.traceback
         assert f"shop.tasks.succeed_in ({bad.id})" in logged.output[0] and "in succeed_in\n" in logged.output[0]
+
+    @with_options(TIMEOUT=0.5)
+    def test_a_task_that_returns_after_its_timeout_signals_its_failure(self):
+        seen, signalled = self.record_signals(), threading.Event()
+
+        def receive(**_):
+            signalled.set()
+
+        signals.task_finished.connect(receive)
+        self.addCleanup(tasks.release.set)
+        result = tasks.block.enqueue()
+        assert finished(result).status == "FAILED"
+        tasks.release.set()
+        cluster.stop()  # it waits for the thread
+        assert signalled.wait(60) and [status for name, _, status in seen if name == "finished"] == ["FAILED"]
+
+    def test_a_hook_that_fails_after_the_function_decides_the_signal(self):
+        seen = self.record_signals()
+        tasks.tenant.set("departed")
+        self.addCleanup(tasks.tenant.set, "")
+        assert finished(tasks.whose.enqueue()).status == "FAILED"
+        assert [status for name, _, status in seen if name == "finished"] == ["FAILED"]
 
     def test_a_running_task_says_so(self):
         self.addCleanup(tasks.release.set)

@@ -155,3 +155,4 @@ if "shop.backend" in sys.argv:  # the other tests count this project's tasks
         tenant.set(run.headers.get("tenant", ""))
         assert tenant.get() != "unknown"
         yield
+        assert tenant.get() != "departed"

@@ -15,14 +15,14 @@ from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, ParamSpec, Protocol, Self, TypeVar, cast, overload
 from uuid import UUID
 
-from coterie.actors.errors import InvalidRequest
-from coterie.actors.runtime import clock
+from coterie.actors.errors import InvalidRequest, Retry
+from coterie.actors.runtime import clock, frozen_time
 from coterie.actors.runtime.arguments import plain, switch
 from coterie.actors.runtime.durations import seconds
 from coterie.actors.service.holder import Flag, Item
 from coterie.actors.service.link import Link
 from coterie.actors.service.link.batching import Batcher, Combiner
-from coterie.actors.service.runners.definitions import task_spans, wrappers
+from coterie.actors.service.runners.definitions import eager_mode, notes, task_spans, wrappers
 from coterie.actors.service.runners.definitions.deferred import Deferred, adefer, defer, refusal
 from coterie.actors.service.runners.definitions.signatures import body_runs, fingerprint, name_of, signature_of
 from coterie.actors.service.runners.definitions.task_codec import TaskCodec
@@ -34,7 +34,7 @@ from coterie.actors.service.runners.worker_settings import DEFAULT_QUEUE, queue_
 from coterie.actors.state import commands
 from coterie.actors.state.messages import random_id
 from coterie.actors.state.ownership import Owned
-from coterie.actors.state.task_commands import HOOK_PREFIX, MAX_HOOKS, MAX_PRIORITY, MAX_SHORT, Enqueue, Work, needs_upgrade
+from coterie.actors.state.task_commands import HOOK_PREFIX, MAX_HOOKS, MAX_PRIORITY, MAX_SHORT, Enqueue, TaskRecord, Work, needs_upgrade
 from coterie.actors.tracing import TRACING
 
 P = ParamSpec("P")
@@ -184,13 +184,28 @@ class Task(Generic[P, R, T]):
         """The `around_task` hooks of an attempt. An `on_task_failed` hook has none."""
         return [] if self.name.startswith(HOOK_PREFIX) else (self._origin.hooks or _NO_HOOKS).around_task
 
+    @property
+    def _failure_hooks(self) -> list[str]:
+        """The names of the tasks that call the `on_task_failed` hooks."""
+        return list((self._origin.hooks or _NO_HOOKS).on_task_failed)
+
     def _arguments(self, data: bytes) -> Arguments:
         """Return the arguments that `TaskFailure` shows."""
         return self.codec().decode(data)
 
+    def _notes(self, record: TaskRecord, error: BaseException) -> bytes:
+        """Return what the task keeps of an attempt that has raised. See `EndAttempt`."""
+        return b"" if isinstance(error, Retry) else notes.encode(record.attempt, error)
+
+    def _failed_outside(self, record: TaskRecord, error: str) -> None:
+        """Learn that a timeout or a crash has failed a task for good. Must not block."""
+
+    def _eager(self) -> eager_mode.EagerMode | None:
+        return eager_mode.mode_of(self._node)
+
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run the function here, without the cluster. `current_run()` works in it."""
-        run = CURRENT.get(None) or _local_run(self.name)
+        run = CURRENT.get(None) or local_run(self.name)
         with _as_current(run):
             result = cast("Callable[..., R]", self.defined)(*self._using.first, *args, **kwargs)
         return _awaited_in(run, result) if inspect.iscoroutine(result) else result  # type: ignore[return-value]
@@ -242,7 +257,7 @@ class Task(Generic[P, R, T]):
     def _moment(self, option: str, value: object, instead: str) -> float:
         if not isinstance(value, datetime) or value.utcoffset() is None:
             raise InvalidRequest(f"task {self.name!r}: {option}={value!r}: give a datetime with a time zone, or use {instead}")
-        return value.timestamp()
+        return value.timestamp() - frozen_time.shift()
 
     def _seconds(self, option: str, value: Duration, may_be_zero: bool = False) -> float:
         try:
@@ -272,6 +287,9 @@ class Task(Generic[P, R, T]):
             Indeterminate: The task may or may not run. With `using(id=…)`, you can safely enqueue it again.
         """
         with self._command(args, kwargs) as command:
+            if (eager := self._eager()) is not None:
+                eager.run(self, command)
+                return self.get_result(command.id)
             if (held := self._deferred(command)) is not None:
                 return held
             with explain_old_node(self._node):
@@ -280,6 +298,9 @@ class Task(Generic[P, R, T]):
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskResult[T]:
         """Let the cluster run the function, from asyncio. See `enqueue`."""
         with self._command(args, kwargs) as command, explain_old_node(self._node):
+            if (eager := self._eager()) is not None:
+                await eager.arun(self, command)
+                return self.get_result(command.id)
             held = await adefer(lambda: self._deferred(command), self._on_commit)
             return held or self._enqueued(command, await self._batchers[needs_upgrade(command)].apply(command, None))
 
@@ -376,7 +397,8 @@ class TaskDecorator(Protocol):
     def __call__(self, function: Callable[P, T], /) -> Task[P, T, T]: ...
 
 
-def _local_run(name: str) -> Run:
+def local_run(name: str) -> Run:
+    """Return the run of a function that its caller runs itself. It is never lost."""
     item = Item(Owned("task", random_id(), ""), 1.0, clock.now, Flag())
     run = Run(item.owned.name, datetime.now(UTC), 1, 0, item, lambda item: True)
     run.name = name

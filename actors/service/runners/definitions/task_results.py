@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from datetime import timedelta
 from typing import Any, Final, Generic, TypeVar
 
+import msgspec
 import pykka
 
 from coterie.actors.errors import (
@@ -34,7 +35,7 @@ from coterie.actors.runtime.durations import seconds
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.link import Link
 from coterie.actors.service.runners import waits
-from coterie.actors.service.runners.definitions import deferred
+from coterie.actors.service.runners.definitions import deferred, eager_mode
 from coterie.actors.service.runners.definitions.deferred import Deferred
 from coterie.actors.service.runners.run import CURRENT
 from coterie.actors.state.commands import Counted, check, decode_result
@@ -95,6 +96,8 @@ class TaskResult(Generic[R]):
             check(Enqueue(self.id, "task", b""))
         self._node, self._decode = node, decode
         self._maker = CURRENT.get(None)
+        mode = eager_mode.mode_of(node)
+        self._eager = mode if mode is not None and self.id in mode.records else None  # it answers in place of the cluster
 
     def __repr__(self) -> str:
         return f"TaskResult({self.id!r})"
@@ -183,12 +186,12 @@ class TaskResult(Generic[R]):
             force: With `process=True`, also kill the child process if the function has not ended after its `grace`.
         """
         self._send(to_cancel=True)
-        return _counted(self._ask(self._cancellation(force)))
+        return self._eager is None and _counted(self._ask(self._cancellation(force)))
 
     async def acancel(self, *, force: bool = False) -> bool:
         """Cancel the task. See `cancel`."""
         await self._asend(to_cancel=True)
-        return _counted(await self._aask(self._cancellation(force)))
+        return self._eager is None and _counted(await self._aask(self._cancellation(force)))
 
     def _send(self, to_cancel: bool = False) -> None:
         if (task := self._deferred or deferred.find(self.id)) is not None:
@@ -207,10 +210,14 @@ class TaskResult(Generic[R]):
         return min(left, PAUSE)
 
     def _ask(self, message: StateCommand | StateRead) -> Any:
+        if self._eager is not None:
+            return msgspec.msgpack.encode(self._eager.records.get(self.id))
         with explain_old_node(self._node):
             return self._node().ask(message)
 
     async def _aask(self, message: StateCommand | StateRead) -> Any:
+        if self._eager is not None:
+            return self._ask(message)
         with explain_old_node(self._node):
             return (await ask_async(self._node(), message)).get()
 
