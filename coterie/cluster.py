@@ -61,6 +61,7 @@ if TYPE_CHECKING:
     from coterie.caches import Cache, Caches
     from coterie.locks import Lock, Locks
     from coterie.maps import Map, Maps
+    from coterie.queues import Consumer, Queue, Queues
     from coterie.stores import Store
 
 T = TypeVar("T")
@@ -92,6 +93,7 @@ class Cluster(ClusterBase):
         self.__locks: Locks | None = None
         self.__caches: Caches[Cache[Any]] | None = None
         self.__broadcasts: Broadcasts | None = None
+        self.__queues: Queues | None = None
         self.__starting = ProcessLock()
         self.__first_connection = FirstConnection(lambda: self.ref)
 
@@ -512,6 +514,36 @@ class Cluster(ClusterBase):
 
         return Lock(self.__locks, name, wait, ttl)
 
+    def queue(self, name: str) -> Queue:
+        """Return a queue of plain messages, for programs that run the work themselves.
+
+        To run a function of this application, use `task` instead. See `coterie.queues.Queue`.
+
+        Args:
+            name: 1 to 255 bytes of UTF-8.
+        """
+        return self.__all_queues().queue(name)
+
+    def consumer(self, *, prefetch: int | None = 1, ttl: Duration = 10.0, on_ready: Callable[[], object] | None = None) -> Consumer:
+        """Return a consumer, which receives the messages of the queues that you `add`.
+
+        See `coterie.queues.Consumer`.
+
+        Args:
+            prefetch: How many unacknowledged messages it holds at most. None: no limit.
+            ttl: Seconds after which they return if its machine is silent. If only the process dies, they return at once.
+            on_ready: For event loops. Another thread calls it when `get` may have a message or an error. It must not block.
+        """
+        return self.__all_queues().consumer(prefetch, ttl, on_ready)
+
+    def __all_queues(self) -> Queues:
+        if self.__queues is None:
+            with IMPORTING:
+                from coterie.queues import Queues
+
+                self.__queues = self.__queues or Queues(lambda: self.ref)
+        return self.__queues
+
     def stop(self) -> None:
         """Stop the node gracefully.
 
@@ -520,6 +552,8 @@ class Cluster(ClusterBase):
         """
         self._expect_no_start()
         self.__first_connection.finish()
+        if self.__queues is not None:
+            self.__queues.close()
         if self._ref is not None:
             self._functions.end()
         self._close_maps_and_locks()

@@ -44,6 +44,7 @@ SECTIONS = (
     Section("Stores", "stores.Store stores.StoreWatch stores.Group"),
     Section("Caches", "caches.Cache caches.AsyncCache"),
     Section("Broadcasts", "broadcasts.Listener broadcasts.AsyncListener"),
+    Section("Queues", "queues.Queue queues.Consumer queues.Message"),
     Section("Locks", "locks.Lock locks.Held locks.AsyncLock locks.AsyncHeld"),
     Section("Handlers", "HandlerActor Record"),
     Section(MESSAGES, ""),
@@ -64,7 +65,9 @@ ONLY = {
     "HandlerActor": "handle_write handle_read handle_sync handle_dead_letter handle_apply handle_snapshot handle_restore applied_index on_message",
 }
 # coterie creates the objects of these classes, so their constructors are internal.
-CREATED = re.compile(r"maps\.(Map|View|Watch|AsyncMap)|locks\..*|Task|TaskResult|Run|EventStream|ClusterSupervisor|testing\.LocalNode")
+CREATED = re.compile(
+    r"maps\.(Map|View|Watch|AsyncMap)|locks\..*|queues\..*|Task|TaskResult|Run|EventStream|ClusterSupervisor|testing\.LocalNode"
+)
 DIFFERENT = "ref start view watch lock"  # for asyncio, these members need a text of their own
 LISTS = {"Args": "Arguments", "Attributes": "Attributes", "Raises": "Raises"}
 

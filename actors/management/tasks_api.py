@@ -19,7 +19,17 @@ from coterie.actors.management.requests import Document, Operation, optional, re
 from coterie.actors.runtime.arguments import switch
 from coterie.actors.state.commands import Counted, decode_result, utf8
 from coterie.actors.state.messages import AppliedBatch, StateCommand, StateRead, request
-from coterie.actors.state.task_commands import CHILDREN, MAX_STEP, Assignment, ChangeTasks, TaskRecord, TaskState, decode_task, decode_tasks
+from coterie.actors.state.task_commands import (
+    CELERY,
+    CHILDREN,
+    MAX_STEP,
+    Assignment,
+    ChangeTasks,
+    TaskRecord,
+    TaskState,
+    decode_task,
+    decode_tasks,
+)
 from coterie.actors.state.task_reports import MAX_PAGE
 from coterie.actors.state.task_warnings import DEFAULT_QUEUE, DJANGO, pid_of
 from coterie.proto.packing import pack
@@ -83,10 +93,11 @@ def task_document(answer: bytes, role: Role) -> Document:
     if role < Role.OPERATE:
         return _summary(task, role) | dict.fromkeys(("arguments", "result", "headers", "traceback")) | {"hidden": True}
     result = _value(task.result) if task.result else None
+    arguments = _of_celery if task.name.startswith(CELERY) else _arguments
     is_report = task.name.startswith(DJANGO)
     has_notes = task.state != "succeeded"  # of a failed attempt, in place of a result
     return _summary(task, role) | {
-        "arguments": _arguments(task.arguments) if task.arguments else None,  # a task that has succeeded no longer has them
+        "arguments": arguments(task.arguments) if task.arguments else None,  # a task that has succeeded no longer has them
         "result": result if is_report or not has_notes else None,
         "headers": task.headers,
         "traceback": _traceback(result) if is_report or has_notes else None,
@@ -143,6 +154,15 @@ def _arguments(data: bytes) -> list[Document]:
         return list(_named_values(msgpack.unpackb(data)))
     except (ValueError, TypeError, AttributeError, msgpack.UnpackException):  # such as the failed task that a hook gets
         return [{"name": "", "data": encode_base64(data)}]
+
+
+def _of_celery(data: bytes) -> list[Document]:
+    """Return the arguments as Celery shows them, so `argsrepr` can hide secrets."""
+    try:
+        headers = json.loads(data[: data.index(b"\n")])[4]
+        return [{"name": name, **_value(json.dumps(headers[f"{name}repr"]).encode())} for name in ("args", "kwargs")]
+    except (ValueError, TypeError, LookupError, RecursionError):
+        return _arguments(data)
 
 
 def _named_values(arguments: dict[str, Any]) -> Iterator[Document]:

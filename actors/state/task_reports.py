@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from coterie.actors.messages import TaskQueueStatus
 from coterie.actors.state import positions, task_warnings
 from coterie.actors.state.state import SharedState
-from coterie.actors.state.task_commands import CHILDREN, TaskRecord
+from coterie.actors.state.task_commands import CELERY, CHILDREN, HOOK_PREFIX, TaskRecord
 from coterie.actors.state.task_warnings import DEFAULT_QUEUE, DJANGO, UNNAMED, Finding, Overdue, label_of, options_of
 from coterie.actors.state.tasks.queue import TaskQueue, Worker
 from coterie.actors.state.tasks.store import TaskStore
@@ -45,7 +45,7 @@ class TaskReport(NamedTuple):
 
 def report(state: SharedState, now: int) -> TaskReport:
     table = state.tasks
-    used = [queue for queue in table.queues.values() if queue.workers or queue.totals or +queue.counts]
+    used = [queue for queue in table.queues.values() if _is_shown(queue)]
     running: dict[str, list[TaskRecord]] = {queue.name: [] for queue in used}
     for task in table.running.values():
         running[task.name].append(task)
@@ -68,6 +68,12 @@ def report(state: SharedState, now: int) -> TaskReport:
         findings=findings,
         processes={name: len(each) for name, each in places.items()},
     )
+
+
+def _is_shown(queue: TaskQueue) -> bool:
+    if queue.name.startswith(HOOK_PREFIX + CELERY):  # each queue of Celery has such a name, which matters only while it has work
+        return any(queue.counts[state] for state in ("delayed", "waiting", "running", "failed"))
+    return bool(queue.workers or queue.totals or +queue.counts)
 
 
 def _age(since: float, now: int) -> float:
@@ -122,6 +128,8 @@ def _slots(table: TaskStore, worker: Worker) -> int:
 
 def queue_of(table: TaskStore, queue: TaskQueue) -> str:
     """Return the queue of a name, by its newest worker or else by one of its tasks."""
+    if (name := queue.name.removeprefix(HOOK_PREFIX)).startswith(CELERY):  # with its prefix, since only Celery's workers serve it
+        return name
     if queue.name.startswith(DJANGO):
         return queue.name.split(":", 2)[-1]
     if workers := [worker for worker in queue.workers.values() if worker.function]:

@@ -13,7 +13,7 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 from coterie.actors.messages import TaskQueueStatus
-from coterie.actors.state.task_commands import MAX_ENDED_BYTES, MAX_OPEN_BYTES, TaskRecord
+from coterie.actors.state.task_commands import CELERY, MAX_ENDED_BYTES, MAX_OPEN_BYTES, TaskRecord
 from coterie.actors.state.tasks.queue import TaskQueue, Worker
 from coterie.actors.state.tasks.store import TaskStore
 
@@ -100,6 +100,8 @@ def _stuck(queue: TaskQueueStatus, served: Collection[str]) -> Iterator[tuple[st
             "unknown",
             "and no process knows this task and serves its queue; finish the deploy or start a worker, or cancel the tasks",
         )
+    elif queue.name.startswith(CELERY):
+        kind, why = "busy celery", "and all its workers are busy; add workers, raise their --concurrency, or look for tasks that hang"
     elif not queue.slots:
         kind, why = (
             "no slot",
@@ -170,7 +172,8 @@ def _ended(table: TaskStore, queue: TaskQueue, now: int) -> Iterator[tuple[str, 
             totals["dropped"],
             f"failed and dropped for lack of space, since all failed tasks {room}; retry or delete the others",
         )
-    if totals["evicted"] and now - totals["evicted_at"] < 1000 * RECENT_DROP:
+    # Celery's results are elsewhere. Its ids only cover a retried publish, which takes seconds.
+    if totals["evicted"] and not queue.name.startswith(CELERY) and now - totals["evicted_at"] < 1000 * RECENT_DROP:
         text = f"results were dropped early, and their ids no longer prevent a second enqueue, since all results {room}"
         yield "evicted", totals["evicted"], f"{text}; lower keep, or return less"
     if queue.failed:

@@ -4,6 +4,7 @@
     result_backend = "coterie://"
 
 Importing this package makes both names known. `coterie.django` and the `celery` command import it. Nothing starts before the first use.
+To give Celery a cluster object of your own, call `coterie.celery.process.use`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The cluster of this process, and the settings that the broker and the result backend share."""
+"""The cluster of this process, and the settings of both broker and backend."""
 
 from __future__ import annotations
 
@@ -18,23 +18,37 @@ UNAVAILABLE: Final = (NoQuorum, Indeterminate, Unreachable, Overloaded, DiskFull
 DEFAULT_SIZE: Final = 1 << 20
 LARGEST_SIZE: Final = 16 << 20
 
-_own: Final[dict[str, Cluster]] = {}  # `setdefault` is atomic, so no lock must survive a fork or gevent's patches
+# By their origin. `setdefault` is atomic, so no lock must survive a fork or gevent's patches.
+_clusters: Final[dict[str, Cluster]] = {}
+
+
+def use(cluster: Cluster | None) -> None:
+    """Let Celery use this cluster object, for example one with settings in code.
+
+    Call it before Celery connects. None restores the default.
+    """
+    if cluster is None:
+        _clusters.pop("given", None)
+    else:
+        _clusters["given"] = cluster
 
 
 def cluster() -> Cluster:
-    """Return the cluster that Celery uses in this process. Its first request starts it.
+    """Return the cluster of Celery in this process. Its first request starts it.
 
-    It is `coterie.django.cluster` in a project with that app. Otherwise it comes from the `COTERIE_*` variables.
-    A forked child may go on using it.
+    Unless `use` has named one, it is `coterie.django.cluster` in a project with that app. Otherwise it comes from the
+    `COTERIE_*` variables. A forked child may go on using it.
 
     Raises:
         ConfigError: A variable is invalid.
     """
+    if (given := _clusters.get("given")) is not None:
+        return given
     if _has_django_app():
         from coterie.django.project import cluster as of_project
 
         return of_project
-    return _own.get("") or _own.setdefault("", Cluster.from_env())
+    return _clusters.get("variables") or _clusters.setdefault("variables", Cluster.from_env())
 
 
 def _has_django_app() -> bool:
@@ -55,7 +69,7 @@ def namespace(virtual_host: str | None, options: Mapping[str, Any]) -> str:
 
 
 def max_size(options: Mapping[str, Any]) -> int:
-    """Return the bytes that the option `max_size` allows. Raises ImproperlyConfigured."""
+    """Return the option `max_size` in bytes. Raises ImproperlyConfigured."""
     given = options.get("max_size", DEFAULT_SIZE)
     try:
         size = arguments.size(given)

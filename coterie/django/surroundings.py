@@ -61,5 +61,5 @@ def uwsgi_worker() -> int | None:
 
 
 def in_server() -> bool:
-    """Return whether gunicorn, uvicorn, daphne or uWSGI has called this code."""
-    return uwsgi_worker() is not None or any(frames_of("gunicorn", "uvicorn", "daphne.cli"))
+    """Return whether a web server or `celery worker` has called this code."""
+    return uwsgi_worker() is not None or any(frames_of("gunicorn", "uvicorn", "daphne.cli", "celery.bin.worker"))

@@ -1,0 +1,1 @@
+"""Takes tasks as plain messages. `coterie.queues` is the public interface."""

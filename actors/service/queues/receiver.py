@@ -1,0 +1,316 @@
+"""Gets the tasks of a process's consumers, and reports their endings.
+
+The process registers each consumer's prefetch limit as slots, and the shared state sends a task for each free one. The node renews the
+leases. One request is under way at a time, so the cluster sees changes of the slots and endings in their order, and they share commits.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Final, NamedTuple
+
+from coterie.actors.errors import InvalidRequest, Unreachable, describe
+from coterie.actors.runtime import LATER, Actor, LightFuture, clock
+from coterie.actors.service.holder import Holder, HolderLease, HolderPorts, Item
+from coterie.actors.service.link import Link
+from coterie.actors.service.link.batching import Outbox
+from coterie.actors.service.queues.inbox import Demand, Held, Inbox
+from coterie.actors.state.commands import NOTHING, Granted, Refused, decode_result
+from coterie.actors.state.messages import StopWatch, TaskChanges, WatchOwned
+from coterie.actors.state.ownership import Owned, node_of
+from coterie.actors.state.task_commands import LEAVING, EndAttempt, NoteAttempt, Outcome, TaskRecord, Work, decode_tasks
+
+KEEP: Final = 60_000  # milliseconds for which the id of an acknowledged task stays, so that a repeated `put` has no effect
+RETRIES: Final = 1_000_000  # only format 6 uses one, for a death
+WINDOW: Final = 1000  # tasks that a consumer gets in one step at most. One command must not assign a whole backlog
+GATHER: Final = 0.005  # seconds for which an ending waits for others, while its consumer has enough to do
+RETRY_PAUSE: Final = 0.2  # seconds before a command is sent again
+LINK_CHECK: Final = 1.0  # seconds between checks whether the link has failed for good
+
+
+class Want(NamedTuple):
+    """A consumer begins, or changes its demand."""
+
+    inbox: Inbox
+    demand: Demand
+
+
+class Settle(NamedTuple):
+    """End an attempt. See `EndAttempt`. `delay` is in milliseconds."""
+
+    held: Held
+    outcome: Outcome
+    error: str = ""
+    delay: int = 0
+
+
+class Close(NamedTuple):
+    """Close a consumer, or all. Returns when the cluster knows all endings."""
+
+    inbox: Inbox | None
+
+
+ReceiverMessage = Want | Settle | Close | TaskChanges
+
+
+class Receiver(Actor[ReceiverMessage]):
+    """Serves all consumers of one link, which has one registration for each name."""
+
+    concern = "queues"
+
+    def __init__(self, link: Link) -> None:
+        super().__init__(link.node)
+        self._link = link
+        self._process = link.process
+        ports = HolderPorts(clock.now, lambda message: link.ask(message, block=False), partial(self.when_done, at_once=True))
+        self._holder = Holder(ports)
+        self._outbox = Outbox(ports)
+        self._inboxes: list[Inbox] = []
+        self._stirred: set[Inbox] = set()  # those with tasks that are not announced yet
+        self._held: dict[tuple[str, int], Held] = {}  # by id and token
+        self._newest = 0  # the highest token so far
+        self._wanted: dict[str, Work] = {}  # by name. A name stays for good, since a task of it may still arrive
+        self._known: dict[str, Work] = {}  # what the cluster has, or is being sent
+        self._steps: dict[Inbox, int] = {}  # the slots of each consumer in `_wanted`
+        self._unregistered = False  # whether `_known` may differ from `_wanted`
+        self._reports: deque[EndAttempt | NoteAttempt] = deque()  # to send
+        self._unanswered = 0
+        self._send_at = math.inf
+        self._retry_at = -math.inf
+        self._check_at = clock.now() + LINK_CHECK
+        self._waiting: list[LightFuture] = []  # replies, until nothing is left to send
+        self._warned = ""
+
+    def on_start(self) -> None:
+        self._link.ask(WatchOwned(self._process, self.ref, "task"), block=False)
+
+    def on_restart(self) -> None:
+        """Continue with the same tasks."""
+
+    def on_stop(self) -> None:
+        self._link.ask(StopWatch(self.ref), block=False)
+        for inbox in self._inboxes:
+            inbox.end(Unreachable("the connection to the cluster has ended; create a new consumer"))
+        self._reply()
+
+    def on_receive(self, message: ReceiverMessage) -> object:
+        if isinstance(message, Settle):
+            self._settle(*message)
+            return None
+        if isinstance(message, TaskChanges):
+            self._changed(message)
+            return None
+        if isinstance(message, Want):
+            self._want(*message)
+        else:
+            for inbox in [each for each in self._inboxes if message.inbox in (None, each)]:
+                self._close(inbox)
+        self._send_at = -math.inf
+        if self.reply_to is not None:
+            self._waiting.append(self.reply_to)
+        return LATER
+
+    def on_wake(self, now: float) -> None:
+        self._holder.wake()
+        if clock.now() >= self._check_at:
+            self._check_at = clock.now() + LINK_CHECK
+            if not self._link.is_alive():
+                self.ref.stop(block=False)
+
+    def flush(self) -> None:
+        while self._stirred:
+            self._stirred.pop().announce()
+        if any(_slots(inbox) != slots for inbox, slots in self._steps.items()):
+            self._plan()
+        send_at = math.inf if self._unanswered else max(self._send_at, self._retry_at)
+        if clock.now() >= send_at:
+            send_at = math.inf
+            self._send()
+        if not (self._unanswered or self._reports or self._unregistered):
+            self._reply()
+        self.wake_at(clock.for_timer(min(send_at, self._holder.wake_at, self._check_at)))
+
+    def _reply(self) -> None:
+        while self._waiting:
+            self._waiting.pop().set()
+
+    # -- consumers --------------------------------------------------------------------------------------------------------------
+
+    def _want(self, inbox: Inbox, demand: Demand) -> None:
+        if inbox.error is not None:
+            return
+        if inbox not in self._inboxes:
+            self._inboxes.append(inbox)
+        has_fewer = bool(inbox.demand.names.keys() - demand.names.keys())
+        inbox.demand = demand
+        self._plan()
+        for held in inbox.recall() if has_fewer else ():
+            self._settle(held, Outcome.UNSTARTED)
+
+    def _close(self, inbox: Inbox) -> None:
+        self._want(inbox, inbox.demand._replace(names={}))
+        inbox.end(InvalidRequest("the consumer is closed; create a new one"))
+        self._inboxes.remove(inbox)
+        del self._steps[inbox]
+        for held in tuple(inbox.held):
+            self._settle(held, Outcome.STOPPED)
+
+    def _plan(self) -> None:
+        """Compute the registrations from the demands."""
+        self._steps = {inbox: _slots(inbox) for inbox in self._inboxes}
+        node = node_of(self._process, self.node)
+        wanted = {name: work._replace(slots=LEAVING, pool="", pool_slots=0) for name, work in self._wanted.items()}
+        for name in {name for inbox in self._inboxes for name in inbox.demand.names}:
+            takers = [inbox for inbox in self._inboxes if name in inbox.demand.names]
+            first = takers[0]
+            slots = sum(self._steps[inbox] for inbox in takers)
+            work = Work(name, node, self._process, slots, first.demand.ttl, retries=RETRIES, keep=KEEP, function="consumer")
+            work = work._replace(hooks=first.demand.names[name])
+            wanted[name] = work._replace(pool=first.pool, pool_slots=slots) if len(takers) == 1 else work
+        self._wanted = wanted
+        self._register()
+
+    def _register(self) -> None:
+        self._unregistered = True
+        self._send_at = -math.inf
+
+    # -- getting tasks ----------------------------------------------------------------------------------------------------------
+
+    def _changed(self, message: TaskChanges) -> None:
+        """Process the tasks that this process has got or lost."""
+        tasks = {(task.id, task.run.token): task for task in decode_tasks(message.tasks) if task.run and task.name in self._wanted}
+        if message.snapshot:  # the node is new, or this process has missed changes
+            self._known = {name: work for name, work in self._known.items() if work.slots == LEAVING}
+            self._register()
+        for kind, name in message.lost:
+            if kind == "worker" and name in self._known and self._known[name].slots != LEAVING:
+                del self._known[name]
+                self._register()
+        lost = {name for kind, name in message.lost if kind == "task"}
+        for place, held in tuple(self._held.items()) if lost or message.snapshot else ():
+            if place in tasks or held.settled:
+                continue
+            if held.task.id in lost:
+                self._lose(held)
+            elif message.snapshot:  # a snapshot may be old, or only a part
+                self._verify(held, lambda: None)
+        for (task_id, token), task in tasks.items():
+            if (task_id, token) not in self._held:
+                # A snapshot may be older than an answer, and a restarted node repeats its latest commands.
+                self._take(task, token, may_have_ended=message.snapshot or token <= self._newest)
+        self._newest = max([self._newest, *(token for _, token in tasks)])
+
+    def _take(self, task: TaskRecord, token: int, may_have_ended: bool) -> None:
+        assert task.run is not None
+        held = self._held[task.id, token] = Held(task, token)
+        if task.run.cancelled:
+            self._settle(held, Outcome.UNSTARTED)
+        elif task.run.confirm:  # it may kill this process, and only a death after this note counts
+            self._report(NoteAttempt(task.id, token, "begun"), -math.inf)
+        elif may_have_ended:
+            self._verify(held, partial(self._offer, held))
+        else:
+            self._offer(held)
+
+    def _verify(self, held: Held, then: Callable[[], object]) -> None:
+        """Call `then` if the node confirms that this process has a task."""
+        assert held.task.run is not None
+        item = Item(Owned("task", held.task.id, self._process), held.task.run.ttl, clock.now)
+        item.lease = HolderLease(item.ttl, -math.inf)
+
+        def answered(still_held: bool) -> None:
+            self._holder.drop(item)
+            if still_held:
+                then()
+            else:
+                self._lose(held)
+
+        self._holder.hold(item, held.token, answered)
+
+    def _offer(self, held: Held) -> None:
+        """Give a task to the consumer with most room."""
+        takers = [inbox for inbox in self._inboxes if held.task.name in inbox.demand.names]
+        if not takers:
+            self._settle(held, Outcome.UNSTARTED)
+        elif not held.settled:
+            inbox = max(takers, key=lambda inbox: self._steps[inbox] - len(inbox.held))
+            inbox.add(held)
+            self._stirred.add(inbox)
+
+    def _lose(self, held: Held) -> None:
+        """Forget a task whose lease has ended, and ignore its consumer's ending."""
+        self._settle(held, Outcome.STOPPED)  # the report has no effect, unless this process is wrong about the loss
+
+    # -- reporting --------------------------------------------------------------------------------------------------------------
+
+    def _settle(self, held: Held, outcome: Outcome, error: str = "", delay: int = 0) -> None:
+        if held.settled:
+            return
+        held.settled = True
+        send_at = -math.inf
+        if (inbox := held.inbox) is not None:
+            del inbox.held[held]
+            held.inbox = None
+            if len(inbox.held) > len(self._reports):  # so that half of its tasks remain while the next ones come
+                send_at = clock.now() + GATHER
+        now = int(time.time() * 1000)
+        ending, cause = outcome.value
+        self._report(EndAttempt(held.task.id, held.token, ending, b"", error, now + delay, now, cause), send_at)
+
+    def _report(self, command: EndAttempt | NoteAttempt, send_at: float) -> None:
+        self._reports.append(command)
+        self._send_at = min(self._send_at, send_at)
+
+    def _send(self) -> None:
+        """Send the registrations first, so that no task goes to a withdrawn slot."""
+        self._send_at = math.inf
+        if self._unregistered:
+            self._unregistered = False
+            for name, work in self._wanted.items():
+                if self._known.get(name) != work:
+                    self._known[name] = work
+                    self._add(work._replace(time=int(time.time() * 1000)))
+        while self._reports:
+            self._add(self._reports.popleft())
+        self._outbox.flush()
+
+    def _add(self, command: Work | EndAttempt | NoteAttempt) -> None:
+        self._unanswered += 1
+        self._outbox.add(command, partial(self._answered, command))
+
+    def _answered(self, command: Work | EndAttempt | NoteAttempt, answer: bytes | BaseException) -> None:
+        self._unanswered -= 1
+        if isinstance(command, Work):
+            self._registered(command, answer)
+        elif not isinstance(answer, bytes):
+            self._retry_at = clock.now() + RETRY_PAUSE
+            self._report(command, -math.inf)
+        elif isinstance(command, EndAttempt):
+            del self._held[command.id, command.token]
+        elif (held := self._held.get((command.id, command.token))) is not None:
+            if decode_result(answer) == NOTHING:
+                self._lose(held)
+            else:
+                self._offer(held)
+
+    def _registered(self, work: Work, answer: bytes | BaseException) -> None:
+        result = decode_result(answer) if isinstance(answer, bytes) else answer
+        if isinstance(result, Granted) or (isinstance(result, Refused) and work.slots == LEAVING):  # then it was never registered
+            self._warned = ""
+            return
+        self._known.pop(work.task, None)
+        self._retry_at = clock.now() + RETRY_PAUSE
+        self._register()
+        if not self._warned and work.slots != LEAVING:
+            self._warned = describe(result) if isinstance(result, BaseException) else str(getattr(result, "text", result))
+            self.log.warning("this process can't consume %r yet: %s; trying again", work.task, self._warned)
+
+
+def _slots(inbox: Inbox) -> int:
+    """Return how many tasks a consumer may hold now."""
+    step = (len(inbox.held) + WINDOW * 3 // 2) // WINDOW * WINDOW
+    return step if inbox.demand.prefetch is None else min(step, inbox.demand.prefetch)

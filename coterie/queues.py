@@ -1,0 +1,327 @@
+"""Queues of plain messages, for programs like Celery that run the work.
+
+A message is a task without a function. So the status, the limits and `coterie tasks` treat a queue like a name of tasks.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import math
+import time
+import weakref
+from collections.abc import Callable, Iterator
+from datetime import datetime
+from functools import partial
+from typing import Final, Self
+
+import msgpack
+import msgspec
+import pykka
+
+from coterie.actors.errors import InvalidRequest, Unreachable
+from coterie.actors.runtime import Ref, forks
+from coterie.actors.runtime.durations import Duration, seconds
+from coterie.actors.service.link import Link
+from coterie.actors.service.link.batching import Combiner
+from coterie.actors.service.queues.inbox import Demand, Held, Inbox
+from coterie.actors.service.queues.receiver import Close, Receiver, ReceiverMessage, Settle, Want
+from coterie.actors.service.runners.definitions.deferred import Deferred, defer, refusal
+from coterie.actors.state import commands
+from coterie.actors.state.messages import StateRead, random_id, request
+from coterie.actors.state.task_commands import HOOK_PREFIX, MAX_SHORT, MAX_STEP, ChangeTasks, Enqueue, Outcome, TaskRecord, Work
+from coterie.proto.packing import pack
+from coterie.transport.logs import Log
+
+__all__ = ["Consumer", "Message", "Queue"]
+
+CLOSE_PATIENCE: Final = 10.0  # seconds for which `close` waits for the cluster
+
+_LOG: Final = Log("coterie.queues")
+_decode_failed: Final = msgspec.msgpack.Decoder(TaskRecord).decode
+
+
+def _milliseconds() -> int:
+    return int(time.time() * 1000)
+
+
+def _seconds(argument: str, value: Duration) -> float:
+    try:
+        return seconds(value)
+    except ValueError as error:
+        raise InvalidRequest(f"{argument}={value!r:.80}: {error}") from None
+
+
+class Queue:
+    """Messages that wait for one consumer each. `cluster.queue(name)` returns one.
+
+    Attributes:
+        name: The name under which the status shows it. No function of a task may have it.
+    """
+
+    def __init__(self, name: str, node: Callable[[], Link], combiner: Combiner) -> None:
+        commands.check(Enqueue("id", name, b""))
+        self.name = name
+        self._node = node
+        self._combiner = combiner
+
+    def __repr__(self) -> str:
+        return f"Queue({self.name!r})"
+
+    def put(
+        self,
+        data: bytes,
+        *,
+        id: str | None = None,  # noqa: A002 - as in `Task.using`
+        label: str = "",
+        priority: int = 0,
+        run_after: datetime | None = None,
+        expires: Duration | None = None,
+    ) -> str:
+        """Add a message, and return its id when a quorum has it on disk.
+
+        Inside `cluster.batch()`, it returns at once. The errors are those of `Task.enqueue`.
+
+        Args:
+            data: Up to 16 MiB.
+            id: Makes `put` safe to repeat, until a minute after the message is acknowledged.
+            label: What operators see beside the name of the queue.
+            priority: From -100 to 100. A message with a higher one is delivered first.
+            run_after: The moment before which it is not delivered, with a time zone.
+            expires: The time after which it is dropped if it still waits.
+        """
+        if run_after is not None and (not isinstance(run_after, datetime) or run_after.utcoffset() is None):
+            raise InvalidRequest(f"run_after={run_after!r:.80}: give a datetime with a time zone")
+        now = _milliseconds()
+        due = now if run_after is None else max(now, math.ceil(run_after.timestamp() * 1000))
+        ends = 0 if expires is None else now + math.ceil(_seconds("expires", expires) * 1000)
+        command = Enqueue(id or random_id(), self.name, data, due=due, time=now, label=label[:MAX_SHORT], priority=priority, expires=ends)
+        held = defer(partial(Deferred, command, self._node, _sent_now, True), on_commit=False)
+        if held is None and (error := refusal(label or self.name, command.id, self._combiner.apply(command))) is not None:
+            raise error
+        return command.id
+
+    def length(self, *, delayed: bool = False) -> int:
+        """Return how many messages wait for a consumer.
+
+        Args:
+            delayed: Count those whose time has not come, too.
+        """
+        counts: dict[str, int] = msgpack.unpackb(self._node().ask(StateRead("task_counts", pack(())))).get(self.name, {})
+        return counts.get("waiting", 0) + delayed * counts.get("delayed", 0)
+
+    def purge(self) -> int:
+        """Cancel the messages that wait or are delayed. Returns their number."""
+        return self._change("cancel")
+
+    def hasten(self) -> int:
+        """Make the delayed messages due now. Returns their number."""
+        return self._change("hasten")
+
+    def _change(self, action: str) -> int:
+        total = 0
+        while True:
+            applied = self._node().ask(request(ChangeTasks(action, name=self.name, time=_milliseconds())))
+            result = commands.decode_result(applied.result)
+            assert isinstance(result, commands.Counted)
+            total += result.count
+            if result.count < MAX_STEP:
+                return total
+
+
+def _sent_now(command: Enqueue) -> Enqueue:
+    now = _milliseconds()
+    return command._replace(time=now, due=max(now, command.due))
+
+
+class Message:
+    """A message that a consumer holds, until it calls `ack`, `release` or `reject`.
+
+    Any thread may call these. They don't wait for the cluster, and only the first call counts.
+
+    Attributes:
+        id, label, data: As given to `Queue.put`.
+        queue: The name of the queue.
+        enqueued: The time of `put`, in seconds since the epoch.
+        redelivered: Whether a consumer may have had it before.
+        failure: None, unless this is only the notice that the message has failed for good. Then it says why. See `Consumer.add`.
+    """
+
+    __slots__ = ("_held", "_receiver", "data", "enqueued", "failure", "id", "label", "queue", "redelivered")
+
+    def __init__(self, held: Held, receiver: Ref[ReceiverMessage]) -> None:
+        self._held = held
+        self._receiver = receiver
+        is_notice = held.task.name.startswith(HOOK_PREFIX)
+        task = _decode_failed(held.task.arguments) if is_notice else held.task
+        self.id = task.id
+        self.label = task.label
+        self.data = task.arguments
+        self.queue = task.name
+        self.enqueued = task.enqueued / 1000
+        self.redelivered = task.attempt > 1
+        self.failure = task.error if is_notice else None
+
+    def ack(self) -> None:
+        """Remove the message, because its work is done."""
+        self._settle(Settle(self._held, Outcome.SUCCEEDED))
+
+    def release(self, delay: Duration = 0) -> None:
+        """Hand the message back. Without a `delay`, it keeps its place in the queue."""
+        pause = math.ceil(_seconds("delay", delay) * 1000)
+        self._settle(Settle(self._held, Outcome.POSTPONED if pause else Outcome.STOPPED, delay=pause))
+
+    def reject(self, reason: str) -> None:
+        """Keep the message as a failed task, which an operator can retry or delete."""
+        self._settle(Settle(self._held, Outcome.REJECTED, error=str(reason).encode(errors="replace").decode()[: commands.MAX_TEXT]))
+
+    def _settle(self, settle: Settle) -> None:
+        if not self._receiver.started_before_fork:  # otherwise the parent holds the message
+            self._receiver.send(settle)
+
+
+class Consumer(Iterator[Message]):
+    """Receives the messages of some queues. `cluster.consumer()` returns one.
+
+    The node renews the lease of each message that it holds, so the work may take any time. If its process ends, they return to their
+    queues. It continues through elections and restarts of its node. At the end, call `close()`, or use `with`.
+    """
+
+    def __init__(self, receiver: Ref[ReceiverMessage], prefetch: int | None, ttl: Duration, on_ready: Callable[[], object] | None) -> None:
+        self._receiver = receiver
+        self._demand = Demand({}, _checked_prefetch(prefetch), _seconds("ttl", ttl))
+        commands.check(Work("name", "node", "process", 1, self._demand.ttl))
+        self._inbox = Inbox(self._demand, on_ready or (lambda: None))
+        self._closed = False
+        self._want(self._demand)
+
+    @property
+    def prefetch(self) -> int | None:
+        """How many messages it holds at most, of all its queues. You can change it."""
+        return self._demand.prefetch
+
+    @prefetch.setter
+    def prefetch(self, prefetch: int | None) -> None:
+        if prefetch != self._demand.prefetch:
+            self._want(self._demand._replace(prefetch=_checked_prefetch(prefetch)))
+
+    @property
+    def held(self) -> int:
+        """How many messages count against `prefetch`. It follows an `ack` after a moment."""
+        return len(self._inbox.held)
+
+    def add(self, queue: str, *, failures: bool = False) -> None:
+        """Begin to receive the messages of a queue.
+
+        Args:
+            failures: Also receive a notice for each message that was rejected, or under which processes died ten times in a row.
+                One consumer gets it, as a `Message` with a `failure`, and must acknowledge it.
+        """
+        hooks = (HOOK_PREFIX + queue,) if failures else ()
+        for name in (queue, *hooks):
+            commands.check(Enqueue("id", name, b""))
+        self._want(self._demand._replace(names=self._demand.names | {queue: hooks} | dict.fromkeys(hooks, ())))
+
+    def remove(self, queue: str) -> None:
+        """Stop receiving from a queue. The messages that `get` has returned stay here."""
+        names = {name: hooks for name, hooks in self._demand.names.items() if name not in (queue, HOOK_PREFIX + queue)}
+        self._want(self._demand._replace(names=names))
+
+    def _want(self, demand: Demand) -> None:
+        self._check_process()
+        self._demand = demand
+        if not self._receiver.send(Want(self._inbox, demand)):
+            self._inbox.end(Unreachable("the connection to the cluster has ended; create a new consumer"))
+
+    def _check_process(self) -> None:
+        if self._receiver.started_before_fork:
+            raise InvalidRequest("this consumer was created before the process forked; create it after the fork, in the worker process")
+
+    def get(self, timeout: Duration | None = None) -> Message | None:
+        """Return the next message, or None after `timeout`. The default waits forever.
+
+        Raises:
+            InvalidRequest: The consumer is closed, or the cluster was stopped.
+            Unreachable: The node has failed for good.
+        """
+        self._check_process()
+        held = self._inbox.take(None if timeout is None else _seconds("timeout", timeout))
+        return None if held is None else Message(held, self._receiver)
+
+    def close(self) -> None:
+        """Hand back all messages, and wait until the cluster has all acknowledgements."""
+        self._closed = True
+        _close(self._receiver, self._inbox)
+
+    def __next__(self) -> Message:
+        try:
+            message = self.get()
+        except InvalidRequest:
+            if self._closed:
+                raise StopIteration from None
+            raise
+        assert message is not None
+        return message
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+def _checked_prefetch(prefetch: int | None) -> int | None:
+    if prefetch is not None and (not isinstance(prefetch, int) or isinstance(prefetch, bool) or prefetch < 0):
+        raise InvalidRequest(f"prefetch={prefetch!r:.80}: give a whole number from 0, or None for no limit")
+    return prefetch
+
+
+def _close(receiver: Ref[ReceiverMessage], inbox: Inbox | None) -> bool:
+    """Close one consumer or all. Returns False if the receiver belongs to the parent."""
+    if receiver.started_before_fork:
+        return False
+    try:
+        with contextlib.suppress(pykka.ActorDeadError):
+            receiver.ask(Close(inbox), timeout=CLOSE_PATIENCE)
+    except pykka.Timeout:
+        _LOG.warning("the cluster has not confirmed the last acknowledgements of a consumer, so those messages may be delivered again")
+    return True
+
+
+class Queues:
+    """The queues and consumers of one cluster object."""
+
+    def __init__(self, node: Callable[[], Link]) -> None:
+        self._node = node
+        self._combiner = Combiner(node)
+        self._starting = forks.ProcessLock()
+        self._link: Link | None = None
+        self._receiver: Ref[ReceiverMessage] | None = None  # for that link
+
+    def queue(self, name: str) -> Queue:
+        return Queue(name, self._node, self._combiner)
+
+    def consumer(self, prefetch: int | None, ttl: Duration, on_ready: Callable[[], object] | None) -> Consumer:
+        link = self._node()
+        with self._starting():
+            receiver = self._receiver
+            if receiver is None or link is not self._link or receiver.started_before_fork or not receiver.is_alive():
+                receiver = self._receiver = Receiver.start(link)
+                self._link = link
+                _receiving.add(self)
+                atexit.unregister(_close_all)
+                atexit.register(_close_all)  # now, so that it runs before the exit handlers of the link
+        return Consumer(receiver, prefetch, ttl, on_ready)
+
+    def close(self) -> None:
+        receiver, self._receiver = self._receiver, None
+        if receiver is not None and _close(receiver, None):
+            receiver.stop()
+
+
+_receiving: Final[weakref.WeakSet[Queues]] = weakref.WeakSet()
+
+
+def _close_all() -> None:
+    for queues in tuple(_receiving):
+        queues.close()

@@ -1,0 +1,336 @@
+"""Celery's workers on coterie: what works on Redis works, and the troubles of Redis are gone."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import subprocess
+import sys
+
+import kombu.pools
+import pytest
+from celery import group
+from celery.exceptions import ImproperlyConfigured, WorkerLostError
+from kombu import Connection, Exchange, Queue
+from kombu.exceptions import OperationalError
+
+from coterie import Cluster, Indeterminate, PayloadTooLarge, queues
+from coterie.celery import process
+from tests.celery.world import Shop
+from tests.product.services import ALONE, kill_node
+from tests.waiting import TIMEOUT, eventually
+
+_names = (f"shop{number}" for number in itertools.count())
+
+
+@pytest.fixture(scope="module")
+def home(tmp_path_factory):
+    return tmp_path_factory.mktemp("celery")
+
+
+@pytest.fixture(scope="module")
+def cluster(home):
+    with Cluster(**ALONE, data_dir=home / "node") as cluster:
+        process.use(cluster)
+        yield cluster
+        process.use(None)
+        kombu.pools.reset()
+
+
+@pytest.fixture
+def new_shop(cluster, home):
+    shops = []
+
+    def create(**options):
+        shops.append(Shop(cluster, home, next(_names), **options))
+        return shops[-1]
+
+    yield create
+    for shop in shops:
+        shop.close()
+
+
+@pytest.fixture
+def shop(new_shop):
+    """An application without a worker."""
+    return new_shop()
+
+
+@pytest.fixture(scope="module")
+def served(cluster, home):
+    """An application with a worker that has Celery's default pool."""
+    with contextlib.closing(Shop(cluster, home, "served", ttl=1, max_size="16MiB")) as shop:
+        shop.worker("-c", "2", "-E", "--max-tasks-per-child", "3")
+        shop.await_worker()
+        yield shop
+
+
+def received(connection, queue, count, **options):
+    """Return the next messages of a queue, unacknowledged."""
+    found = []
+    with connection.Consumer([queue], on_message=found.append, **options):
+        while len(found) < count:
+            connection.drain_events(timeout=TIMEOUT)
+    return found
+
+
+def arguments(messages):
+    return [message.payload[0][0] for message in messages]
+
+
+# -- a worker -----------------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.smoke
+def test_each_task_runs_once_while_children_are_replaced(served):
+    for number in range(12):
+        served.tasks["note"].delay(f"plain{number}")
+    eventually(lambda: served.counts() == {})
+    eventually(lambda: sum(str(note).startswith("plain") for note in served.notes()) >= 12)
+    assert sorted(note for note in served.notes() if str(note).startswith("plain")) == sorted(f"plain{number}" for number in range(12))
+
+
+def test_a_retry_is_a_new_message_and_a_requeued_one_is_redelivered(served):
+    served.tasks["again"].delay("twice")
+    served.await_note(["twice", 1, True])
+    assert [note[1:] for note in served.notes() if note[0] == "twice"] == [[0, False], [1, False], [1, True]]
+
+
+def test_exchanges_route_by_the_bindings_of_another_process(served, caplog):
+    with Connection("coterie:///served") as connection:  # it has declared nothing
+        served.tasks["note"].apply_async(["unrouted"], exchange="events", routing_key="invoice.paid", connection=connection, declare=[])
+        served.tasks["note"].apply_async(["routed"], exchange="events", routing_key="order.paid", connection=connection, declare=[])
+        served.tasks["note"].apply_async(["to all"], queue="everybody", connection=connection)
+    served.await_note("routed")
+    served.await_note("to all")
+    assert "unrouted" not in served.notes()
+    assert "note is dropped, because no queue is bound to the exchange 'events' for the routing key 'invoice.paid'" in caplog.text
+
+
+@pytest.mark.parametrize("options", [{"serializer": "pickle"}, {"serializer": "pickle", "compression": "zlib"}, {"queue": "everybody"}])
+def test_large_and_binary_messages_arrive_whole(served, options):
+    data = os.urandom(3 << 20) if "serializer" in options else "é" * (1 << 19)
+    assert served.tasks["measure"].apply_async([data], **options).get(timeout=TIMEOUT, interval=0.01) == len(data)
+
+
+def test_remote_control_adds_and_cancels_a_queue(served):
+    served.tasks["note"].apply_async(["extra"], queue="extra")
+    assert served.ask("add_consumer", queue="extra") == {"ok": "add consumer extra"}
+    served.await_note("extra")
+    served.ask("cancel_consumer", queue="extra")
+    eventually(lambda: served.row("extra").workers == 0)
+    served.tasks["note"].apply_async(["later"], queue="extra")
+    assert served.counts("extra") == {"waiting": 1}
+
+
+def test_a_monitor_gets_the_events_of_workers_and_tasks(served):
+    types = set()
+
+    def note(event):
+        types.add(event["type"])
+        if event["type"] == "worker-heartbeat":
+            served.tasks["note"].delay("watched")
+        receiver.should_stop = "task-succeeded" in types
+
+    with served.app.connection() as connection:
+        receiver = served.app.events.Receiver(connection, handlers={"*": note})
+        receiver.capture(timeout=TIMEOUT)
+    assert {"worker-heartbeat", "task-succeeded"} <= types
+
+
+def test_a_long_task_keeps_its_message_beyond_the_ttl(served):
+    served.tasks["hold"].delay("long")
+    served.await_note(["long", False])
+    served.cluster.map("clock").put("tick", 1, ttl=2.5)  # the leader times this key like the lease
+    eventually(lambda: served.cluster.map("clock").get("tick") is None)
+    (served.home / "long").touch()
+    eventually(lambda: served.counts() == {})
+    assert [note for note in served.notes() if note[0] == "long"] == [["long", False]]
+
+
+def test_a_delayed_task_waits_in_the_cluster_until_shortly_before_its_time(served):
+    served.tasks["note"].apply_async(["tomorrow"], queue="orders", countdown=86_400)
+    soon = served.tasks["note"].apply_async(["soon"], queue="orders", countdown=9)
+    eventually(lambda: "soon" in served.notes() or [each["request"]["id"] for each in served.ask("scheduled")] == [soon.id])
+    assert served.counts("orders")["delayed"] == 1
+
+
+def test_a_task_that_kills_ten_workers_fails_so_that_nobody_waits(served):
+    result = served.tasks["measure"].apply_async(["poison"], queue="poison", link_error=served.tasks["errback"].s())
+    subprocess.run([sys.executable, "-c", DYING], env=served.env, check=True, timeout=4 * TIMEOUT)
+    assert served.counts("poison") == {"failed": 1}
+    served.ask("add_consumer", queue="poison")
+    with pytest.raises(WorkerLostError, match="the task was given up"):
+        result.get(timeout=TIMEOUT, interval=0.01)
+    served.await_note(["errback", result.id, "WorkerLostError"])
+
+
+DYING = """
+import os
+from coterie import Cluster
+
+cluster = Cluster.from_env().start()
+for _ in range(11):  # the first death leaves no proof that the message was delivered
+    if not os.fork():
+        consumer = cluster.consumer()
+        consumer.add("celery:served/poison", failures=True)
+        os._exit(consumer.get(timeout=30) is None)
+    assert os.wait()[1] == 0
+"""
+
+
+# -- workers that end ---------------------------------------------------------------------------------------------------------------
+
+
+def test_a_killed_workers_messages_return_and_a_revoke_outlasts_it(shop):
+    first = shop.worker("-P", "threads", "-c", "1", "--prefetch-multiplier", "2")
+    shop.tasks["hold"].delay("killed")
+    shop.await_note(["killed", False])
+    revoked = shop.tasks["measure"].delay("revoked")
+    stamped = shop.tasks["measure"].s("stamped")
+    stamped.stamp(order="7")
+    stamped = stamped.delay()
+    shop.tasks["note"].delay("last")
+    assert shop.counts() == {"running": 2, "waiting": 2}
+    first.kill()
+    eventually(lambda: shop.counts() == {"waiting": 4})
+
+    revoked.revoke()
+    shop.app.control.revoke_by_stamped_headers({"order": ["7"]})
+    (shop.home / "killed").touch()
+    shop.worker("-P", "solo")
+    eventually(lambda: shop.counts() == {})
+    shop.await_note("last")
+    assert sorted(shop.notes(), key=str) == [["killed", False], ["killed", True], "last"]
+    assert (revoked.state, stamped.state) == ("REVOKED", "REVOKED")
+
+
+@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+def test_a_warm_shutdown_finishes_its_task_and_hands_back_the_rest(shop, pool):
+    worker = shop.worker("-P", pool, "-c", "2" if pool == "gevent" else "1", "--without-gossip")  # remote control takes one greenlet
+    shop.tasks["hold"].delay(pool)
+    shop.await_note([pool, False])
+    shop.tasks["note"].apply_async(["reserved"], countdown=9)
+    worker.terminate()
+    eventually(lambda: shop.row().workers == 0)
+    (shop.home / pool).touch()
+    assert worker.wait(TIMEOUT) == 0
+    assert [note for note in shop.notes() if note != "reserved"] == [[pool, False]]
+    assert shop.counts().get("waiting", 0) + shop.notes().count("reserved") == 1
+    assert "Traceback" not in shop.log()
+
+
+def test_a_worker_continues_through_an_election_and_a_restart_of_its_node(cluster, home):
+    with contextlib.ExitStack() as stack:
+        first = stack.enter_context(Cluster(**ALONE, data_dir=home / "n1"))
+        for name in ("n2", "n3"):
+            seed = first.ref.addresses()["gossip"]
+            other = stack.enter_context(Cluster(**ALONE | {"node_id": name, "bootstrap": False}, seeds_csv=seed))
+            first.join(name, other.ref.addresses()["raft"])
+        process.use(other)
+        stack.callback(process.use, cluster)
+        shop = stack.enter_context(contextlib.closing(Shop(first, home, "three")))
+        shop.worker("-P", "threads", "-c", "2")
+        shop.tasks["hold"].delay("through")
+        shop.await_note(["through", False])
+        term = first.status().term
+        kill_node(home / "n1")  # it leads, and its processes start the next one
+        for number in range(10):
+            shop.tasks["note"].delay(number)
+        eventually(lambda: set(range(10)) <= {note for note in shop.notes() if isinstance(note, int)})
+        (home / "through").touch()
+        eventually(lambda: shop.counts() == {})
+        assert other.status().term > term
+        assert sorted(shop.notes(), key=str) == [*range(10), ["through", False]]
+        shop.await_worker()
+
+
+# -- publishing ---------------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("options", "order"), [({}, [0, 1, 5, 9]), ({"priority_order": "amqp"}, [9, 5, 1, 0])])
+def test_priorities_have_the_order_of_redis_or_of_amqp(new_shop, options, order):
+    shop = new_shop(**options)
+    for priority in (5, 0, 9, 1):
+        shop.tasks["note"].apply_async([priority], priority=priority)
+    with shop.app.connection() as connection:
+        assert [connection.default_channel.basic_get("celery", no_ack=True).payload[0][0] for _ in order] == order
+        assert connection.default_channel.basic_get("celery") is None
+
+
+def test_a_queue_tells_its_length_and_can_be_purged(shop):
+    for number in range(3):
+        shop.tasks["note"].delay(number)
+    with shop.app.connection() as connection:
+        assert connection.channel().client.llen("celery") == 3
+        assert connection.default_channel.queue_declare("celery", passive=True).message_count == 3
+        assert shop.app.control.purge() == 3
+        assert connection.channel().client.llen("celery") == 0
+
+
+def test_a_batch_sends_calls_and_groups_at_its_end(shop, cluster):
+    with shop.app.connection() as connection:
+        with cluster.batch():
+            shop.tasks["note"].delay(0)
+            group(shop.tasks["note"].s(number) for number in (1, 2)).delay()
+            assert connection.default_channel.client.llen("celery") == 0
+        assert arguments(received(connection, Queue("celery"), 3)) == [0, 1, 2]
+
+
+def test_a_publish_whose_answer_is_lost_is_retried_and_enqueues_once(shop, monkeypatch):
+    put, losses = queues.Queue.put, [Indeterminate("the answer is lost")] * 2
+
+    def lossy(*args, **kwargs):
+        put(*args, **kwargs)
+        if losses:
+            raise losses.pop()
+
+    monkeypatch.setattr(queues.Queue, "put", lossy)
+    shop.tasks["note"].delay("once")
+    assert not losses
+    assert shop.counts() == {"waiting": 1}
+    losses.append(Indeterminate("the answer is lost"))
+    with pytest.raises(OperationalError, match="the answer is lost"):
+        shop.tasks["note"].apply_async(["unsure"], retry=False)
+
+
+def test_a_message_beyond_the_limit_names_its_task_and_the_setting(shop):
+    with pytest.raises(PayloadTooLarge, match=r'the task note has \d+ bytes, and the limit is 1048576; .* \{"max_size": "16MiB"\}'):
+        shop.tasks["note"].delay("x" * (1 << 20))
+
+
+def test_a_rejected_message_stays_for_the_operator(shop):
+    shop.tasks["note"].delay("unwanted")
+    with shop.app.connection() as connection:
+        received(connection, Queue("celery"), 1)[0].reject()
+    assert shop.counts() == {"failed": 1}
+
+
+def test_a_deleted_queue_loses_its_bindings_and_messages(shop):
+    queue = Queue("mails", Exchange("post"), "mail")
+    with shop.app.connection() as connection:
+        connection.Producer().publish("hello", exchange="post", routing_key="mail", declare=[queue])
+        assert queue(connection).delete() == 1
+        assert connection.default_channel.list_bindings() == []
+
+
+def test_options_of_redis_get_a_notice(caplog, cluster):
+    with Connection("coterie://", transport_options={"visibility_timeout": 3600}) as connection:
+        connection.connect()
+    assert "coterie ignores 'visibility_timeout' in broker_transport_options" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("url", "options", "text"),
+    [
+        ("coterie://redis:6379/0", {}, "COTERIE_HOSTS selects the cluster"),
+        ("coterie://", {"max_size": "17MiB"}, "at most '16MiB'"),
+        ("coterie://", {"max_size": "large"}, "max_size='large'"),
+        ("coterie://", {"priority_order": "high"}, "give 'redis'"),
+        ("coterie://", {"ttl": 0}, "at least one second"),
+    ],
+)
+def test_a_wrong_setting_is_refused_with_its_remedy(url, options, text):
+    with pytest.raises(ImproperlyConfigured, match=text):
+        Connection(url, transport_options=options).connect()

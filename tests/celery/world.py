@@ -1,0 +1,79 @@
+"""A cluster, with Celery's producer in this process and its workers in others."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+from coterie import Cluster
+from tests.celery import shop
+from tests.waiting import TIMEOUT, eventually
+
+ROOT = Path(__file__).parents[2]
+
+
+class Shop:
+    """One application, whose workers use the node of `cluster`."""
+
+    def __init__(self, cluster: Cluster, home: Path, name: str, **options: object) -> None:
+        self.cluster = cluster
+        self.home = home
+        self.name = name
+        self.app = shop.create(home, name, **options)
+        self.tasks = self.app.tasks
+        self.env = {key: value for key, value in os.environ.items() if not key.startswith(("COTERIE_", "CELERY_"))}
+        self.env |= {"COTERIE_DATA": str(cluster.config.data_dir), "COTERIE_WORKER": "false", "PYTHONPATH": str(ROOT)}
+        self.env |= {"SHOP": name, "SHOP_OPTIONS": json.dumps(options), "C_FORCE_ROOT": "1"}
+        self._workers: list[subprocess.Popen[bytes]] = []
+
+    def command(self, *arguments: str) -> list[str]:
+        return [sys.executable, "-m", "celery", "-A", "tests.celery.shop", *arguments]
+
+    def worker(self, *arguments: str) -> subprocess.Popen[bytes]:
+        """Start a worker. It is named after the application."""
+        command = self.command("worker", "--without-mingle", "-n", f"{self.name}@test", "-l", "info", *arguments)
+        with (self.home / f"{self.name}.log").open("a") as log:
+            self._workers.append(subprocess.Popen(command, cwd=self.home, env=self.env, stdout=log, stderr=log, start_new_session=True))
+        return self._workers[-1]
+
+    def ask(self, command: str, **arguments: object):
+        """Return the worker's answer to a command of remote control."""
+        (reply,) = self.app.control.broadcast(command, arguments, reply=True, limit=1, timeout=TIMEOUT)
+        return reply[f"{self.name}@test"]
+
+    def await_worker(self) -> None:
+        eventually(lambda: self.app.control.ping(limit=1, timeout=0.2), "the worker answers")
+
+    def notes(self) -> list:
+        path = self.home / f"{self.name}.notes"
+        return [json.loads(line) for line in path.read_text().split("\n")[:-1]] if path.exists() else []
+
+    def await_note(self, note: object) -> None:
+        eventually(lambda: note in self.notes(), f"the note {note!r}")
+
+    def row(self, queue: str = "celery"):
+        """Return a queue's part of the status. Raises KeyError."""
+        return {each.name: each for each in self.cluster.status().tasks}[f"celery:{self.name}/{queue}"]
+
+    def counts(self, queue: str = "celery") -> dict[str, int]:
+        """Return the open and failed messages of a queue, as the status shows them."""
+        row = self.row(queue)
+        return {state: count for state in ("delayed", "waiting", "running", "failed") if (count := getattr(row, state))}
+
+    def log(self) -> str:
+        return (self.home / f"{self.name}.log").read_text()
+
+    def close(self) -> None:
+        for worker in self._workers:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(worker.pid, signal.SIGKILL)
+            worker.wait()
+        if self._workers:
+            print(self.log())
+        self.app.pool.force_close_all()
+        self.app.close()
