@@ -211,7 +211,7 @@ class Processes:
         runs = {each: run for each in sorted(tasks.occupied.get((self._node, process), ())) if (run := tasks.running[each].run)}
         stopped = bool(runs) and self._ports.has_begun(process, *presence.STOP)
         for task_id, run in runs.items():
-            if stopped and not run.overdue:
+            if stopped:
                 self._propose(EndAttempt(task_id, run.token, "stopped", time=time, cause="cut_off" if run.begun else ""), None)
             elif not run.begun and not run.reserved and self._ports.has_begun(process, task_id, run.token):
                 self._propose(NoteAttempt(task_id, run.token, "begun"), None)  # it may have killed the process at once

@@ -339,9 +339,27 @@ def test_timeouts_in_a_frozen_process_with_several_tasks_count_as_a_death(state,
     for each in "ab":
         state.end(each, "hung", "frozen")
         if then != "dies":  # so the second one is alone when its timeout passes
-            state.end(each, "raised") if then == "answers" else state.end(each, "hung", "abandoned")
+            state.end(each, "raised", "frozen") if then == "answers" else state.end(each, "hung", "abandoned")
     state.die()
     assert [(each.state, each.failures, each.deaths) for each in map(state.task, "ab")] == [("waiting", 0, 1)] * 2
+
+
+def test_a_process_that_was_frozen_with_one_function_decides_that_it_has_failed(state):
+    state.work(slots=2, timeout=1.0, retries=0)
+    state.add("a", "never called")
+    state.note("a")
+    state.end("a", "hung", "frozen")
+    state.end("a", "raised")
+    assert state.state("a") == "failed", "the process has told its hooks so"
+
+
+def test_a_timeout_during_a_stop_is_free_even_if_the_process_is_killed(state):
+    state.work(timeout=1.0, retries=0)
+    state.add("a")
+    state.work(slots=LEAVING, timeout=1.0, retries=0)
+    state.do(NoteAttempt("a", state.task("a").run.token, "overdue", state.time))
+    state.die()
+    assert (state.state("a"), state.task("a").failures, state.task("a").deaths) == ("waiting", 0, 0)
 
 
 def test_a_task_that_freezes_a_second_client_waits_for_it(state):

@@ -74,7 +74,7 @@ class RunningAttempt:
             self._take_back(pause=1)  # the leader ends expired tasks before it releases delayed ones
         elif outcome is Outcome.UNDECODABLE:
             self._decline(error)
-        elif outcome is Outcome.THAWED or (outcome is Outcome.RAISED and self._run.frozen and self._run.crowded):
+        elif outcome is Outcome.THAWED:
             self._count_death(f"{error}, while its process was frozen")
         elif outcome is Outcome.CUT_OFF:
             self._cut_off(error)
@@ -121,11 +121,12 @@ class RunningAttempt:
         run = self._run
         error = f"its process on {run.node} died during the attempt" if died else f"{run.node} was silent during the attempt"
         worker = self._queue.workers.get((run.node, run.process))
-        if run.overdue:
+        leaving = worker is not None and worker.slots == LEAVING
+        if run.overdue and not leaving:  # during a stop, a timeout is no failure either
             self._give_up(f"the attempt took longer than timeout={run.timeout:g} s, and then {error}")
-        elif run.phase is Phase.OFFERED:
+        elif not run.begun:
             self._offer_again()
-        elif worker is not None and worker.slots == LEAVING:  # a platform has killed a process that was too slow to stop
+        elif leaving:  # a platform has killed a process that was too slow to stop
             self._cut_off(self._task.error)
         else:
             self._count_death(error, may_be_frozen=not died)
