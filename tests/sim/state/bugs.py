@@ -195,7 +195,7 @@ PROMISES: dict[Callable[[], Patch], str] = {
     key_ages_before_it_is_written: "expiry",
     ttl_restarts_with_each_leader: "expiry",
     late_caller_keeps_its_place: "liveness",
-    interrupted_task_dropped: "task lost",
+    interrupted_task_dropped: "interrupted",
     attempt_begins_without_a_lease: "task twice",
     retry_loses_its_turn: "task order",
     overdue_function_frees_its_slot: "task concurrency",

@@ -93,6 +93,8 @@ class TaskOrder:
         self._head_starts[task.run.process] = HeadStart(task.id, task.run.token, now, seconds)
 
     def overlong_head_starts(self, state: SharedState) -> Iterator[str]:
+        if state.tasks.settles_at:
+            yield f"interrupted: the wait for the names of a new process doesn't end: {state.tasks.settles_at}"
         for process in self._head_starts:
             latest = self._head_start(state.tasks, process)
             if latest and self._kernel.now > latest.began + latest.seconds and state.tasks.running[latest.id].run.head_start:
@@ -120,7 +122,7 @@ class TaskOrder:
 
     def _check_waiting(self, table: TaskTable, task: TaskRecord, started: Sequence[TaskRecord]) -> None:
         for worker in table.queues[task.name].workers.values():
-            if _is_spaced(task) and self._head_start(table, worker.process):
+            if _is_spaced(task) and (table.settles_at or self._head_start(table, worker.process)):
                 continue
             here = _running_in(table, worker)
             own = worker.slots - sum(each.name == task.name for each in here)

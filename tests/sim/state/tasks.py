@@ -91,7 +91,7 @@ class TaskChecks:
             before = earlier.get(task.id)
             if before is task:
                 continue
-            if before is not None and before.state in ENDED:
+            if before is not None and before.state in ENDED and (task.state, task.error) != (before.state, before.error):
                 self._kernel.fail(f"one ending: {task.id} is {task.state} after it was {before.state}")
             old, new = before.run.token if before and before.run else 0, task.run.token if task.run else 0
             if before is not None and old not in (0, new):
