@@ -12,25 +12,20 @@ from tests.sim.finding import find
 from tests.sim.state.task_bugs import BROKEN
 from tests.sim.state.task_world import run
 
-# A seed that finds each bug. A change of the code may change what a seed does, and the test then searches for another.
+# A seed that finds each bug, if not 0. A change of the code may change what a seed does, and the test then searches for another.
 FOUND_BY: dict[str, int] = {
-    "check_asks_about_the_process": 11,
-    "assignment_counts_as_a_start": 20,
-    "timeout_frees_the_key": 0,
+    "head_start_closes_its_process": 1,
+    "interrupted_tasks_start_together": 1,
     "frozen_process_loses_its_task": 1,
-    "neighbours_are_charged": 0,
-    "failures_evict_results": 2,
-    "handed_over_after_its_own_grace": 4,
-    "older_worker_fails_a_task": 2,
-    "options_outlive_their_process": 18,
+    "frozen_neighbours_time_out": 3,
+    "waiting_parents_are_unbounded": 1,
+    "cancelled_task_runs_again": 5,
+    "check_asks_about_the_process": 20,
     "obeying_counts_as_success": 4,
-    "cancel_forgets_earlier_attempts": 0,
-    "keep_follows_the_worker": 9,
-    "priority_counts_only_within_a_name": 0,
-    "waiting_task_never_expires": 0,
-    "pool_has_a_thread_too_many": 0,
-    "freed_thread_serves_only_its_name": 0,
-    "waiting_parent_keeps_its_thread": 1,
+    "options_outlive_their_process": 7,
+    "cancel_forgets_earlier_attempts": 1,
+    "keep_follows_the_worker": 2,
+    "priority_counts_only_within_a_name": 1,
     "reserved_task_stays": 7,
 }
 SEEDS_FOR_A_BUG = 200
