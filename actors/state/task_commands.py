@@ -171,7 +171,7 @@ class NoteAttempt(NamedTuple):
     Attributes:
         event: One of these:
             begun: The process has called the function, or calls it when it has the answer. So its death is one during the attempt.
-            overdue: The function is past its timeout. The attempt ends when it returns.
+            overdue: The function is past its timeout. The attempt ends when it returns, and `text` is the `cause` of that ending.
             progress: The function has reported `done`, `total` and `text`. This implies `begun`.
     """
 

@@ -362,6 +362,23 @@ def test_a_timeout_during_a_stop_is_free_even_if_the_process_is_killed(state):
     assert (state.state("a"), state.task("a").failures, state.task("a").deaths) == ("waiting", 0, 0)
 
 
+def test_a_thread_that_goes_on_after_a_freeze_with_several_tasks_uses_no_retry_if_its_process_dies(state):
+    state.work(timeout=1.0, retries=0)
+    state.add("a")
+    state.do(NoteAttempt("a", state.task("a").run.token, "overdue", state.time, text="frozen"))
+    state.die()
+    assert (state.state("a"), state.task("a").failures, state.task("a").deaths) == ("waiting", 0, 1)
+
+
+def test_a_task_that_a_stopping_process_never_called_still_expires(state):
+    state.work()
+    state.add("a", expires=state.time + 1000)
+    state.work(slots=LEAVING)
+    state.end("a", "stopped")  # as its node reports after the end of the process
+    state.wait(2000)
+    assert state.state("a") == "cancelled"
+
+
 def test_a_task_that_freezes_a_second_client_waits_for_it(state):
     state.add("a")
     for client in ("1@host", "2@host"):

@@ -97,9 +97,9 @@ class Reports:
         event = "begun" if progress is None else "progress"
         self._outbox.add(NoteAttempt(attempt.task.id, attempt.token, event, 0, *(progress or ())), answered)
 
-    def overdue(self, attempt: Attempt) -> None:
+    def overdue(self, attempt: Attempt, ending: Ending) -> None:
         attempt.noted = True
-        self._send(NoteAttempt(attempt.task.id, attempt.token, "overdue", self._runner.milliseconds()))
+        self._send(NoteAttempt(attempt.task.id, attempt.token, "overdue", self._runner.milliseconds(), text=ending.cause))
 
     def end(self, attempt: Attempt, ending: Ending, ahead: int, any_queued: bool) -> None:
         """Send an ending, together with others if that delays no task. See `Work.ahead`."""

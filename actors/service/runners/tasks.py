@@ -225,7 +225,7 @@ class TaskRuns:
         attempt.phase = LocalPhase.OVERDUE
         self.log.warning("%s is asked to stop, and ends when its function does: %s", str(attempt.call), attempt.timeout_error)
         self.runner.holder.lose(attempt, attempt.timeout_error)
-        self._reports.overdue(attempt)
+        self._reports.overdue(attempt, ending)
 
     # -- 5. It ends: ENDED ------------------------------------------------------------------------------------------------------
 

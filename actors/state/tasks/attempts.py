@@ -55,7 +55,8 @@ class RunningAttempt:
         if command.event == "progress":
             task = replace(task, progress=Progress(command.done, command.total, command.text[:MAX_SHORT]))
         if command.event == "overdue":
-            self._store.amend(task, begun=True, overdue=self._run.overdue or max(1, self._time), frozen=False)
+            crowded = command.text == Outcome.THAWED.value[1]  # the process knows better than its node what ran there
+            self._store.amend(task, begun=True, overdue=self._run.overdue or max(1, self._time), frozen=False, crowded=crowded)
         else:
             self._store.amend(task, begun=True)
 
@@ -68,7 +69,7 @@ class RunningAttempt:
         self._queue.totals["active_at"] = self._time
         if command.data or outcome is Outcome.SUCCEEDED:
             self._task = replace(self._task, result=command.data)
-        if outcome is Outcome.UNSTARTED:
+        if outcome is Outcome.UNSTARTED or (outcome is Outcome.STOPPED and self._run.uncalled):  # the latter is from its node
             self._take_back()
         elif outcome is Outcome.EXPIRED:
             self._take_back(pause=1)  # the leader ends expired tasks before it releases delayed ones

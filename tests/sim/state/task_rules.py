@@ -72,7 +72,7 @@ class FiveRules:
     def attempt_ended(self, ended: Ended) -> None:
         rejected = ended.reported and ended.command.ending == "rejected"
         charged = rejected or ended.after.failures > ended.before.failures
-        if ended.announced:
+        if ended.run.begun and ended.after.attempt >= ended.before.attempt:  # see `announced`
             self._may_have_begun.add(ended.before.id)
         if charged:
             self._kills.pop(ended.before.id, None)
