@@ -155,6 +155,8 @@ class Cache(BaseCache):
 
     def set_many(self, data: Mapping[Any, object], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> list[Any]:
         """Set several keys. Returns those that it may have failed to set."""
+        if not data:  # its success would seem to end an outage
+            return []
         encoded = {key: self._key(key, version) for key in data}
         failed = self._put({encoded[key]: _dumps(value) for key, value in data.items()}, timeout)
         return [key for key in data if encoded[key] in failed]
@@ -195,8 +197,8 @@ class Cache(BaseCache):
         return None if count is None else bool(count)
 
     def delete_many(self, keys: Iterable[object], version: int | None = None) -> None:
-        encoded = [self._key(key, version) for key in keys]
-        self._change(lambda client: client.delete(self._name, encoded))
+        if encoded := [self._key(key, version) for key in keys]:
+            self._change(lambda client: client.delete(self._name, encoded))
 
     def clear(self) -> None:
         self._change(lambda client: client.clear(self._name))

@@ -14,6 +14,7 @@ import pytest
 
 from coterie import AccessDenied, AsyncCluster, Cluster, Indeterminate, InvalidRequest, NoQuorum, PayloadTooLarge, Unreachable
 from coterie.actors.memory import cache_calls
+from coterie.actors.node.start import Components
 from coterie.testing import LocalCluster
 from coterie.transport.secret import new_secret
 from tests.product.commands import clusterctl
@@ -204,6 +205,20 @@ def test_transfers_in_a_row_keep_the_cache(nodes, monkeypatch):
     for giver, taker in pairwise((first, second, third, second, first)):
         nodes[giver].transfer(taker)
     assert nodes.cache("moved").get_many(items) == items
+
+
+def test_a_node_that_becomes_the_leader_while_it_stops_passes_the_cache_on(monkeypatch):
+    with calm(3) as cluster:
+        cluster.cache("c").put("session", "kim")
+        leader, heir, leave = cluster.leader, cluster.followers[0].name, Components.leave_gracefully
+
+        def leave_as_heir(components, *arguments):
+            leader.transfer(heir)
+            leave(components, *arguments)
+
+        monkeypatch.setattr(Components, "leave_gracefully", leave_as_heir)
+        cluster.stop(heir)
+        assert cluster.cache("c").get("session") == "kim"
 
 
 def test_only_a_clean_stop_of_the_only_voter_keeps_the_cache(tmp_path):
