@@ -113,7 +113,7 @@ def membership(job: Job) -> Outcome:
 
 
 def without_raft(job: Job) -> Outcome:
-    world = (cache_world.CacheWorld if job.world == "cache" else founding_world.FoundingWorld)(job.seed, job.nodes)
+    world = (cache_world.world_of if job.world == "cache" else founding_world.FoundingWorld)(job.seed, job.nodes)
     try:
         world.run()
     except Exception as problem:  # noqa: BLE001 - any exception is a finding

@@ -522,8 +522,12 @@ class SoleVoterWorld(CacheWorld):
         self._announce(node)
 
 
+def world_of(seed: int, nodes: int = 0) -> CacheWorld:
+    return SoleVoterWorld(seed) if (nodes or size_of(seed)) == 1 else CacheWorld(seed, nodes)
+
+
 def run(seed: int, nodes: int = 0) -> CacheWorld:
     """Run one seed; raises InvariantViolated if a promise is broken."""
-    world = SoleVoterWorld(seed) if (nodes or size_of(seed)) == 1 else CacheWorld(seed, nodes)
+    world = world_of(seed, nodes)
     world.run()
     return world
