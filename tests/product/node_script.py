@@ -1,7 +1,5 @@
 """The program of the template for `coterie run` and for the nodes that services start."""
 
-import coterie.actors.process.node
-import coterie.cli.run  # noqa: F401
 from tests import patience
 from tests.product.scripts import main
 

@@ -23,8 +23,15 @@ ALONE = {"node_id": "n1", "bootstrap": True, "raft_addr": ANY, "mem_bind": ANY, 
 
 
 SERVICE = '''
-import os, signal, sys, threading, time
+import logging, os, signal, sys, threading, time
 from coterie import *
+
+# A failed test shows this file. It has the log of the node too.
+log_file = logging.FileHandler(sys.argv[1] + ".log", delay=True)
+log_file.setFormatter(logging.Formatter("%(asctime)s %(process)d %(levelname)s %(name)s: %(message)s"))
+logging.getLogger("coterie").addHandler(log_file)
+logging.getLogger("coterie").addHandler(logging.lastResort)
+logging.getLogger("coterie").setLevel("INFO")
 
 class App(HandlerActor):
     # The handled records of all processes are lines of one file.

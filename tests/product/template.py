@@ -23,6 +23,8 @@ from pathlib import Path
 from types import FrameType
 from typing import IO, Any, Final
 
+from tests.product.preload import preload
+
 MOST: Final = 1 << 17  # bytes of a request
 MOST_FILES: Final = 8
 SUPPORTED: Final = hasattr(os, "pidfd_open")
@@ -138,8 +140,11 @@ def reap(callers: dict[int, socket.socket], _signal: int, _frame: FrameType | No
 
 
 def main() -> None:
+    gc.disable()  # imports leave little garbage
     program = importlib.import_module(sys.argv[1])
+    preload(node=getattr(program, "RUNS_NODE", True))
     gc.freeze()  # collections would copy the shared pages
+    gc.enable()
     callers: dict[int, socket.socket] = {}  # by the id of the child
     signal.signal(signal.SIGCHLD, functools.partial(reap, callers))
     with socket.socket(fileno=int(sys.argv[2])) as requests:
