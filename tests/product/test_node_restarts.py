@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 import attrs
-import pytest
 
 import coterie
 from coterie import Cluster, Publish
@@ -17,11 +16,12 @@ from coterie.actors.process.messages import Restart
 from coterie.actors.service.link.local import ask_node
 from coterie.testing import LocalCluster
 from tests.product.nodes import node_of, pause_process
+from tests.product.scripts import forking_nodes
 from tests.product.services import ANY, Service, running_node
 from tests.waiting import eventually
 
 
-@pytest.mark.usefixtures("forked_nodes")
+@forking_nodes()
 def test_publishes_that_are_repeated_after_a_crash_keep_their_order(directory: Path) -> None:
     """The application continues to publish while its process notices the crash."""
     answers: list[Any] = []
@@ -93,7 +93,7 @@ def test_a_node_restarts_when_only_workers_of_a_new_version_remain(directory: Pa
     eventually(lambda: node_of(directory) not in (0, node))
 
 
-@pytest.mark.usefixtures("forked_nodes")
+@forking_nodes()
 def test_a_new_function_gets_no_old_records_if_its_node_restarts_before_it_finds_the_leader(tmp_path: Path) -> None:
     got: list[str] = []
     with LocalCluster(directory=tmp_path) as others:

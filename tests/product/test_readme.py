@@ -35,6 +35,7 @@ from coterie import (
     Write,
     aio,
 )
+from tests.product.scripts import forking_nodes
 from tests.waiting import eventually
 
 README = Path(__file__).parents[2] / "README.md"
@@ -158,7 +159,7 @@ def test_what_is_no_handler_is_refused(handler: Any) -> None:
 
 
 @pytest.mark.parametrize("isolation", ["thread", "process"])
-@pytest.mark.usefixtures("forked_nodes")
+@forking_nodes()
 def test_a_node_whose_handler_has_stopped_is_stopped_again(tmp_path: Path, isolation: str) -> None:
     chosen = config(data_dir=tmp_path / "n1", isolation=isolation)
     handler = Recorder.start()

@@ -1,0 +1,33 @@
+"""Imports in a template what the product imports only when it needs it, so that no fork pays for it again."""
+
+from __future__ import annotations
+
+import importlib
+from typing import Final
+
+import coterie
+
+SERVICE: Final = (
+    "coterie.actors.service.link.reference",
+    "coterie.actors.service.link.remote",
+    "coterie.actors.service.payloads",
+    "coterie.actors.service.runners.actor",
+    "coterie.actors.service.runners.turns",
+    "coterie.cli.tables",
+)
+NODE: Final = (
+    "anyio._backends._asyncio",
+    "coterie.actors.process.client_port",
+    "coterie.actors.process.node",
+    "coterie.cli.run",
+    "coterie.transport.secret_authority",
+    "coterie.transport.secret_gossip",
+    "uvicorn.lifespan.off",
+)
+
+
+def preload(*, node: bool) -> None:
+    for name in coterie.__all__:
+        getattr(coterie, name)
+    for module in (*SERVICE, *NODE) if node else SERVICE:
+        importlib.import_module(module)
