@@ -7,9 +7,7 @@ ROUNDS ?= 100
 # Tests that try many seeds or examples run a quarter of them.
 PYTEST := COTERIE_TEST_CAMPAIGNS=short $(BIN)/python -m pytest
 # The slow tests that CI runs: upgrades, Go peers, and the examples of earlier releases.
-UPGRADES := tests/chaos/test_upgrade.py tests/chaos/test_upgrade_tasks.py
-EXAMPLES := tests/chaos/test_earlier_examples.py
-INTEGRATION := tests/interop $(UPGRADES) $(EXAMPLES)
+INTEGRATION := tests/chaos/test_upgrade.py tests/chaos/test_upgrade_tasks.py tests/interop tests/chaos/test_earlier_examples.py
 
 .DEFAULT_GOAL := help
 .PHONY: help install test lint types contracts quick rest alone peers integration long sim chaos chaos-tasks chaos-replicas chaos-clients chaos-deploys stress failover calm endurance bench demo wheel package docs reference screenshots proto clean
@@ -86,10 +84,9 @@ test: install
 peers:
 	cd tests/interop/go && export CGO_ENABLED=0 GOWORK=off GOGC=400 && go build ./... && go build -modfile=raft_1_6.mod -o /dev/null ./quorum
 
-# The tests with Go peers and the examples mostly wait. Each of the others keeps a core busy.
+# The upgrades take longest, so they go first.
 integration: install
-	$(BIN)/python -m pytest -n 4 --dist load --maxschedchunk 1 --durations 3 -m long tests/interop $(EXAMPLES)
-	$(BIN)/python -m pytest -n 2 --dist worksteal --durations 3 -m long $(UPGRADES)
+	$(BIN)/python -m pytest -n 4 --dist load --maxschedchunk 1 --durations 3 -m long $(INTEGRATION)
 
 long: install
 	$(BIN)/python -m pytest -n 3 --dist loadfile -m "(long or campaign or hypothesis) and not alone" $(INTEGRATION:%=--ignore=%)
