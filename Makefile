@@ -84,9 +84,9 @@ test: install
 peers:
 	cd tests/interop/go && export CGO_ENABLED=0 GOWORK=off GOGC=400 && go build ./... && go build -modfile=raft_1_6.mod -o /dev/null ./quorum
 
-# The upgrades take longest, so they go first.
+# The upgrades take longest, so they go first. More than two at a time would starve each other.
 integration: install
-	$(BIN)/python -m pytest -n 4 --dist load --maxschedchunk 1 --durations 3 -m long $(INTEGRATION)
+	$(BIN)/python -m pytest -n 4 --dist loadfile --no-loadscope-reorder --durations 3 -m long $(INTEGRATION)
 
 long: install
 	$(BIN)/python -m pytest -n 3 --dist loadfile -m "(long or campaign or hypothesis) and not alone" $(INTEGRATION:%=--ignore=%)

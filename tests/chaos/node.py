@@ -17,10 +17,10 @@ from tests.chaos.clients import Client, Flood, History, Publisher, Retrier, left
 from tests.chaos.keys import MAP, KeyClient
 from tests.chaos.locks import JOB_SOCKET, LOCK_SOCKET, JobClient, LockClient
 from tests.chaos.registers import MapClient, RegisterClient, Registers
-from tests.product import worker as plain
+from tests.product.worker import Worker, main
 
 
-class ChaosWorker(plain.Worker):
+class ChaosWorker(Worker):
     handler = Registers
     clients: tuple[Client, ...] = ()
     service: Cluster | None = None  # for maps, locks and jobs; it shares the node, like another process
@@ -148,9 +148,5 @@ class ChaosWorker(plain.Worker):
             self.service.stop()
 
 
-def main() -> None:
-    plain.main(ChaosWorker)
-
-
 if __name__ == "__main__":
-    main()
+    main(ChaosWorker)

@@ -77,7 +77,8 @@ def make_leader(cluster: ChaosCluster, node: Host) -> None:
             try:
                 leader.ask("transfer", id=node.name)
             except CommandFailed as refused:
-                assert refused.name in ("NotLeader", "NoQuorum", "Indeterminate"), refused
+                is_behind = refused.name == "Unreachable" and "did not take over" in refused.text  # it may still install a snapshot
+                assert is_behind or refused.name in ("NotLeader", "NoQuorum", "Indeterminate"), refused
         return leader is node
 
     eventually(leads, f"{node.name} leads", within=30)

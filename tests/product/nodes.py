@@ -29,7 +29,6 @@ from tests.product.template import SUPPORTED, ForkedProcess, template
 from tests.waiting import eventually
 
 ISOLATION: Final = os.environ.get("COTERIE_TEST_ISOLATION", "thread")  # of all nodes
-FORKED: Final = ("tests.product.worker", "tests.chaos.node")  # programs whose `main` a template can call
 
 
 def pause_process(pid: int) -> None:
@@ -131,7 +130,7 @@ class Node:
         self._ended = False
         begin = len(self.lines)
         with (self.directory / f"{self.name}.stderr").open("ab") as stderr:
-            if SUPPORTED and not self.machine and self.source == Node.source and self.program in FORKED:
+            if SUPPORTED and not self.machine and (self.program, self.source) == (Node.program, Node.source):
                 self.process = template(self.program, self.source, self.name).start([json.dumps(settings)], stderr)
             else:
                 self.process = subprocess.Popen(
