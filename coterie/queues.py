@@ -13,7 +13,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from datetime import datetime
 from functools import partial
-from typing import Final, Self
+from typing import Final, Literal, Self
 
 import msgpack
 import msgspec
@@ -101,14 +101,10 @@ class Queue:
             raise error
         return command.id
 
-    def length(self, *, delayed: bool = False) -> int:
-        """Return how many messages wait for a consumer.
-
-        Args:
-            delayed: Count those whose time has not come, too.
-        """
+    def length(self, *states: Literal["delayed", "waiting", "running", "failed"]) -> int:
+        """Return how many messages wait for a consumer, or have one of these states."""
         counts: dict[str, int] = msgpack.unpackb(self._node().ask(StateRead("task_counts", pack(())))).get(self.name, {})
-        return counts.get("waiting", 0) + delayed * counts.get("delayed", 0)
+        return sum(counts.get(state, 0) for state in states or ("waiting",))
 
     def purge(self) -> int:
         """Cancel the messages that wait or are delayed. Returns their number."""

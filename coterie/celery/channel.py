@@ -91,7 +91,8 @@ class Channel(virtual.Channel):
     def client(self) -> _RedisClient:
         return _RedisClient(self._size)
 
-    def _queue(self, name: str) -> Queue:
+    def stored_queue(self, name: str) -> Queue:
+        """Return the queue in the cluster behind one of Celery's names."""
         if name not in self._queues:
             self._queues[name] = self._cluster.queue(self._options.prefix + name)
         return self._queues[name]
@@ -99,10 +100,10 @@ class Channel(virtual.Channel):
     # -- queues and bindings ----------------------------------------------------------------------------------------------------
 
     def _size(self, queue: str) -> int:
-        return 0 if queue in self._live or queue.endswith(MAILBOX) else self._queue(queue).length()
+        return 0 if queue in self._live or queue.endswith(MAILBOX) else self.stored_queue(queue).length()
 
     def _purge(self, queue: str) -> int:
-        return 0 if queue in self._live else self._queue(queue).purge()
+        return 0 if queue in self._live else self.stored_queue(queue).purge()
 
     def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any) -> int:
         self.connection.client.declared_entities.clear()  # so that kombu declares it again
@@ -110,7 +111,7 @@ class Channel(virtual.Channel):
             if (deleted := self._live.pop(queue, None)) is not None:
                 deleted.close()
             return 0
-        if if_empty and self._queue(queue).length(delayed=True):
+        if if_empty and self.stored_queue(queue).length("waiting", "delayed"):
             return 0
         for binding in self._bindings.all():
             if binding.queue == queue:
@@ -187,7 +188,7 @@ class Channel(virtual.Channel):
             for number, name in enumerate(queues):
                 if not name:
                     raise InvalidRequest("the message has neither an exchange nor a routing key; name a queue")
-                self._queue(name).put(
+                self.stored_queue(name).put(
                     outgoing.data,
                     id=f"{message_id}.{number}" if number else message_id,
                     label=outgoing.label,
@@ -208,7 +209,7 @@ class Channel(virtual.Channel):
             if self._consumer is None:
                 self._consumer = self._cluster.consumer(prefetch=0, ttl=self._options.ttl, on_ready=self._wake)
                 self.adjust_prefetch()
-            name = self._queue(queue).name
+            name = self.stored_queue(queue).name
             self._consumer.add(name, failures=worker.runs_here() and not no_ack)
             self._by_name[name] = subscription
         self._subscriptions[consumer_tag] = subscription
@@ -301,7 +302,7 @@ class Channel(virtual.Channel):
             bound.listen()
             found = bound.take(self)
             return None if found is None else self._handed_out(found[0], _Unstored(bound, found[1]), no_ack)
-        stored = self._fetch(self._queue(queue))
+        stored = self._fetch(self.stored_queue(queue))
         if stored is None or (message := self._opened(stored)) is None:
             return None
         return self._handed_out(message, stored, no_ack)

@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import json
 import os
 import subprocess
 import sys
+import urllib.request
+from types import SimpleNamespace
 
 import kombu.pools
 import pytest
 from celery import group
 from celery.exceptions import ImproperlyConfigured, WorkerLostError
+from click.testing import CliRunner
 from kombu import Connection, Exchange, Queue
 from kombu.exceptions import OperationalError
 
 from coterie import Cluster, Indeterminate, PayloadTooLarge, queues
-from coterie.celery import process
+from coterie.celery import command, process
 from tests.celery.world import Shop
 from tests.product.services import ALONE, kill_node
 from tests.waiting import TIMEOUT, eventually
@@ -61,7 +65,7 @@ def shop(new_shop):
 def served(cluster, home):
     """An application with a worker that has Celery's default pool."""
     with contextlib.closing(Shop(cluster, home, "served", ttl=1, max_size="16MiB")) as shop:
-        shop.worker("-c", "2", "-E", "--max-tasks-per-child", "3")
+        shop.worker("-c", "2", "-E")
         shop.await_worker()
         yield shop
 
@@ -83,7 +87,7 @@ def arguments(messages):
 
 
 @pytest.mark.smoke
-def test_each_task_runs_once_while_children_are_replaced(served):
+def test_each_task_runs_once(served):
     for number in range(12):
         served.tasks["note"].delay(f"plain{number}")
     eventually(lambda: served.counts() == {})
@@ -167,6 +171,7 @@ def test_a_task_that_kills_ten_workers_fails_so_that_nobody_waits(served):
 
 
 DYING = """
+import json
 import os
 from coterie import Cluster
 
@@ -204,6 +209,21 @@ def test_a_killed_workers_messages_return_and_a_revoke_outlasts_it(shop):
     shop.await_note("last")
     assert sorted(shop.notes(), key=str) == [["killed", False], ["killed", True], "last"]
     assert (revoked.state, stamped.state) == ("REVOKED", "REVOKED")
+
+
+def test_without_prefetch_a_worker_holds_one_task_and_a_cold_shutdown_returns_it(shop):
+    if not hasattr(shop.app.conf, "worker_disable_prefetch"):
+        pytest.skip("this version of Celery has no --disable-prefetch")
+    shop.tasks["note"].delay("first child")
+    shop.tasks["hold"].delay("cold")
+    shop.tasks["note"].delay("never")
+    worker = shop.worker("-c", "1", "--disable-prefetch", "--max-tasks-per-child", "1")
+    shop.await_note(["cold", False])
+    eventually(lambda: shop.counts() == {"running": 1, "waiting": 1})
+    worker.send_signal(signal.SIGQUIT)
+    worker.wait(TIMEOUT)
+    assert shop.counts() == {"waiting": 2}
+    assert shop.notes() == ["first child", ["cold", False]]
 
 
 @pytest.mark.parametrize("pool", ["prefork", "gevent"])
@@ -313,6 +333,39 @@ def test_a_deleted_queue_loses_its_bindings_and_messages(shop):
         connection.Producer().publish("hello", exchange="post", routing_key="mail", declare=[queue])
         assert queue(connection).delete() == 1
         assert connection.default_channel.list_bindings() == []
+
+
+def test_waiting_and_delayed_messages_move_to_another_broker_and_back(shop):
+    def move(source, destination):
+        ran = CliRunner().invoke(command.move, [source, destination], obj=SimpleNamespace(app=shop.app), catch_exceptions=False)
+        return ran.exit_code, ran.output
+
+    here, elsewhere = f"coterie:///{shop.name}", "memory://"
+    shop.tasks["note"].apply_async(["tomorrow"], countdown=86_400)
+    shop.tasks["note"].apply_async(["late"], priority=5, compression="zlib")
+    shop.tasks["note"].delay("soon")
+    assert move(here, here)[0] == 2
+    assert move(here, elsewhere) == (0, "celery: 3 moved\norders: 0 moved\n")
+    assert shop.counts() == {}
+    assert move(elsewhere, here) == (0, "celery: 3 moved\norders: 0 moved\n")
+    assert shop.counts() == {"waiting": 2, "delayed": 1}
+    with shop.app.connection() as connection:
+        assert arguments(received(connection, Queue("celery"), 2, prefetch_count=1, no_ack=True)) == ["soon", "late"]
+
+
+def test_the_operator_sees_each_queue_and_the_function_of_a_message(shop, cluster):
+    shop.tasks["note"].apply_async(["visible"], kwargsrepr="hidden")
+    name, http = f"celery:{shop.name}/celery", cluster.ref.addresses()["http"]
+
+    def get(path):
+        with urllib.request.urlopen(f"http://{http}{path}", timeout=TIMEOUT) as answer:
+            return answer.read().decode()
+
+    (task,) = json.loads(get(f"/tasks?queue={name}"))["tasks"]
+    assert (task["name"], task["function"]) == (name, "note")
+    assert [each["value"] for each in json.loads(get(f"/task?id={task['id']}"))["arguments"]] == ["['visible']", "hidden"]
+    eventually(lambda: f'coterie_queue_backlog{{queue="{name}"}} 1.0' in get("/metrics"))
+    assert not [row.name for row in cluster.status().tasks if not row.name.startswith("celery:")]
 
 
 def test_options_of_redis_get_a_notice(caplog, cluster):

@@ -27,7 +27,8 @@ class Shop:
         self.app = shop.create(home, name, **options)
         self.tasks = self.app.tasks
         self.env = {key: value for key, value in os.environ.items() if not key.startswith(("COTERIE_", "CELERY_"))}
-        self.env |= {"COTERIE_DATA": str(cluster.config.data_dir), "COTERIE_WORKER": "false", "PYTHONPATH": str(ROOT)}
+        self.env |= {"COTERIE_DATA": str(cluster.config.data_dir), "COTERIE_WORKER": "false"}
+        self.env["PYTHONPATH"] = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))
         self.env |= {"SHOP": name, "SHOP_OPTIONS": json.dumps(options), "C_FORCE_ROOT": "1"}
         self._workers: list[subprocess.Popen[bytes]] = []
 

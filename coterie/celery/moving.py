@@ -1,0 +1,107 @@
+"""Moves messages between two brokers, for `celery coterie move`.
+
+`celery migrate` would miss the delayed messages in the cluster, ignore the options, and route each message again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+from kombu import Connection, Queue
+from kombu.exceptions import ChannelError
+
+from coterie.celery.channel import Channel
+
+PREFETCH: Final = 100
+SILENCE: Final = 0.1  # seconds without a message after which the queue's length decides
+_OF_THE_BROKER: Final = (
+    "delivery_info",
+    "delivery_tag",
+    "body_encoding",
+    "expiration",
+    "application_headers",
+    "content_type",
+    "content_encoding",
+)
+
+
+def connection(app: Any, url: str) -> Any:
+    """Return a connection with the options of the application."""
+    is_coterie = url.startswith("coterie:")
+    return Connection(url, transport_options=dict(app.conf.broker_transport_options), ssl=not is_coterie and app.conf.broker_use_ssl)
+
+
+def are_same(one: Any, other: Any) -> bool:
+    return bool(one.as_uri().rstrip("/") == other.as_uri().rstrip("/"))
+
+
+def queues_of(app: Any) -> list[str]:
+    """Return the stored queues that the settings and the tasks name."""
+    app.loader.import_default_modules()
+    routes = app.conf.task_routes
+    routed = (
+        [route.get("queue") if isinstance(route, Mapping) else route for route in routes.values()] if isinstance(routes, Mapping) else []
+    )
+    names = [*app.amqp.queues, *routed, *(getattr(task, "queue", None) for task in app.tasks.values())]
+    queues = (app.amqp.queues[name] for name in names if isinstance(name, str))
+    return sorted({queue.name for queue in queues if queue.exchange is None or queue.exchange.type != "fanout"})
+
+
+def move(source: Any, destination: Any, name: str) -> int:
+    """Move the messages of one queue. Returns their number."""
+    producer = destination.Producer()
+    moved = 0
+
+    def forward(message: Any) -> None:
+        nonlocal moved
+        headers = dict(message.headers)
+        producer.publish(
+            message.body,
+            exchange="",
+            routing_key=name,
+            content_type=message.content_type,
+            content_encoding=message.content_encoding,
+            compression=headers.pop("compression", None),
+            headers=headers,
+            retry=True,
+            retry_policy={"max_retries": 3},
+            **{key: value for key, value in message.properties.items() if key not in _OF_THE_BROKER},
+        )
+        message.ack()
+        moved += 1
+
+    channel = source.default_channel
+    if isinstance(channel, Channel):
+        channel.stored_queue(name).hasten()  # each keeps its `eta`, so no task starts early
+    if not _length(channel, name):
+        return 0
+    destination.default_channel.queue_declare(name, durable=True, auto_delete=False)
+    with source.Consumer([Queue(name, no_declare=True)], on_message=forward, prefetch_count=PREFETCH):
+        while _drained_one(source) or _length(channel, name) or _drained_one(source):
+            pass
+    return moved
+
+
+def _drained_one(source: Any) -> bool:
+    try:
+        source.drain_events(timeout=SILENCE)
+    except TimeoutError:
+        return False
+    return True
+
+
+def _length(channel: Any, name: str) -> int:
+    try:
+        return int(channel.queue_declare(name, passive=True).message_count)
+    except ChannelError:  # Redis has no empty queues
+        return 0
+
+
+def held(source: Any, names: Iterable[str]) -> int:
+    """Return how many messages the workers of a broker have not acknowledged."""
+    source.default_channel.close()  # it waits for the acknowledgements of `move`
+    with source.channel() as channel:
+        if isinstance(channel, Channel):
+            return sum(channel.stored_queue(name).length("running", "waiting", "delayed") for name in names)
+        return int(channel.client.hlen(channel.unacked_key)) if hasattr(channel, "unacked_key") else 0
