@@ -56,9 +56,10 @@ nav:
       - Stopping: stopping.md
       - Tasks and your database: recipes/database.md
       - Autoscaling with KEDA: recipes/autoscaling.md
-      - From Celery: from-celery.md
-      - "Celery: results and beat": celery-results.md
   - Instead of Redis:
+      - From Celery: from-celery.md
+      - "Celery: the broker": celery-broker.md
+      - "Celery: results and beat": celery-results.md
       - Cache: cache.md
       - Broadcasts: broadcasts.md
       - Locks: locks.md

@@ -95,7 +95,7 @@ class AsyncEvents(AsyncStream[Event]):
 class AsyncCluster(ClusterBase):
     """A node for asyncio, with the methods of `Cluster` as coroutines.
 
-    It takes the same arguments as `Cluster`.
+    It takes the same arguments as `Cluster`, and lacks only `store`, `queue` and `consumer`.
 
     ```python
     async with AsyncCluster.from_env() as cluster:

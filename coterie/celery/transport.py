@@ -57,6 +57,7 @@ class Bell:
         for each in self._sockets or ():
             each.close()
         self._sockets = None
+        self._rung = False
 
 
 class Transport(virtual.Transport):

@@ -117,7 +117,7 @@ def test_the_readme_has_the_settings_that_the_page_for_django_runs() -> None:
             for block in blocks(ROOT / page)
             if block.title.endswith("settings.py")
             for line in block.text.splitlines()
-            if "BACKEND" in line
+            if '"BACKEND"' in line
         ]
         for page in ("README.md", "docs/setups/django.md")
     )
