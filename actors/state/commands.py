@@ -458,6 +458,8 @@ def encode(command: Command) -> tuple[str, bytes]:
     """
     if (type(command) is Enqueue or type(command) is EndAttempt) and (usual := _encode_usual(command)) is not None:
         return usual
+    if type(command) is Enqueue and (labelled := _encode_labelled(command)) is not None:
+        return labelled
     check(command)
     try:
         if type(command) is PutKey:
@@ -488,6 +490,8 @@ def decode(op: str, data: bytes, form: int = 7) -> Command:
         return put
     if op in _USUAL_FOR_TASKS and (usual := _decode_for_tasks(op, data)) is not None:
         return usual
+    if op == "enqueue" and form > 5 and (labelled := _decode_labelled(data)) is not None:
+        return labelled
     kind = OPS.get(op)
     if kind is None:
         raise UnknownCommand(f"shared state: command {op!r}; this version does not know it")
@@ -706,6 +710,29 @@ def _encode_usual(command: Enqueue | EndAttempt) -> tuple[str, bytes] | None:
     except (msgspec.DecodeError, ValueError, TypeError, OverflowError):
         return None
     return op, data
+
+
+_Label = Annotated[str, msgspec.Meta(min_length=1, max_length=MAX_SHORT)]
+_NoTime = Annotated[float, msgspec.Meta(ge=0, le=0)]
+_LABELLED: Final = msgspec.msgpack.Decoder(
+    tuple[Literal[1], _Name, _Name, _Data, _OrderKey, int, int, str, _Label, None, Literal[0], Literal[0], _NoTime, Literal[""]]
+)
+
+
+def _decode_labelled(data: bytes) -> Enqueue | None:
+    """Like `_decode_usual`, for a task of Django or Celery without options."""
+    try:
+        return tuple.__new__(Enqueue, _LABELLED.decode(data)[1:])
+    except (msgspec.DecodeError, ValueError):
+        return None
+
+
+def _encode_labelled(command: Enqueue) -> tuple[str, bytes] | None:
+    try:
+        data = pack((FORMAT, *command))
+    except (ValueError, TypeError, OverflowError):
+        return None
+    return None if _decode_labelled(data) is None else ("enqueue", data)
 
 
 def utf8(name: str, value: str) -> bytes:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import msgpack
 import pytest
 
 from coterie.actors.errors import DiskFull, InvalidRequest, NoQuorum
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import presence
+from coterie.actors.state import commands
 from coterie.actors.state.commands import Granted, decode_result
 from coterie.actors.state.messages import BatchOfFormat7, NewTaskBatch, ProcessStarted, ReleaseEnded, TaskBatch, request
 from coterie.actors.state.task_commands import (
@@ -149,3 +151,13 @@ def test_a_stop_that_finds_no_quorum_is_no_death(tmp_path, caplog, stops, deaths
     node.ask(ReleaseEnded("p"))
     assert (node.state.tasks.records["a"].state, node.state.tasks.records["a"].deaths) == ("waiting", deaths)
     assert caplog.text.count("the task task (a) runs again, and may have been cut off") == stops
+
+
+@pytest.mark.parametrize("label", ["shop.send", "é" * 255])
+def test_a_labelled_task_has_the_same_bytes_and_value_on_the_fast_path(label: str) -> None:
+    command = Enqueue("id", "celery:mail", b"data", due=5, time=5, label=label)
+    assert commands.encode(command) == ("enqueue", msgpack.packb([1, *command]))
+    assert commands.decode(*commands.encode(command)) == command
+    assert commands.decode(*commands.encode(command), form=5) == command._replace(label="")
+    with pytest.raises(InvalidRequest, match="label must have up to 255 characters"):
+        commands.encode(command._replace(label="x" * 256))
