@@ -9,6 +9,7 @@ import functools
 import logging
 import os
 import time
+import weakref
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
@@ -28,6 +29,8 @@ REJECTED: Final = "Celery has rejected the message; the worker's log says why"
 FAILURE_PAUSE: Final = 30.0  # seconds before the next attempt to store a failure
 GET_CHECK: Final = 0.1  # seconds between two checks whether another consumer has got the message that `basic_get` waits for
 GET_PATIENCE: Final = 5.0  # seconds; a paused queue has messages, but delivers none
+
+_consuming: Final[weakref.WeakValueDictionary[str, Channel]] = weakref.WeakValueDictionary()  # by the name in the cluster
 
 
 class _Subscription(NamedTuple):
@@ -212,6 +215,7 @@ class Channel(virtual.Channel):
             name = self.stored_queue(queue).name
             self._consumer.add(name, failures=worker.runs_here() and not no_ack)
             self._by_name[name] = subscription
+            _consuming[name] = self
         self._subscriptions[consumer_tag] = subscription
 
     def basic_cancel(self, consumer_tag: str) -> None:
@@ -309,6 +313,9 @@ class Channel(virtual.Channel):
 
     def _fetch(self, queue: Queue) -> Message | None:
         """Consume one message, if the queue has one."""
+        other = _consuming.get(queue.name)
+        if other is not None and (unread := other._unread(queue.name)) is not None:
+            return unread
         if not queue.length():
             return None
         getter = self._getter = self._getter or self._cluster.consumer(prefetch=0, ttl=self._options.ttl)
@@ -322,6 +329,15 @@ class Channel(virtual.Channel):
             return stored
         finally:
             getter.remove(queue.name)
+
+    def _unread(self, name: str) -> Message | None:
+        """Take a message that waits for this channel's only consumer.
+
+        The backend `rpc://` polls for replies that the cluster has already sent to its own consumer, which is idle.
+        """
+        subscription = self._by_name.get(name)
+        is_for_replies = subscription is not None and subscription.no_ack and len(self._by_name) == 1
+        return self._consumer.get(0) if is_for_replies and self._consumer is not None and self._pid == os.getpid() else None
 
     def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
         earlier = [tag for tag in tuple(self._unacked) if int(tag) < int(delivery_tag)] if multiple else ()

@@ -36,7 +36,7 @@ class Bell:
         if self._sockets is None:
             self._sockets = socket.socketpair()
             for each in self._sockets:
-                weakref.finalize(self, each.close)
+                weakref.finalize(self, each.close).atexit = False  # a daemon thread may still wait
         return self._sockets[0]
 
     def ring(self) -> None:

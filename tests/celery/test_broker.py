@@ -369,6 +369,13 @@ def test_the_operator_sees_each_queue_and_the_function_of_a_message(shop, cluste
     assert not [row.name for row in cluster.status().tasks if not row.name.startswith("celery:")]
 
 
+def test_polling_finds_a_reply_that_an_idle_consumer_has_got(shop):
+    """The backend rpc:// keeps its consumer after `get`, and polls for `state`."""
+    with shop.app.connection() as idle, shop.app.connection() as polling, idle.Consumer([Queue("replies")], no_ack=True):
+        polling.Producer().publish("done", routing_key="replies")
+        assert eventually(lambda: polling.default_channel.basic_get("replies", no_ack=True)).payload == "done"
+
+
 def test_options_of_redis_get_a_notice(caplog, cluster):
     with Connection("coterie://", transport_options={"visibility_timeout": 3600}) as connection:
         connection.connect()
