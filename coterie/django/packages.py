@@ -62,7 +62,7 @@ class Package:
         """
         if "errors" in self._fields:
             fields["errors"] = [self._base.TaskError(exception_class_path=path, traceback=text) for path, text in errors]
-        result = self._base.TaskResult(status=self._statuses[state], **{name: fields[name] for name in self._fields - {"status"}})
+        result = self._base.TaskResult(status=self._statuses[state], **{name: fields[name] for name in self._fields & fields.keys()})
         object.__setattr__(result, "_return_value", value)
         if "errors" not in self._fields and state == "failed" and errors:  # version 0.7
             path, text = errors[-1]
