@@ -33,7 +33,7 @@ def part_of(module: str, packages: frozenset[str]) -> str:
     if path == ["__main__"]:
         return "coterie/cli"
     if path[0] != "actors":
-        return f"coterie/{path[0]}" if path[0] in ("cli", "django") else "coterie"
+        return f"coterie/{path[0]}" if path[0] in ("celery", "cli", "django") else "coterie"
     if f"coterie.actors.{path[1]}" in packages:
         return f"actors/{path[1]}"
     return f"actors/{path[1]}.py" if path[1] in ("supervisor", "errors", "event_bus") else SHARED

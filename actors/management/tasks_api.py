@@ -95,12 +95,12 @@ def task_document(answer: bytes, role: Role) -> Document:
     result = _value(task.result) if task.result else None
     arguments = _of_celery if task.name.startswith(CELERY) else _arguments
     is_report = task.name.startswith(DJANGO)
-    has_notes = task.state != "succeeded"  # of a failed attempt, in place of a result
+    traceback = _traceback(result) if is_report or task.state != "succeeded" else None
     return _summary(task, role) | {
         "arguments": arguments(task.arguments) if task.arguments else None,  # a task that has succeeded no longer has them
-        "result": result if is_report or not has_notes else None,
+        "result": None if traceback and not is_report else result,  # such notes have nothing else
         "headers": task.headers,
-        "traceback": _traceback(result) if is_report or has_notes else None,
+        "traceback": traceback,
         "hidden": False,
     }
 

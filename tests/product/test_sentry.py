@@ -26,7 +26,7 @@ def fail(task, *args):
 """
 
 SENTRY = """
-import sentry_sdk
+import sentry_sdk, uuid
 from sentry_sdk.integrations.logging import LoggingIntegration
 from coterie.sentry import CoterieIntegration
 
@@ -59,7 +59,7 @@ expected = []
 with cluster:
     for task, args in ((bill, ["alice"]), (bill, ["bob"]), (anonymous, [])):
         with sentry_sdk.isolation_scope():
-            sentry_sdk.continue_trace({})
+            sentry_sdk.continue_trace({"sentry-trace": f"{uuid.uuid4().hex}-{1:016x}"})
             expected.append([task.name, fail(task, *args), sentry_sdk.get_traceparent().split("-")[0], args[0] if args else None, "shop"])
 
     @cluster.job(every="1s")

@@ -90,7 +90,7 @@ def add(a: int, b: int) -> int:
 in_child, in_thread = cluster.task(process=True, name="child")(add), cluster.task(name="thread")(add)
 
 if __name__ == "__main__":
-    sentry_sdk.init("http://key@127.0.0.1:1/1", integrations=[CoterieIntegration()], auto_enabling_integrations=False)
+    sentry_sdk.init("http://key@127.0.0.1:1/1", integrations=[CoterieIntegration()], default_integrations=False)
     sentry_sdk.get_global_scope = sentry_sdk.Scope.fork = None  # as a version of the future might
     with cluster:
         print("sums", in_child.enqueue(1, 2).result(60), in_thread.enqueue(3, 4).result(60))

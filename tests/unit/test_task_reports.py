@@ -17,6 +17,7 @@ from coterie.actors.management.tasks_api import task_document, tasks_document
 from coterie.actors.messages import JobStatus
 from coterie.actors.metrics.metrics import Metrics
 from coterie.actors.metrics.tasks import MOST_NAMES, OTHERS
+from coterie.actors.service.runners.definitions import notes
 from coterie.actors.state import queries, task_warnings
 from coterie.actors.state.commands import Acquire, EndProcess, Release
 from coterie.actors.state.job_reports import job_warnings
@@ -132,6 +133,16 @@ def test_the_role_read_sees_no_arguments_results_or_errors():
     assert [task_document(one, Role.READ)[field] for field in ("arguments", "result", "hidden")] == [None, None, True]
     for role, error in ((Role.READ, HIDDEN), (Role.OPERATE, "password refused")):
         assert task_document(one, role)["error"] == tasks_document(page, 9, role)["tasks"][0]["error"] == error
+
+
+def test_the_traceback_of_a_failed_task_is_shown_to_operators_only():
+    state = State()
+    state.work()
+    state.do(Enqueue("a", "mail", pack({}), time=NOW))
+    state.do(EndAttempt("a", state.tasks.running["a"].run.token, "rejected", notes.encode(1, KeyError("to")), error="no", time=NOW))
+    one = queries.answer(queries.Sources(state, None, None, 0.0), "task", pack(("a",)))
+    assert [task_document(one, role)["traceback"] for role in (Role.READ, Role.OPERATE)] == [None, "KeyError: 'to'\n"]
+    assert task_document(one, Role.OPERATE)["result"] is None
 
 
 def test_a_status_arrives_with_its_tasks_and_that_of_an_old_node_has_none():
