@@ -157,6 +157,8 @@ def test_errors_and_messages_exist(page: Path) -> None:
         "ChannelFull",
         "ImproperlyConfigured",
         "InvalidTask",
+        "RotatingFileHandler",
+        "TimedRotatingFileHandler",
         "TaskResultDoesNotExist",
         "TestCase",
         "TransactionTestCase",
