@@ -30,6 +30,7 @@ def child_of(cluster: LocalCluster) -> int:
     return cluster.task(process=True)(functions.pid).enqueue().result(WAIT)
 
 
+@pytest.mark.smoke
 def test_one_child_runs_plain_and_async_functions(cluster: LocalCluster) -> None:
     child = child_of(cluster)
     assert child != os.getpid()

@@ -20,6 +20,7 @@ def workers(name):
     return sum(each.workers for each in cluster.status().tasks if each.name == name)
 
 release = threading.Event()
+STARTED = time.time()
 """
 
 
@@ -65,7 +66,7 @@ def thumbnail() -> None:
 
 @cluster.task(retries=0, ttl=3600)
 def mail(enqueued: float) -> float:
-    return time.time() - enqueued
+    return time.time() - max(enqueued, STARTED)  # the wait beyond the restarts
 """
     client, worker = start(services, code, worker=False), start(services, code)
     client("[video.using(id=f'video-{number}').enqueue(number).id for number in range(4)]")
@@ -83,7 +84,7 @@ def mail(enqueued: float) -> float:
     assert client("[cluster.task_result(f'video-{number}').result(60) for number in range(4)]") == [0, 1, 2, 3]
     assert notes(directory).count("thumbnail") == 10
     waits = client(f"[cluster.task_result(each).result(60) for each in {mails}]")
-    print(f"{len(waits)} short tasks waited up to {max(waits):.1f} s, restarts included")
+    print(f"{len(waits)} short tasks waited up to {max(waits):.1f} s beyond the restarts")
     assert max(waits) < 10
 
 

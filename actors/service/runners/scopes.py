@@ -11,6 +11,15 @@ from coterie.actors.service.runners import hooks
 from coterie.actors.service.runners.core import Call
 from coterie.actors.service.runners.definitions import task_spans
 from coterie.actors.service.runners.run import Run
+from coterie.actors.tracing import TRACING
+
+
+class _Unwrap(contextlib.AbstractContextManager[None]):
+    """Raises a signal such as `Retry` in place of the task group that has wrapped it."""
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if error is not None and (meant := meaning(error)) is not error:
+            raise meant from None
 
 
 class Scope:
@@ -24,9 +33,14 @@ class Scope:
         self._call, self._run, self._around = call, run, around
         self.failed_in: contextvars.Context | None = None
 
-    @contextlib.contextmanager
-    def entered(self) -> Iterator[None]:
+    def entered(self) -> contextlib.AbstractContextManager[None]:
         """Surround the function. An exception of a hook fails the call."""
+        task = self._call.task
+        is_traced = task is not None and bool(task.headers or TRACING.refresh())
+        return self._observers() if is_traced or self._around or hooks.INTEGRATIONS else _Unwrap()  # most calls need no slow stack
+
+    @contextlib.contextmanager
+    def _observers(self) -> Iterator[None]:
         with contextlib.ExitStack() as stack:
             for integration in hooks.INTEGRATIONS:
                 stack.enter_context(integration.around(self._run, self._call.kind))
@@ -36,12 +50,8 @@ class Scope:
                 stack.push(self._note)
                 stack.enter_context(hooks.around(hook, self._run))
             stack.push(self._note)
-            try:
+            with _Unwrap():
                 yield
-            except BaseExceptionGroup as group:
-                if (meant := meaning(group)) is group:
-                    raise
-                raise meant from None
 
     def _note(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if error is not None and self.failed_in is None:

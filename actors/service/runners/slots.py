@@ -122,9 +122,8 @@ class Slots:
 
     # -- running functions ------------------------------------------------------------------------------------------------------
 
-    def admits(self, attempt: Attempt) -> bool:
-        """Return whether an attempt may start now."""
-        free = self.free(attempt)
+    def admits(self, attempt: Attempt, free: int) -> bool:
+        """Return whether an attempt may take one of its `free` slots."""
         task = attempt.task
         for other in self._kept:  # it keeps its key, and its retries never take the last slot beside it
             if (task.key and other.task.key == task.key) or (other.task.id == task.id and free < 2):

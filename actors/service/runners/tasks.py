@@ -102,7 +102,7 @@ class TaskRuns:
         attempt = cast(Attempt, execution)
         if attempt.assignment.confirm and not attempt.noted:  # the log must have the start first, to count a death or refuse a late task
             self._reports.confirm(attempt, partial(self._confirmed, attempt))
-        elif not (self._queued and attempt.assignment.reserved) and self.slots.admits(attempt):
+        elif not (self._queued and attempt.assignment.reserved) and self.slots.admits(attempt, self.slots.free(attempt)):
             self._start(attempt)
         else:
             self._queue(attempt)
@@ -131,13 +131,13 @@ class TaskRuns:
         for attempt in tuple(self._queued):
             if attempt.task.name in full:
                 continue
-            if not attempt.valid or self._now() >= self._patience_ends(attempt):
+            if (free := self.slots.free(attempt)) <= 0:
+                full.add(attempt.task.name)
+            elif not attempt.valid or self._now() >= self._patience_ends(attempt):
                 self._hand_back(attempt)
-            elif self.slots.admits(attempt):
+            elif self.slots.admits(attempt, free):
                 del self._queued[attempt]
                 self._start(attempt)
-            elif self.slots.free(attempt) <= 0:
-                full.add(attempt.task.name)
 
     def _hand_back(self, attempt: Attempt) -> None:
         self.slots.stop_reserving(attempt.task.name)
@@ -216,16 +216,15 @@ class TaskRuns:
         if self._withdraw(attempt):
             return
         ending = attempt.judge(STOPPED)
-        if ending is None:  # the function has ended in time, and only its hooks still run
-            return
-        if not (attempt.task.key or attempt.options.process or self.runner.leaving):
+        if ending is not None and not (attempt.task.key or attempt.options.process or self.runner.leaving):
             self.runner.give_up(attempt, ending)
             return
         # The next task of its key must not run beside it, and a child or a stopping process is about to end. So the attempt stays.
         attempt.phase = LocalPhase.OVERDUE
-        self.log.warning("%s is asked to stop, and ends when its function does: %s", str(attempt.call), attempt.timeout_error)
-        self.runner.holder.lose(attempt, attempt.timeout_error)
-        self._reports.overdue(attempt, ending)
+        self._reports.overdue(attempt, ending or STOPPED)  # otherwise the node would take this process for frozen
+        if ending is not None:  # otherwise the function has ended in time, and only its hooks still run
+            self.log.warning("%s is asked to stop, and ends when its function does: %s", str(attempt.call), attempt.timeout_error)
+            self.runner.holder.lose(attempt, attempt.timeout_error)
 
     # -- 5. It ends: ENDED ------------------------------------------------------------------------------------------------------
 
@@ -241,7 +240,7 @@ class TaskRuns:
     def report(self, execution: Execution, ending: Ending) -> None:
         attempt = cast(Attempt, execution)
         self._queued.pop(attempt, None)
-        if ending.error and ending.error == attempt.timeout_error:  # the function's own thread logs all other endings
+        if ending.ending == "raised" and attempt.judge(ending) is not None:  # a timeout; the function's thread logs its own failures
             self._tell_of_timeout(attempt, ending)
         self._reports.end(attempt, ending, self.slots.registrations[attempt.task.name].ahead, bool(self._queued))
 
