@@ -203,7 +203,7 @@ class TaskQueueStatus:
         progress: How far the running tasks are on average, from 0 to 1. None if none has reported a total.
         held: Waiting tasks behind an earlier task of their key.
         overdue, frozen: Calls past their `timeout` that still run: in a thread, and in a process that doesn't answer.
-        suspects: Tasks whose processes have ended repeatedly, and that run alone.
+        suspects: Tasks under which a process has died at least twice in a row.
         cut_off: Tasks that stops have cut off repeatedly.
         undecodable: Tasks that a worker has handed back because it can't decode them.
         options, functions: How many different sets of options and different functions the workers have. More than one is a warning.
