@@ -48,8 +48,8 @@ class Ended(NamedTuple):
 
     @property
     def reported(self) -> bool:
-        """Whether its own process has ended it."""
-        return isinstance(self.command, EndAttempt) and self.command.ending != "hung"
+        """Whether its own process has ended it. A node that speaks for a process sets no `due`."""
+        return isinstance(self.command, EndAttempt) and bool(self.command.due)
 
     @property
     def announced(self) -> bool:
@@ -228,7 +228,7 @@ class FiveRules:
         if task.state == "succeeded" and function.told != "succeeded":
             kernel.fail(f"one ending: {ended} has succeeded, but its hooks were told {function.told!r}")
         # If the process ends or loses its attempt while the hooks run, they have seen a call that the cluster repeats.
-        if not ended.reported or function.execution.cut_off.done or ended.process.worker.has_died_stopping:
+        if not ended.reported or function.execution.cut_off.done:
             return
         if function.told and function.told != ended.command.ending:
             kernel.fail(f"one ending: the hooks of {ended} were told {function.told!r}")

@@ -121,11 +121,6 @@ class Worker:
     def runs_tasks(self) -> bool:
         return self._tasks is not None
 
-    @property
-    def has_died_stopping(self) -> bool:
-        """Whether its node may have reported for it."""
-        return self.leaving and not self._process.alive
-
     def is_recursive(self, name: str) -> bool:
         """Return whether the waits of a function have led back to it."""
         reached = {child for parent, child in self._awaited if parent == name}
