@@ -16,6 +16,7 @@ from tests.chaos.cache import check_cache
 from tests.chaos.cluster import ChaosCluster, chaos_cluster
 from tests.chaos.faults import GROUPS, Fault, FaultSequence
 from tests.chaos.histories import check_lists, read_operations
+from tests.chaos.hosts import Host
 from tests.chaos.keys import check_keys
 from tests.chaos.registers import check_registers
 from tests.product.checks import check_same
@@ -107,6 +108,10 @@ class Campaign:
         where = ", ".join(node.name for node in order)
         self.tell(f"round {name}: {fault.name} ({where}); every node accepts writes {took:.2f} s after the repair")
 
+    def check_log(self, node: Host) -> None:
+        log = node.logs()
+        assert "Traceback" not in log, f"{node.name}: {log[log.index('Traceback') :][:3000]}"
+
     def check(self) -> None:
         """Stop the clients, then compare all nodes and check the histories."""
         cluster = self.cluster
@@ -116,8 +121,7 @@ class Campaign:
         for node in cluster.nodes:
             broken = {name: count for name, count in node.status(local=True)["dropped"].items() if name.removeprefix("raft: ") in FORBIDDEN}
             assert not broken, f"{node.name}: {broken}"
-            log = node.logs()
-            assert "Traceback" not in log, f"{node.name}: {log[log.index('Traceback') :][:3000]}"
+            self.check_log(node)
         operations = read_operations(cluster.directory.glob("*.history"))
         history = check_same(cluster.nodes)
         self.figures.outcomes = check_lists(history, operations)

@@ -92,11 +92,11 @@ class ChaosWorker(Worker):
         self.held.check()
         return self.held.token
 
-    def do_tasks_begin(self, path: str) -> Any:
+    def do_tasks_begin(self, path: str, spare_retries: int = 0) -> Any:
         from tests.chaos.task_clients import TaskClients  # earlier versions can't import it
 
         self.service = self.service or Cluster(self.config).start()
-        self.tasks = TaskClients(self.service, Path(path))
+        self.tasks = TaskClients(self.service, Path(path), spare_retries)
         return True
 
     def do_tasks_allow(self, count: int, seconds: float) -> Any:
@@ -120,6 +120,12 @@ class ChaosWorker(Worker):
 
     def do_task_status(self, label: str) -> Any:
         return self.tasks.task.get_result(label).status()
+
+    def do_use_store(self) -> Any:
+        """Make a change that needs format 7."""
+        assert self.service is not None
+        self.service.store("probe").put("key", "value")
+        return self.service.store("probe").get("key")
 
     def do_registers(self) -> Any:
         return self.recorder.digest()

@@ -34,12 +34,16 @@ class PlannedFailure(Exception):
 
 
 class TaskClients:
-    """Runs tasks, and enqueues as many as `allow` says."""
+    """Runs tasks, and enqueues as many as `allow` says.
 
-    def __init__(self, cluster: Any, path: Path) -> None:
+    A task has only the retry that its planned error needs, since no fault may use one. The earlier rules need `spare_retries`.
+    """
+
+    def __init__(self, cluster: Any, path: Path, spare_retries: int) -> None:
         self.cluster, self.worker = cluster, path.stem
         self.file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-        self.task = cluster.task(self.step, name="step", concurrency=8, retries=30, backoff=0.1, ttl=TTL)
+        self.task = cluster.task(self.step, name="step", concurrency=8, retries=spare_retries, backoff=0.1, ttl=TTL)
+        self.failing = cluster.task(self.step, name="failing", concurrency=2, retries=spare_retries + 1, backoff=0.1, ttl=TTL)
         self.changed = threading.Condition()
         self.left, self.open, self.pause = 0, 0, 0.0
         for number in range(CLIENTS):
@@ -84,7 +88,7 @@ class TaskClients:
 
         def ended() -> bool:
             counts = msgpack.unpackb(self.cluster.ref.ask(messages.StateRead("task_counts", msgpack.packb(()))))
-            return counts["step"].keys().isdisjoint({"delayed", "waiting", "running"})
+            return all(states.keys().isdisjoint({"delayed", "waiting", "running"}) for states in counts.values())
 
         eventually(ended, "all tasks have ended", within=within)
 
@@ -109,7 +113,8 @@ class TaskClients:
         delay = rng.uniform(0.1, 3.0) if rng.random() < 0.1 else None
         named = rng.random() < 0.3
         failure = rng.choice(("error", "retry")) if rng.random() < 0.04 else ""
-        task, seconds = self.task.using(id=label if named else None, key=key, delay=delay), rng.uniform(0.0, 0.2)
+        task = (self.failing if failure == "error" else self.task).using(id=label if named else None, key=key, delay=delay)
+        seconds = rng.uniform(0.0, 0.2)
         self.note("enqueue", label, key, delay)
         wanted = 2 if named else 1  # an id makes it safe to repeat, whatever the outcome was
         while wanted:
@@ -130,7 +135,7 @@ class TaskClients:
         async def one_by_one() -> None:
             for each in left:
                 try:
-                    found[each] = await self.task.get_result(each).aresult(timeout=5)
+                    found[each] = await self.cluster.task_result(each).aresult(timeout=5)
                 except coterie.CoterieError as error:
                     found[each] = repr(error)
 

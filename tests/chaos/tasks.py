@@ -45,8 +45,13 @@ DRAINING: Final = 60.0  # seconds after the last round until all tasks must have
 class TaskCluster(ChaosCluster):
     """Its only clients are those of tasks."""
 
+    spare_retries = 0  # see `TaskClients`
+
     def begin_clients(self, workers: list[Worker], **options: bool) -> None:
-        self.each(lambda worker: worker.ask("tasks-begin", path=str(worker.history_path.with_suffix(".tasks"))), workers)
+        def begin(worker: Worker) -> None:
+            worker.ask("tasks-begin", path=str(worker.history_path.with_suffix(".tasks")), spare_retries=self.spare_retries)
+
+        self.each(begin, workers)
 
     def acknowledged(self) -> int:
         lines = (line for path in self.directory.glob("*.tasks") for line in path.read_text().splitlines())
@@ -67,6 +72,12 @@ def draw(rng: random.Random) -> Iterator[Fault]:
 def victims(fault: Fault, order: list[Host]) -> frozenset[str]:
     hit = [(order[server], step.part) for step in fault.steps if isinstance(step, Kill | Freeze) for server in step.servers]
     return frozenset(worker.label for host, part in hit for worker in (host.workers if isinstance(part, str) else [host.workers[part]]))
+
+
+def check_log(host: Host) -> None:
+    """Check that only planned errors and lost leases have left a traceback."""
+    log = host.logs()
+    assert log.count("Traceback") == log.count("task_clients.PlannedFailure: ") + log.count("errors.RunLost: "), f"{host.name}: {log}"
 
 
 def run(directory: Path, tasks: int, rounds: int, seed: int, tell: Tell) -> Counter[str]:
@@ -97,8 +108,7 @@ def run(directory: Path, tasks: int, rounds: int, seed: int, tell: Tell) -> Coun
         found = read_tasks(directory.glob("*.tasks"))
         results = cluster.nodes[-1].ask("task-results", wait=DRAINING, ids=[task.id for task in found if task.id])
         for node in cluster.nodes:
-            log = node.logs()
-            assert log.count("Traceback") == log.count("task_clients.PlannedFailure: ") + log.count("errors.RunLost: "), node.name
+            check_log(node)
         figures = check_tasks(found, results, outages)
         figures["snapshots installed"] = sum(len(node.snapshots()) for node in cluster.nodes)
         return figures

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import contextlib
 import functools
 import io
@@ -22,7 +23,7 @@ from tests.waiting import eventually
 
 pytestmark = pytest.mark.long
 
-RELEASES = ("45ca5a3", "b4580e9", "3150772")
+RELEASES = ("45ca5a3", "b4580e9", "3150772", "0cf8f4b3")
 TIMEOUT = 120.0
 
 
@@ -118,6 +119,15 @@ CHECKS = {
 }
 
 
+def code_of(source: bytes) -> str:
+    """Return a program without its comments and docstrings, which change more often than its code."""
+    tree = ast.parse(source)
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Module | ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef) and ast.get_docstring(node):
+            node.body[0] = ast.Pass()
+    return ast.dump(tree)
+
+
 def versions() -> list[object]:
     """Return each version of each example, with the first release that has it."""
     found = {}
@@ -125,7 +135,7 @@ def versions() -> list[object]:
         for commit in RELEASES:
             sources = tuple(examples_of(commit).get(f"examples/{name}") for name in names)
             if all(sources):
-                found.setdefault(sources, pytest.param(commit, names, id=f"{names[0]}-{commit}"))
+                found.setdefault(tuple(map(code_of, sources)), pytest.param(commit, names, id=f"{names[0]}-{commit}"))
     return list(found.values())
 
 

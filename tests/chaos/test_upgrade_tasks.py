@@ -1,4 +1,4 @@
-"""Upgrade hosts from version 0.2.0, one by one, while they enqueue and run tasks."""
+"""Upgrade hosts from the versions with tasks, one by one, under the load of all features."""
 
 from __future__ import annotations
 
@@ -10,34 +10,52 @@ import pytest
 
 from tests.chaos.campaign import Campaign
 from tests.chaos.cluster import ChaosCluster
-from tests.chaos.hosts import Host
+from tests.chaos.hosts import Host, Worker
 from tests.chaos.task_checks import Outage, check_tasks, read_tasks
-from tests.chaos.tasks import DRAINING, TaskCluster
-from tests.chaos.test_upgrade import WITH_TASKS, checkout, make_leader, runs_from, upgrade, use_shared_state, with_current_clients
-from tests.product.nodes import Node
+from tests.chaos.tasks import DRAINING, TaskCluster, check_log
+from tests.chaos.test_upgrade import WITH_TASKS, checkout, make_leader, runs_from, use_shared_state, with_current_clients
+from tests.product.nodes import CommandFailed, Node
 from tests.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
+RELEASES = {"0.2.0": WITH_TASKS, "0.3.0": "0cf8f4b3"}  # their logs have the formats 5 and 6
 STEP = 100  # tasks between two steps
 
 
-@pytest.fixture(scope="module")
-def old(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return with_current_clients(checkout(WITH_TASKS, tmp_path_factory.mktemp("old")))
+class BusyCluster(TaskCluster):
+    """Its workers have the clients of tasks, and those of records, commands, maps, locks, jobs and the cache."""
+
+    spare_retries = 30
+
+    def begin_clients(self, workers: list[Worker], **options: bool) -> None:
+        ChaosCluster.begin_clients(self, workers)
+        super().begin_clients(workers)
 
 
-def test_a_rolling_upgrade_loses_no_task_and_keeps_the_order_of_keys(tmp_path: Path, old: Path) -> None:
-    """Each version leads while the other follows. At the end, one old worker remains on a new node."""
-    cluster = TaskCluster(tmp_path, 3, None, 0.0, trailing_entries=10, command_snapshot_every=100)
+class BusyCampaign(Campaign):
+    check_log = staticmethod(check_log)
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_rolling_upgrade_loses_no_task_record_or_key_and_keeps_locks_and_jobs(tmp_path: Path, release: str) -> None:
+    """Each version leads while the other follows. A new worker uses an old node, and at the end an old worker uses a new one."""
+    old = with_current_clients(checkout(RELEASES[release], tmp_path / "old"))
+    # A short log and frequent states, so that the versions exchange snapshots with tasks.
+    cluster = BusyCluster(tmp_path, 3, None, 0.7, trailing_entries=10, command_snapshot_every=100)
+    campaign = BusyCampaign(cluster, random.Random(0), print, ())
     first, second, third = cluster.nodes
     outages = []
 
+    def load() -> None:
+        cluster.enqueue(3 * STEP, 15.0)  # bounded, or a slow machine would get ever more work
+
     def work() -> None:
         goal = cluster.acknowledged() + STEP
-        cluster.enqueue(6000, 150.0)
+        load()
         eventually(lambda: cluster.acknowledged() > goal, f"{STEP} more tasks are enqueued", within=60)
 
     def replace(host: Host, source: Path = Node.source, guest: Path | None = None) -> None:
+        load()
         for worker in host.workers:  # a stopped cluster refuses them
             worker.ask("tasks-allow", count=0, seconds=0.0)
             worker.ask("tasks-enqueued")
@@ -59,17 +77,26 @@ def test_a_rolling_upgrade_loses_no_task_and_keeps_the_order_of_keys(tmp_path: P
         cluster.begin_clients(cluster.workers())
         make_leader(cluster, first)
         work()
+        use_shared_state(cluster)
         replace(second)
         assert [runs_from(node, old) for node in cluster.nodes] == [True, False, True]
         make_leader(cluster, second)
-        replace(third, old)  # an ordinary restart, after which an old node reads what a new one wrote
+        replace(third, old, guest=Node.source)  # a restart, after which an old node reads what a new one wrote
+        assert runs_from(third, old)
+        use_shared_state(cluster)
         replace(third)
         make_leader(cluster, first)
+        use_shared_state(cluster)
+        with pytest.raises(CommandFailed, match=r"InvalidRequest: .*\(n1\)"):
+            third.ask("use-store")
         replace(first, guest=old)
         assert not any(runs_from(node, old) for node in cluster.nodes)
+        assert third.ask("use-store") == "value", "format 7 has begun"
         replace(second)
+        use_shared_state(cluster)
         cluster.enqueue(0, 0.0)
         cluster.each(lambda worker: worker.ask("tasks-enqueued", wait=DRAINING), cluster.workers())
+        campaign.check()
         first.ask("tasks-done", wait=DRAINING + 10, within=DRAINING)
         tasks = read_tasks(tmp_path.glob("*.tasks"))
         results = [node.ask("task-results", wait=DRAINING, ids=[task.id for task in tasks if task.id]) for node in cluster.nodes]
@@ -77,26 +104,8 @@ def test_a_rolling_upgrade_loses_no_task_and_keeps_the_order_of_keys(tmp_path: P
         cluster.close()
     assert results[0] == results[1] == results[2], "the nodes have applied the log differently"
     figures = check_tasks(tasks, results[0], outages)
-    print(dict(figures))
+    print(dict(figures), *campaign.figures.lines(), sep="\n")
     assert figures["acknowledged"] > 6 * STEP
-
-
-def test_a_rolling_upgrade_from_the_release_with_tasks_keeps_records_maps_locks_and_jobs(tmp_path: Path, old: Path) -> None:
-    cluster = ChaosCluster(tmp_path, 3, None, 0.04, trailing_entries=10, command_snapshot_every=100)
-    first, second, third = cluster.nodes
-    campaign = Campaign(cluster, random.Random(0), print, ())
-    try:
-        for node in cluster.nodes:
-            node.install(old)
-        cluster.start()
-        cluster.begin_clients(cluster.workers())
-        for leader, node in ((first, second), (second, third), (first, first)):
-            make_leader(cluster, leader)
-            use_shared_state(cluster)
-            upgrade(cluster, node)
-        use_shared_state(cluster)
-        campaign.check()
-    finally:
-        cluster.close()
     assert campaign.figures.outcomes["ok"] > 300
     assert campaign.figures.keys["ok"] > 50
+    assert campaign.figures.snapshots
