@@ -11,7 +11,7 @@ from coterie.actors.state.tasks import TaskTable
 
 
 def migrated(old: EarlierTable, policy: SetTaskPolicy, index: int) -> TaskTable:
-    """Return a table with the same tasks and workers. `old` must not be used afterwards."""
+    """Return a table with the same tasks and workers. It consumes `old`."""
     old.upgrade(UpgradeTasks(), index)
     for queue in old.queues.values():
         queue.prioritized = "prioritized" in queue.totals

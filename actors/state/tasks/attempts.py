@@ -180,7 +180,7 @@ class RunningAttempt:
         self._run = self._task.run
 
     def _needs_wait(self) -> bool:
-        """Return whether a repeat, or the next task of its key, would follow this attempt."""
+        """Return whether a repeat or the next task of its key would follow."""
         last_failure = self._run.begun and not self._run.crowded and self._task.failures >= self._queue.retries
         return bool(self._task.key) or not last_failure
 

@@ -141,7 +141,7 @@ class Scheduler:
                     heapq.heappush(rooms, (used + 1, worker))
 
     def _may_reserve(self, queue: TaskQueue, worker: Worker) -> bool:
-        """Return whether no other task could have a better claim to the worker's next slots."""
+        """Return whether no other task could have a better claim to the next slots."""
         if worker.timeout or worker.overdue:
             return False
         sharing = self._store.pools[worker.node, worker.process, worker.pool].queues.values() if worker.pool else (queue,)

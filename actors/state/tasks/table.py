@@ -1,4 +1,4 @@
-"""The commands for tasks: those of callers, of workers, of the leader and of operators."""
+"""The commands for tasks, from callers, workers, the leader and operators."""
 
 from __future__ import annotations
 

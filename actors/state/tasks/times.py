@@ -1,4 +1,4 @@
-"""Moves tasks on as the leader's time passes: delays, expiry, head starts and `keep`.
+"""Follows the leader's time: delays, expiry, head starts and `keep`.
 
 Other commands carry the time of their sender, whose clock may be wrong. So a period that such a command begins counts from the
 leader's next `AdvanceTasks`.
