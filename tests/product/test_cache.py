@@ -36,6 +36,7 @@ def patient(monkeypatch):
     monkeypatch.setattr(cache_calls, "READ_TIMEOUT", WAIT)
     monkeypatch.setattr(cache_calls, "READ_OUTAGE", WAIT)
     monkeypatch.setattr("coterie.actors.memory.cache.SILENCE", WAIT)
+    monkeypatch.setattr("coterie.actors.memory.cache.LONGEST_HANDOVER", WAIT)
 
 
 def calm(nodes: int, **more) -> LocalCluster:
@@ -87,11 +88,13 @@ def test_the_largest_values_pass_clients_and_handovers(nodes):
     with client_of(follower) as client, ThreadPoolExecutor(len(items)) as pool:
         cache = follower.cache("largest", bytes)
         list(pool.map(cache.put, items, items.values()))
-        assert list(pool.map(cache.get, items)) == list(items.values())
+        intact = list(pool.map(lambda key: cache.get(key) == items[key], items))
+        assert intact == [True] * len(items)  # pytest would take minutes to show a difference of the values
         client.cache("largest", bytes).put("0", items["0"])
         leader.transfer(follower.name)
         follower.transfer(leader.name)
-        assert client.cache("largest", bytes).get_many(items) == items
+        found = client.cache("largest", bytes).get_many(items)
+        assert [key for key in items if found.get(key) != items[key]] == []
         cache.clear()
 
 
@@ -197,7 +200,6 @@ def test_a_rolling_restart_keeps_values_and_counts_each_increment(tmp_path):
 
 def test_transfers_in_a_row_keep_the_cache(nodes, monkeypatch):
     monkeypatch.setattr("coterie.actors.memory.cache.STEP", 1)  # so that a handover takes longer than a transfer
-    monkeypatch.setattr("coterie.actors.memory.cache.LONGEST_HANDOVER", WAIT)
     items = {str(number): number for number in range(500)}
     nodes.cache("moved").put_many(items)
     first = nodes.leader.name
