@@ -31,6 +31,7 @@ FORWARD_PATIENCE: Final = 30.0  # extra seconds for the commit of a forwarded ba
 FEW_COMMANDS: Final = 64  # see `Proposer._gathers_state`
 COMPANY: Final = 8  # state commands in one entry, after which as many are expected again
 COMPANY_TIME: Final = 0.01  # seconds after that entry's commit for which fewer wait for the rest
+COMPANY_TIME_ALONE: Final = 0.002  # the same on the only server, whose entries cost no follower anything
 MOST_BATCHES: Final = 1024  # in one log entry
 
 
@@ -73,6 +74,7 @@ class Proposer:
     Attributes:
         proposals: The entries without an outcome, oldest first.
         wake_at: When to call `propose` again at the latest.
+        alone: Whether this node is the only server of its cluster.
     """
 
     def __init__(
@@ -92,6 +94,7 @@ class Proposer:
         self._term = 0  # the term in which `proposals` were proposed
         self._expected, self._expected_until = 0, 0.0  # see `_gathers_state`
         self.wake_at: float | None = None
+        self.alone = False
         self._skipped_in = 0  # the last term in which this node has begun with a `SkipTo`
 
     def propose(self, term: int, idle: bool) -> bool:
@@ -246,7 +249,8 @@ class Proposer:
             proposal.spans.ended(error)
         for batch in proposal.batches:
             if batch.topic == STATE_TOPIC and len(batch.records) >= COMPANY:
-                self._expected, self._expected_until = min(len(batch.records) * 3 // 4, FEW_COMMANDS), time.monotonic() + COMPANY_TIME
+                self._expected = min(len(batch.records) * 3 // 4, FEW_COMMANDS)
+                self._expected_until = time.monotonic() + (COMPANY_TIME_ALONE if self.alone else COMPANY_TIME)
             left = self._in_flight[batch.topic] - len(batch.records)
             if left:
                 self._in_flight[batch.topic] = left

@@ -319,6 +319,7 @@ class Publisher(Actor[PublisherMessage]):
         if topology.leader_id not in (self.node, before.leader_id):
             self.formats.new_leadership()
         self.formats.set_topology(topology)
+        self._proposer.alone = len(topology.servers) == 1
         self._forwarding.older = topology.older
         self._forwarding.outdated |= topology.in_quorum != before.in_quorum
         self._subscribers.set_topology(topology)

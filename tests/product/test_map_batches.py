@@ -132,11 +132,11 @@ async def test_after_many_changes_the_next_requests_share_an_entry(tmp_path: Pat
     async with alone(tmp_path) as cluster:
         numbers = cluster.map("numbers", int)
         await numbers.put("first", 0)
-        monkeypatch.setattr(proposer, "COMPANY_TIME", 600.0)
+        monkeypatch.setattr(proposer, "COMPANY_TIME_ALONE", 600.0)
         await asyncio.gather(*create(numbers, 16))
         with mock.patch.object(proposer, "encode_entry", wraps=proposer.encode_entry) as entries:
             await asyncio.gather(*(numbers.put(f"own request {n}", n, timeout=30 + n) for n in range(12)))
-            monkeypatch.setattr(proposer, "COMPANY_TIME", 0.01)
+            monkeypatch.setattr(proposer, "COMPANY_TIME_ALONE", 0.01)
             assert entries.call_count == 1
         await asyncio.gather(*create(cluster.map("more", int), 16))
         await numbers.put("nobody follows", 0)
