@@ -85,8 +85,8 @@ from django.urls import path
 from shop import tasks
 
 
-def mebibyte(number):
-    return random.Random(number).randbytes(1 << 20)
+def page(number):
+    return random.Random(number).randbytes(1 << 19)
 
 
 def log_in(request, user):
@@ -105,8 +105,8 @@ urlpatterns = [
     path("login/<user>", log_in),
     path("user", lambda request: HttpResponse(request.session.get("user", "nobody"))),
     path("count", count),
-    path("fill/<int:number>", lambda request, number: HttpResponse(cache.add(f"page{number}", mebibyte(number)))),
-    path("has/<int:number>", lambda request, number: HttpResponse(cache.get(f"page{number}") == mebibyte(number))),
+    path("fill/<int:number>", lambda request, number: HttpResponse(cache.add(f"page{number}", page(number)))),
+    path("has/<int:number>", lambda request, number: HttpResponse(cache.get(f"page{number}") == page(number))),
     path("", lambda request: HttpResponse("up")),
 ]
 """
@@ -196,7 +196,7 @@ class Visitors:
     """Logs users in and fills the cache. Then sends one request after another."""
 
     def __init__(self, site: Site, mebibytes: int) -> None:
-        self.site, self.pages = site, range(mebibytes)
+        self.site, self.pages = site, range(2 * mebibytes)
         self.sessions = {f"user{number}": site.ask(f"/login/user{number}") for number in range(USERS)}
         for number in self.pages:
             site.ask(f"/fill/{number}")
@@ -244,7 +244,8 @@ def run(directory: Path, server: str, hosts: int, deploys: int, mebibytes: int) 
                 replaced = hosts > 1 and deploy == deploys and name == "a"
                 site.start("d" if replaced else name)
                 visitors.check()
-            print(f"deploy {deploy} ({platform}), after {len(visitors.acknowledged)} tasks", flush=True)
+            seconds = ", ".join(f"{each:.1f}" for each in stops[platform][-hosts:])
+            print(f"deploy {deploy} ({platform}), after {len(visitors.acknowledged)} tasks; stops took {seconds} s", flush=True)
         visitors.enough.set()
         load.join()
         visitors.check()
