@@ -53,6 +53,7 @@ cluster = Cluster.from_env(retain_age="7d")
 | variables | the process |
 |---|---|
 | none | uses [a node for development](#on-a-laptop) in `./.coterie` |
+| `COTERIE_HOSTS=localhost` and `COTERIE_DATA` | uses the only node, on [one host](deployment.md#one-host) |
 | `COTERIE_HOSTS`, `COTERIE_SECRET` and `COTERIE_DATA` | is a replica, and uses a node on its own machine |
 | `COTERIE_HOSTS` and `COTERIE_SECRET` | is a client, without a node or a disk |
 | `COTERIE_ID`, with `COTERIE_JOIN` or `COTERIE_BOOTSTRAP` and others | uses a node that you set up by hand |
@@ -70,7 +71,7 @@ A replica with a mistake in its variables must not run as a cluster of its own. 
 
 | mistake | example |
 |---|---|
-| hosts without a secret, `tls_ca` or `insecure_network` | only `COTERIE_HOSTS` |
+| hosts without a secret, `tls_ca` or `insecure_network`, except for one host | only `COTERIE_HOSTS`, or `COTERIE_HOSTS=shop` and `COTERIE_DATA` |
 | a secret, or a variable of a replica, without hosts | only `COTERIE_DATA`, `COTERIE_SECRET` or `COTERIE_BOOTSTRAP_EXPECT` |
 | empty hosts, or an empty secret | `COTERIE_HOSTS=${HOSTS}`, where `HOSTS` is not set |
 | a misspelt name, unless the right one is set too | `COTERIE_HOST`, `COTERIE_DATA_DIR` |

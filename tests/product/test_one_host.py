@@ -8,6 +8,7 @@ from coterie import Cluster, ConfigError
 from coterie.transport.addresses import parse_address
 from coterie.transport.secret import new_secret
 from tests.ports import free_entry
+from tests.product.services import clusterctl
 from tests.waiting import eventually
 
 
@@ -47,3 +48,13 @@ def test_a_directory_for_development_from_another_machine_is_reported(variables,
     (tmp_path / ".coterie/machine").write_text("buildkitsandbox")
     with Cluster.from_env():
         assert "from the machine buildkitsandbox; if this is an image, add .coterie to .dockerignore" in caplog.text
+
+
+def test_one_host_starts_from_its_backup(variables, tmp_path, monkeypatch):
+    with Cluster.from_env(request_timeout=60) as cluster:
+        cluster.map("flags").put("sale", 7)
+        clusterctl("backup", "shop.backup")
+    clusterctl("restore", "shop.backup", "restored")
+    monkeypatch.setenv("COTERIE_DATA", "restored")
+    with Cluster.from_env(request_timeout=60) as cluster:
+        assert cluster.map("flags").get("sale") == 7

@@ -67,7 +67,8 @@ def tell_nodes() -> None:
 
 def _tell(directory: Path, config: Config) -> None:
     master = masters.master()
-    if not master and (masters.is_reloaded() or config.is_explicit("linger")):  # the node should wait for the next process
+    ends_container = masters.ends_container(master or os.getpid())
+    if not master and not ends_container and masters.may_return(config.is_explicit("linger")):
         return
     with IMPORTING:
         from coterie.actors.process.attendance import own_unit
@@ -78,7 +79,7 @@ def _tell(directory: Path, config: Config) -> None:
     if master:
         unlock(lock_directory(directory))  # the server may stop while its node starts
     stops = bool(master) and masters.master_stops(master)
-    ending = Ending(os.getpid(), own_unit(), master, stops, masters.ends_container(master or os.getpid()))
+    ending = Ending(os.getpid(), own_unit(), master, stops, ends_container)
     ask_node(directory, ending, ANSWER_TIMEOUT)
 
 

@@ -85,12 +85,21 @@ def reloader(development: bool) -> int:
         return pid
     if development and (pid := _spawner()):  # hypercorn, granian
         return pid
-    return os.getppid() if is_reloaded() and os.getppid() > 1 else 0  # process 1 may have adopted this one
+    return os.getppid() if _is_reloaded() and os.getppid() > 1 else 0  # process 1 may have adopted this one
 
 
-def is_reloaded() -> bool:
+def _is_reloaded() -> bool:
     """Return whether the reloader of Flask or Django has started this process."""
     return "true" in (os.environ.get("WERKZEUG_RUN_MAIN"), os.environ.get("RUN_MAIN"))
+
+
+def may_return(lingers: bool) -> bool:
+    """Return whether the node should wait for the successor of a single process.
+
+    Args:
+        lingers: The user wants the node to outlive scripts.
+    """
+    return _is_reloaded() or (lingers and _uvicorn is None)
 
 
 def master_stops(pid: int) -> bool:
