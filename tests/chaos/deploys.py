@@ -222,6 +222,9 @@ class Visitors:
                 self.counter = int(counter)
 
     def check(self) -> None:
+        """Wait for further visits, so that tasks run at the next stop. Then check all users."""
+        wanted = len(self.acknowledged) + 4
+        eventually(lambda: self.enough.is_set() or len(self.acknowledged) >= wanted, "the site gets visits", within=PATIENCE)
         assert not self.violations, self.violations[:5]
         assert [self.site.ask("/user", session) for session in self.sessions.values()] == list(self.sessions)
 
