@@ -157,6 +157,7 @@ def test_errors_and_messages_exist(page: Path) -> None:
         "ChannelFull",
         "ImproperlyConfigured",
         "InvalidTask",
+        "RedisCache",
         "RotatingFileHandler",
         "TimedRotatingFileHandler",
         "TaskResultDoesNotExist",
