@@ -15,7 +15,6 @@ from tests.sim.state.task_world import run
 # A seed that finds each bug, if not 0. A change of the code may change what a seed does, and the test then searches for another.
 FOUND_BY: dict[str, int] = {
     "head_start_closes_its_process": 1,
-    "interrupted_tasks_start_together": 1,
     "frozen_process_loses_its_task": 1,
     "frozen_neighbours_time_out": 3,
     "waiting_parents_are_unbounded": 1,

@@ -230,7 +230,7 @@ BROKEN: dict[Callable[[], Patch], tuple[str, tuple[str, ...]]] = {
     failure_during_a_stop_counts: ("own failure", ("stop_worker", "bursts")),
     assignment_counts_as_a_start: ("interrupted", ("clients", "kill", "pause_process")),
     head_start_closes_its_process: ("interrupted", ("kills", "one worker")),
-    interrupted_tasks_start_together: ("interrupted", ("kills", "one worker")),
+    interrupted_tasks_start_together: ("interrupted", ("kills", "queues", "kill", "one worker")),
     deaths_are_never_enough: ("interrupted", ("kills", "one worker")),
     timeout_frees_the_key: ("overdue thread", ("hangs",)),
     frozen_process_loses_its_task: ("overdue thread", ("freezes",)),

@@ -74,7 +74,7 @@ class TaskWorld(ClientWorld):
         focus: The features, faults and conditions of the run. By default, it draws them.
     """
 
-    healing_time = 120.0
+    healing_time = 400.0  # each of two tasks may freeze the only worker for 7 s, ten times for each of its retries
 
     def __init__(self, seed: int, nodes: int = 3, focus: Collection[str] = ()) -> None:
         super().__init__(seed, nodes)
