@@ -88,9 +88,11 @@ def mixed(programs: Path, tmp_path: Path) -> Iterator[MixedCluster]:
         yield MixedCluster(programs, tmp_path, stack)
 
 
-def go_leads(mixed: MixedCluster, go: GoNode) -> None:
+def go_leads(mixed: MixedCluster, go: GoNode) -> GoNode:
+    """Make a Go server the leader. That doesn't last, because our nodes take over when their publishes wait."""
     mixed.make_ours_lead()
     make_go_lead(mixed.ours, go, timeout=40)
+    return go
 
 
 # -- leaders die ----------------------------------------------------------------------------------------------------------------------
@@ -115,9 +117,7 @@ def test_killing_twenty_leaders_of_both_kinds_leaves_identical_logs(mixed: Mixed
             for node in cluster.nodes
         }
         time.sleep(0.3)  # of load
-        if round_ % 3 == 1:
-            go_leads(mixed, mixed.go[round_ % len(mixed.go)])
-        leader = mixed.leader()
+        leader = go_leads(mixed, mixed.go[round_ % len(mixed.go)]) if round_ % 3 == 1 else mixed.leader()
         leader.kill()
         died.append(leader.name)
         survivors = cluster.others()
