@@ -52,6 +52,7 @@ class Outcome(enum.Enum):
 
     # The function was not called, so the attempt doesn't count.
     UNSTARTED = "stopped", "unstarted"
+    UNCALLABLE = "postponed", "unstarted"  # for lack of a thread, for example. It is offered again at `due`
     EXPIRED = "stopped", "expired"  # by the clock of the process. The task waits until the leader's clock has decided
     UNDECODABLE = "postponed", "undecodable"  # by this process. Another one may have the right version of the function
 
@@ -171,7 +172,7 @@ class NoteAttempt(NamedTuple):
     Attributes:
         event: One of these:
             begun: The process has called the function, or calls it when it has the answer. So its death is one during the attempt.
-            overdue: The function is past its timeout. The attempt ends when it returns, and `text` is the `cause` of that ending.
+            overdue: The function is past its timeout. The attempt ends when it returns. With a `text`, that is no failure of the task.
             progress: The function has reported `done`, `total` and `text`. This implies `begun`.
     """
 
@@ -297,7 +298,7 @@ class Phase(enum.Enum):
     OFFERED = enum.auto()
     # The function has been called. The task can't expire, and the death of its process counts.
     BEGUN = enum.auto()
-    # The function is past its timeout, and the process waits for its end. The attempt has failed, whatever happens to the process.
+    # The function is past its timeout, and the process waits for its end. Unless it is `crowded`, the attempt has failed.
     OVERDUE = enum.auto()
     # The timeout has passed, and the process doesn't answer. It has no registration, so it gets no tasks.
     FROZEN = enum.auto()
@@ -313,10 +314,12 @@ class Assignment(msgspec.Struct, array_like=True, gc=False, frozen=True, omit_de
         confirm: The process must record the start in the log before it calls the function.
         alone, alone_until: Only for `earlier`.
         begun: The function is known to have been called. See `NoteAttempt`.
-        crowded: Its process was found frozen with several tasks, so a timeout may be the fault of another.
+        crowded: Its timeout uses no retry. Usually its process was found frozen with several tasks, so another may be at fault.
         overdue: When the attempt was found to be past its timeout, or 0. `frozen`: its process doesn't answer.
         head_start: Milliseconds for which the process gets no other task with repeated deaths. 0 when they are over.
         head_start_until: Their end on the leader's clock. 0 until the leader has set it.
+        retries: Those of its name at its start. The process announces a final failure before the state has it, so both go by this number.
+            None: it began in an earlier format.
     """
 
     node: str
@@ -338,6 +341,7 @@ class Assignment(msgspec.Struct, array_like=True, gc=False, frozen=True, omit_de
     frozen: bool = False
     head_start: int = 0
     head_start_until: int = 0
+    retries: int | None = None
 
     @property
     def phase(self) -> Phase:

@@ -362,6 +362,26 @@ def test_a_timeout_during_a_stop_is_free_even_if_the_process_is_killed(state):
     assert (state.state("a"), state.task("a").failures, state.task("a").deaths) == ("waiting", 0, 0)
 
 
+@pytest.mark.parametrize("then", ["answers", "dies", "is abandoned"])
+def test_a_freeze_during_a_stop_uses_no_retry(state, then):
+    state.work(timeout=1.0, retries=0)
+    state.add("a")
+    state.note("a")
+    state.work(slots=LEAVING, timeout=1.0, retries=0)
+    state.end("a", "hung", "frozen")
+    assert state.running == {"a": "p"}
+    state.die() if then == "dies" else state.end("a", "stopped") if then == "answers" else state.end("a", "hung", "abandoned")
+    assert (state.state("a"), state.task("a").failures) == ("waiting", 0)
+
+
+def test_an_overdue_attempt_that_its_process_does_not_blame_uses_no_retry_if_that_dies(state):
+    state.work(timeout=1.0, retries=0)
+    state.add("a")
+    state.do(NoteAttempt("a", state.task("a").run.token, "overdue", state.time, text="postponed"))
+    state.die()
+    assert (state.state("a"), state.task("a").failures) == ("waiting", 0)
+
+
 def test_a_thread_that_goes_on_after_a_freeze_with_several_tasks_uses_no_retry_if_its_process_dies(state):
     state.work(timeout=1.0, retries=0)
     state.add("a")
@@ -443,6 +463,23 @@ def test_options_are_those_of_the_newest_living_worker(state):
     assert (queue().limit, queue().retries) == (0, 0)
     state.work("canary", LEAVING, retries=0)
     assert (queue().limit, queue().retries) == (1, 3)
+
+
+@pytest.mark.parametrize(("old", "new", "after"), [(0, 3, "failed"), (3, 0, "running")])
+def test_an_attempt_keeps_the_retries_that_its_process_was_told(state, old, new, after):
+    state.work("old", retries=old)
+    state.add("a")
+    state.work("new", retries=new)
+    assert state.task("a").run.retries == old
+    state.end("a", "raised")
+    assert state.state("a") == after
+
+
+def test_an_attempt_in_an_old_worker_has_the_retries_of_the_newest(state):
+    state.work("old", retries=0)
+    state.work("new", 0, retries=3)
+    state.add("a")
+    assert (state.running, state.task("a").run.retries) == ({"a": "old"}, 3)
 
 
 # -- answers ------------------------------------------------------------------------------------------------------------------------
@@ -537,6 +574,16 @@ def test_the_backlog_of_one_name_does_not_hold_up_the_others_of_its_pool(state):
     state.add("other", name="y")
     state.end("a")
     assert set(state.running) == {"b", "other"}
+
+
+def test_a_task_for_which_no_thread_could_start_pauses_and_still_expires(state):
+    state.work()
+    state.add("a", expires=NOW + 500)
+    state.note("a")
+    state.end("a", "postponed", "unstarted", pause=1000)
+    assert state.state("a") == "delayed"
+    state.wait(1000)
+    assert state.state("a") == "cancelled"
 
 
 def test_a_task_expires_only_before_its_start(state):

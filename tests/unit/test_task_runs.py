@@ -248,6 +248,28 @@ def test_neither_a_timeout_nor_a_stop_changes_an_ending_that_the_function_has_le
     assert process.endings == ["rejected"]
 
 
+@pytest.mark.parametrize(("retries", "announced"), [(0, 1), (1, 0)])
+def test_a_process_announces_a_final_failure_by_the_retries_of_the_cluster(retries, announced):
+    process, errors = Upgraded(TaskOptions("task", retries=1 - retries)), []
+    process.give("a", timeout=1.0, retries=retries)
+    process.begun[0].on_last_timeout = errors.append
+    process.run(1.0)
+    assert (len(errors), process.begun[0].call.options.retries) == (announced, retries)
+
+
+@pytest.mark.parametrize(
+    ("incident", "excused"),
+    [(INCIDENTS["nothing"], False), (signal_server, True), (lambda process: process.begun[0].judge(Ending("succeeded")), True)],
+    ids=["timeout", "signal", "slow hooks"],
+)
+def test_the_cluster_learns_whether_an_overdue_attempt_has_failed(incident, excused):
+    process = Upgraded(TaskOptions("task", process=True), pools=[(CHILDREN, 1)])
+    process.give("a", timeout=1.0)
+    incident(process)
+    process.run(1.0)
+    assert [bool(each.text) for each in process.ends if each.event == "overdue"] == [excused]
+
+
 def test_a_timeout_before_a_stop_uses_a_retry():
     process = Upgraded(TaskOptions("task", process=True, grace=0.0), pools=[(CHILDREN, 1)])
     process.give("a", timeout=1.0)

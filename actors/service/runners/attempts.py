@@ -27,6 +27,8 @@ class Attempt(Execution):
     def __init__(self, source: TaskRuns, task: TaskRecord, options: TaskOptions) -> None:
         run = task.run
         assert run is not None
+        if run.retries is not None and run.retries != options.retries:  # during a deploy
+            options = options._replace(retries=run.retries)
         super().__init__(source, Owned("task", task.id, run.process), run.ttl, source.runner.now, options.grace)
         self.task = task
         self.assignment = run

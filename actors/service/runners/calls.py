@@ -192,7 +192,8 @@ class Invocation:
             return self.failed(error)
         text = _storable(f"its function could not be called: {explain(error)}")
         self._log.warning("%s is handed back, because %s", str(self.call), text)
-        return Ending("postponed", error=text, after=START_PAUSE)
+        # With this cause, the task can still expire. Format 6 then skips the pause, so a task without a deadline might circle for ever.
+        return Ending("postponed", error=text, after=START_PAUSE, cause="unstarted" if self.call.task.expires else "")
 
     def failed(self, error: BaseException) -> Ending:
         """Log an error of the call, and return its ending. Never raises."""

@@ -99,7 +99,8 @@ class Reports:
 
     def overdue(self, attempt: Attempt, ending: Ending) -> None:
         attempt.noted = True
-        self._send(NoteAttempt(attempt.task.id, attempt.token, "overdue", self._runner.milliseconds(), text=ending.cause))
+        excuse = ending.cause if ending.ending == "raised" else ending.ending  # it counts if this process dies before the function ends
+        self._send(NoteAttempt(attempt.task.id, attempt.token, "overdue", self._runner.milliseconds(), text=excuse))
 
     def end(self, attempt: Attempt, ending: Ending, ahead: int, any_queued: bool) -> None:
         """Send an ending, together with others if that delays no task. See `Work.ahead`."""

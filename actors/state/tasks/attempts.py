@@ -46,6 +46,13 @@ class RunningAttempt:
         self._run = run
         self._index = index
         self._time = time
+        self._retries = self._queue.retries if run.retries is None else run.retries
+
+    @property
+    def _is_leaving(self) -> bool:
+        """Whether its process stops, so that not even a timeout uses a retry."""
+        worker = self._queue.workers.get((self._run.node, self._run.process))
+        return worker is not None and worker.slots == LEAVING
 
     # -- what its process reports -----------------------------------------------------------------------------------------------
 
@@ -55,7 +62,7 @@ class RunningAttempt:
         if command.event == "progress":
             task = replace(task, progress=Progress(command.done, command.total, command.text[:MAX_SHORT]))
         if command.event == "overdue":
-            crowded = command.text == Outcome.THAWED.value[1]  # the process knows better than its node what ran there
+            crowded = bool(command.text)  # the process knows better than its node what has happened there
             self._store.amend(task, begun=True, overdue=self._run.overdue or max(1, self._time), frozen=False, crowded=crowded)
         else:
             self._store.amend(task, begun=True)
@@ -71,6 +78,8 @@ class RunningAttempt:
             self._task = replace(self._task, result=command.data)
         if outcome is Outcome.UNSTARTED or (outcome is Outcome.STOPPED and self._run.uncalled):  # the latter is from its node
             self._take_back()
+        elif outcome is Outcome.UNCALLABLE:
+            self._take_back(pause=max(0, command.due - self._time))
         elif outcome is Outcome.EXPIRED:
             self._take_back(pause=1)  # the leader ends expired tasks before it releases delayed ones
         elif outcome is Outcome.UNDECODABLE:
@@ -121,13 +130,11 @@ class RunningAttempt:
         """End the attempt of a process that has ended, or whose lease has."""
         run = self._run
         error = f"its process on {run.node} died during the attempt" if died else f"{run.node} was silent during the attempt"
-        worker = self._queue.workers.get((run.node, run.process))
-        leaving = worker is not None and worker.slots == LEAVING
-        if run.overdue and not leaving:  # during a stop, a timeout is no failure either
+        if run.overdue and not self._is_leaving:
             self._give_up(f"the attempt took longer than timeout={run.timeout:g} s, and then {error}")
         elif not run.begun:
             self._offer_again()
-        elif leaving:  # a platform has killed a process that was too slow to stop
+        elif self._is_leaving:  # a platform has killed a process that was too slow to stop
             self._cut_off(self._task.error)
         else:
             self._count_death(error, may_be_frozen=not died)
@@ -181,13 +188,16 @@ class RunningAttempt:
 
     def _needs_wait(self) -> bool:
         """Return whether a repeat or the next task of its key would follow."""
-        last_failure = self._run.begun and not self._run.crowded and self._task.failures >= self._queue.retries
+        is_failure = self._run.begun and not (self._run.crowded or self._is_leaving)
+        last_failure = is_failure and self._task.failures >= self._retries
         return bool(self._task.key) or not last_failure
 
     def _give_up(self, error: str) -> None:
         """End an attempt past its timeout, of which the process will report nothing."""
         if not self._run.begun:
             self._offer_again()
+        elif self._is_leaving:
+            self._cut_off(error)
         elif self._run.crowded:
             self._count_death(error)
         else:
@@ -232,7 +242,7 @@ class RunningAttempt:
     def _fail(self, error: str, due: int = 0) -> TaskRecord:
         """Use a retry, or end the task if it has none."""
         self._task = replace(self._task, failures=self._task.failures + 1, deaths=0)
-        if self._task.failures > self._queue.retries:
+        if self._task.failures > self._retries:
             return self._end("failed", error)
         return self._repeat(error, due)
 

@@ -39,7 +39,8 @@ class Scheduler:
         key = worker.node, worker.process
         queue.workers[key] = queue.workers.pop(key)  # in a tie, the next task goes to another process
         started = max(self._time, task.due)
-        run = Assignment(*key, self._index, worker.ttl, task.timeout or worker.timeout, started, False, worker.pool, reserved)
+        timeout = task.timeout or worker.timeout
+        run = Assignment(*key, self._index, worker.ttl, timeout, started, False, worker.pool, reserved, retries=queue.retries)
         # Recording a start costs a commit, so a first attempt saves it. A repeat may kill its process before it can report anything,
         # and a task with a deadline must not be called once the leader has cancelled it.
         if task.attempt or task.expires:

@@ -232,8 +232,7 @@ class FiveRules:
             return
         if function.told and function.told != ended.command.ending:
             kernel.fail(f"one ending: the hooks of {ended} were told {function.told!r}")
-        # While workers differ, the process may count other retries than the cluster.
-        if function.told_last_timeout and len(self._world.workload.versions) == 1 and not ended.run.cancelled:
+        if function.told_last_timeout and not ended.run.cancelled:
             kernel.require(charged and task.state == "failed", f"one ending: {ended} is {task.state}, but was announced as failed")
 
     def told(self, function: Function) -> None:
