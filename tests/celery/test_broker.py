@@ -12,6 +12,7 @@ import sys
 import urllib.request
 from types import SimpleNamespace
 
+import celery
 import kombu.pools
 import pytest
 from celery import group
@@ -22,8 +23,11 @@ from kombu.exceptions import OperationalError
 
 from coterie import Cluster, Indeterminate, PayloadTooLarge, queues
 from coterie.celery import command, process
+from coterie.testing import LocalCluster
+from coterie.transport.secret import new_secret
 from tests.celery.world import Shop
 from tests.product.services import ALONE, kill_node
+from tests.product.test_clients import entry_of
 from tests.waiting import TIMEOUT, eventually
 
 _names = (f"shop{number}" for number in itertools.count())
@@ -78,6 +82,12 @@ def received(connection, queue, count, **options):
         while len(found) < count:
             connection.drain_events(timeout=TIMEOUT)
     return found
+
+
+def let_pass(cluster, seconds):
+    """Wait on the leader's clock, which also ends leases."""
+    cluster.map("clock").put("tick", 1, ttl=seconds)
+    eventually(lambda: cluster.map("clock").get("tick") is None)
 
 
 def arguments(messages):
@@ -147,8 +157,7 @@ def test_a_monitor_gets_the_events_of_workers_and_tasks(served):
 def test_a_long_task_keeps_its_message_beyond_the_ttl(served):
     served.tasks["hold"].delay("long")
     served.await_note(["long", False])
-    served.cluster.map("clock").put("tick", 1, ttl=2.5)  # the leader times this key like the lease
-    eventually(lambda: served.cluster.map("clock").get("tick") is None)
+    let_pass(served.cluster, 2.5)
     (served.home / "long").touch()
     eventually(lambda: served.counts() == {})
     assert [note for note in served.notes() if note[0] == "long"] == [["long", False]]
@@ -212,6 +221,26 @@ def test_a_killed_workers_messages_return_and_a_revoke_outlasts_it(shop):
     assert (revoked.state, stamped.state) == ("REVOKED", "REVOKED")
 
 
+@pytest.mark.impatient
+def test_a_clients_message_stays_while_it_lives_and_returns_after_its_ttl(cluster, home):
+    secret = new_secret()
+    with LocalCluster(1, client_addr="127.0.0.1:0", secret=secret) as local, contextlib.ExitStack() as stack:
+        node = local["n1"]
+        process.use(node)
+        stack.callback(process.use, cluster)
+        shop = stack.enter_context(contextlib.closing(Shop(node, home, "client", ttl=4)))
+        del shop.env["COTERIE_DATA"]
+        shop.env |= {"COTERIE_HOSTS": entry_of(node), "COTERIE_SECRET": secret}
+        worker = shop.worker("-c", "1")
+        shop.tasks["hold"].delay("client")
+        shop.await_note(["client", False])
+        let_pass(node, 5)
+        assert (shop.counts(), shop.notes()) == ({"running": 1}, [["client", False]])
+        assert shop.ask("stats")["total"] == {"hold": 1}
+        worker.kill()
+        eventually(lambda: shop.counts() == {"waiting": 1})
+
+
 def test_without_prefetch_a_worker_holds_one_task_and_a_cold_shutdown_returns_it(shop):
     if not hasattr(shop.app.conf, "worker_disable_prefetch"):
         pytest.skip("this version of Celery has no --disable-prefetch")
@@ -229,6 +258,8 @@ def test_without_prefetch_a_worker_holds_one_task_and_a_cold_shutdown_returns_it
 
 @pytest.mark.parametrize("pool", ["prefork", "gevent"])
 def test_a_warm_shutdown_finishes_its_task_and_hands_back_the_rest(shop, pool):
+    if pool == "gevent" and celery.VERSION < (5, 5):
+        pytest.skip("this version of Celery drops the late acknowledgements of greenlets at its end, with any broker")
     worker = shop.worker("-P", pool, "-c", "2" if pool == "gevent" else "1", "--without-gossip")  # remote control takes one greenlet
     shop.tasks["hold"].delay(pool)
     shop.await_note([pool, False])

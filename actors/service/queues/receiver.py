@@ -14,7 +14,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from coterie.actors.errors import InvalidRequest, Unreachable, describe
-from coterie.actors.runtime import LATER, Actor, LightFuture, clock
+from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, clock
 from coterie.actors.service.holder import Holder, HolderLease, HolderPorts, Item
 from coterie.actors.service.link import Link
 from coterie.actors.service.link.batching import Outbox
@@ -27,7 +27,9 @@ from coterie.actors.state.task_commands import LEAVING, EndAttempt, NoteAttempt,
 KEEP: Final = 60_000  # milliseconds for which the id of an acknowledged task stays, so that a repeated `put` has no effect
 RETRIES: Final = 1_000_000  # only format 6 uses one, for a death
 WINDOW: Final = 1000  # tasks that a consumer gets in one step at most. One command must not assign a whole backlog
-GATHER: Final = 0.005  # seconds for which an ending waits for others, while its consumer has enough to do
+# Seconds for which an ending waits for others to share its commit. A consumer with few slots needs each one back sooner.
+GATHER_PER_SLOT: Final = 0.0005
+LONGEST_GATHER: Final = 0.01
 RETRY_PAUSE: Final = 0.2  # seconds before a command is sent again
 LINK_CHECK: Final = 1.0  # seconds between checks whether the link has failed for good
 
@@ -57,6 +59,15 @@ class Close(NamedTuple):
 ReceiverMessage = Want | Settle | Close | TaskChanges
 
 
+class _Watcher(Ref[ReceiverMessage]):
+    """Handles the node's messages in the sender's thread, which saves a switch."""
+
+    def ask_for(self, message: ReceiverMessage, reply: LightFuture) -> None:
+        actor = self.actor
+        if not (isinstance(message, TaskChanges) and actor is not None and actor.run_if_idle(message, reply)):
+            super().ask_for(message, reply)
+
+
 class Receiver(Actor[ReceiverMessage]):
     """Serves all consumers of one link, which has one registration for each name."""
 
@@ -66,6 +77,7 @@ class Receiver(Actor[ReceiverMessage]):
         super().__init__(link.node)
         self._link = link
         self._process = link.process
+        self._watcher = _Watcher(self)
         ports = HolderPorts(clock.now, lambda message: link.ask(message, block=False), partial(self.when_done, at_once=True))
         self._holder = Holder(ports)
         self._outbox = Outbox(ports)
@@ -86,13 +98,13 @@ class Receiver(Actor[ReceiverMessage]):
         self._warned = ""
 
     def on_start(self) -> None:
-        self._link.ask(WatchOwned(self._process, self.ref, "task"), block=False)
+        self._link.ask(WatchOwned(self._process, self._watcher, "task"), block=False)
 
     def on_restart(self) -> None:
         """Continue with the same tasks."""
 
     def on_stop(self) -> None:
-        self._link.ask(StopWatch(self.ref), block=False)
+        self._link.ask(StopWatch(self._watcher), block=False)
         for inbox in self._inboxes:
             inbox.end(Unreachable("the connection to the cluster has ended; create a new consumer"))
         self._reply()
@@ -255,8 +267,9 @@ class Receiver(Actor[ReceiverMessage]):
         if (inbox := held.inbox) is not None:
             del inbox.held[held]
             held.inbox = None
-            if len(inbox.held) > len(self._reports):  # so that half of its tasks remain while the next ones come
-                send_at = clock.now() + GATHER
+            slots = self._steps.get(inbox, 0)
+            if len(self._reports) + 1 < slots / 2:  # the other half keeps it busy while the next tasks come
+                send_at = clock.now() + min(slots * GATHER_PER_SLOT, LONGEST_GATHER)
         now = int(time.time() * 1000)
         ending, cause = outcome.value
         self._report(EndAttempt(held.task.id, held.token, ending, b"", error, now + delay, now, cause), send_at)
