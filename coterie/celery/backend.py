@@ -35,9 +35,22 @@ class Backend(Storage):
 
     # -- waiting ----------------------------------------------------------------------------------------------------------------
 
-    def wait_for_pending(self, result: AsyncResult, callback: Any = None, propagate: bool = True, **options: Any) -> Any:
-        for _ in self._as_ready([result], **options):
-            pass
+    def wait_for_pending(
+        self, result: AsyncResult, callback: Any = None, propagate: bool = True, on_interval: Any = None, **options: Any
+    ) -> Any:
+        """Wait for a task, or for the failure of an earlier one in its chain or chord.
+
+        Args:
+            on_interval: A promise. Its function reads all earlier tasks, and raises their error. Its listener is the caller's function.
+        """
+        follows = getattr(on_interval, "fun", None) is not None
+        earlier = [each for each in _members(result._parents()) if not each._cache] if follows else []
+        regular = on_interval if not follows or any(on_interval.listeners) else None
+        for each in self._as_ready([result, *earlier], on_interval=regular, **options):
+            if follows and each._cache["status"] in states.PROPAGATE_STATES:
+                on_interval()  # as on Redis, the error of a header's task goes before that of its chord
+            if each is result:
+                break
         return result.maybe_throw(propagate=propagate, callback=callback)
 
     def iter_native(self, result: ResultSet, **options: Any) -> Iterator[tuple[str, Any]]:
@@ -127,3 +140,9 @@ class Backend(Storage):
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
         if request.group and request.id:
             chords.Chord(self, request.group).add(request, state, result)
+
+
+def _members(results: Iterable[Any]) -> Iterator[AsyncResult]:
+    """Yield the results, and in place of each group its members."""
+    for each in results:
+        yield from _members(each.results) if isinstance(each, ResultSet) else [each]

@@ -16,6 +16,7 @@ from celery import states
 from celery.canvas import maybe_signature
 from celery.exceptions import ChordError
 from celery.result import ResultSet, allow_join_result
+from celery.utils.functional import _regen
 from kombu.exceptions import EncodeError
 
 from coterie.actors.errors import InvalidRequest, LockLost
@@ -52,7 +53,7 @@ class Chord:
     def begin(self, header: Iterable[Any]) -> None:
         """Open the group, even if a chord with this id has run before."""
         # A header that a generator yields must stay unread, and Celery flattens its results.
-        nested = isinstance(header, list | tuple) and any(isinstance(each, ResultSet) for each in header)
+        nested = not isinstance(header, _regen) and any(isinstance(each, ResultSet) for each in header)
         self.expect(int(nested), reason=SHAPE)
         if nested:
             self._backend.retried(lambda: self._group().add(SHAPE, json.dumps(_shape(header)).encode()))
