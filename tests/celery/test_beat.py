@@ -91,7 +91,7 @@ def test_two_beats_of_a_django_project_send_once_and_replace_each_other(cluster,
             return database.execute(statement).fetchall()
 
     def runs():
-        return dict(sql("SELECT name, total_run_count FROM django_celery_beat_periodictask"))
+        return dict(sql("SELECT name, total_run_count FROM django_celery_beat_periodictask WHERE task = 'remind'"))
 
     with contextlib.ExitStack() as stack:
 
