@@ -69,7 +69,7 @@ def test_the_next_beat_continues_where_the_last_one_ended(cluster, tmp_path, mon
     assert after(0, a, b) == []
     assert after(61, a, b) == ["a"]
     cluster.ref.ask(request(BreakLock("celery-beat")))  # as if its lease had ended
-    eventually(lambda: a._service.scheduler._active[0].lost.is_set())
+    eventually(a._service.scheduler._active[0].lost.is_set)
     assert after(30, b, a) == ["a"]
     assert after(31, a, b) == ["a", "b"]
     b.close()

@@ -1,6 +1,7 @@
 """A Django project whose Celery has no Redis, and whose schedule is in django-celery-beat."""
 
 import os
+from pathlib import Path
 
 from celery import Celery
 
@@ -11,5 +12,5 @@ app.config_from_object("django.conf:settings", namespace="CELERY")
 
 @app.task(name="remind")
 def remind(text):
-    with open("reminders", "a") as reminders:
+    with Path("reminders").open("a") as reminders:
         print(text, file=reminders)
