@@ -7,6 +7,7 @@ While it starts, a lock on the directory keeps other processes from starting it 
 from __future__ import annotations
 
 import contextlib
+import contextvars
 import fcntl
 import os
 import socket
@@ -223,7 +224,8 @@ def _await_end(process: subprocess.Popen[bytes], config: Config) -> None:
 
     Only this process learns which signal has killed it, so it tells the next node.
     """
-    if code := process.wait():
+    # Sentry makes a span of `wait`. An old version would share it with the application's thread, whose requests then have one trace.
+    if code := contextvars.Context().run(process.wait):
         RunningFile(Path(config.data_dir)).note_exit(process.pid, code)
         log = Log(f"coterie.{config.node_id}.shared-node", config.node_id, "shared-node")
         log.error("the process %d of the node %s %s", process.pid, config.node_id, describe_exit(code))
