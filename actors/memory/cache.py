@@ -27,8 +27,9 @@ from coterie.proto.packing import pack, unpack
 
 REQUESTS, HANDOVER = "Cache", "CacheHandover"  # the methods of the streams
 TICK: Final = 0.25  # seconds
-SILENCE: Final = 3.0  # seconds without progress after which a stream or a handover is given up
-LONGEST_HANDOVER: Final = 8.0  # seconds; changes wait for it, and time out after 10 s by default
+SILENCE: Final = 3.0  # seconds without progress after which no call waits for a stream or a handover
+LONGEST_WAIT: Final = 8.0  # seconds for which calls wait for a handover; changes time out after 10 s by default
+STALL: Final = 15.0  # seconds without progress after which a handover that has begun is given up
 REDIAL: Final = 0.05  # seconds between the end of a stream and the next one
 # A stream ends if its backlog exceeds 64 MiB. So it carries a limited number of requests, and only one with a large answer.
 WINDOW: Final = 24  # unanswered requests on a stream
@@ -140,6 +141,8 @@ class Keeper:
         self._offer_until = 0.0  # until when this node expects to win that term
         self._source: Stream | None = None  # to the previous leader, while its entries arrive
         self._asked_at = self._heard_at = 0.0  # of that stream
+        self._has_sessions = False  # whether it has brought all of them
+        self._changed: set[tuple[str, bytes | None]] = set()  # since it was opened: (cache, key), with None for all keys
         self._proving: list[_Request] | None = None  # these arrived before the proof that is under way was requested
         self._waiting: list[_Request] = []  # these need the next proof
         self._waiting_bytes = 0
@@ -227,7 +230,7 @@ class Keeper:
         except WireError as error:
             return refusal(INVALID, str(error))
         # An entry that has arrived is final, so reads of it need not wait for the rest.
-        if self._source is not None and (changes or not all(self.store.get(operation.cache, key, now) for key in operation.keys)):
+        if self._delays_calls(now) and (changes or not all(self.store.get(operation.cache, key, now) for key in operation.keys)):
             return _ARRIVING
         outcome, value = self._get(operation, now) if fence is None else self._change_once(operation, fence, now)
         return pack((outcome, value, self._epoch, now))
@@ -273,6 +276,8 @@ class Keeper:
     def _change(self, operation: Operation, now: float) -> Result:
         kind, cache, keys, values, ttl, by = operation
         store, expiry = self.store, math.inf if ttl is None else now + ttl
+        if self._source is not None:  # what arrives for these keys is out of date
+            self._changed.update([(cache, None)] if kind == wire.CLEAR else ((cache, key) for key in keys))
         if kind in (wire.PUT, wire.ADD) and not all(map(store.fits, keys, values or ())):
             return INVALID, f"{wire.NO_ROOM} {store.size:,} bytes"
         if kind == wire.PUT:
@@ -309,7 +314,14 @@ class Keeper:
     def _ask_for_entries(self, leader: str, now: float) -> None:
         self._source = self._ports.open(HANDOVER, leader, self._receive, lambda _reached, _now: self._stop_receiving())
         self._asked_at = self._heard_at = now
+        self._has_sessions = False
         self._ask_for_parts(PARTS_AHEAD)
+
+    def _delays_calls(self, now: float) -> bool:
+        """Return whether calls wait for the handover. A slow one continues behind them."""
+        if self._source is None:
+            return False
+        return not self._has_sessions or now < min(self._asked_at + LONGEST_WAIT, self._heard_at + SILENCE)
 
     def _ask_for_parts(self, count: int) -> None:
         for _ in range(count):
@@ -320,8 +332,7 @@ class Keeper:
     def _receive(self, part: bytes, now: float) -> None:
         self._heard_at = now
         # The expiries count from the arrival of the first request, which was after `_asked_at`. So no entry lives longer than its ttl.
-        more = self._take_part(part, self._asked_at, now)
-        if more and now < self._asked_at + LONGEST_HANDOVER:
+        if self._take_part(part, self._asked_at, now):
             self._ask_for_parts(1)
         else:
             self._stop_receiving()
@@ -332,18 +343,21 @@ class Keeper:
         Sessions come first, so a handover may break off anywhere.
         """
         sessions, epoch, entries, more = unpack(part, "part of the cache")
-        if epoch:  # all sessions are here. Nobody has seen the epoch that this replaces
+        if epoch and not self._has_sessions:  # all sessions are here. Nobody has seen the epoch that this replaces
             self._epoch = epoch + 1
+            self._has_sessions = True
         for caller, floor, results, left in sessions:
             self._sessions[caller] = _Session(floor, {number: (outcome, value) for number, outcome, value in results}, now + left)
         for cache, key, value, left, used in entries:
-            self.store.put(cache, key, value, left if left == math.inf else since + left, now, used)
+            if (cache, key) not in self._changed and (cache, None) not in self._changed:
+                self.store.put(cache, key, value, left if left == math.inf else since + left, now, used)
         return bool(more)
 
     def _stop_receiving(self) -> None:
         if self._source is not None:
             self._source.close()
             self._source = None
+            self._changed.clear()
 
     def expect_heir(self, now: float) -> None:
         """Keep the entries for a while, because another node leads now."""
@@ -362,7 +376,7 @@ class Keeper:
         self._seal()
         if self._given_at is None:
             self._given_at = now
-        self._give_until = now + SILENCE
+        self._give_until = now + STALL
         part = pack(((), 0, (), True)) if self._gave_large else self._next_part(self._given_at, now)
         self._gave_large = len(part) > LARGE_PART and self._has_parts
         return part
@@ -431,7 +445,7 @@ class Keeper:
 
     def tick(self, now: float) -> bool:
         """Give up a silent handover, and free memory. Returns whether to call again soon."""
-        if now > self._heard_at + SILENCE:
+        if now > self._heard_at + (STALL if self._has_sessions else SILENCE):
             self._stop_receiving()
         if now >= self._offer_until:
             self._offer_until = 0.0

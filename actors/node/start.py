@@ -79,7 +79,7 @@ from coterie.transport.tokens import TokenFile
 
 STOP_PATIENCE = 5.0  # seconds for each component to stop
 TRANSFER_PATIENCE: Final = 2.0  # seconds for transferring the leadership
-HANDOVER_PATIENCE: Final = 10.0  # seconds for handing the cache over, as long as that makes progress
+HANDOVER_PATIENCE: Final = 30.0  # seconds for handing the cache over while that makes progress; platforms allow a stop a minute
 SAVE_PATIENCE: Final = 30.0  # seconds for writing the cache to a disk that may hang
 RELEASE_PATIENCE: Final = 1.0  # seconds for releasing the locks of processes that have ended
 

@@ -36,7 +36,8 @@ def patient(monkeypatch):
     monkeypatch.setattr(cache_calls, "READ_TIMEOUT", WAIT)
     monkeypatch.setattr(cache_calls, "READ_OUTAGE", WAIT)
     monkeypatch.setattr("coterie.actors.memory.cache.SILENCE", WAIT)
-    monkeypatch.setattr("coterie.actors.memory.cache.LONGEST_HANDOVER", WAIT)
+    monkeypatch.setattr("coterie.actors.memory.cache.LONGEST_WAIT", WAIT)
+    monkeypatch.setattr("coterie.actors.memory.cache.STALL", WAIT)
 
 
 def calm(nodes: int, **more) -> LocalCluster:

@@ -178,6 +178,72 @@ def test_the_parts_of_a_handover_fit_into_the_backlog_of_their_stream():
     assert sum(len(msgpack.unpackb(part)[2]) for part in parts) == PARTS_AHEAD
 
 
+class SlowHandover:
+    """A new leader that gets one entry of the old one with each `step`."""
+
+    def __init__(self, entries) -> None:
+        self.now, self.requests = 0.0, deque()
+        self.caller = Caller(1, lambda: self.now)
+        self.old, self.new = (Keeper(1 << 30, self, random.Random(0)) for _ in range(2))
+        self.old.set_view(View(1, "a", leads=True), 0.0)
+        for name, key in entries:
+            self.old.store.put(name, key, bytes(wire.SMALL_VALUE), math.inf, 0.0)
+        self.new.set_view(View(1, "a"), 0.0)
+        self.new.offered(2, 0.0)
+        self.new.set_view(View(2, "b", leads=True), 0.0)
+
+    def open(self, method, member, on_message, on_closed):
+        self.on_message = on_message
+        return self
+
+    def send(self, message):
+        self.requests.append(message)
+
+    def close(self):
+        self.requests.clear()
+
+    def step(self, seconds):
+        self.now += seconds
+        self.old.tick(self.now)
+        self.new.tick(self.now)
+        if self.requests:
+            self.on_message(self.old.give(self.requests.popleft(), self.now), self.now)
+
+    def call(self, steps):
+        """Return the result of a call, which must not wait."""
+        answers = [None]
+        with pytest.raises(StopIteration) as end:
+            while True:
+                request = steps.send(answers.pop())
+                self.new.request(answers.append, isinstance(request, wire.CacheChange), request.data, self.now, lease=2)
+        return end.value.value
+
+
+@pytest.mark.parametrize("pause", [2.0, 10.0])
+def test_a_slow_handover_loses_nothing(pause):
+    keys = [b"%d" % number for number in range(12)]
+    handover = SlowHandover(("c", key) for key in keys)
+    handover.step(0.0)
+    for _ in keys:
+        handover.step(pause)
+    assert None not in handover.call(handover.caller.get("c", keys))
+
+
+def test_changes_overtake_a_slow_handover_and_no_old_value_returns():
+    keys = [b"kept", b"replaced", b"deleted", *(b"%d" % number for number in range(5))]
+    handover = SlowHandover((name, key) for name in ("c", "cleared") for key in keys)
+    for _ in range(5):
+        handover.step(2.0)
+    handover.call(handover.caller.change(wire.Operation(wire.PUT, "c", [b"replaced"], [b"new"]), 5.0))
+    handover.call(handover.caller.change(wire.Operation(wire.DELETE, "c", [b"deleted"]), 5.0))
+    handover.call(handover.caller.change(wire.Operation(wire.CLEAR, "cleared", []), 5.0))
+    while handover.requests:
+        handover.step(2.0)
+    kept, replaced, deleted = handover.call(handover.caller.get("c", keys[:3]))
+    assert (len(kept), replaced, deleted) == (wire.SMALL_VALUE, b"new", None)
+    assert not any(handover.call(handover.caller.get("cleared", keys)))
+
+
 def test_only_the_first_calls_of_an_outage_wait():
     outage = Outage(NO_LEADER)
     assert (outage.get(), outage.get()) == (pytest.approx(READ_OUTAGE, abs=0.1), 0)
