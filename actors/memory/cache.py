@@ -270,14 +270,15 @@ class Keeper:
         if fence.number < session.floor:
             return _ENDED
         if (result := session.results.get(fence.number)) is None:
+            if self._source is not None:  # what arrives for these keys is out of date
+                keys: Iterable[bytes | None] = [None] if operation.kind == wire.CLEAR else operation.keys
+                self._changed.update((operation.cache, key) for key in keys)
             result = session.results[fence.number] = self._change(operation, now)
         return result
 
     def _change(self, operation: Operation, now: float) -> Result:
         kind, cache, keys, values, ttl, by = operation
         store, expiry = self.store, math.inf if ttl is None else now + ttl
-        if self._source is not None:  # what arrives for these keys is out of date
-            self._changed.update([(cache, None)] if kind == wire.CLEAR else ((cache, key) for key in keys))
         if kind in (wire.PUT, wire.ADD) and not all(map(store.fits, keys, values or ())):
             return INVALID, f"{wire.NO_ROOM} {store.size:,} bytes"
         if kind == wire.PUT:

@@ -53,10 +53,12 @@ class Caller:
 
     Args:
         name: A random number of 63 bits.
+        restarts_until: Returns the time by which this process's node should be back from a clean stop.
     """
 
-    def __init__(self, name: int, clock: Callable[[], float]) -> None:
+    def __init__(self, name: int, clock: Callable[[], float], restarts_until: Callable[[], float] = lambda: -math.inf) -> None:
         self._name, self._clock = name, clock
+        self._restarts_until = restarts_until
         self._stamp = (0, 0.0, 0.0)  # the leader's epoch, a time of its clock, and a time of ours at which that one had passed
         self._outage = (0.0, -math.inf, False)  # the first and the latest failure since an answer, and whether that was a timeout
         self._probing_until = -math.inf
@@ -71,13 +73,14 @@ class Caller:
         values: list[bytes | None] = []
         while len(values) < len(keys):
             part = keys if len(keys) == 1 else next(batches(keys[len(values) : len(values) + wire.MAX_KEYS]))[0]
-            if (found := (yield from self._read(Operation(wire.GET, cache, part), timeout or READ_TIMEOUT))) is None:
+            if (found := (yield from self._read(Operation(wire.GET, cache, part), timeout))) is None:
                 return values + [None] * (len(keys) - len(values))
             values += found
         return values
 
-    def _read(self, operation: Operation, timeout: float) -> Steps[list[bytes | None] | None]:
+    def _read(self, operation: Operation, given: float | None) -> Steps[list[bytes | None] | None]:
         data, now, pause = pack((operation,)), self._clock(), FIRST_PAUSE
+        timeout = given or READ_TIMEOUT
         if self._outage[2] and now < min(self._outage[1] + OUTAGE_GAP, self._probing_until):
             timeout = min(timeout, PROBE_TIMEOUT)
         else:
@@ -90,7 +93,9 @@ class Caller:
                 return values
             if outcome in (INVALID, OLD_NODES, _REFUSED):
                 raise _error(outcome, value, operation)
-            if self._outage_exceeds(READ_OUTAGE):
+            if not given and self._clock() < (back := self._restarts_until()):  # the entries return, and a miss would end a session
+                end = max(end, back)
+            elif self._outage_exceeds(READ_OUTAGE):
                 break
             yield max(0.0, min(pause, end - self._clock()))
             now, pause = self._clock(), min(2 * pause, LONGEST_PAUSE)

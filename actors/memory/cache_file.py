@@ -67,7 +67,7 @@ def load(keeper: Keeper, read: Read, position: Position, moment: Moment) -> str:
     """Fill a new keeper from the file. Returns why keys are missing, or ""."""
     bodies = _bodies(read)
     if read(len(MAGIC)) != MAGIC or (header := next(bodies, None)) is None:
-        return "the file is damaged, or of another version"
+        return "the file is incomplete, damaged, or of another version"
     saved_position, saved_at = unpack(header, "header of the saved cache")
     if Position(*saved_position) != position:
         return "the Raft log has changed since it was saved"

@@ -144,6 +144,10 @@ class ClusterRef(Ref[SupervisorMessage]):
         """Return True, since the node releases this process's items when it stops."""
         return True
 
+    def restarts_until(self) -> float:
+        """Return 0, because a node in a thread doesn't restart."""
+        return 0.0
+
     def failure(self) -> CoterieError | None:
         """Return the error with which the node has failed, or None while the node serves."""
         error: CoterieError | None = self.ask(GetFailure())

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import contextvars
 import fcntl
+import math
 import os
 import socket
 import struct
@@ -260,18 +261,22 @@ def same_user(sock: socket.socket) -> bool:
     return user in (os.getuid(), 0)
 
 
-def lock_directory(directory: Path) -> int:
+def lock_directory(directory: Path, patience: float = math.inf) -> int:
     """Lock `directory`, so that no other process starts its node.
 
-    Waits while another process holds the lock. Returns the lock for `unlock`.
+    Waits while another process holds the lock. Returns the lock for `unlock`. Raises BlockingIOError after `patience` seconds.
     """
+    until = time.monotonic() + patience
+    polls = patience < math.inf or green.patcher()  # waiting in the kernel would stop all greenlets
     lock = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         while True:
             try:
-                fcntl.flock(lock, fcntl.LOCK_EX | (fcntl.LOCK_NB if green.patcher() else 0))  # waiting there would stop all greenlets
+                fcntl.flock(lock, fcntl.LOCK_EX | (fcntl.LOCK_NB if polls else 0))
                 return lock
             except BlockingIOError:
+                if time.monotonic() >= until:
+                    raise
                 time.sleep(LOCK_POLL)
     except BaseException:
         os.close(lock)

@@ -5,6 +5,9 @@ import ipaddress
 import pytest
 
 from coterie import Cluster, ConfigError
+from coterie.actors.memory import cache_calls
+from coterie.actors.process.messages import Restart
+from coterie.actors.service.link.local import ask_node
 from coterie.transport.addresses import parse_address
 from coterie.transport.secret import new_secret
 from tests.ports import free_entry
@@ -27,6 +30,16 @@ def test_two_variables_give_a_node_on_loopback_without_a_warning(variables, capl
     with Cluster.from_env(request_timeout=60) as cluster:
         assert cluster.map("flags").get("sale") == 7
     assert [record.getMessage() for record in caplog.records if record.name == "coterie.cluster"] == []
+
+
+def test_a_read_waits_for_the_restart_of_its_node(variables, tmp_path, monkeypatch):
+    with Cluster.from_env(request_timeout=60) as cluster:
+        sessions = cluster.cache("sessions", str)
+        sessions.put("ada", "logged in")
+        monkeypatch.setattr(cache_calls, "READ_TIMEOUT", 0.001)  # so that each restart takes longer
+        monkeypatch.setattr(cache_calls, "READ_OUTAGE", 0.0)
+        ask_node(tmp_path / "data", Restart(), 60)
+        assert sessions.get("ada") == "logged in"
 
 
 def test_localhost_with_a_secret_runs_alone_only_if_asked(variables):

@@ -11,6 +11,7 @@ from http.client import HTTPException
 
 import pytest
 
+from coterie.actors.process.launch import lock_directory, unlock
 from tests.ports import free_entry, free_port
 from tests.product.nodes import node_of
 from tests.servers.support import PATIENCE, output_of, running
@@ -199,6 +200,34 @@ def test_a_script_stops_its_node_after_all_exit_handlers(tmp_path):
         assert process.wait(PATIENCE) == 3
         assert has_stopped_properly(tmp_path)
     assert (tmp_path / "output").read_text() == "published 2\n"
+
+
+RESTARTING = """
+import os, time
+from pathlib import Path
+from coterie import Cluster
+from coterie.actors.process.launch import lock_directory, unlock
+from coterie.actors.process.messages import Restart
+from coterie.actors.service.link.local import ask_node
+
+Cluster.from_env(request_timeout=60).cache("sessions").put("ada", 1)
+ask_node(Path("data"), Restart(), 60)
+while not os.path.exists("data/node.sock"):
+    try:
+        unlock(lock_directory(Path("data"), 0))
+    except BlockingIOError:  # the next node is starting
+        break
+    time.sleep(0.01)
+"""
+
+
+@long
+def test_a_script_that_ends_while_its_node_starts_stops_that_node(tmp_path):
+    with running(tmp_path, sys.executable, "-c", RESTARTING, **one_host()) as process:
+        assert process.wait(PATIENCE) == 0
+        unlock(lock_directory(tmp_path / "data", 0))  # raises while a node starts
+        assert has_stopped_properly(tmp_path)
+        assert (tmp_path / "data/saved-cache").exists()
 
 
 BUILD = """

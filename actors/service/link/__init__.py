@@ -40,6 +40,9 @@ class Link(Protocol):
 
     def failure(self) -> CoterieError | None: ...
 
+    def restarts_until(self) -> float:
+        """Return the time of `clock` by which a node that has stopped cleanly should be back."""
+
     def handlers(self) -> list[Ref[Never]]:
         """Return the application's actors that were started with this link."""
 

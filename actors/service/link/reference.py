@@ -147,6 +147,11 @@ class SharedRef(pykka.ActorRef[Session]):
         """
         return dict(self._current().addresses)
 
+    def restarts_until(self) -> float:
+        """Return the time of `clock` by which a node that has stopped cleanly should be back."""
+        session = self._node.actor
+        return session.restarts_until if session is not None else 0.0
+
     def handlers(self) -> list[Ref[Never]]:
         """Return the handlers that were started with this reference."""
         forks.notice()

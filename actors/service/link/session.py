@@ -38,7 +38,7 @@ from coterie.actors.process.messages import (
     Hello,
     Leaving,
 )
-from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, gather, presence
+from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, clock, gather, presence
 from coterie.actors.service.link.receivers import HandlerEnded, Handlers, Listeners, Positions, Watches
 from coterie.actors.service.link.requests import AGE_INTERVAL, Requests
 from coterie.actors.state.messages import StopWatch, WatchMap, WatchOwned
@@ -117,6 +117,7 @@ class Session(Actor[SessionMessage]):
     Attributes:
         started: Resolved once the node has accepted this process.
         own_actors: The application's actors that were started from `config`.
+        restarts_until: See `Link.restarts_until`.
     """
 
     def __init__(self, config: Config, route: Callable[[Session], Route], forked: bool = False, inherited: Positions | None = None) -> None:
@@ -129,6 +130,7 @@ class Session(Actor[SessionMessage]):
         self.started = LightFuture()
         self.addresses: dict[str, str] = {}
         self.own_actors: list[Ref[Never]] = []
+        self.restarts_until = 0.0
         self.requests = requests = Requests(self, self.route, config.request_timeout, self.route.moves)
         self.handlers = Handlers(lambda: requests.latest, self.ref, inherited or {}, os.path.realpath(config.data_dir))
         self.watches = Watches(lambda: requests.latest)
@@ -304,6 +306,8 @@ class Session(Actor[SessionMessage]):
         if isinstance(message, CallWatch):
             return self.watches.call(message, reply)
         if isinstance(message, Leaving):
+            if not self.route.moves:
+                self.restarts_until = clock.now() + self.config.request_timeout
             self.requests.hold()
             self.requests.all_answered().pass_to(reply)
             return LATER

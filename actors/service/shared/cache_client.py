@@ -54,7 +54,7 @@ class CacheClient:
         own = self._own
         link = self._latest = self._link()
         if own is None or own[0] != forks.count or own[1] is not link:
-            own = self._own = forks.count, link, Caller(random.SystemRandom().getrandbits(63), clock.now)
+            own = self._own = forks.count, link, Caller(random.SystemRandom().getrandbits(63), clock.now, link.restarts_until)
         return own[2]
 
     # -- calls ----------------------------------------------------------------------------------------------------------------
