@@ -41,7 +41,7 @@ class Link(Protocol):
     def failure(self) -> CoterieError | None: ...
 
     def restarts_until(self) -> float:
-        """Return the time of `clock` by which a node that has stopped cleanly should be back."""
+        """Return the time of `clock` by which a node should be back from a clean stop."""
 
     def handlers(self) -> list[Ref[Never]]:
         """Return the application's actors that were started with this link."""

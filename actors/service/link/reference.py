@@ -148,7 +148,7 @@ class SharedRef(pykka.ActorRef[Session]):
         return dict(self._current().addresses)
 
     def restarts_until(self) -> float:
-        """Return the time of `clock` by which a node that has stopped cleanly should be back."""
+        """Return the time of `clock` by which a node should be back from a clean stop."""
         session = self._node.actor
         return session.restarts_until if session is not None else 0.0
 
