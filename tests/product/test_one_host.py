@@ -64,10 +64,11 @@ def test_a_directory_for_development_from_another_machine_is_reported(variables,
 
 
 def test_one_host_starts_from_its_backup(variables, tmp_path, monkeypatch):
+    backup, restored = str(tmp_path / "shop.backup"), str(tmp_path / "restored")  # the command has another working directory
     with Cluster.from_env(request_timeout=60) as cluster:
         cluster.map("flags").put("sale", 7)
-        clusterctl("backup", "shop.backup")
-    clusterctl("restore", "shop.backup", "restored")
-    monkeypatch.setenv("COTERIE_DATA", "restored")
+        clusterctl("backup", backup)
+    clusterctl("restore", backup, restored)
+    monkeypatch.setenv("COTERIE_DATA", restored)
     with Cluster.from_env(request_timeout=60) as cluster:
         assert cluster.map("flags").get("sale") == 7
