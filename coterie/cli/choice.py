@@ -152,11 +152,11 @@ def _directory_of_variable() -> Path | None:
 
 def ask_node(directory: Path, message: Any, source: str = "--data") -> Any:
     """Ask the node that serves a data directory on this machine. Raises CommandError."""
-    import coterie.actors.service.link.local as client
+    from coterie.actors.service.link import asking
     from coterie.actors.errors import CoterieError, StorageError, Unreachable
 
     try:
-        return client.ask_node(directory, message, LOCAL_TIMEOUT)
+        return asking.ask_node(directory, message, LOCAL_TIMEOUT)
     except (Unreachable, StorageError, OSError) as error:
         raise NoNode(f"{source}: {error}", REFUSED) from None
     except CoterieError as error:

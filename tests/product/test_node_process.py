@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from coterie.actors.process.messages import Restart
-from coterie.actors.service.link.local import ask_node
+from coterie.actors.service.link.asking import ask_node
 from tests.product.nodes import node_of
 from tests.product.services import Service, kill_node, running_node
 from tests.waiting import eventually

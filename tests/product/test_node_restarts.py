@@ -13,7 +13,7 @@ import attrs
 import coterie
 from coterie import Cluster, Publish
 from coterie.actors.process.messages import Restart
-from coterie.actors.service.link.local import ask_node
+from coterie.actors.service.link.asking import ask_node
 from coterie.testing import LocalCluster
 from tests.product.nodes import node_of, pause_process
 from tests.product.scripts import forking_nodes

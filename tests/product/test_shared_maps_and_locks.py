@@ -25,7 +25,7 @@ from coterie.actors.process.launch import connect
 from coterie.actors.process.messages import Hello, Restart
 from coterie.actors.process.server import ServiceServer
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.link.local import ask_node
+from coterie.actors.service.link.asking import ask_node
 from coterie.actors.service.link.reference import SharedRef
 from coterie.actors.state.commands import Acquire
 from coterie.actors.state.messages import ProcessStarted, StateRead, request

@@ -25,7 +25,7 @@ from coterie import (
     Unreachable,
 )
 from coterie.actors.process.server import ServiceServer
-from coterie.actors.service.link.local import ask_node
+from coterie.actors.service.link.asking import ask_node
 from tests.product.nodes import node_of
 from tests.product.services import ANY, Service, clusterctl, clusterctl_run, running_node
 from tests.waiting import eventually

@@ -21,7 +21,7 @@ import pytest
 
 from coterie import AsyncCluster, Cluster, Config, DeadLetter, InvalidRequest, Publish, Record, RejectRecord
 from coterie.actors.process.messages import Restart
-from coterie.actors.service.link.local import ask_node
+from coterie.actors.service.link.asking import ask_node
 from coterie.testing import LocalCluster, in_memory
 from tests.ports import free_address
 from tests.product.nodes import node_of, pause_process

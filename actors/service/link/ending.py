@@ -75,7 +75,7 @@ def _tell(directory: Path, config: Config) -> None:
         from coterie.actors.process.attendance import own_unit
         from coterie.actors.process.launch import lock_directory, unlock
         from coterie.actors.process.messages import Ending
-        from coterie.actors.service.link.local import ask_node
+        from coterie.actors.service.link.asking import ask_node
 
     unlock(lock_directory(directory, START_TIMEOUT))  # a node that starts has the cache only in its memory
     stops = bool(master) and masters.master_stops(master)

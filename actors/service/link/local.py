@@ -19,22 +19,19 @@ from coterie.actors.errors import (
     StorageError,
     Unreachable,
 )
-from coterie.actors.messages import (
-    Request,
-)
 from coterie.actors.process.attendance import own_unit
-from coterie.actors.process.connection import Connection, DirectConnection, Unanswered
+from coterie.actors.process.connection import Connection, DirectConnection
 from coterie.actors.process.launch import OUTPUT, RETRY_PAUSE, Launcher, connect, lock_directory, node_settings, unlock
 from coterie.actors.process.messages import (
     Detach,
-    Ending,
     Hello,
     Leaving,
     Restart,
     Welcome,
 )
 from coterie.actors.runtime import LightFuture, green, presence, run_in_thread
-from coterie.actors.service.link import R, ending, masters
+from coterie.actors.service.link import ending, masters
+from coterie.actors.service.link.asking import STOP_TIMEOUT, ask_node
 from coterie.actors.service.link.requests import ANSWER_PATIENCE
 from coterie.actors.service.link.session import Session
 from coterie.actors.service.runners.children import role
@@ -44,7 +41,6 @@ GREETINGS: Final = 600  # attempts to find a node that does not end before it ha
 FIRST_PAUSE: Final = 0.1  # seconds between two attempts to reach the node; doubles up to `LAST_PAUSE`
 LAST_PAUSE: Final = 2.0
 STABLE: Final = 10.0  # seconds that a node must have run for the next pause to be short again
-STOP_TIMEOUT: Final = 60.0  # seconds to wait for the end of the node; it needs less unless it hangs
 
 _Greeted = tuple[Connection, Welcome, DirectConnection | None]
 
@@ -195,32 +191,6 @@ class LocalRoute:
 
 
 # -- tools, which are not part of the service -------------------------------------------------------------------------------------
-
-
-def ask_node(directory: Path, message: Request[R], timeout: float) -> R:
-    """Ask the node of a data directory, without being part of its service.
-
-    Raises Unreachable, and the errors of the request.
-    """
-    sock, answer = connect(directory), LightFuture[R]()
-    if sock is None:
-        raise Unreachable(f"no node serves {str(directory)!r}; give the data directory of a running node on this machine")
-
-    def closed(connection: Connection, unanswered: Unanswered) -> None:
-        for _, future in unanswered:
-            future.fail(Unreachable(f"the node of {str(directory)!r} has ended"))
-
-    connection = Connection(sock, "coterie/ask-node", lambda message, reply: None, closed)
-    connection.start()
-    try:
-        connection.ask(message, answer)
-        return answer.get(timeout=timeout)
-    except (pykka.Timeout, pykka.ActorDeadError) as error:
-        raise Unreachable(f"the node of {str(directory)!r} did not answer: {error}") from None
-    finally:
-        if isinstance(message, (Restart, Ending)) and answer.done and answer.error is None and answer.get():
-            connection.wait_closed(STOP_TIMEOUT)
-        connection.close()
 
 
 @contextlib.contextmanager

@@ -104,6 +104,6 @@ def socket_for_children(config: Config, node: object) -> contextlib.AbstractCont
 def _running_node(config: Config) -> str:
     """Return the id of the node that serves the data directory. Raises Unreachable."""
     with IMPORTING:
-        from coterie.actors.service.link.local import ask_node
+        from coterie.actors.service.link.asking import ask_node
     with storage_errors(Path(config.data_dir)):
         return ask_node(Path(config.data_dir), Status(local=True), config.request_timeout).answered_by
