@@ -152,8 +152,8 @@ def _directory_of_variable() -> Path | None:
 
 def ask_node(directory: Path, message: Any, source: str = "--data") -> Any:
     """Ask the node that serves a data directory on this machine. Raises CommandError."""
-    from coterie.actors.service.link import asking
     from coterie.actors.errors import CoterieError, StorageError, Unreachable
+    from coterie.actors.service.link import asking
 
     try:
         return asking.ask_node(directory, message, LOCAL_TIMEOUT)
