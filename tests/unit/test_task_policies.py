@@ -13,6 +13,7 @@ from coterie.actors.state.task_commands import (
     HOOK_PREFIX,
     LEAVING,
     MAX_DECLINED,
+    MAX_QUEUES,
     MAX_STEP,
     TASK_OVERHEAD,
     AdvanceTasks,
@@ -565,6 +566,30 @@ def test_names_share_the_slots_of_a_pool_by_priority_and_a_key_still_wins(state)
         order.append(running)
         state.end(running)
     assert order == ["first", "high", "low", "line", "behind"]
+
+
+def test_names_that_share_a_single_slot_take_turns(state):
+    for name in "xy":
+        state.work(name=name, pool="threads", pool_slots=1)
+    state.add(*"abc", name="x")
+    state.add(*"de", name="y")
+    order = []
+    while state.running:
+        order += state.running
+        state = Upgraded.restored(state.snapshot())
+        state.end(order[-1])
+    assert order == [*"adbec"]
+
+
+def test_names_that_a_living_process_has_left_make_room_for_new_ones(state):
+    state.work(name="kept")
+    for number in range(MAX_QUEUES):
+        state.work(name=f"job {number}", slots=LEAVING)
+    state.add("a", name="new")
+    assert state.task("a").state == "waiting"
+    assert "kept" in state.tasks.queues
+    state.die()
+    assert not any(queue.workers for queue in state.tasks.queues.values())
 
 
 def test_the_backlog_of_one_name_does_not_hold_up_the_others_of_its_pool(state):

@@ -81,6 +81,7 @@ class TaskQueue:
     Attributes:
         limit, retries, keep, hooks: See `Work` and `adopt_options`.
         prioritized: Whether one of its tasks has ever had a priority.
+        turn: The token of the attempt that has started last.
         workers: The one that has waited longest for a task comes first.
         totals: Statistics since the first task, on which no rule depends. They count tasks by their last state, those that have
             `expired`, results `evicted` early, and `dropped` failed tasks. They count attempts that were `started`, `retried`,
@@ -103,6 +104,7 @@ class TaskQueue:
     paused: bool = False
     hooks: Sequence[str] = ()
     prioritized: bool = False
+    turn: int = 0
     workers: dict[ProcessKey, Worker] = attrs.field(factory=dict)
     totals: Counter[str] = attrs.field(factory=Counter)
     counts: Counter[str] = attrs.field(factory=Counter)

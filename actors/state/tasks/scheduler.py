@@ -38,6 +38,7 @@ class Scheduler:
     def _start(self, queue: TaskQueue, task: TaskRecord, worker: Worker, reserved: bool = False, head_start: int = 0) -> None:
         key = worker.node, worker.process
         queue.workers[key] = queue.workers.pop(key)  # in a tie, the next task goes to another process
+        queue.turn = self._index
         started = max(self._time, task.due)
         timeout = task.timeout or worker.timeout
         run = Assignment(*key, self._index, worker.ttl, timeout, started, False, worker.pool, reserved, retries=queue.retries)
@@ -82,7 +83,7 @@ class Scheduler:
         """Start tasks while any can.
 
         Among names that share slots, the higher priority wins. Then the name with fewer running tasks does, so that the backlog of one
-        function doesn't hold up the others. Then the older task does.
+        function doesn't hold up the others. Then the names take turns, which has that effect with a single slot. Then the older task wins.
         """
         store = self._store
         skipped = []
@@ -114,9 +115,9 @@ class Scheduler:
                 found.append((free, worker))
         return found
 
-    def _turn(self, queue: TaskQueue) -> tuple[int, int, TaskRecord] | None:
+    def _turn(self, queue: TaskQueue) -> tuple[int, int, int, TaskRecord] | None:
         task = self._store.next_ready(queue) if queue.may_start else None
-        return None if task is None else (-task.priority, queue.counts["running"], task)
+        return None if task is None else (-task.priority, queue.counts["running"], queue.turn, task)
 
     # -- reserves ---------------------------------------------------------------------------------------------------------------
 

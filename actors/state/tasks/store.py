@@ -365,7 +365,8 @@ class TaskStore:
         for each in self.queues.values():
             options = each.limit, each.retries, each.keep, each.paused
             workers = list(each.workers.values())
-            rows.append(("task_queue", each.name, *options, workers, dict(each.totals), each.hooks, list(each.stamps), each.prioritized))
+            more = each.hooks, list(each.stamps), each.prioritized, each.turn
+            rows.append(("task_queue", each.name, *options, workers, dict(each.totals), *more))
         return rows
 
     def load_pools(self, rows: Iterable[tuple[str, str, str, int]]) -> None:
@@ -388,7 +389,8 @@ class TaskStore:
         if more:
             queue.hooks = more[0]
             queue.stamps = deque(of_row(Stamp, values) for values in more[1])
-            queue.prioritized = any(more[2:3])
+        if len(more) > 3:  # format 7
+            queue.prioritized, queue.turn = more[2:4]
         for values in workers:
             worker = of_row(Worker, values)
             pool_slots = self.pools[worker.node, worker.process, worker.pool].slots if worker.pool else 0

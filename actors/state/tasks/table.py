@@ -41,9 +41,11 @@ class TaskTable(TaskStore):
     def _queue(self, name: str) -> TaskQueue | Refused:
         if name not in self.queues:
             if len(self.queues) >= MAX_QUEUES:
-                unused = next((each for each in self.queues.values() if not each.workers and not each.counts.total()), None)
+                unused = next((each for each in self.queues.values() if not each.counts.total() and not each.living), None)
                 if unused is None:
                     return Refused(f"{MAX_QUEUES} names of tasks are in use, which is the limit; combine some")
+                for place in tuple(unused.workers):  # they have left this name, but may live on for long
+                    self.remove_worker(unused, place)
                 del self.queues[unused.name]
                 self.stirred.pop(unused.name, None)
             self.queues[name] = TaskQueue(name)
