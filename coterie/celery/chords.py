@@ -25,6 +25,7 @@ from coterie.stores import MAX_BUDGET, Group
 
 LOG: Final = logging.getLogger("coterie.celery")
 SHAPE: Final = "shape"  # the part with the ids of a header that has nested groups, as nested lists
+PATIENCE: Final = 86_400  # seconds for which a chord waits for its next task, however soon results expire
 
 Shape = list["str | Shape"]
 
@@ -48,6 +49,8 @@ class Chord:
     def _group(self, budget: int | None = None) -> Group[bytes]:
         backend = self._backend
         expires = getattr(backend, "chord_expires", backend.expires)  # Celery has it from 5.7 on
+        if expires and backend.app.conf.get("result_chord_expires") is None:
+            expires = max(expires, PATIENCE)
         return backend.store(budget).group(backend.get_key_for_chord(self._id), expires or None)
 
     def begin(self, header: Iterable[Any]) -> None:
@@ -86,7 +89,6 @@ class Chord:
         with self._group().claim() as parts:
             if parts is None or self._sent:  # only closing the group has failed
                 return
-            self._sent = True
             callback = maybe_signature(request.chord, app=self._backend.app)
             step = "Join"
             try:
@@ -97,6 +99,7 @@ class Chord:
                 LOG.exception("the chord %s has failed", self._id)
                 failure = error if isinstance(error, ChordError) else ChordError(f"{step} error: {error!r}")
                 self._backend.chord_error_from_stack(callback, failure)
+            self._sent = True  # only now, or an outage would close a chord that has neither a callback nor an error
 
     def _results(self, parts: dict[str, bytes]) -> list[Any]:
         """Return the results in the header's order. Raises ChordError for a failure."""

@@ -14,7 +14,7 @@ from celery.exceptions import ChordError, ImproperlyConfigured
 from celery.exceptions import TimeoutError as ResultTimeout
 from kombu.exceptions import EncodeError
 
-from coterie import stores
+from coterie import NoQuorum, stores
 from coterie.celery import process
 from coterie.testing import LocalCluster
 from tests.waiting import TIMEOUT, eventually
@@ -112,6 +112,23 @@ def test_the_next_worker_sends_the_callback_if_the_last_one_dies_first(app):
         finish(app, app.sent[0], 1)
     app.amqp.send_task_message = send
     finish(app, app.sent[0], 2)
+    assert [list(request.args) for request in app.sent[1:]] == [[[1]]]
+
+
+def test_an_outage_that_stops_both_the_callback_and_its_error_does_not_close_the_chord(app, monkeypatch):
+    chord([app.step.s()])(app.step.s())
+
+    def unavailable(*_, **__):
+        raise NoQuorum("no leader")
+
+    def last_failure(*_):
+        monkeypatch.undo()
+        unavailable()
+
+    monkeypatch.setattr(app.amqp, "send_task_message", unavailable)
+    monkeypatch.setattr(app.backend, "chord_error_from_stack", last_failure)
+    app.backend.retry_policy["interval_start"] = 0
+    finish(app, app.sent[0], 1)
     assert [list(request.args) for request in app.sent[1:]] == [[[1]]]
 
 
