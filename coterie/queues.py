@@ -206,6 +206,11 @@ class Consumer(Iterator[Message]):
         """How many messages count against `prefetch`. It follows an `ack` after a moment."""
         return len(self._inbox.held)
 
+    @property
+    def lost(self) -> int:
+        """How many messages it has lost because their lease has ended."""
+        return self._inbox.lost
+
     def add(self, queue: str, *, failures: bool = False) -> None:
         """Begin to receive the messages of a queue.
 

@@ -27,6 +27,7 @@ from coterie.queues import Consumer, Message, Queue
 LOG: Final = logging.getLogger("coterie.celery")
 REJECTED: Final = "Celery has rejected the message; the worker's log says why"
 FAILURE_PAUSE: Final = 30.0  # seconds before the next attempt to store a failure
+REQUEUE_PAUSE: Final = 0.001  # seconds; after any pause, a message waits behind the others
 GET_CHECK: Final = 0.1  # seconds between two checks whether another consumer has got the message that `basic_get` waits for
 GET_PATIENCE: Final = 5.0  # seconds; a paused queue has messages, but delivers none
 
@@ -48,7 +49,7 @@ class _Unstored(NamedTuple):
     def ack(self) -> None:
         """Do nothing, since the cluster has no copy."""
 
-    def release(self) -> None:
+    def release(self, delay: float = 0) -> None:
         self.queue.put_back(self.data)
 
     def reject(self, reason: str) -> None:
@@ -79,6 +80,7 @@ class Channel(virtual.Channel):
         self._unacked: dict[str, Message | _Unstored] = {}  # by delivery tag
         self._prefetch: int | None = None
         self._consumer: Consumer | None = None
+        self._lost = 0  # `Consumer.lost`, as last seen
         self._getter: Consumer | None = None  # holds the messages of `basic_get`
         super().__init__(connection, **kwargs)
 
@@ -260,6 +262,7 @@ class Channel(virtual.Channel):
             stored = None if self._consumer is None else self._consumer.get(0)
         except InvalidRequest as error:  # the application has stopped the cluster object
             raise Unreachable("the connection to the cluster has ended") from error
+        self._check_lease()
         if stored is None:
             return False
         if stored.failure is not None:
@@ -272,6 +275,13 @@ class Channel(virtual.Channel):
             subscription.callback(self._handed_out(message, stored, subscription.no_ack))
             self.adjust_prefetch()
         return True
+
+    def _check_lease(self) -> None:
+        """Fail like a broken connection, so that Celery drops its prefetched tasks."""
+        if self._consumer is not None and self._consumer.lost > self._lost:
+            self._lost = self._consumer.lost
+            if self._unacked:
+                raise Unreachable(f"this worker was silent for {self._options.ttl:g} s, so its messages have returned to their queues")
 
     def message_to_python(self, raw_message: Incoming) -> Incoming:
         return raw_message
@@ -349,13 +359,14 @@ class Channel(virtual.Channel):
         if (source := self._unacked.pop(delivery_tag, None)) is None:
             return
         if requeue:
-            source.release()
+            source.release(REQUEUE_PAUSE)
         else:
             source.reject(REJECTED)
 
     def basic_recover(self, requeue: bool = False) -> None:
         for tag in tuple(self._unacked):
-            self.basic_reject(tag, requeue=True)
+            if (source := self._unacked.pop(tag, None)) is not None:
+                source.release()
 
     def close(self) -> None:
         """Hand back the unacknowledged messages, unless this is a forked child."""

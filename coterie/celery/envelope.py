@@ -52,8 +52,8 @@ class Outgoing:
         if len(self.data) > limit:
             what = f"the message of the task {self.label}" if self.label else "the message"
             raise PayloadTooLarge(
-                f"{what} has {len(self.data)} bytes, and the limit is {limit}; pass a reference instead of the data, "
-                'or allow up to 16 MiB with broker_transport_options = {"max_size": "16MiB"}'
+                f"{what} has {len(self.data)} bytes, and broker_transport_options['max_size'] allows {limit}; "
+                "pass a reference instead of the data, or raise that setting if it is below 16 MiB"
             )
 
     @contextlib.contextmanager

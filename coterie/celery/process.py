@@ -15,7 +15,6 @@ from coterie.cluster import Cluster
 
 # The errors that may pass, so that Celery should try again.
 UNAVAILABLE: Final = (NoQuorum, Indeterminate, Unreachable, Overloaded, DiskFull, SessionExpired, pykka.ActorDeadError)
-DEFAULT_SIZE: Final = 1 << 20
 LARGEST_SIZE: Final = 16 << 20
 
 # By their origin. `setdefault` is atomic, so no lock must survive a fork or gevent's patches.
@@ -70,7 +69,7 @@ def namespace(virtual_host: str | None, options: Mapping[str, Any]) -> str:
 
 def max_size(options: Mapping[str, Any]) -> int:
     """Return the option `max_size` in bytes. Raises ImproperlyConfigured."""
-    given = options.get("max_size", DEFAULT_SIZE)
+    given = options.get("max_size", LARGEST_SIZE)
     try:
         size = arguments.size(given)
     except ValueError as error:

@@ -29,11 +29,14 @@ class Bell:
 
     def __init__(self) -> None:
         self._sockets: tuple[socket.socket, socket.socket] | None = None  # a connection that only publishes needs none
+        self._pid = 0  # of the process that has opened them
         self._rung = False
 
     def open(self) -> socket.socket:
         """Return the socket that is readable after `ring`."""
-        if self._sockets is None:
+        if self._sockets is None or self._pid != os.getpid():  # forked processes would take each other's signals
+            self._pid = os.getpid()
+            self._rung = False
             self._sockets = socket.socketpair()
             for each in self._sockets:
                 weakref.finalize(self, each.close).atexit = False  # a daemon thread may still wait

@@ -11,6 +11,7 @@ import subprocess
 import sys
 import urllib.request
 from types import SimpleNamespace
+from unittest.mock import MagicMock
 
 import celery
 import kombu.pools
@@ -69,7 +70,7 @@ def shop(new_shop):
 @pytest.fixture(scope="module")
 def served(cluster, home):
     """An application with a worker that has Celery's default pool."""
-    with contextlib.closing(Shop(cluster, home, "served", ttl=1, max_size="16MiB")) as shop:
+    with contextlib.closing(Shop(cluster, home, "served", ttl=1)) as shop:
         shop.worker("-c", "2", "-E")
         shop.await_worker()
         yield shop
@@ -311,6 +312,17 @@ def test_priorities_have_the_order_of_redis_or_of_amqp(new_shop, options, order)
         assert connection.default_channel.basic_get("celery") is None
 
 
+def test_a_requeued_message_does_not_hold_up_its_queue(shop):
+    for number in range(3):
+        shop.tasks["note"].delay(number)
+    found = []
+    with shop.app.connection() as connection, connection.Consumer([Queue("celery")], on_message=found.append, prefetch_count=1):
+        for _ in range(4):
+            connection.drain_events(timeout=TIMEOUT)
+            found[-1].requeue()
+    assert arguments(found) == [0, 1, 2, 0]
+
+
 def test_a_queue_tells_its_length_and_can_be_purged(shop):
     for number in range(3):
         shop.tasks["note"].delay(number)
@@ -347,8 +359,9 @@ def test_a_publish_whose_answer_is_lost_is_retried_and_enqueues_once(shop, monke
         shop.tasks["note"].apply_async(["unsure"], retry=False)
 
 
-def test_a_message_beyond_the_limit_names_its_task_and_the_setting(shop):
-    with pytest.raises(PayloadTooLarge, match=r'the task note has \d+ bytes, and the limit is 1048576; .* \{"max_size": "16MiB"\}'):
+def test_a_message_beyond_the_limit_names_its_task_and_the_setting(new_shop):
+    shop = new_shop(max_size="1MiB")
+    with pytest.raises(PayloadTooLarge, match=r"the task note has \d+ bytes, and broker_transport_options\['max_size'\] allows 1048576"):
         shop.tasks["note"].delay("x" * (1 << 20))
 
 
@@ -405,6 +418,43 @@ def test_polling_finds_a_reply_that_an_idle_consumer_has_got(shop):
     with shop.app.connection() as idle, shop.app.connection() as polling, idle.Consumer([Queue("replies")], no_ack=True):
         polling.Producer().publish("done", routing_key="replies")
         assert eventually(lambda: polling.default_channel.basic_get("replies", no_ack=True)).payload == "done"
+
+
+def test_a_connection_breaks_when_its_messages_have_returned(monkeypatch):
+    """Celery drops its prefetched tasks then, which would otherwise run twice."""
+    cluster = MagicMock()
+    consumer = cluster.consumer.return_value
+    consumer.lost = 0
+    monkeypatch.setitem(process._clusters, "given", cluster)
+    with Connection("coterie://") as connection:
+        name = cluster.queue.return_value.name = "celery:celery"
+        consumer.get.side_effect = [MagicMock(queue=name, failure=None, data=b'[null,null,"","celery",{},{}]\n'), None]
+        found = []
+        connection.default_channel.basic_consume("celery", False, found.append, "tag")
+        connection.drain_events(timeout=0)
+        assert len(found) == 1
+        consumer.lost = 1
+        with pytest.raises(connection.connection_errors, match="its messages have returned"):
+            connection.drain_events(timeout=0)
+
+
+def test_a_forked_process_does_not_take_the_signal_that_wakes_its_parent():
+    subprocess.run([sys.executable, "-c", FORKING], check=True, timeout=4 * TIMEOUT)
+
+
+FORKING = """
+import os, select
+from coterie.celery.transport import Bell
+
+bell = Bell()
+bell.open()
+bell.ring()
+if not os.fork():
+    bell.wait(0)
+    os._exit(0)
+os.wait()
+assert select.select([bell.open()], [], [], 0)[0]
+"""
 
 
 def test_options_of_redis_get_a_notice(caplog, cluster):

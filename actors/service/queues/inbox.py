@@ -53,6 +53,7 @@ class Inbox:
 
     Attributes:
         held: Its unsettled tasks, whether it has read them or not.
+        lost: How many of its tasks the cluster has taken away.
         error: Why no further task will come.
     """
 
@@ -60,6 +61,7 @@ class Inbox:
         self.demand = demand
         self.pool = f"consumer-{next(_numbers)}"
         self.held: dict[Held, None] = {}
+        self.lost = 0
         self.error: CoterieError | None = None
         self._on_ready = on_ready
         self._unread: deque[Held] = deque()

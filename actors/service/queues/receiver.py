@@ -85,7 +85,8 @@ class Receiver(Actor[ReceiverMessage]):
         self._stirred: set[Inbox] = set()  # those with tasks that are not announced yet
         self._held: dict[tuple[str, int], Held] = {}  # by id and token
         self._newest = 0  # the highest token so far
-        self._wanted: dict[str, Work] = {}  # by name. A name stays for good, since a task of it may still arrive
+        self._wanted: dict[str, Work] = {}  # by name, until the cluster knows that no consumer wants it
+        self._names: set[str] = set()  # a name stays for good, since a task of it may still arrive
         self._known: dict[str, Work] = {}  # what the cluster has, or is being sent
         self._steps: dict[Inbox, int] = {}  # the slots of each consumer in `_wanted`
         self._unregistered = False  # whether `_known` may differ from `_wanted`
@@ -184,6 +185,7 @@ class Receiver(Actor[ReceiverMessage]):
             work = work._replace(hooks=first.demand.names[name])
             wanted[name] = work._replace(pool=first.pool, pool_slots=slots) if len(takers) == 1 else work
         self._wanted = wanted
+        self._names.update(wanted)
         self._register()
 
     def _register(self) -> None:
@@ -194,7 +196,7 @@ class Receiver(Actor[ReceiverMessage]):
 
     def _changed(self, message: TaskChanges) -> None:
         """Process the tasks that this process has got or lost."""
-        tasks = {(task.id, task.run.token): task for task in decode_tasks(message.tasks) if task.run and task.name in self._wanted}
+        tasks = {(task.id, task.run.token): task for task in decode_tasks(message.tasks) if task.run and task.name in self._names}
         if message.snapshot:  # the node is new, or this process has missed changes
             self._known = {name: work for name, work in self._known.items() if work.slots == LEAVING}
             self._register()
@@ -255,6 +257,9 @@ class Receiver(Actor[ReceiverMessage]):
 
     def _lose(self, held: Held) -> None:
         """Forget a task whose lease has ended, and ignore its consumer's ending."""
+        if held.inbox is not None:
+            held.inbox.lost += 1
+            self._stirred.add(held.inbox)
         self._settle(held, Outcome.STOPPED)  # the report has no effect, unless this process is wrong about the loss
 
     # -- reporting --------------------------------------------------------------------------------------------------------------
@@ -283,7 +288,7 @@ class Receiver(Actor[ReceiverMessage]):
         self._send_at = math.inf
         if self._unregistered:
             self._unregistered = False
-            for name, work in self._wanted.items():
+            for name, work in tuple(self._wanted.items()):
                 if self._known.get(name) != work:
                     self._known[name] = work
                     self._add(work._replace(time=int(time.time() * 1000)))
@@ -314,6 +319,9 @@ class Receiver(Actor[ReceiverMessage]):
         result = decode_result(answer) if isinstance(answer, bytes) else answer
         if isinstance(result, Granted) or (isinstance(result, Refused) and work.slots == LEAVING):  # then it was never registered
             self._warned = ""
+            if work.slots == LEAVING and self._wanted.get(work.task) == work._replace(time=0):
+                del self._wanted[work.task]
+                self._known.pop(work.task, None)
             return
         self._known.pop(work.task, None)
         self._retry_at = clock.now() + RETRY_PAUSE
