@@ -4,27 +4,31 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 from coterie.actors.runtime import LightFuture, presence
-from coterie.actors.service.runners.core import FAILURES, STOPPED, Call, Ending, Execution
+from coterie.actors.service.runners.core import FAILURES, STOPPED, Call, Ending, Execution, Runner, Source
 from coterie.actors.service.runners.options import TaskOptions
 from coterie.actors.state.ownership import Owned
 from coterie.actors.state.task_commands import Progress, TaskRecord
-
-if TYPE_CHECKING:
-    from coterie.actors.service.runners.tasks import TaskRuns
 
 FROZE: Final = 0.5  # seconds by which this process must notice a timeout late to conclude that it was frozen
 POSTPONED: Final = Ending("postponed", after=1.0)  # at once, the task would circle in a process that still takes tasks
 
 
+class AttemptSource(Source, Protocol):
+    """The part of `tasks.TaskRuns` that an attempt reads."""
+
+    runner: Runner
+    crowded_until: float
+
+
 class Attempt(Execution):
     """One attempt of a task in this process. `LocalPhase` says where it is."""
 
-    source: TaskRuns
+    source: AttemptSource
 
-    def __init__(self, source: TaskRuns, task: TaskRecord, options: TaskOptions) -> None:
+    def __init__(self, source: AttemptSource, task: TaskRecord, options: TaskOptions) -> None:
         run = task.run
         assert run is not None
         if run.retries is not None and run.retries != options.retries:  # during a deploy

@@ -6,7 +6,6 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 if TYPE_CHECKING:
-    from coterie.actors.service.runners.definitions.task import Task
     from coterie.actors.state.task_commands import Enqueue, TaskRecord
 
 
@@ -17,9 +16,10 @@ class EagerMode(Protocol):
     def records(self) -> Mapping[str, TaskRecord]:
         """The latest tasks, by id."""
 
-    def run(self, task: Task[..., Any, Any], command: Enqueue) -> None: ...
+    def run(self, task: Any, command: Enqueue) -> None:
+        """Run a call of `task`. That is a `Task`, whose module imports this one."""
 
-    async def arun(self, task: Task[..., Any, Any], command: Enqueue) -> None: ...
+    async def arun(self, task: Any, command: Enqueue) -> None: ...
 
 
 # By the `_task_node` of a cluster object. Each returns the mode of this moment, since a test may override Django's settings.
