@@ -142,8 +142,6 @@ def test_the_test_on_the_page_for_django_passes(tmp_path: Path) -> None:
 
 def test_a_node_ends_gracefully_before_the_first_process_of_a_container(tmp_path: Path) -> None:
     (command,) = write_project(tmp_path, "gunicorn")
-    (hooks,) = (block for block in blocks(ROOT / "docs" / "processes.md") if block.title == "gunicorn.conf.py")
-    (tmp_path / hooks.title).write_text(hooks.text)
     with served(tmp_path, command) as address:
         assert answer("POST", f"{address}/orders/1") == {"seq": 1}
         assert (tmp_path / ".coterie" / "node.sock").exists()

@@ -135,7 +135,7 @@ def test_data_is_enough_under_certificates_that_name_no_address(run, tmp_path):
     ("arguments", "message"),
     [
         ("run", "give --hosts (COTERIE_HOSTS) for identical replicas, or --id"),
-        ("run --hosts 127.0.0.1 --data x", "needs COTERIE_SECRET"),
+        ("run --hosts 127.0.0.1:7100,127.0.0.1:7110 --data x", "needs COTERIE_SECRET"),
         (f"run --hosts 127.0.0.1 --secret {SECRET}", "needs --data"),
         (f"status --secret {SECRET} --secret-file x", "give only one of them"),
         (f"status --secret-file {SECRET}", "cannot be read"),

@@ -77,7 +77,8 @@ def test_fastapi_example_joins_the_cluster_and_serves_requests_while_publishing(
             programs[-1].wait_line("Application startup complete", TIMEOUT)
         ran = clusterctl("join", "--id", "app1", "--raft-addr", f"127.0.0.1:{raft[1]}", "--addr", f"127.0.0.1:{mgmt[0]}")
         assert ran.returncode == 0, ran
-        with httpx.Client(trust_env=False, timeout=TIMEOUT, limits=httpx.Limits(max_connections=20)) as client:
+        # To stay within a limit, httpx closes idle connections, even one that it has just given to another thread.
+        with httpx.Client(trust_env=False, timeout=TIMEOUT, limits=httpx.Limits(keepalive_expiry=None)) as client:
             first, second = (f"http://127.0.0.1:{port}" for port in http)
             with concurrent.futures.ThreadPoolExecutor(20) as pool:
                 created = list(pool.map(lambda n: client.post(f"{(first, second)[n % 2]}/orders/o{n}").json(), range(60)))

@@ -130,8 +130,9 @@ began.wait()
 
 @contextlib.contextmanager
 def observer(directory: Path):
-    """Use the node that the program has left behind."""
-    cluster = Cluster(node_id="n1", bootstrap=True, data_dir=str(directory / "data"), worker=False, request_timeout=30).start()
+    """Use the node that the program has left behind, or start one on its data."""
+    addresses = dict.fromkeys(("raft_addr", "mem_bind", "mgmt_addr"), "127.0.0.1:0")
+    cluster = Cluster(node_id="n1", bootstrap=True, data_dir=str(directory / "data"), worker=False, request_timeout=30, **addresses).start()
     try:
         yield cluster
     finally:
