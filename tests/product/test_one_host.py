@@ -7,7 +7,7 @@ import pytest
 from coterie import Cluster, ConfigError
 from coterie.actors.memory import cache_calls
 from coterie.actors.process.messages import Restart
-from coterie.actors.service.link.local import ask_node
+from coterie.actors.service.link.asking import ask_node
 from coterie.transport.addresses import parse_address
 from coterie.transport.secret import new_secret
 from tests.ports import free_entry
@@ -48,6 +48,14 @@ def test_localhost_with_a_secret_runs_alone_only_if_asked(variables):
         Cluster.from_env(secret=secret).start()
     with Cluster.from_env(secret=secret, bootstrap_expect=1, request_timeout=60) as cluster:
         assert cluster.publish("t", b"").seq == 1
+
+
+def test_a_single_replica_on_loopback_serves_clients(tmp_path, forked_nodes):
+    settings = {"hosts": free_entry(), "request_timeout": 60}
+    with Cluster(data_dir=tmp_path, bootstrap_expect=1, **settings) as replica:
+        replica.map("flags").put("sale", 7)
+        with Cluster(**settings) as client:
+            assert client.map("flags").get("sale") == 7
 
 
 def test_localhost_with_seeds_is_no_single_host(variables):
