@@ -39,7 +39,7 @@ EVENTS: Final = ("begun", "overdue", "progress")  # see `NoteAttempt`
 
 
 class Outcome(enum.Enum):
-    """What an `EndAttempt` reports. The value is its `ending` and its `cause`."""
+    """The report in an `EndAttempt`. The value is its `ending` and its `cause`."""
 
     # The function was called.
     SUCCEEDED = "succeeded", ""  # `data` is the result. With an `error`, the result could not be stored
@@ -289,7 +289,7 @@ class Progress(NamedTuple):
 
 
 class Phase(enum.Enum):
-    """What the cluster knows about a running attempt.
+    """The phase of a running attempt, as far as the cluster knows.
 
     In each phase, the attempt has its slot and its key, and only its token can end it.
     """

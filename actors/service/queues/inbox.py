@@ -33,7 +33,7 @@ class Held:
 
 
 class Demand(NamedTuple):
-    """What a consumer wants.
+    """The settings that a consumer has asked for.
 
     Attributes:
         names: {name of tasks: its hooks, see `Work.hooks`}

@@ -72,7 +72,7 @@ class Attempt(Execution):
     def _overrule(self, own: Ending) -> Ending | None:
         runner = self.source.runner
         late = self._now() - self.limit
-        if late < 0 and self.lost.is_set():  # the cluster may refuse any outcome now, so nobody may be told of one
+        if late < 0 and self.lost.is_set():  # the cluster may refuse any outcome now, so no hook may see one
             return STOPPED
         if late >= 0 or own.ending in FAILURES:
             is_cancelled = self.interrupted.done and not self.lost.is_set()

@@ -1,4 +1,4 @@
-"""What a process does differently while the cluster has nodes of version 0.2.0.
+"""Adapts the commands of a process while the cluster has nodes of version 0.2.0.
 
 Their state, format 5, knows no pools, no reserves, no notes on attempts, and no rule for a task that a process can't decode.
 """

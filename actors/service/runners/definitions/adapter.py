@@ -1,4 +1,4 @@
-"""What the adapter of another framework, such as Django's backend, uses of tasks.
+"""Tasks for the adapter of another framework, such as Django's backend.
 
 An adapter makes each of its queues one task, whose argument says what to run. It touches no private field, only this module does.
 """
