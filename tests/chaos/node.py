@@ -92,11 +92,11 @@ class ChaosWorker(Worker):
         self.held.check()
         return self.held.token
 
-    def do_tasks_begin(self, path: str, spare_retries: int = 0) -> Any:
+    def do_tasks_begin(self, path: str, spare_retries: int = 0, ttl: float | None = None) -> Any:
         from tests.chaos.task_clients import TaskClients  # earlier versions can't import it
 
         self.service = self.service or Cluster(self.config).start()
-        self.tasks = TaskClients(self.service, Path(path), spare_retries)
+        self.tasks = TaskClients(self.service, Path(path), spare_retries, ttl)
         return True
 
     def do_tasks_allow(self, count: int, seconds: float) -> Any:

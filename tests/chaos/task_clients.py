@@ -39,11 +39,12 @@ class TaskClients:
     A task has only the retry that its planned error needs, since no fault may use one. The earlier rules need `spare_retries`.
     """
 
-    def __init__(self, cluster: Any, path: Path, spare_retries: int) -> None:
+    def __init__(self, cluster: Any, path: Path, spare_retries: int, ttl: float | None) -> None:
+        ttl = ttl or TTL
         self.cluster, self.worker = cluster, path.stem
         self.file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-        self.task = cluster.task(self.step, name="step", concurrency=8, retries=spare_retries, backoff=0.1, ttl=TTL)
-        self.failing = cluster.task(self.step, name="failing", concurrency=2, retries=spare_retries + 1, backoff=0.1, ttl=TTL)
+        self.task = cluster.task(self.step, name="step", concurrency=8, retries=spare_retries, backoff=0.1, ttl=ttl)
+        self.failing = cluster.task(self.step, name="failing", concurrency=2, retries=spare_retries + 1, backoff=0.1, ttl=ttl)
         self.changed = threading.Condition()
         self.left, self.open, self.pause = 0, 0, 0.0
         for number in range(CLIENTS):

@@ -46,10 +46,12 @@ class TaskCluster(ChaosCluster):
     """Its only clients are those of tasks."""
 
     spare_retries = 0  # see `TaskClients`
+    ttl: float | None = None  # seconds; None: so short that faults end leases
 
     def begin_clients(self, workers: list[Worker], **options: bool) -> None:
         def begin(worker: Worker) -> None:
-            worker.ask("tasks-begin", path=str(worker.history_path.with_suffix(".tasks")), spare_retries=self.spare_retries)
+            path = str(worker.history_path.with_suffix(".tasks"))
+            worker.ask("tasks-begin", path=path, spare_retries=self.spare_retries, ttl=self.ttl)
 
         self.each(begin, workers)
 

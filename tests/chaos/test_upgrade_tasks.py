@@ -26,6 +26,7 @@ class BusyCluster(TaskCluster):
     """Its workers have the clients of tasks, and those of records, commands, maps, locks, jobs and the cache."""
 
     spare_retries = 30
+    ttl = 10.0  # the default. With less, a worker that a busy machine pauses loses its lease, and its task rightly runs twice
 
     def begin_clients(self, workers: list[Worker], **options: bool) -> None:
         ChaosCluster.begin_clients(self, workers)
