@@ -20,12 +20,12 @@ import msgspec
 import pykka
 
 from coterie.actors.errors import InvalidRequest, Unreachable
-from coterie.actors.runtime import Ref, forks
+from coterie.actors.runtime import Ref, clock, forks
 from coterie.actors.runtime.durations import Duration, seconds
 from coterie.actors.service.link import Link
 from coterie.actors.service.link.batching import Combiner
 from coterie.actors.service.queues.inbox import Demand, Held, Inbox
-from coterie.actors.service.queues.receiver import Close, Receiver, ReceiverMessage, Settle, Want
+from coterie.actors.service.queues.receiver import Close, Confirm, Receiver, ReceiverMessage, Settle, Want
 from coterie.actors.service.runners.definitions.deferred import Deferred, defer, refusal
 from coterie.actors.state import commands
 from coterie.actors.state.messages import StateRead, random_id, request
@@ -133,7 +133,7 @@ def _sent_now(command: Enqueue) -> Enqueue:
 class Message:
     """A message that a consumer holds, until it calls `ack`, `release` or `reject`.
 
-    Any thread may call these. They don't wait for the cluster, and only the first call counts.
+    Any thread may call these three. They don't wait for the cluster, and only the first call counts.
 
     Attributes:
         id, label, data: As given to `Queue.put`.
@@ -157,6 +157,24 @@ class Message:
         self.enqueued = task.enqueued / 1000
         self.redelivered = task.attempt > 1
         self.failure = task.error if is_notice else None
+
+    def confirm(self, timeout: Duration) -> bool:
+        """Return whether this consumer certainly still holds the message.
+
+        Call it before you begin with a prefetched message: after a pause or a partition, another consumer may have it.
+        A few times per `ttl`, it asks the node, and returns False if that can't confirm it within `timeout`.
+        """
+        patience = _seconds("timeout", timeout)
+        inbox = self._held.inbox
+        if inbox is None or self._receiver.started_before_fork:
+            return False
+        token, until = inbox.lease
+        if token <= self._held.token and clock.now() < until:
+            return True
+        try:
+            return bool(self._receiver.ask(Confirm(self._held), timeout=patience))
+        except (pykka.Timeout, pykka.ActorDeadError):
+            return False
 
     def ack(self) -> None:
         """Remove the message, because its work is done."""

@@ -13,8 +13,9 @@ import queue
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
+from datetime import UTC, datetime
 from functools import partial
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 import msgpack
 import pykka
@@ -30,7 +31,7 @@ from coterie.actors.state.messages import StateRead, request
 from coterie.actors.state.store_commands import MAX_STORED, AddPart, DeleteStored, ExpectParts, PutStored
 from coterie.proto.packing import pack
 
-__all__ = ["Group", "Store", "StoreWatch"]
+__all__ = ["Group", "OpenGroup", "Store", "StoreWatch"]
 
 T = TypeVar("T")
 
@@ -41,6 +42,23 @@ LEADER_PATIENCE: Final = 2.0  # seconds that a read may take besides
 PAUSE: Final = 0.1  # seconds before a read that has failed is repeated
 # The errors of a request while nodes start, stop, hang or elect a leader.
 _PASSING: Final = (NoQuorum, NotLeader, Indeterminate, Overloaded, Unreachable, StorageError)
+
+
+class OpenGroup(NamedTuple):
+    """A group that is not closed, as `Store.open_groups` lists it.
+
+    Attributes:
+        parts: How many have arrived.
+        missing: How many more it needs. At least 1 until `expect` has set their number.
+        size: Its bytes, as the budget counts them.
+        changed: The time of its last `expect` or `add`, on the caller's clock.
+    """
+
+    key: str
+    parts: int
+    missing: int
+    size: int
+    changed: datetime
 
 
 class Store(Generic[T]):
@@ -126,13 +144,19 @@ class Store(Generic[T]):
         """
         return StoreWatch(self, keys, every)
 
-    def group(self, key: str, ttl: Duration | None = None) -> Group[T]:
+    def group(self, key: str, ttl: Duration | None = None, *, closed_ttl: Duration | None = None) -> Group[T]:
         """Return the group that collects parts under a key. See `Group`.
 
         Args:
             ttl: Remove the group when it has not changed for this time.
+            closed_ttl: The same once it is closed. The default is `ttl`.
         """
-        return Group(self, plain(key), _ttl(ttl))
+        return Group(self, plain(key), _ttl(ttl), _ttl(ttl if closed_ttl is None else closed_ttl))
+
+    def open_groups(self) -> list[OpenGroup]:
+        """Return up to 1,000 open groups, beginning with the one that is idle longest."""
+        rows = msgpack.unpackb(self._node().ask(StateRead("groups", pack((self.name,)))))
+        return [OpenGroup(key, parts, missing, size, datetime.fromtimestamp(at / 1000, UTC)) for key, parts, missing, size, at in rows]
 
     def _checked(self, keys: Iterable[str]) -> list[str]:
         if isinstance(keys, str):
@@ -240,8 +264,11 @@ class Group(Generic[T]):
     You can safely repeat both. A closed group leaves an empty value under its key, so that late parts change nothing.
     """
 
-    def __init__(self, store: Store[T], key: str, ttl: float | None) -> None:
-        self._store, self._key, self._ttl = store, key, ttl
+    def __init__(self, store: Store[T], key: str, ttl: float | None, closed_ttl: float | None) -> None:
+        self._store = store
+        self._key = key
+        self._ttl = ttl
+        self._closed_ttl = closed_ttl
 
     def expect(self, parts: int, *, reason: str = "") -> bool:
         """Set the number of parts, before or after they arrive. Returns like `add`.
@@ -252,7 +279,8 @@ class Group(Generic[T]):
             reason: Expect these parts in addition. Each reason counts once.
         """
         store = self._store
-        return store._apply(ExpectParts(store.name, self._key, plain(reason), parts, store.budget, self._ttl)) == commands.Counted(0)
+        command = ExpectParts(store.name, self._key, plain(reason), parts, store.budget, self._ttl, _milliseconds())
+        return store._apply(command) == commands.Counted(0)
 
     def add(self, name: str, value: T) -> bool:
         """Add a part. Returns whether the group is complete and not yet closed.
@@ -260,9 +288,8 @@ class Group(Generic[T]):
         If the group has a part with this name, it keeps that one.
         """
         store = self._store
-        return store._apply(
-            AddPart(store.name, self._key, plain(name), store._content(value), store.budget, self._ttl)
-        ) == commands.Counted(0)
+        command = AddPart(store.name, self._key, plain(name), store._content(value), store.budget, self._ttl, _milliseconds())
+        return store._apply(command) == commands.Counted(0)
 
     @contextlib.contextmanager
     def claim(self) -> Iterator[dict[str, T] | None]:
@@ -279,7 +306,7 @@ class Group(Generic[T]):
 
     def close(self) -> None:
         """Drop the parts, and ignore those that come later."""
-        self._store._apply(PutStored(self._store.name, self._key, b"", self._store.budget, self._ttl))
+        self._store._apply(PutStored(self._store.name, self._key, b"", self._store.budget, self._closed_ttl))
 
     def _parts(self) -> dict[str, T] | None:
         parts: dict[str, T] = {}
@@ -291,6 +318,10 @@ class Group(Generic[T]):
             rows, more = page
             parts.update((name, self._store._decode(content)) for name, content in rows)
         return parts
+
+
+def _milliseconds() -> int:
+    return int(time.time() * 1000)
 
 
 def _slices(keys: list[str]) -> list[list[str]]:

@@ -50,6 +50,7 @@ class ExpectParts(NamedTuple):
 
     Attributes:
         reason: The counts of different reasons add up. The group is incomplete until it has a count for the reason "".
+        time: Milliseconds since the epoch, on the sender's clock. Only listings show it.
     """
 
     store: str
@@ -58,6 +59,7 @@ class ExpectParts(NamedTuple):
     parts: int
     budget: int
     ttl: float | None = None
+    time: int = 0
 
 
 class AddPart(NamedTuple):
@@ -72,6 +74,7 @@ class AddPart(NamedTuple):
     content: bytes
     budget: int
     ttl: float | None = None
+    time: int = 0
 
 
 StoreCommand = PutStored | DeleteStored | ExpireStored | ExpectParts | AddPart

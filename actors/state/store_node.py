@@ -3,6 +3,7 @@
     op      data                                    answer
     stored  [store, {key: revision}, wait, every]   [[[key, value, revision], …], whether further values did not fit]
     parts   [store, key, first]                     [[[part, value], …], whether further parts did not fit], or nil
+    groups  [store]                                 [[key, parts, missing parts, bytes, time], …] of the longest idle groups
 
 `stored` has the values with a later revision, and waits up to `wait` seconds for one. With `every`, it also has recently replaced values.
 `parts` is nil unless the group is complete and open.
@@ -10,6 +11,7 @@
 
 from __future__ import annotations
 
+import heapq
 import math
 from collections import deque
 from collections.abc import Iterable, Iterator
@@ -27,10 +29,11 @@ from coterie.actors.state.state import Change, SharedState
 from coterie.actors.state.stores import VALUES, StoreChanged
 from coterie.proto.packing import pack
 
-QUERIES: Final = ("stored", "parts")
+QUERIES: Final = ("stored", "parts", "groups")
 MAX_AWAITED: Final = 1 << 20  # keys for which callers wait
 MAX_WAIT: Final = 60.0  # seconds
 ANSWER_BYTES: Final = 1 << 20  # an answer ends with the value that exceeds this
+MAX_LISTED: Final = 1000  # groups
 MAX_REPLACED: Final = 10_000  # replaced values that a node remembers
 MAX_REPLACED_BYTES: Final = 16 << 20
 TICK: Final = 0.25  # least seconds between two searches for callers whose time has passed
@@ -132,6 +135,8 @@ class StoreNode:
         try:
             if op == "parts":
                 reply.set(self._parts(*msgspec.msgpack.decode(data, type=tuple[str, str, int])))
+            elif op == "groups":
+                reply.set(self._groups(*msgspec.msgpack.decode(data, type=tuple[str])))
             else:
                 self._wait(msgspec.msgpack.decode(data, type=_Question), reply)
         except (msgspec.DecodeError, ValueError) as error:
@@ -142,6 +147,11 @@ class StoreNode:
         if group is None or group.missing:
             return pack(None)
         return pack(_page(islice(group.parts.items(), first, None)))
+
+    def _groups(self, name: str) -> bytes:
+        groups = self._state.stores[name].groups if name in self._state.stores else {}
+        idle = heapq.nsmallest(MAX_LISTED, groups.items(), key=lambda each: each[1].changed)
+        return pack([(key, len(group.parts), group.missing, group.size, group.changed) for key, group in idle])
 
     def _values(self, question: _Question) -> Iterator[tuple[str, bytes, int]]:
         name = VALUES + question.store
@@ -204,9 +214,16 @@ class StoreNode:
                 self._ports.log.warning("%s", self._warning(name))
 
     def warnings(self, now: float) -> tuple[str, ...]:
-        """Return a text for each store that has recently dropped values."""
+        """Return a text for each store that has dropped values, or is filling with groups."""
         recent = [name for name, when in self._dropped_at.items() if now < when + WARNING_TIME]
-        return tuple(self._warning(name) for name in recent if name in self._state.stores)
+        texts = [self._warning(name) for name in recent if name in self._state.stores]
+        texts += [
+            f"the open groups of the store {name!r} take {store.group_bytes:,} of its {store.budget:,} bytes, and more will be refused; "
+            "close the abandoned ones (for Celery, see `celery coterie chords`), or raise the budget"
+            for name, store in self._state.stores.items()
+            if store.group_bytes > store.budget // 2
+        ]
+        return tuple(texts)
 
     def _warning(self, name: str) -> str:
         store = self._state.stores[name]

@@ -43,12 +43,14 @@ class Group:
         counts: {reason: number of parts}. See `ExpectParts`.
         needed: Their sum.
         size: Bytes, as the budget counts them.
+        changed: The `time` of its latest command.
     """
 
     parts: dict[str, bytes] = attrs.Factory(dict)
     counts: dict[str, int] = attrs.Factory(dict)
     needed: int = 0
     size: int = 0
+    changed: int = 0
 
     @property
     def missing(self) -> int:
@@ -60,7 +62,7 @@ class Store:
     """All that a store has besides its entries. It exists while it has any.
 
     Attributes:
-        budget: That of the latest put.
+        budget: That of the latest put, or of the first group.
         dropped: How many values it has dropped for lack of room.
         value_bytes, group_bytes: The budget applies to each of these.
         final: The keys whose values no put changes.
@@ -189,6 +191,8 @@ class StoreTable(dict[str, Store]):
             self._remove(name, key, index)
             self[name] = store
             store.groups[key] = Group()
+            store.budget = store.budget or command.budget
+        store.groups[key].changed = command.time
         self._set(GROUPS + name, key, b"", command.ttl, index)
         self._count_in_group(store, key, size)
         return store.groups[key]
@@ -237,7 +241,7 @@ class StoreTable(dict[str, Store]):
         values = self.entries.get(VALUES + name, {}).copy()
         final = store.final.copy()
         heads = self.entries.get(GROUPS + name, {})
-        groups = [("group", name, key, group.counts.copy(), *heads[key]) for key, group in store.groups.items()]
+        groups = [("group", name, key, group.counts.copy(), group.changed, *heads[key]) for key, group in store.groups.items()]
         parts = [(key, group.parts.copy()) for key, group in store.groups.items()]
         return chain(
             [("store", name, store.budget, store.dropped)],
@@ -256,9 +260,9 @@ class StoreTable(dict[str, Store]):
             self.entries.load(VALUES + name, key, of_row(StoredValue, entry))
             self._count_value(self[name], key, entry[0], final)
         elif kind == "group":
-            name, key, counts, *entry = row
+            name, key, counts, changed, *entry = row
             self.entries.load(GROUPS + name, key, of_row(StoredValue, entry))
-            self[name].groups[key] = Group(counts=counts, needed=sum(counts.values()))
+            self[name].groups[key] = Group(counts=counts, needed=sum(counts.values()), changed=changed)
             self._count_in_group(self[name], key, sum(map(_size, [key, *counts])))
         else:
             name, key, part, content, *_ = row

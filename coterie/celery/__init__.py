@@ -17,6 +17,7 @@ from kombu.transport import TRANSPORT_ALIASES
 
 TRANSPORT_ALIASES["coterie"] = "coterie.celery.transport:Transport"  # kombu has no entry point for transports
 BACKEND_ALIASES["coterie"] = "coterie.celery.backend:Backend"
+BACKEND_ALIASES["rpc"] = "coterie.celery.backend:for_rpc"
 
 
 def _beat_starts(sender: Any, **_: Any) -> None:

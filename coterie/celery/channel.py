@@ -13,10 +13,11 @@ import weakref
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
+from celery import signals
 from kombu.transport import virtual
 
 from coterie.actors.errors import InvalidRequest, Unreachable, describe
-from coterie.celery import live, process, worker
+from coterie.celery import live, prefetched, process, worker
 from coterie.celery.bindings import Binding, Bindings
 from coterie.celery.envelope import Incoming, Outgoing
 from coterie.celery.live import MAILBOX, LiveQueue, Route
@@ -32,6 +33,8 @@ GET_CHECK: Final = 0.1  # seconds between two checks whether another consumer ha
 GET_PATIENCE: Final = 5.0  # seconds; a paused queue has messages, but delivers none
 
 _consuming: Final[weakref.WeakValueDictionary[str, Channel]] = weakref.WeakValueDictionary()  # by the name in the cluster
+
+signals.worker_ready.connect(prefetched.guard)
 
 
 class _Subscription(NamedTuple):
@@ -277,7 +280,7 @@ class Channel(virtual.Channel):
         return True
 
     def _check_lease(self) -> None:
-        """Fail like a broken connection, so that Celery drops its prefetched tasks."""
+        """Fail like a broken connection, so that the consumer knows of the loss."""
         if self._consumer is not None and self._consumer.lost > self._lost:
             self._lost = self._consumer.lost
             if self._unacked:
@@ -299,6 +302,7 @@ class Channel(virtual.Channel):
             source.ack()
         else:
             self._unacked[message.delivery_tag] = source
+            message.stored = source if isinstance(source, Message) else None
         return message
 
     def _note_failure(self, notice: Message, reason: str) -> None:

@@ -1,7 +1,7 @@
 """Celery's chords, as groups of a store.
 
 Each task of the header adds its outcome as a part, so a chord needs no other result. The worker that completes the group sends the callback.
-If it dies first and its task is delivered again, the next worker does.
+If it dies first and its task is delivered again, the next worker does. An open chord never expires, since its next task may wait for any time.
 """
 
 from __future__ import annotations
@@ -20,23 +20,31 @@ from celery.utils.functional import _regen
 from kombu.exceptions import EncodeError
 
 from coterie.actors.errors import InvalidRequest, LockLost
+from coterie.actors.state.messages import random_id
+from coterie.celery.envelope import sent_once
 from coterie.celery.storage import Storage
-from coterie.stores import MAX_BUDGET, Group
+from coterie.stores import MAX_BUDGET, Group, OpenGroup
 
 LOG: Final = logging.getLogger("coterie.celery")
 SHAPE: Final = "shape"  # the part with the ids of a header that has nested groups, as nested lists
-PATIENCE: Final = 86_400  # seconds for which a chord waits for its next task, however soon results expire
+CLOSED_TTL: Final = 86_400  # seconds for which a chord that has ended ignores repeated tasks, however soon results expire
 
 Shape = list["str | Shape"]
 
 
 class _Outcome(NamedTuple):
-    """A part. `position` is that of its task in the header."""
+    """A part.
+
+    Attributes:
+        position: That of its task in the header.
+        nonce: Tells this run of the chord from another one with the same ids.
+    """
 
     id: str
     position: int | None
     state: str
     result: Any
+    nonce: str
 
 
 class Chord:
@@ -48,10 +56,13 @@ class Chord:
 
     def _group(self, budget: int | None = None) -> Group[bytes]:
         backend = self._backend
-        expires = getattr(backend, "chord_expires", backend.expires)  # Celery has it from 5.7 on
-        if expires and backend.app.conf.get("result_chord_expires") is None:
-            expires = max(expires, PATIENCE)
-        return backend.store(budget).group(backend.get_key_for_chord(self._id), expires or None)
+        expires = backend.app.conf.get("result_chord_expires")  # Celery has it from 5.7 on
+        key = backend.get_key_for_chord(self._id)
+        return backend.store(budget).group(key, expires or None, closed_ttl=max(backend.expires or 0, CLOSED_TTL))
+
+    def forget(self) -> None:
+        """Give up the chord. Its callback never runs, and its tasks that still end change nothing."""
+        self._backend.retried(lambda: self._group().close())
 
     def begin(self, header: Iterable[Any]) -> None:
         """Open the group, even if a chord with this id has run before."""
@@ -81,7 +92,7 @@ class Chord:
     def _add(self, request: Any, state: str, result: Any, budget: int | None = None) -> bool:
         backend = self._backend
         position = request.group_index
-        content = backend.encoded([request.id, position, state, backend.encode_result(result, state)], request.id, request)
+        content = backend.encoded([request.id, position, state, backend.encode_result(result, state), random_id(8)], request.id, request)
         # A frozen signature can be in a header twice, with one id.
         return backend.retried(lambda: self._group(budget).add(f"{request.id}:{position}", content))
 
@@ -92,25 +103,26 @@ class Chord:
             callback = maybe_signature(request.chord, app=self._backend.app)
             step = "Join"
             try:
-                results = self._results(parts)
+                outcomes = [_Outcome(*self._backend.decode(content)) for name, content in parts.items() if name != SHAPE]
+                results = self._results(outcomes, parts.get(SHAPE))
                 step = "Callback"
-                callback.delay(results)
+                with sent_once(outcomes[0].nonce):  # this worker may die before it has closed the group
+                    callback.delay(results)
             except Exception as error:
                 LOG.exception("the chord %s has failed", self._id)
                 failure = error if isinstance(error, ChordError) else ChordError(f"{step} error: {error!r}")
                 self._backend.chord_error_from_stack(callback, failure)
             self._sent = True  # only now, or an outage would close a chord that has neither a callback nor an error
 
-    def _results(self, parts: dict[str, bytes]) -> list[Any]:
+    def _results(self, outcomes: list[_Outcome], shape: bytes | None) -> list[Any]:
         """Return the results in the header's order. Raises ChordError for a failure."""
-        outcomes = [_Outcome(*self._backend.decode(content)) for name, content in parts.items() if name != SHAPE]
         if self._backend.options.get("result_chord_ordered", True):
-            outcomes.sort(key=lambda each: math.inf if each.position is None else each.position)
+            outcomes = sorted(outcomes, key=lambda each: math.inf if each.position is None else each.position)
         results = [self._value(each) for each in outcomes]
-        if SHAPE not in parts:
+        if shape is None:
             return results
         by_id = {each.id: value for each, value in zip(outcomes, results, strict=True)}
-        return [self._nested(each, by_id) for each in json.loads(parts[SHAPE])]
+        return [self._nested(each, by_id) for each in json.loads(shape)]
 
     def _value(self, outcome: _Outcome) -> Any:
         if outcome.state not in states.EXCEPTION_STATES:
@@ -128,6 +140,12 @@ class Chord:
         app = self._backend.app
         with allow_join_result():  # another task has reported to the chord in its place
             return app.AsyncResult(shape, backend=self._backend).get(timeout=app.conf.result_chord_join_timeout)
+
+
+def open_chords(backend: Storage) -> dict[str, OpenGroup]:
+    """Return the chords that are idle longest, by the ids of their headers."""
+    prefix = backend.get_key_for_chord("x").removesuffix("x")
+    return {each.key.removeprefix(prefix): each for each in backend.store().open_groups() if each.key.startswith(prefix)}
 
 
 def _shape(results: Iterable[Any]) -> Shape:

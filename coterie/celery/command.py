@@ -5,6 +5,7 @@ Celery loads it at the start of every command. So `celery inspect` and Flower kn
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
 from typing import Any
 
 import click
@@ -40,3 +41,35 @@ def move(context: Any, source: str, destination: str, queues: str) -> None:
                 f"workers of SOURCE still hold {held} messages; stop them gracefully, and run this again. "
                 "If one was killed on Redis, a worker must run until its visibility_timeout has passed"
             )
+
+
+@coterie.command()
+@click.option("--forget-idle", metavar="DURATION", help="Give up the chords in which no task has ended for this time, such as 7d.")
+@click.pass_obj
+def chords(context: Any, forget_idle: str | None) -> None:
+    """List the open chords, up to the 1,000 that are idle longest.
+
+    A chord stays open for good if a task of its header never ends, for example after `celery purge`.
+    The callback of a forgotten chord never runs.
+    """
+    from coterie.actors.runtime.durations import seconds
+    from coterie.celery.chords import Chord, open_chords
+    from coterie.celery.storage import Storage
+
+    backend = context.app.backend
+    if not isinstance(backend, Storage):
+        raise click.UsageError("the result backend of this application is not coterie://; name the application with -A")
+    if forget_idle is None:
+        for name, each in open_chords(backend).items():
+            counts = f"{each.parts} parts, {each.missing} missing, {each.size:,} bytes"
+            click.echo(f"{name!r}: {counts}, idle since {each.changed:%Y-%m-%d %H:%M} UTC")
+        return
+    try:
+        limit = seconds(forget_idle)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--forget-idle") from None
+    now = datetime.now(UTC)
+    while idle := [name for name, each in open_chords(backend).items() if (now - each.changed).total_seconds() >= limit]:
+        for name in idle:
+            Chord(backend, name).forget()
+            click.echo(f"{name!r}: forgotten")

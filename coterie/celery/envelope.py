@@ -6,8 +6,11 @@ The bytes are one line of JSON with the headers and properties, and then the bod
 from __future__ import annotations
 
 import contextlib
+import contextvars
 import hashlib
 import itertools
+import time
+from collections import Counter
 from collections.abc import Iterator
 from datetime import datetime, timedelta
 from typing import Any, Final
@@ -18,6 +21,7 @@ from kombu.utils import json
 from coterie.actors.errors import PayloadTooLarge
 from coterie.actors.state.messages import random_id
 from coterie.actors.state.task_commands import MAX_PRIORITY
+from coterie.queues import Message
 
 EARLY: Final = timedelta(seconds=10)  # by which a delayed message reaches its worker before its time
 REDIS_PRIORITIES: Final = 9  # the highest number
@@ -27,6 +31,20 @@ MAX_FAILED: Final = 10_000
 
 _tags: Final = itertools.count(1)
 _failed: Final[dict[bytes, str]] = {}  # {digest: id} of the messages whose publish has raised, oldest first
+_occasion: Final[contextvars.ContextVar[tuple[str, Counter[str]] | None]] = contextvars.ContextVar("occasion", default=None)
+
+
+@contextlib.contextmanager
+def sent_once(occasion: str) -> Iterator[None]:
+    """Give the block's messages the same ids in each process that runs it for `occasion`.
+
+    The cluster then ignores the repeated ones, until a minute after the first is acknowledged.
+    """
+    token = _occasion.set((occasion, Counter()))
+    try:
+        yield
+    finally:
+        _occasion.reset(token)
 
 
 class Outgoing:
@@ -63,7 +81,7 @@ class Outgoing:
         Celery's id is not enough, since a task's retry has that of its first message, which may still be unacknowledged.
         """
         earlier = _failed.pop(self._digest(), None) if _failed else None
-        message_id = earlier or f"{_printable(self._headers.get('id') or 'message')[:50]}.{random_id(8)}"
+        message_id = earlier or self._new_id()
         try:
             yield message_id
         except BaseException:
@@ -71,6 +89,14 @@ class Outgoing:
             for oldest in list(_failed)[:-MAX_FAILED]:
                 _failed.pop(oldest, None)
             raise
+
+    def _new_id(self) -> str:
+        task_id = _printable(self._headers.get("id") or "message")[:50]
+        if (current := _occasion.get()) is None:
+            return f"{task_id}.{random_id(8)}"
+        occasion, sent = current
+        sent[task_id] += 1  # a frozen signature can be in a group twice
+        return f"{task_id}.{occasion}-{sent[task_id]}"
 
     def _digest(self) -> bytes:
         return hashlib.blake2b(self.data, digest_size=16).digest()
@@ -106,9 +132,17 @@ def _printable(value: object) -> str:
 
 
 class Incoming(base.Message):
-    """A message for kombu's consumers. Other data raises ValueError."""
+    """A message for kombu's consumers. Other data raises ValueError.
+
+    Attributes:
+        stored: The message in the cluster, if the consumer must acknowledge one.
+        received: Its arrival, by `time.monotonic`.
+    """
+
+    stored: Message | None = None
 
     def __init__(self, data: bytes, channel: Any, redelivered: bool = False) -> None:
+        self.received = time.monotonic()
         line, _, body = data.partition(b"\n")
         try:
             content_type, content_encoding, exchange, routing_key, headers, properties = json.loads(line)

@@ -17,12 +17,13 @@ import celery
 import kombu.pools
 import pytest
 from celery import group
+from celery.app.task import Context
 from celery.exceptions import ImproperlyConfigured, WorkerLostError
 from click.testing import CliRunner
 from kombu import Connection, Exchange, Queue
 from kombu.exceptions import OperationalError
 
-from coterie import Cluster, Indeterminate, PayloadTooLarge, queues
+from coterie import Cluster, Indeterminate, PayloadTooLarge, queues, stores
 from coterie.celery import command, process
 from coterie.testing import LocalCluster
 from coterie.transport.secret import new_secret
@@ -222,24 +223,52 @@ def test_a_killed_workers_messages_return_and_a_revoke_outlasts_it(shop):
     assert (revoked.state, stamped.state) == ("REVOKED", "REVOKED")
 
 
-@pytest.mark.impatient
-def test_a_clients_message_stays_while_it_lives_and_returns_after_its_ttl(cluster, home):
+@pytest.fixture
+def client_shop(cluster, home):
+    """An application whose workers are clients."""
     secret = new_secret()
     with LocalCluster(1, client_addr="127.0.0.1:0", secret=secret) as local, contextlib.ExitStack() as stack:
         node = local["n1"]
         process.use(node)
         stack.callback(process.use, cluster)
-        shop = stack.enter_context(contextlib.closing(Shop(node, home, "client", ttl=4)))
+        shop = stack.enter_context(contextlib.closing(Shop(node, home, next(_names), ttl=4)))
         del shop.env["COTERIE_DATA"]
         shop.env |= {"COTERIE_HOSTS": entry_of(node), "COTERIE_SECRET": secret}
-        worker = shop.worker("-c", "1")
-        shop.tasks["hold"].delay("client")
-        shop.await_note(["client", False])
-        let_pass(node, 5)
-        assert (shop.counts(), shop.notes()) == ({"running": 1}, [["client", False]])
-        assert shop.ask("stats")["total"] == {"hold": 1}
-        worker.kill()
-        eventually(lambda: shop.counts() == {"waiting": 1})
+        yield shop
+
+
+@pytest.mark.impatient
+def test_a_clients_message_stays_while_it_lives_and_returns_after_its_ttl(client_shop):
+    shop = client_shop
+    worker = shop.worker("-c", "1")
+    shop.tasks["hold"].delay("client")
+    shop.await_note(["client", False])
+    let_pass(shop.cluster, 5)
+    assert (shop.counts(), shop.notes()) == ({"running": 1}, [["client", False]])
+    assert shop.ask("stats")["total"] == {"hold": 1}
+    worker.kill()
+    eventually(lambda: shop.counts() == {"waiting": 1})
+
+
+@pytest.mark.impatient
+@pytest.mark.parametrize(
+    "pool", ["threads", pytest.param("prefork", marks=pytest.mark.long), pytest.param("gevent", marks=pytest.mark.long)]
+)
+def test_a_client_that_was_paused_drops_the_tasks_that_it_had_prefetched(client_shop, home, pool):
+    shop, pause = client_shop, f"pause {pool}"
+    worker = shop.worker("-P", pool, "-c", "2" if pool == "gevent" else "1", "--without-gossip")  # remote control takes one greenlet
+    shop.tasks["hold"].delay(pause)
+    shop.await_note([pause, False])
+    shop.tasks["note"].delay("prefetched")
+    eventually(lambda: shop.log().count("] received") == 2)
+    worker.send_signal(signal.SIGSTOP)
+    eventually(lambda: shop.counts() == {"waiting": 2})
+    (home / pause).touch()  # so a slot is free before the worker learns of its loss
+    worker.send_signal(signal.SIGCONT)
+    eventually(lambda: shop.counts() == {})
+    shop.tasks["note"].delay("last")
+    shop.await_note("last")
+    assert sorted(shop.notes(), key=str) == [[pause, False], [pause, True], "last", "prefetched"]
 
 
 def test_without_prefetch_a_worker_holds_one_task_and_a_cold_shutdown_returns_it(shop):
@@ -413,15 +442,35 @@ def test_the_operator_sees_each_queue_and_the_function_of_a_message(shop, cluste
     assert not [row.name for row in cluster.status().tasks if not row.name.startswith("celery:")]
 
 
+def test_results_for_rpc_take_no_room_from_tasks(shop, cluster):
+    app = celery.Celery(broker=f"coterie:///{shop.name}", backend="rpc://", set_as_current=False)
+    app.backend.mark_as_done("unread", 42, Context(id="unread", reply_to="caller"))
+    assert not [row.name for row in cluster.status().tasks if f"{shop.name}/" in row.name]
+    assert app.AsyncResult("unread").get(timeout=TIMEOUT) == 42
+    assert celery.Celery(broker="memory://", backend="rpc://", set_as_current=False).backend.as_uri() == "rpc://"
+
+
+def test_a_callback_is_enqueued_once_if_its_sender_dies_before_it_closes_the_chord(shop, monkeypatch):
+    app = celery.Celery(broker=f"coterie:///{shop.name}", backend=f"coterie:///{shop.name}", set_as_current=False)
+    request = Context(id="last", group="header", group_index=0, chord=app.signature("note", task_id="callback"))
+    for run in (1, 2):  # the same chord can be sent again
+        app.backend.set_chord_size("header", 1)
+        with monkeypatch.context() as patch, pytest.raises(SystemExit):
+            patch.setattr(stores.Group, "close", lambda _: sys.exit())
+            app.backend.mark_as_done("last", 1, request)
+        app.backend.mark_as_done("last", 1, request)
+        assert shop.counts() == {"waiting": run}
+
+
 def test_polling_finds_a_reply_that_an_idle_consumer_has_got(shop):
-    """The backend rpc:// keeps its consumer after `get`, and polls for `state`."""
+    """A subclass of Celery's RPCBackend keeps its consumer after `get`, and polls for `state`."""
     with shop.app.connection() as idle, shop.app.connection() as polling, idle.Consumer([Queue("replies")], no_ack=True):
         polling.Producer().publish("done", routing_key="replies")
         assert eventually(lambda: polling.default_channel.basic_get("replies", no_ack=True)).payload == "done"
 
 
 def test_a_connection_breaks_when_its_messages_have_returned(monkeypatch):
-    """Celery drops its prefetched tasks then, which would otherwise run twice."""
+    """Celery can then cancel the tasks that still run."""
     cluster = MagicMock()
     consumer = cluster.consumer.return_value
     consumer.lost = 0

@@ -4,17 +4,26 @@ import pytest
 from celery import Celery
 
 from coterie import Cluster, stores
-from coterie.celery import process
+from coterie.celery import chords, process
 
 DAY = 86_400
 
 
-@pytest.mark.parametrize(("expires", "ttl"), [(60, DAY), (7 * DAY, 7 * DAY), (0, None), (None, None)])
-def test_a_chord_outlasts_a_short_result_expires(monkeypatch, expires, ttl):
+@pytest.mark.parametrize(
+    ("settings", "while_open", "when_closed"),
+    [
+        ({"result_expires": 60}, None, DAY),
+        ({"result_expires": 7 * DAY}, None, 7 * DAY),
+        ({"result_expires": None}, None, DAY),
+        ({"result_chord_expires": 60}, 60, DAY),
+    ],
+)
+def test_an_open_chord_expires_only_by_its_own_setting(monkeypatch, settings, while_open, when_closed):
     written = []
     monkeypatch.setitem(process._clusters, "given", Cluster.from_env())
     monkeypatch.setattr(stores.Store, "_apply", lambda _, command: written.append(command))
     app = Celery(backend="coterie://", set_as_current=False)
-    app.conf.result_expires = expires
+    app.conf.update(settings)
     app.backend.set_chord_size("header", 2)
-    assert [command.ttl for command in written] == [ttl]
+    chords.Chord(app.backend, "header").forget()
+    assert [command.ttl for command in written] == [while_open, when_closed]

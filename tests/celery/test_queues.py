@@ -49,6 +49,17 @@ def test_only_messages_that_were_read_come_back_as_redelivered(cluster):
         assert {(message := consumer.get(TIMEOUT)).data: message.redelivered for _ in range(2)} == {b"read": True, b"unread": False}
 
 
+def test_a_message_is_confirmed_only_while_its_consumer_holds_it(cluster):
+    for _ in range(2):
+        cluster.queue("confirmed").put(b"x")
+    with cluster.consumer(prefetch=2) as consumer:
+        consumer.add("confirmed")
+        first, second = consumer.get(TIMEOUT), consumer.get(TIMEOUT)
+        assert first.confirm(TIMEOUT)
+        assert second.confirm(0), "the first answer covers later messages"
+    assert not second.confirm(TIMEOUT)
+
+
 def test_an_id_enqueues_once_even_after_the_acknowledgement(cluster):
     queue = cluster.queue("once")
     queue.put(b"x", id="order-7")

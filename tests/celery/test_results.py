@@ -6,16 +6,18 @@ import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 from celery import Celery, chord, group
 from celery.app.task import Context
 from celery.exceptions import ChordError, ImproperlyConfigured
 from celery.exceptions import TimeoutError as ResultTimeout
+from click.testing import CliRunner
 from kombu.exceptions import EncodeError
 
 from coterie import NoQuorum, stores
-from coterie.celery import process
+from coterie.celery import command, process
 from coterie.testing import LocalCluster
 from tests.waiting import TIMEOUT, eventually
 
@@ -190,6 +192,27 @@ def test_a_chord_that_exceeds_the_budget_fails_and_names_it():
         finish(app, request, "x" * 3000)
     with pytest.raises(ChordError, match=r"raise the budget.*result_backend_transport_options"):
         result.get(timeout=TIMEOUT, follow_parents=False)
+
+
+def test_abandoned_chords_get_a_warning_and_can_be_forgotten(node):
+    def run(*arguments):
+        return CliRunner().invoke(command.chords, arguments, obj=SimpleNamespace(app=app), catch_exceptions=False).output
+
+    def warned():
+        return any(f"groups of the store {app.backend.store().name!r} take" in text for text in node.status().warnings)
+
+    app = create(budget="8KiB")
+    header = chord([app.step.s() for _ in range(3)])(app.step.s()).parent
+    for request in app.sent[:2]:
+        finish(app, request, "x" * 2000)
+    eventually(warned)
+    assert run().startswith(f"{header.id!r}: 2 parts, 1 missing")
+    assert "Invalid value for --forget-idle" in run("--forget-idle", "soon")
+    assert run("--forget-idle", "1h") == ""
+    assert run("--forget-idle", "0s") == f"{header.id!r}: forgotten\n"
+    finish(app, app.sent[2], "late")
+    assert (run(), len(app.sent)) == ("", 3)
+    eventually(lambda: not warned())
 
 
 def test_a_result_that_is_too_large_names_the_task_and_the_setting():

@@ -180,7 +180,7 @@ def test_a_copy_from_a_snapshot_continues_like_the_original(node):
                 PutStored(name, key, content, BUDGET),
                 DeleteStored(name, key),
                 ExpectParts(name, key, rng.choice(["", "more"]), rng.randrange(3), BUDGET, 5.0),
-                AddPart(name, key, rng.choice("pqr"), content, BUDGET),
+                AddPart(name, key, rng.choice("pqr"), content, BUDGET, time=index),
             ]
         )
         assert copy.apply(index, *encode(command)) == original.apply(index, *encode(command))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 import threading
 import time
 from collections import deque
@@ -55,6 +56,7 @@ class Inbox:
         held: Its unsettled tasks, whether it has read them or not.
         lost: How many of its tasks the cluster has taken away.
         error: Why no further task will come.
+        lease: (token, time): the cluster takes no task with this or a later token away before that time.
     """
 
     def __init__(self, demand: Demand, on_ready: Callable[[], object]) -> None:
@@ -63,6 +65,7 @@ class Inbox:
         self.held: dict[Held, None] = {}
         self.lost = 0
         self.error: CoterieError | None = None
+        self.lease = 0, -math.inf
         self._on_ready = on_ready
         self._unread: deque[Held] = deque()
         self._changed = threading.Condition(threading.Lock())

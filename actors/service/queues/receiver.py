@@ -50,13 +50,19 @@ class Settle(NamedTuple):
     delay: int = 0
 
 
+class Confirm(NamedTuple):
+    """Returns whether this process still holds a task, as soon as its node can tell."""
+
+    held: Held
+
+
 class Close(NamedTuple):
     """Close a consumer, or all. Returns when the cluster knows all endings."""
 
     inbox: Inbox | None
 
 
-ReceiverMessage = Want | Settle | Close | TaskChanges
+ReceiverMessage = Want | Settle | Confirm | Close | TaskChanges
 
 
 class _Watcher(Ref[ReceiverMessage]):
@@ -117,6 +123,9 @@ class Receiver(Actor[ReceiverMessage]):
         if isinstance(message, TaskChanges):
             self._changed(message)
             return None
+        if isinstance(message, Confirm):
+            self._verify(message.held, (self.reply_to or LightFuture()).set)
+            return LATER
         if isinstance(message, Want):
             self._want(*message)
         else:
@@ -211,7 +220,7 @@ class Receiver(Actor[ReceiverMessage]):
             if held.task.id in lost:
                 self._lose(held)
             elif message.snapshot:  # a snapshot may be old, or only a part
-                self._verify(held, lambda: None)
+                self._verify(held, lambda _: None)
         for (task_id, token), task in tasks.items():
             if (task_id, token) not in self._held:
                 # A snapshot may be older than an answer, and a restarted node repeats its latest commands.
@@ -226,22 +235,23 @@ class Receiver(Actor[ReceiverMessage]):
         elif task.run.confirm:  # it may kill this process, and only a death after this note counts
             self._report(NoteAttempt(task.id, token, "begun"), -math.inf)
         elif may_have_ended:
-            self._verify(held, partial(self._offer, held))
+            self._verify(held, lambda _: self._offer(held))
         else:
             self._offer(held)
 
-    def _verify(self, held: Held, then: Callable[[], object]) -> None:
-        """Call `then` if the node confirms that this process has a task."""
+    def _verify(self, held: Held, then: Callable[[bool], object]) -> None:
+        """Ask the node whether this process has a task, and give `then` the answer."""
         assert held.task.run is not None
         item = Item(Owned("task", held.task.id, self._process), held.task.run.ttl, clock.now)
         item.lease = HolderLease(item.ttl, -math.inf)
 
         def answered(still_held: bool) -> None:
             self._holder.drop(item)
-            if still_held:
-                then()
-            else:
+            if not still_held:
                 self._lose(held)
+            elif held.inbox is not None:
+                held.inbox.lease = held.token, item.lease.until  # the leader ends the leases of a process from the oldest on
+            then(not held.settled)
 
         self._holder.hold(item, held.token, answered)
 

@@ -1,0 +1,93 @@
+"""Lets a worker start a prefetched task only while it holds the task's message.
+
+After a pause or a partition, the cluster may have given the message to another worker. Celery has no hook just before the start of a
+task, so this module wraps the method through which every pool gets its work.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import sys
+import time
+from collections.abc import Callable
+from typing import Any, Final
+
+from coterie.celery.envelope import Incoming
+
+LOG: Final = logging.getLogger("coterie.celery")
+PATIENCE: Final = 5.0  # seconds for the node to confirm a lease
+# In these pools, a task waits for its turn. The others get it only when they can start it.
+WAITING_POOLS: Final = ("celery.concurrency.thread", "celery.concurrency.gevent", "celery.concurrency.eventlet")
+
+
+def guard(sender: Any, **_: Any) -> None:
+    """Wrap the pool of a worker. `sender` is its consumer."""
+    if not isinstance(sender.pool.on_apply, _Guard):
+        sender.pool.on_apply = _Guard(sender)
+
+
+class _Guard:
+    """Takes the place of `on_apply` in a pool."""
+
+    def __init__(self, consumer: Any) -> None:
+        self._consumer = consumer
+        self._apply: Callable[..., object] = consumer.pool.on_apply
+        self._tasks_wait = any(kind.__module__ in WAITING_POOLS for kind in type(consumer.pool).__mro__)
+        self._dropped_at = -math.inf
+
+    def __call__(self, target: Callable[..., object], *args: Any, **options: Any) -> object:
+        request = getattr(options.get("accept_callback"), "__self__", None)
+        if not isinstance(getattr(request, "message", None), Incoming):
+            return self._apply(target, *args, **options)
+        if self._tasks_wait:
+            start = _Start(self._may_start, request, target, options["callback"])
+            return self._apply(start.run, *args, **options | {"accept_callback": start.accept, "callback": start.finish})
+        if self._may_start(request):
+            return self._apply(target, *args, **options)
+        if (semaphore := self._consumer.controller.semaphore) is not None:
+            self._consumer.call_soon(semaphore.release)  # a call from here would recurse through all prefetched tasks
+        return None
+
+    def _may_start(self, request: Any) -> bool:
+        """Return whether the worker holds a request's message. Otherwise drop the request."""
+        message: Incoming = request.message
+        if message.stored is None or message.acknowledged:
+            return True
+        # The tasks that were prefetched beside a dropped one must not block the worker as long again.
+        if message.stored.confirm(0 if message.received < self._dropped_at else PATIENCE):
+            return True
+        self._dropped_at = time.monotonic()
+        LOG.warning("the task %s[%s] returns to its queue, because this worker may have lost its lease", request.name, request.id)
+        message.stored.release()
+        message.ack()  # it has no effect after `release`, but the channel forgets the message
+        state = sys.modules["celery.worker.state"]
+        state.reserved_requests.discard(request)
+        if state.requests.get(request.id) is request:  # this worker may have got the message again
+            state.requests.pop(request.id, None)
+        return False
+
+
+class _Start:
+    """The three functions that a pool calls for a task, in this order."""
+
+    def __init__(
+        self, may_start: Callable[[Any], bool], request: Any, target: Callable[..., object], callback: Callable[..., object]
+    ) -> None:
+        self._may_start = may_start
+        self._request = request
+        self._target = target
+        self._callback = callback
+        self._accepted = False
+
+    def accept(self, *args: Any) -> None:
+        self._accepted = self._may_start(self._request)
+        if self._accepted:
+            self._request.on_accepted(*args)
+
+    def run(self, *args: Any, **kwargs: Any) -> object:
+        return self._target(*args, **kwargs) if self._accepted else None
+
+    def finish(self, result: object) -> None:
+        if self._accepted:
+            self._callback(result)
