@@ -556,7 +556,7 @@ _CHOICES: Final = {"outcome": OUTCOMES, "ending": ENDINGS, "action": ACTIONS, "c
 _CONTENT: Final = frozenset({"leases", "keys", "positions", "arguments", "data", "order_key", *_CHOICES})
 _OF_STORES: Final = frozenset({"content", "budget", "parts", "reason"})
 _SHORT: Final = frozenset({"label", "queue", "function", "pool"})
-_APPENDED_CONTENT: Final = _SHORT | {"headers", "priority", "hooks", "overdue"}
+_APPENDED_CONTENT: Final = _SHORT | {"headers", "priority", "hooks", "overdue", "awaited"}
 _FIELDS: Final = {
     kind: tuple((name, _accepted(hint), _BYTES.get(name)) for name, hint in get_type_hints(kind).items()) for kind in OPS.values()
 }
@@ -634,6 +634,8 @@ def _check_appended(name: str, value: Any) -> None:
             raise InvalidRequest(f"hooks must be up to {MAX_HOOKS} names of up to {MAX_NAME} bytes, each after {HOOK_PREFIX!r}")
     if name == "overdue" and not all(isinstance(each, list | tuple) and [*map(type, each)] == [str, int] for each in value):
         raise InvalidRequest(f"overdue must be [[id, since], …], got {value!r:.80}")
+    if name == "awaited" and not all(isinstance(each, str) for each in value):
+        raise InvalidRequest(f"awaited must be [id, …], got {value!r:.80}")
 
 
 def _check_headers(headers: dict[Any, Any]) -> None:

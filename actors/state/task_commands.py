@@ -118,6 +118,8 @@ class Work(NamedTuple):
             whose arguments are the msgpack of the failed `TaskRecord`.
         overdue: (id, since) of the ended attempts whose threads still run in this process. `slots` excludes them.
         ahead: How many tasks the process takes beyond its slots. See `Assignment.reserved`.
+        lent, awaited: So many of the `slots` are only for the tasks with these ids, for which functions of the process wait.
+            Formats 5 and 6 give them to any task.
     """
 
     task: str
@@ -137,6 +139,8 @@ class Work(NamedTuple):
     hooks: Sequence[str] = ()
     overdue: Sequence[tuple[str, int]] = ()
     ahead: int = 0
+    lent: int = 0
+    awaited: Sequence[str] = ()
 
 
 class EndAttempt(NamedTuple):

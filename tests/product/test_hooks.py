@@ -8,6 +8,7 @@ import logging
 import os
 import queue
 import signal
+import threading
 from contextvars import ContextVar
 
 import pytest
@@ -16,7 +17,7 @@ from opentelemetry import baggage, context
 from coterie import Cluster, HookFailed, InvalidRequest, PayloadTooLarge, RejectRecord, TaskFailed, current_run
 from coterie.testing import FREE_PORT, LocalCluster, wait_for_tasks
 from coterie.transport import logs
-from tests.waiting import PATIENT
+from tests.waiting import PATIENT, eventually
 
 PORTS = dict.fromkeys(("raft_addr", "mem_bind", "mgmt_addr"), FREE_PORT)
 tenant = ContextVar("tenant", default="")
@@ -93,6 +94,27 @@ def test_a_hook_that_raises_fails_its_call_and_is_named(cluster):
     with acting_as("closed"), pytest.raises(TaskFailed, match=r"around_task hook .*scope raised PermissionError: the tenant is closed"):
         guarded.enqueue().result(30)
     assert calls == []
+
+
+def test_a_hook_that_fails_after_its_function_uses_no_retry_while_the_worker_stops(cluster):
+    """For example, it commits to a database that the same signal has stopped."""
+    worker, returned = Cluster(cluster.config), threading.Event()
+
+    @worker.around_task
+    def commit(run):
+        yield
+        returned.set()
+        eventually(lambda: not any(each.workers for each in cluster.status().tasks if each.name == "saving"))
+        raise ConnectionError
+
+    def saving() -> int:
+        return current_run().attempt
+
+    with worker:
+        task_id = worker.task(retries=0)(saving).enqueue().id
+        returned.wait()
+    with Cluster(cluster.config) as successor:
+        assert successor.task(retries=0)(saving).get_result(task_id).result(30) == 2
 
 
 def test_a_failure_is_not_hidden_by_a_hook_and_is_logged_in_its_context(cluster):

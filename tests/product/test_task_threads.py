@@ -102,6 +102,10 @@ def test_functions_may_wait_for_each_other(cluster):
     assert [task.result(30) for task in tasks] == [3] * 6
 
 
+def by_result(enqueue):
+    return enqueue().result()
+
+
 def by_status(enqueue):
     task = enqueue()
     eventually(lambda: task.status() == "succeeded")
@@ -147,6 +151,27 @@ def test_parents_may_wait_in_other_ways(cluster, monkeypatch, wait):
         return wait(lambda: leaf.enqueue(number))
 
     assert [task.result(30) for task in [parent.enqueue(number) for number in range(3)]] == [0, 1, 2]
+
+
+@pytest.mark.parametrize("wait", [by_result, by_status])
+def test_a_backlog_of_tasks_that_wait_for_their_own_function_stays_bounded(cluster, wait):
+    """All functions in a queue of Django share one name, so this is usual there."""
+    parents, counts = set(), []
+
+    @cluster.task(name=f"one-queue-{wait.__name__}")
+    def queue(number: int, is_parent: bool) -> int:
+        if not is_parent:
+            return number
+        parents.add(number)
+        counts.append(len(parents))
+        total = wait(lambda: queue.enqueue(number, False)) + wait(lambda: queue.enqueue(1, False))
+        parents.remove(number)
+        return total
+
+    with cluster.batch():
+        tasks = [queue.enqueue(number, True) for number in range(12)]
+    assert [task.result(60) for task in tasks] == list(range(1, 13))
+    assert max(counts) <= 4
 
 
 def test_a_parent_continues_although_all_places_wait_for_it(cluster):

@@ -647,6 +647,39 @@ def test_only_plain_tasks_of_a_backlog_are_reserved(state, worker, task, reserve
     assert [each.run.reserved for each in state.tasks.running.values()] == [False] + [True] * reserved
 
 
+# -- tasks that wait for their own function -----------------------------------------------------------------------------------------
+
+
+def test_a_lent_slot_is_only_for_the_awaited_task_and_those_before_it_in_its_key(state):
+    state.work()
+    state.add("parent", "backlog")
+    state.add("before", "child", order_key="k")
+    state.work(slots=2, lent=1)
+    assert list(state.tasks.running) == ["parent"]
+    state.work(slots=2, lent=1, awaited=["child"])
+    for task_id in ("before", "child"):
+        assert list(state.tasks.running) == ["parent", task_id]
+        state.end(task_id)
+    assert list(state.tasks.running) == ["parent"]
+
+
+def test_an_awaited_task_with_repeated_deaths_gets_a_lent_slot_after_the_head_start_of_its_waiter(state):
+    state.add("child", "parent")
+    for process in "pq":
+        state.work(process, slots=2)
+        state.note("child", "parent")
+        state.die(process)
+    state.do(ChangeTasks("pause"))
+    state.work("r")
+    state.do(ChangeTasks("resume"))
+    (first,) = state.tasks.running
+    (second,) = state.tasks.spaced
+    state.work("r", slots=2, lent=1, awaited=[second])
+    assert list(state.tasks.running) == [first]
+    state.wait(POLICY.head_start)
+    assert list(state.tasks.running) == [first, second]
+
+
 # -- all together -------------------------------------------------------------------------------------------------------------------
 
 
@@ -664,7 +697,8 @@ def random_command(rng, state):
     if kind == "work":
         options = rng.choice((0, 0, 3)), 1, rng.choice((0, 20_000)), time, rng.choice(("f", "f", "")), "", rng.choice(("", "threads"))
         more = rng.randint(1, 4), rng.choice(((), (HOOK_PREFIX,))), rng.choice(((), (), [(task_id, time)])), rng.choice((0, 2))
-        return Work(name, "n1", process, rng.choice((1, 2, 3, 3, LEAVING)), 10.0, 0.0, *options, *more)
+        lending = rng.choice(((), (1, sorted(state.tasks.records)[-3:])))
+        return Work(name, "n1", process, rng.choice((1, 2, 3, 3, LEAVING)), 10.0, 0.0, *options, *more, *lending)
     if kind == "change":
         action = rng.choice(("cancel", "retry", "delete", "hasten", "pause", "resume", "resume"))
         return ChangeTasks(action, rng.choice(("", task_id, task_id)), rng.choice(("", name)), time)

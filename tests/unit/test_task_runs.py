@@ -6,10 +6,11 @@ import pytest
 
 from coterie.actors.runtime import LightFuture, presence
 from coterie.actors.service.holder import HolderPorts
-from coterie.actors.service.runners.core import STOPPED, Ending, Runner, RunnerPorts
+from coterie.actors.service.runners.core import STOPPED, Ending, Execution, Runner, RunnerPorts
 from coterie.actors.service.runners.tasks import TaskOptions, TaskRuns
 from coterie.actors.state.commands import Done, Granted, decode, encode_result
 from coterie.actors.state.messages import AppliedBatch, StateRead, TaskChanges
+from coterie.actors.state.ownership import Owned
 from coterie.actors.state.task_commands import CHILDREN, LEAVING, THREADS, Assignment, EndAttempt, NoteAttempt, Progress, TaskRecord, Work
 from coterie.transport.logs import Log
 
@@ -248,6 +249,16 @@ def test_neither_a_timeout_nor_a_stop_changes_an_ending_that_the_function_has_le
     assert process.endings == ["rejected"]
 
 
+@pytest.mark.parametrize(("incident", "ending"), [("nothing", "raised"), ("stop", "stopped"), ("signal", "postponed")])
+def test_a_hook_that_fails_after_a_success_is_judged_like_any_failure(incident, ending):
+    process = Upgraded()
+    process.give("a")
+    assert process.begun[0].judge(Ending("succeeded")) is None
+    INCIDENTS[incident](process)
+    process.runner.ended(process.begun[0], Ending("raised"))
+    assert process.endings == [ending]
+
+
 @pytest.mark.parametrize(("retries", "announced"), [(0, 1), (1, 0)])
 def test_a_process_announces_a_final_failure_by_the_retries_of_the_cluster(retries, announced):
     process, errors = Upgraded(TaskOptions("task", retries=1 - retries)), []
@@ -310,14 +321,29 @@ def test_a_reserve_exists_only_while_attempts_are_short_and_goes_back_behind_a_s
 def test_a_waiting_parent_frees_its_share_but_counts_towards_its_concurrency():
     process = Upgraded(TaskOptions("parent", 1, shared=True), TaskOptions("child", shared=True), pools=[(THREADS, 1)])
     process.give("parent", "parent")
-    process.runs.waits(process.begun[0], "child")
+    process.runs.waits(process.begun[0], "child", "child")
     process.give("another parent", "parent")
     process.give("child", "child")
     assert (process.called, process.works[-1].pool_slots) == (["parent", "child"], 2)
     assert {each.slots for each in process.works if each.task == "parent"} == {1}
-    process.runs.resumes(process.begun[0])
+    process.runs.waits(process.begun[0], "child", "")
     process.run(0.0)
     assert process.works[-1].pool_slots == 1
+
+
+def test_a_function_that_waits_for_itself_lends_its_slot_to_one_task_at_a_time():
+    process = Upgraded(TaskOptions("task", 1, shared=True), pools=[(THREADS, 8)])
+    process.give("parent")
+    for child in ("first", "second"):
+        process.runs.waits(process.begun[0], child, "task")
+    process.run(0.0)
+    assert (process.works[-1].slots, process.works[-1].lent, process.works[-1].awaited) == (2, 1, ["second"])
+    process.give("second")
+    assert (process.called, process.works[-1].awaited) == (["parent", "second"], [])
+    process.finish(process.begun[1])
+    process.runs.waits(process.begun[0], "second", "")
+    process.run(0.0)
+    assert process.works[-1].awaited == ["first"]
 
 
 def test_a_function_for_child_processes_has_slots_only_while_children_are_ready():
@@ -391,6 +417,14 @@ def test_timeouts_during_a_freeze_with_several_tasks_are_reported_as_such():
     process = Upgraded(TaskOptions("task", concurrency=4))
     process.give("innocent", timeout=1.0)
     process.give("freezer")
+    process.run(3.0)
+    assert process.causes == [("innocent", "frozen")]
+
+
+def test_a_timeout_during_a_freeze_beside_a_job_uses_no_retry():
+    process = Upgraded()
+    process.give("innocent", timeout=1.0)
+    process.runner.start(Execution(process.runs, Owned("run", "job", "p"), 10.0, process.runner.now, 10.0))
     process.run(3.0)
     assert process.causes == [("innocent", "frozen")]
 

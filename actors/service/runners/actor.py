@@ -65,9 +65,10 @@ class _Resized(NamedTuple):
 
 
 class _Waits(NamedTuple):
-    """A function waits for a task of this name. "": one of its waits has ended."""
+    """A function waits for a task of this name. "": that wait has ended."""
 
     attempt: Attempt
+    task_id: str
     name: str
 
 
@@ -171,10 +172,8 @@ class RunnerActor(Actor[RunnerMessage]):
 
     def _note(self, message: _Waits | _Reporter | _ForeignWait) -> None:
         assert self._tasks is not None
-        if isinstance(message, _Waits) and message.name:
+        if isinstance(message, _Waits):
             self._tasks.waits(*message)
-        elif isinstance(message, _Waits):
-            self._tasks.resumes(message.attempt)
         elif isinstance(message, _ForeignWait):
             # The thread may work for one of the functions, as that of a `ThreadPoolExecutor` does. Then none of them would ever end.
             if not message.stuck:
@@ -244,9 +243,9 @@ class RunnerActor(Actor[RunnerMessage]):
     def _ended(self, execution: Execution, ending: Ending) -> None:
         self.ref.send(_Ended(execution, ending))
 
-    def _waits(self, attempt: Attempt, name: str) -> None:
+    def _waits(self, attempt: Attempt, task_id: str, name: str) -> None:
         if not self.ref.started_before_fork:  # the function has forked, and its share is in the parent
-            self.ref.send(_Waits(attempt, name))
+            self.ref.send(_Waits(attempt, task_id, name))
 
     def _waits_elsewhere(self, wait: object, stuck: bool) -> None:
         if not self.ref.started_before_fork:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Final, Protocol
+from typing import Final
 
 from coterie.actors.runtime import LightFuture, presence
-from coterie.actors.service.runners.core import FAILURES, STOPPED, Call, Ending, Execution, Runner, Source
+from coterie.actors.service.runners.core import FAILURES, STOPPED, Call, Ending, Execution, Source
 from coterie.actors.service.runners.options import TaskOptions
 from coterie.actors.state.ownership import Owned
 from coterie.actors.state.task_commands import Progress, TaskRecord
@@ -16,19 +16,10 @@ FROZE: Final = 0.5  # seconds by which this process must notice a timeout late t
 POSTPONED: Final = Ending("postponed", after=1.0)  # at once, the task would circle in a process that still takes tasks
 
 
-class AttemptSource(Source, Protocol):
-    """The part of `tasks.TaskRuns` that an attempt reads."""
-
-    runner: Runner
-    crowded_until: float
-
-
 class Attempt(Execution):
     """One attempt of a task in this process. `LocalPhase` says where it is."""
 
-    source: AttemptSource
-
-    def __init__(self, source: AttemptSource, task: TaskRecord, options: TaskOptions) -> None:
+    def __init__(self, source: Source, task: TaskRecord, options: TaskOptions) -> None:
         run = task.run
         assert run is not None
         if run.retries is not None and run.retries != options.retries:  # during a deploy
@@ -43,7 +34,7 @@ class Attempt(Execution):
         self.on_last_timeout: Callable[[str], object] = lambda error: None  # gets the error if a timeout fails the task for good
         self.expires = math.inf  # from then on its function must not be called, in milliseconds since the epoch
         self.since = -math.inf  # when it became QUEUED, and later RUNNING
-        self.waits = 0  # for how many other tasks its function waits
+        self.waits: dict[str, str] = {}  # {id: name} of the tasks for which its function waits; the latest is last
         self.noted = False  # the cluster knows that it has begun, or soon will
         self.progress: Progress | None = None  # the latest, until it is sent
         self.progress_at = -math.inf  # when the next may be sent
@@ -83,7 +74,7 @@ class Attempt(Execution):
         if late < 0:
             return super()._overrule(own)
         # Any of several functions may have frozen the process, so the cluster counts a death and not a failure.
-        is_blameless = late > FROZE and self.source.crowded_until >= self.limit
+        is_blameless = late > FROZE and runner.crowded_until >= self.limit
         return Ending("raised", error=self.timeout_error, cause="frozen" if is_blameless else "")
 
     @property

@@ -109,7 +109,7 @@ class Execution(Item):
         self.stopping = LightFuture()
         self.interrupted = LightFuture()
         self.cut_off = LightFuture()
-        self._verdict: dict[None, Ending | None] = {}  # a dict, because `setdefault` is atomic
+        self._verdicts: dict[str, Ending | None] = {}  # a dict, because `setdefault` is atomic
 
     @property
     def working(self) -> bool:
@@ -140,9 +140,13 @@ class Execution(Item):
         This is the only place that decides. The function's thread asks before it tells hooks, spans and signals, and the runner asks at a
         timeout and before it reports. The first question settles the answer for all.
         """
-        if self._verdict:
-            return self._verdict[None]
-        return self._verdict.setdefault(None, self._overrule(own))
+        verdict = self._settle("first", own)
+        if verdict is None and own.ending in FAILURES:  # a hook may fail after the function has succeeded
+            return self._settle("failure", own)
+        return verdict
+
+    def _settle(self, question: str, own: Ending) -> Ending | None:
+        return self._verdicts[question] if question in self._verdicts else self._verdicts.setdefault(question, self._overrule(own))
 
     def _overrule(self, own: Ending) -> Ending | None:
         if self.cut_off.done:  # its own grace period decides, and not whether the process happens to wait for another function
@@ -156,8 +160,8 @@ class Execution(Item):
 class Source(Protocol):
     """The protocol between this process and the cluster for one kind of execution."""
 
-    @property
-    def log(self) -> Log: ...
+    runner: Runner
+    log: Log
 
     @property
     def wake_at(self) -> float: ...
@@ -211,6 +215,7 @@ class Runner:
     Attributes:
         sources: Each source adds itself.
         leaving: Whether the process is stopping.
+        crowded_until: The latest time at which several functions ran. It is infinite while they do.
         drained: Resolved when the process is stopping, and no function is within its grace period.
     """
 
@@ -221,7 +226,9 @@ class Runner:
         self.holder = Holder(holder_ports)
         self.sources: list[Source] = []
         self.leaving = False
+        self.crowded_until = -math.inf
         self.drained = LightFuture()
+        self._working = 0  # functions
         self._open: dict[Execution, None] = {}  # until their ending is reported
         self._left: LightFuture | None = None  # see `hand_over`
         self._grace_at = math.inf  # when the next grace period ends
@@ -267,6 +274,9 @@ class Runner:
     def start(self, execution: Execution) -> None:
         """Call the function."""
         execution.phase = LocalPhase.RUNNING
+        self._working += 1
+        if self._working > 1:
+            self.crowded_until = math.inf
         self.ports.start(execution)
 
     def _lost(self, execution: Execution) -> None:
@@ -280,6 +290,9 @@ class Runner:
         if ending.cause != "unstarted":
             ending = execution.judge(ending) or ending
         execution.over = True
+        self._working -= 1
+        if self._working == 1:
+            self.crowded_until = self.now()
         execution.source.returned(execution)
         self.finish(execution, ending)
         execution.phase = LocalPhase.ENDED

@@ -67,9 +67,10 @@ class Run:
         self._item = item
         self._call: Call | None = None  # None in a plain call of a task
         self._on_progress: Callable[[Progress], object] = lambda progress: None
-        self._on_wait: Callable[[str], object] | None = None  # gets the name of a task when a wait for it begins, and "" when it ends
+        self._on_wait: Callable[[str, str], object] | None = None  # gets the id and name of an awaited task. No name: the wait has ended
         self._polled: dict[str, bool] = {}  # {id of an unfinished task that it has looked at: whether that counts as a wait}
-        self._judge: Callable[[bool, bool], Ending | None] | None = None  # see `_conclude`. None once it has answered
+        self._judge: Callable[[bool, bool], Ending | None] | None = None  # see `_conclude`
+        self._asked: set[bool] = set()  # the values of `raised` that it has judged
         self._overruled: Ending | None = None  # its answer
         self._usage: object = None  # see `signals.subprocess_usage`. None: a failure waits for no signal
         self._cancelled = False
@@ -114,16 +115,16 @@ class Run:
     def _conclude(self, raised: bool) -> bool:
         """Return whether the outcome of the function, which has ended, is the ending.
 
-        Call this in its thread before telling anybody of the outcome. The first call asks `Execution.judge`, and the answer stays.
+        Call this in its thread before telling anybody of the outcome. It asks `Execution.judge`, whose answer stays.
         """
-        if (judge := self._judge) is not None:
+        if (judge := self._judge) is not None and self._overruled is None and not self._asked & {raised, True}:
             warned = self._warned
             if raised and (pause := self._take_pause()):
                 time.sleep(pause)
             if self._item.owned.kind == "task" and clock.now() < self._item.limit:
                 self._lost.verify()  # after a pause of the process, the runner may not know yet that the lease has ended
             self._overruled = judge(raised, warned)
-            self._judge = None
+            self._asked.add(raised)
         return self._overruled is None
 
     def _take_pause(self) -> float:

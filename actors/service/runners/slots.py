@@ -38,7 +38,7 @@ class Registration:
 
     options: TaskOptions
     running: set[Attempt] = attrs.field(factory=set)
-    awaited: set[str] = attrs.field(factory=set)  # the names of the tasks for which its function has ever waited
+    waited_for: set[str] = attrs.field(factory=set)  # the names of the tasks for which its function has ever waited
     recursive: bool = False  # whether those lead back to this name
     ahead: int = 0  # see `Work`. It follows from the `durations` of the attempts since `sampled_at`
     durations: list[float] = attrs.field(factory=list)
@@ -133,15 +133,23 @@ class Slots:
     def free(self, attempt: Attempt) -> int:
         registration = self.registrations[attempt.task.name]
         pool = attempt.options.pool
-        free = self._own_size(registration) - len(registration.running)
+        free = attempt.options.concurrency + self._lent(registration) - len(registration.running)
         if pool not in self._sizes or (pool == THREADS and not self.format.shares_threads):
             return free
         return min(free, self._pool_size(pool) - len(self._running[pool]))
 
-    def _own_size(self, registration: Registration) -> int:
+    def _lent(self, registration: Registration) -> int:
         # With the default of four, the fifth level of a recursion would wait for ever. A `concurrency` of its own has no exception.
-        more = len(registration.running & self._waiting) if registration.recursive else 0
-        return registration.options.concurrency + more
+        return len(registration.running & self._waiting) if registration.recursive else 0
+
+    def _awaited(self, name: str) -> tuple[str, ...]:
+        """Return the ids of the tasks that may use the lent slots of a name.
+
+        Each function names one task at a time, so that a backlog needs no more threads than its deepest recursion.
+        """
+        running = {each.task.id for each in self._running[THREADS] if not each.reported}
+        latest = [next(reversed(each.waits.items())) for each in self._waiting if running.isdisjoint(each.waits)]
+        return tuple(sorted(task_id for task_id, its_name in latest if its_name == name))
 
     def _pool_size(self, pool: str) -> int:
         return self._sizes[pool] + (len(self._waiting) if pool == THREADS else 0)  # the pool of children grows by itself
@@ -149,6 +157,10 @@ class Slots:
     def occupy(self, attempt: Attempt) -> None:
         self.registrations[attempt.task.name].running.add(attempt)
         self._running[attempt.options.pool].add(attempt)
+        self._awaited_may_change(attempt)
+
+    def _awaited_may_change(self, attempt: Attempt) -> None:
+        self.stirred |= self.registrations[attempt.task.name].recursive
 
     def keep(self, attempt: Attempt) -> None:
         """Withhold the slot of a function that outlives its attempt."""
@@ -160,6 +172,7 @@ class Slots:
         registration = self.registrations[attempt.task.name]
         registration.running.remove(attempt)
         self._running[attempt.options.pool].remove(attempt)
+        self._awaited_may_change(attempt)
         if attempt.waits:  # it has polled, and not seen the end
             self.note_waits(attempt)
         if self._kept.pop(attempt, None) is not None or registration.took(now - attempt.since, commit, now):
@@ -172,19 +185,19 @@ class Slots:
             self._waiting.add(attempt)
         else:
             self._waiting.discard(attempt)
-        awaited = self.registrations[attempt.task.name].awaited
-        if name and name not in awaited:
-            awaited.add(name)
+        waited_for = self.registrations[attempt.task.name].waited_for
+        if name and name not in waited_for:
+            waited_for.add(name)
             for each, registration in self.registrations.items():
                 registration.recursive = each in self._reached_from(registration)
 
     def _reached_from(self, registration: Registration) -> set[str]:
         """Return the names for which a function waits, directly or through others."""
         reached = set[str]()
-        names = registration.awaited
+        names = registration.waited_for
         while names := names - reached:
             reached |= names
-            names = {further for name in names & self.registrations.keys() for further in self.registrations[name].awaited}
+            names = {further for name in names & self.registrations.keys() for further in self.registrations[name].waited_for}
         return reached
 
     def busy_threads(self, since: float) -> int:
@@ -230,7 +243,8 @@ class Slots:
     def _work(self, registration: Registration) -> Work:
         options = registration.options
         overdue = tuple((each.task.id, since) for each, since in self._kept.items() if each.task.name == options.name)
-        slots = max(0, self._own_size(registration) - len(overdue))
+        lent = self._lent(registration)
+        slots = max(0, options.concurrency + lent - len(overdue))
         children = self._pool_slots(CHILDREN)
         if options.process and registration.ahead:  # the state reserves tasks only when the slots of their name are busy
             slots = min(slots, children)
@@ -249,9 +263,11 @@ class Slots:
             pool=options.pool if options.pool in self._sizes else "",
             hooks=options.hooks,
             overdue=overdue,
-            ahead=registration.ahead,
+            ahead=0 if registration.recursive else registration.ahead,  # a reserve would take the lent slots
+            lent=lent,
+            awaited=self._awaited(options.name) if registration.recursive else (),
         )
-        return work._replace(slots=LEAVING, overdue=(), ahead=0) if self._runner.leaving else self.format.work(work, children)
+        return work._replace(slots=LEAVING, overdue=(), ahead=0, awaited=()) if self._runner.leaving else self.format.work(work, children)
 
     def _send(self, registration: Registration, work: Work, pool_slots: int) -> None:
         registration.sending = True

@@ -37,7 +37,6 @@ class TaskRuns:
         self.runner: Runner = runner
         self.log = log
         self.slots = Slots(node_of(process, node), process, runner, log)
-        self.crowded_until = -math.inf  # the latest time at which several functions ran; infinite while they do
         self._now = runner.now
         self._process = process
         self._reports = Reports(runner, self._wake)
@@ -151,8 +150,6 @@ class TaskRuns:
             self._expired.append(attempt.task.id)
             self.runner.finish(attempt, EXPIRED)
             return
-        if self._running:
-            self.crowded_until = math.inf
         attempt.since = self._now()
         self._running[attempt] = None
         self._reports.started(attempt)
@@ -167,15 +164,13 @@ class TaskRuns:
             self._warned_of_progress = True
             self.log.warning("the progress of tasks is not stored while a node runs version 0.2.0; upgrade all nodes")
 
-    def waits(self, attempt: Attempt, name: str) -> None:
-        """Note that a function waits for a task of this name, until `resumes`."""
-        attempt.waits += 1
+    def waits(self, attempt: Attempt, task_id: str, name: str) -> None:
+        """Note that a function waits for a task of this name. "": no longer."""
+        attempt.waits.pop(task_id, None)
+        if name:
+            attempt.waits[task_id] = name
         self.slots.note_waits(attempt, name)
         self._freed = True
-
-    def resumes(self, attempt: Attempt) -> None:
-        attempt.waits -= 1
-        self.slots.note_waits(attempt)
 
     # -- 4. It may be cancelled or lost, or pass its timeout: OVERDUE, ABANDONED ------------------------------------------------
 
@@ -230,11 +225,8 @@ class TaskRuns:
 
     def returned(self, execution: Execution) -> None:
         attempt = cast(Attempt, execution)
-        now = self._now()
         del self._running[attempt]
-        if len(self._running) == 1:
-            self.crowded_until = now
-        self.slots.release(attempt, now, self._reports.commit)
+        self.slots.release(attempt, self._now(), self._reports.commit)
         self._freed = bool(self._queued)
 
     def report(self, execution: Execution, ending: Ending) -> None:
@@ -246,7 +238,9 @@ class TaskRuns:
 
     def _tell_of_timeout(self, attempt: Attempt, ending: Ending) -> None:
         if ending.cause == "frozen":
-            self.log.warning("%s is interrupted, because its process was frozen with several tasks: %s", str(attempt.call), ending.error)
+            self.log.warning(
+                "%s is interrupted, because its process was frozen with several functions: %s", str(attempt.call), ending.error
+            )
             return
         self.log.error("%s failed: %s", str(attempt.call), ending.error)
         if attempt.task.failures >= attempt.options.retries:

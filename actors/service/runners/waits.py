@@ -34,12 +34,12 @@ def polled(run: Run | None, task: TaskRecord) -> None:
         return
     if task.state in ENDED:
         if run._polled.pop(task.id, False):
-            run._on_wait("")
+            run._on_wait(task.id, "")
     elif task.id not in run._polled:
         run._polled[task.id] = False
-    elif not run._polled[task.id]:
+    elif not run._polled[task.id] or task.state == "waiting":  # again, since only the latest can get the slot that the function lends
         run._polled[task.id] = True
-        run._on_wait(task.name)
+        run._on_wait(task.id, task.name)
 
 
 class Wait:
@@ -52,27 +52,27 @@ class Wait:
     def __init__(self, run: Run | None, blocks: bool) -> None:
         self._on_wait = None if run is None else run._on_wait
         self._foreign = blocks and run is None and threading.current_thread() is not threading.main_thread()
-        self._begun = False
+        self._task_id = ""  # once the wait has begun
 
     def __enter__(self) -> Self:
         return self
 
     def limit(self, until: float) -> float:
         """Return until when to wait now. A task first looks whether it must wait."""
-        return until if self._on_wait is None or self._begun else -math.inf
+        return until if self._on_wait is None or self._task_id else -math.inf
 
     def goes_on(self, task: TaskRecord) -> None:
-        if self._on_wait is not None and not self._begun:
-            self._begun = True
-            self._on_wait(task.name)
+        if self._on_wait is not None:
+            self._task_id = task.id
+            self._on_wait(task.id, task.name)
         elif self._foreign and task.state == "waiting":
-            self._begun = True
+            self._task_id = task.id
             for report in tuple(ON_FOREIGN_WAIT):
                 report(self, True)
 
     def __exit__(self, *_: object) -> None:
-        if self._begun and self._on_wait is not None:
-            self._on_wait("")
-        elif self._begun:
+        if self._task_id and self._on_wait is not None:
+            self._on_wait(self._task_id, "")
+        elif self._task_id:
             for report in tuple(ON_FOREIGN_WAIT):
                 report(self, False)

@@ -159,7 +159,7 @@ class RunningAttempt:
                 return True
             if worker is not None and (run.node, run.process) not in self._queue.workers:
                 # The status must still name the process. This entry lasts until it ends, or registers again because the token is new.
-                entry = worker._replace(slots=0, revision=self._index, pool="", overdue=[(self._task.id, self._time)])
+                entry = worker._replace(slots=0, revision=self._index, pool="", lent=0, overdue=[(self._task.id, self._time)])
                 self._store.add_worker(self._queue, entry, 0)
             self._give_up(error)
         self._store.changed(Lost(run.node, Owned("task", self._task.id, run.process)))

@@ -19,6 +19,7 @@ class Worker(NamedTuple):
     """A process that runs the tasks of a name. See `Work`.
 
     Attributes:
+        slots: Without those that are `lent`.
         since: The revision since which it has had its `limit`, `retries` and `keep`.
     """
 
@@ -38,6 +39,8 @@ class Worker(NamedTuple):
     hooks: Sequence[str] = ()
     overdue: Sequence[tuple[str, int]] = ()
     ahead: int = 0
+    lent: int = 0
+    awaited: Sequence[str] = ()
 
 
 class Stamp(NamedTuple):

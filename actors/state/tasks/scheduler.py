@@ -1,7 +1,7 @@
 """Decides which waiting task starts in which process.
 
-Tasks with repeated deaths go first, one after the other. Then the free slots are filled, by priority. Last, processes that finish
-tasks faster than the log commits get some in reserve.
+Tasks with repeated deaths go first, one after the other. Then awaited tasks get the slots that their waiters lend. Then the free slots
+are filled, by priority. Last, processes that finish tasks faster than the log commits get some in reserve.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from coterie.actors.state.task_commands import Assignment, TaskRecord
-from coterie.actors.state.tasks.queue import TaskQueue, Worker
+from coterie.actors.state.tasks.queue import ProcessKey, TaskQueue, Worker
 from coterie.actors.state.tasks.store import TaskAssigned, TaskStore
 
 
@@ -29,13 +29,15 @@ class Scheduler:
         store = self._store
         if store.spaced:
             self._give_head_starts()
+        if store.awaiting:
+            self._start_awaited()
         if queues := [each for each in store.stirred.values() if each.ready]:
             self._fill(queues)
             for queue in sorted(queues, key=attrgetter("name")):
                 self._reserve(queue)
         store.stirred = {}
 
-    def _start(self, queue: TaskQueue, task: TaskRecord, worker: Worker, reserved: bool = False, head_start: int = 0) -> None:
+    def _start(self, queue: TaskQueue, task: TaskRecord, worker: Worker, reserved: bool = False) -> None:
         key = worker.node, worker.process
         queue.workers[key] = queue.workers.pop(key)  # in a tie, the next task goes to another process
         queue.turn = self._index
@@ -46,7 +48,7 @@ class Scheduler:
         # and a task with a deadline must not be called once the leader has cancelled it.
         if task.attempt or task.expires:
             records_starts = bool(worker.function)  # see `Work.function`
-            run = replace(run, confirm=records_starts, begun=not records_starts, head_start=head_start)
+            run = replace(run, confirm=records_starts, begun=not records_starts, head_start=self._head_start(task))
         self._store.put(replace(task, state="running", attempt=task.attempt + 1, run=run, progress=None))
         queue.totals["started"] += 1
         queue.totals["waited"] += started - task.due
@@ -55,14 +57,24 @@ class Scheduler:
 
     # -- tasks with repeated deaths ---------------------------------------------------------------------------------------------
 
+    def _head_start(self, task: TaskRecord) -> int:
+        """Return the milliseconds for which a task keeps the next such one waiting, or 0."""
+        policy = self._store.policy
+        further_deaths = task.deaths - policy.spaced_after
+        return policy.head_start << min(further_deaths, 20) if further_deaths >= 0 else 0
+
+    def _with_head_start(self) -> set[ProcessKey]:
+        """Return the processes in which a task has one."""
+        store = self._store
+        return {(run.node, run.process) for each in store.head_starts if (run := store.running[each].run) is not None}
+
     def _give_head_starts(self) -> None:
         """Start one such task in each process in which no other has a head start.
 
         The task that started last before a death goes first. If it is the cause, it dies without the others from then on.
         """
         store = self._store
-        policy = store.policy
-        taken = {(run.node, run.process) for each in store.head_starts if (run := store.running[each].run) is not None}
+        taken = self._with_head_start()
         full: set[str] = set()  # the names for which no process is left
         for task in sorted(store.spaced.values(), key=attrgetter("rank", "order"), reverse=True):
             queue = store.queues[task.name]
@@ -75,7 +87,29 @@ class Scheduler:
                 full.add(task.name)
             elif (worker := choose_worker(task, free)) is not None:
                 taken.add((worker.node, worker.process))
-                self._start(queue, task, worker, head_start=policy.head_start << min(task.deaths - policy.spaced_after, 20))
+                self._start(queue, task, worker)
+
+    # -- tasks for which others wait --------------------------------------------------------------------------------------------
+
+    def _start_awaited(self) -> None:
+        """Let awaited tasks overtake the backlog, which may hold up their waiters for ever."""
+        store = self._store
+        for (_, place), waiter in sorted(store.awaiting.items()):
+            for task_id in waiter.awaited:
+                if (task := store.records.get(task_id)) is not None and task.state == "waiting":
+                    self._lend(store.first_in_line(task), place)
+
+    def _lend(self, task: TaskRecord, place: ProcessKey) -> None:
+        queue = self._store.queues[task.name]
+        worker = queue.workers.get(place)
+        if task.state != "waiting" or worker is None or not worker.lent or not queue.may_start:
+            return
+        if self._head_start(task) and place in self._with_head_start():
+            return
+        free = self._free_slots(queue, worker, worker.slots + worker.lent)
+        if choose_worker(task, [(free, worker)]) is not None:
+            self._start(queue, task, worker)
+            self._store.drop_outdated(queue)  # its record stays in the heap, behind the backlog
 
     # -- free slots -------------------------------------------------------------------------------------------------------------
 
@@ -106,14 +140,14 @@ class Scheduler:
 
     def _free_workers(self, queue: TaskQueue) -> list[tuple[int, Worker]]:
         """Return the workers that have free slots, after the number of those."""
-        found = []
-        for key, worker in queue.workers.items():
-            free = worker.slots - queue.busy.get(key, 0)
-            if free > 0 and worker.pool:
-                free = min(free, self._store.pools[worker.node, worker.process, worker.pool].free(key))
-            if free > 0:
-                found.append((free, worker))
-        return found
+        return [(free, worker) for worker in queue.workers.values() if (free := self._free_slots(queue, worker, worker.slots)) > 0]
+
+    def _free_slots(self, queue: TaskQueue, worker: Worker, slots: int) -> int:
+        place = worker.node, worker.process
+        free = slots - queue.busy.get(place, 0)
+        if free > 0 and worker.pool:
+            return min(free, self._store.pools[worker.node, worker.process, worker.pool].free(place))
+        return free
 
     def _turn(self, queue: TaskQueue) -> tuple[int, int, int, TaskRecord] | None:
         task = self._store.next_ready(queue) if queue.may_start else None

@@ -64,6 +64,7 @@ class TaskStore:
         running: The running tasks, by id.
         occupied: The ids of the running tasks of each process.
         pools: By node, process and name of the pool.
+        awaiting: The workers that name `awaited` tasks, by name and process.
         spaced: The tasks that wait for a head start, by id. They are in no heap of `TaskQueue.ready`.
         head_starts: The ids of the running tasks that have one.
         unchecked: The ids of the tasks with a time that the leader must still set. See `TaskRecord.pause` and `Assignment.head_start_until`.
@@ -85,6 +86,7 @@ class TaskStore:
         self.running: dict[str, TaskRecord] = {}
         self.occupied: dict[ProcessKey, dict[str, None]] = {}
         self.pools: dict[tuple[str, str, str], Pool] = {}
+        self.awaiting: dict[tuple[str, ProcessKey], Worker] = {}
         self.spaced: dict[str, TaskRecord] = {}
         self.head_starts: dict[str, None] = {}
         self.unchecked: dict[str, None] = {}
@@ -259,6 +261,10 @@ class TaskStore:
         if len(line) == SHORT_LINE:
             self._lines[task.key] = OrderedDict.fromkeys(line)
 
+    def first_in_line(self, task: TaskRecord) -> TaskRecord:
+        """Return the task that holds back a waiting one by its key, or else that one."""
+        return self.records[next(iter(self._lines[task.key]))] if task.key else task
+
     def leave_line(self, task: TaskRecord) -> None:
         line = self._lines[task.key]
         first = next(iter(line)) == task.id
@@ -324,6 +330,8 @@ class TaskStore:
         queue.workers[place] = worker
         self.ownership.add(worker.node, Owned("worker", queue.name, worker.process), worker.ttl, worker.revision)
         self.stirred[queue.name] = queue
+        if worker.awaited:
+            self.awaiting[queue.name, place] = worker
         if worker.pool:
             pool = self._pool(place, worker.pool)
             pool.slots, pool.queues[queue.name] = pool_slots, queue
@@ -332,6 +340,7 @@ class TaskStore:
     def remove_worker(self, queue: TaskQueue, place: ProcessKey) -> Worker | None:
         worker = queue.workers.pop(place, None)
         if worker is not None:
+            self.awaiting.pop((queue.name, place), None)
             self.ownership.remove(worker.node, Owned("worker", queue.name, worker.process), worker.ttl)
             if worker.pool:
                 del self._pool(place, worker.pool).queues[queue.name]

@@ -83,8 +83,10 @@ class TaskTable(TaskStore):
         options = command.limit, command.retries, command.keep
         # A process sends `Work` whenever its slots change. That must not make an old version the newest worker.
         since = before.since if before is not None and (before.limit, before.retries, before.keep) == options else index
+        lent = max(0, min(command.lent, command.slots))
         rest = (*options, command.function, command.queue, command.pool, command.hooks, command.overdue, command.ahead)
-        worker = Worker(command.node, command.process, command.slots, command.ttl, command.timeout, index, since, *rest)
+        worker = Worker(command.node, command.process, command.slots - lent, command.ttl, command.timeout, index, since, *rest)
+        worker = worker._replace(lent=lent, awaited=command.awaited)
         self.add_worker(queue, worker, command.pool_slots)
         queue.adopt_options()
         if before is None and self.spaced and not self.settles_at:

@@ -58,8 +58,7 @@ def head_start_closes_its_process() -> Patch:
 
 def interrupted_tasks_start_together() -> Patch:
     """No task has a head start, so the neighbours of a task die as often as it does."""
-    original = Scheduler._start
-    return Scheduler, "_start", lambda self, *given, reserved=False, head_start=0: original(self, *given, reserved)
+    return Scheduler, "_head_start", lambda self, task: 0
 
 
 def deaths_are_never_enough() -> Patch:
@@ -106,7 +105,8 @@ def waiting_parent_keeps_its_thread() -> Patch:
 
 def waiting_parents_are_unbounded() -> Patch:
     """A task that waits for another one doesn't count towards `concurrency`."""
-    return Slots, "_own_size", lambda self, registration: registration.options.concurrency + len(registration.running & self._waiting)
+    original = TaskTable.work
+    return TaskTable, "work", lambda self, command, index: original(self, command._replace(lent=0), index)
 
 
 # -- 5. A task has one ending, and everybody sees the same one --------------------------------------------------------------------

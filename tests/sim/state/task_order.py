@@ -63,7 +63,7 @@ class TaskOrder:
         self._started.update(task.id for task in started)
         running = Counter(task.name for task in table.running.values())
         for task in started:
-            self._check_turn(task)
+            self._check_turn(task, _is_spaced(task) or _is_awaited(table, task))
             if 0 < (limit := table.queues[task.name].limit) < running[task.name]:
                 kernel.fail(f"task limit: {list(table.running)} run, with limit={limit} for {task.name}")
             if state.format == 7 and _is_spaced(task):
@@ -100,13 +100,13 @@ class TaskOrder:
             if latest and self._kernel.now > latest.began + latest.seconds and state.tasks.running[latest.id].run.head_start:
                 yield f"interrupted: {latest} doesn't end"
 
-    def _check_turn(self, task: TaskRecord) -> None:
+    def _check_turn(self, task: TaskRecord, may_overtake: bool) -> None:
         kernel, ids = self._kernel, list(self._open)
         kernel.require(task.id in self._open, f"task order: {task.id} starts before it is due, or after its end")
         for earlier in (self._open[each] for each in ids[: ids.index(task.id)]):
             if task.key and earlier.order_key == task.key:
                 kernel.fail(f"task order: {task.id} starts before {earlier.id} of its key has ended")
-            rival = earlier.task == task.name and earlier.priority == task.priority and not _is_spaced(task)
+            rival = earlier.task == task.name and earlier.priority == task.priority and not may_overtake
             if rival and not earlier.order_key and earlier.id not in self._started:
                 kernel.fail(f"task order: {task.id} starts before {earlier.id}, which was due earlier")
 
@@ -125,20 +125,26 @@ class TaskOrder:
             if _is_spaced(task) and (table.settles_at or self._head_start(table, worker.process)):
                 continue
             here = _running_in(table, worker)
-            own = worker.slots - sum(each.name == task.name for each in here)
+            own = worker.slots + worker.lent * (task.id in worker.awaited) - sum(each.name == task.name for each in here)
             shared = [each for each in here if each.run and worker.pool and each.run.pool == worker.pool]
             if own > 0 and (not worker.pool or len(shared) < table.pools[worker.node, worker.process, worker.pool].slots):
                 promise = "interrupted" if any(table.records[each].deaths for each in self._open) else "idle worker"
                 self._kernel.fail(f"{promise}: {task.id} waits, although {worker.process} has a free slot")
             for other in started:
                 rival = other.name == task.name or (own > 0 and other in shared)
-                if other.priority < task.priority and rival and not (_is_spaced(other) or _is_spaced(task)):
+                if other.priority < task.priority and rival and not (_is_spaced(other) or _is_awaited(table, other) or _is_spaced(task)):
                     self._kernel.fail(f"task priority: {other.id} starts before {task.id}")
                 self._kernel.seen["tasks overtaken by a priority"] += other.priority > task.priority and other.order > task.order
 
 
 def _is_spaced(task: TaskRecord) -> bool:
     return task.deaths >= task_format.POLICY.spaced_after
+
+
+def _is_awaited(table: TaskTable, task: TaskRecord) -> bool:
+    """Return whether a task has started for a function of its process that waits for it."""
+    worker = table.queues[task.name].workers.get((task.run.node, task.run.process))
+    return worker is not None and task.id in worker.awaited
 
 
 def _running_in(table: TaskTable, worker: Worker) -> list[TaskRecord]:

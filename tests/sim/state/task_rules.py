@@ -192,7 +192,8 @@ class FiveRules:
         tasks = [each for each in worker.functions if each.task is not None]
         working = [each.execution.options for each in tasks if not each.waits]
         free = {"task concurrency": options.concurrency - sum(each.name == options.name for each in working)}
-        if not worker.is_recursive(options.name):  # or its own children could never start
+        is_awaited = any(each.child == function.task.id for each in worker.history)
+        if not worker.is_recursive(options.name) or (function.strict and not is_awaited):  # only its own children get a waiter's slot
             free["waiting"] = options.concurrency - sum(each.task.name == options.name for each in tasks)
         if options.process:
             free["shared limit"] = worker.pools[CHILDREN] - sum(each.process for each in working)
@@ -226,12 +227,12 @@ class FiveRules:
         if function is None:
             return
         if task.state == "succeeded" and function.told != "succeeded":
-            kernel.fail(f"one ending: {ended} has succeeded, but its hooks were told {function.told!r}")
+            kernel.fail(f"one ending: {ended} has succeeded, but its hooks saw {function.told!r}")
         # If the process ends or loses its attempt while the hooks run, they have seen a call that the cluster repeats.
         if not ended.reported or function.execution.cut_off.done:
             return
         if function.told and function.told != ended.command.ending:
-            kernel.fail(f"one ending: the hooks of {ended} were told {function.told!r}")
+            kernel.fail(f"one ending: the hooks of {ended} saw {function.told!r}")
         if function.told_last_timeout and not ended.run.cancelled:
             kernel.require(charged and task.state == "failed", f"one ending: {ended} is {task.state}, but was announced as failed")
 
@@ -239,7 +240,7 @@ class FiveRules:
         """Check the outcome that the hooks of a function see."""
         command, _ = function.released or (None, 0.0)
         if isinstance(command, EndAttempt) and command.ending not in ("hung", function.told):
-            self._kernel.fail(f"one ending: the hooks of {function} are told {function.told!r} after {command}")
+            self._kernel.fail(f"one ending: the hooks of {function} see {function.told!r} after {command}")
 
     def _check_not_expired(self, function: Function) -> None:
         late = self._world.wall() - function.task.expires / 1000

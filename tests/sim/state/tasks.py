@@ -194,8 +194,8 @@ class TaskChecks:
         kernel.require(task.id not in self._never_called, f"answer: {function} is called, although cancel() has returned True")
         kernel.seen["reserved tasks called"] += task.run.reserved
         kernel.seen["head starts"] += bool(task.run.head_start)
-        self._rules.check_slots(function)
         function.strict = self._strict(execution.token)
+        self._rules.check_slots(function)
         if function.strict:
             self._rules.began(function, first=not self._calls[task.id])
         self._calls[task.id].append(function)

@@ -34,6 +34,7 @@ class Function:
     Attributes:
         seconds: How long its work takes.
         limit: When its timeout passes.
+        child: The id of the task for which it waits, or has waited.
         ending: What it has decided itself after all its work, "" if it has stopped early.
         told: The ending that its hooks have seen, "" if the runner has overruled its own.
         told_last_timeout: The runner has announced that a timeout fails its task for good.
@@ -49,6 +50,7 @@ class Function:
     limit: float = math.inf
     ended_at: float = math.inf
     waits: bool = False
+    child: str = ""
     ending: str = ""
     told: str = ""
     told_last_timeout: bool = False
@@ -267,13 +269,14 @@ class Worker:
                 return
             self._kernel.seen["parents waiting"] += 1
             function.waits = True
+            function.child = child
             self._awaited.add((function.task.name, name))
-            self._tasks.waits(attempt, name)
+            self._tasks.waits(attempt, child, name)
             self.thread.when_done(self._checks.end_of(child), proceed)
 
         def proceed(_: LightFuture) -> None:
             function.waits = False
-            self._tasks.resumes(attempt)
+            self._tasks.waits(attempt, child, "")
             self._later(function, function.seconds, self._finish)
 
         self.thread.when_done(stored, wait)

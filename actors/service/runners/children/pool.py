@@ -78,7 +78,7 @@ class _Work:
     invocation: Invocation
     ended: Callable[[Ending], object]
     began: bool = False
-    waits: int = 0  # how many of its threads wait for the result of another task
+    waits: set[str] = attrs.field(factory=set)  # the ids of the tasks for which it waits
 
     def lease(self, held: bool) -> Lease:
         execution = self.execution
@@ -310,7 +310,7 @@ class Pool:
                 work.invocation.run._on_progress(message.progress)
         elif isinstance(message, Waits):
             if work is not None:
-                self._waits(work, message.waits)
+                self._waits(work, message)
         elif isinstance(message, Ready):
             self._ready(member, message)
         elif isinstance(message, CannotStart):
@@ -335,9 +335,12 @@ class Pool:
                 self._free(member)
             self._count()
 
-    def _waits(self, work: _Work, waits: bool) -> None:
+    def _waits(self, work: _Work, message: Waits) -> None:
         with self._lock:
-            work.waits += 1 if waits else -1
+            if message.waits:
+                work.waits.add(message.task_id)
+            else:
+                work.waits.discard(message.task_id)
             self._waited_at = time.monotonic()
             if self._size and len(self._threads) < self._wanted():
                 self._grow()
