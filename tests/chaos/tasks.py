@@ -16,7 +16,7 @@ import tempfile
 import time
 import traceback
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -24,7 +24,7 @@ from tests.chaos import faults
 from tests.chaos.__main__ import tell as tell_with_time
 from tests.chaos.campaign import Tell
 from tests.chaos.cluster import ChaosCluster
-from tests.chaos.faults import Fault, Freeze, Kill
+from tests.chaos.faults import Draw, Fault, Freeze, Kill
 from tests.chaos.hosts import Host, Worker
 from tests.chaos.task_checks import Outage, check_tasks, read_tasks
 
@@ -65,10 +65,10 @@ class TaskCluster(ChaosCluster):
         self.each(lambda worker: worker.ask("tasks-allow", count=share, seconds=seconds), self.workers())
 
 
-def draw(rng: random.Random) -> Iterator[Fault]:
+def draw(rng: random.Random, kinds: Sequence[Draw] = FAULTS) -> Iterator[Fault]:
     """Draw each kind of fault once in random order, then start again."""
     while True:
-        yield from (kind(rng, HOSTS) for kind in rng.sample(FAULTS, len(FAULTS)))
+        yield from (kind(rng, HOSTS) for kind in rng.sample(kinds, len(kinds)))
 
 
 def victims(fault: Fault, order: list[Host]) -> frozenset[str]:
@@ -119,23 +119,28 @@ def run(directory: Path, tasks: int, rounds: int, seed: int, tell: Tell) -> Coun
         cluster.close()
 
 
+def run_and_report(name: str, seed: int, campaign: Callable[[Path, Tell], Counter[str]]) -> None:
+    """Run a campaign in a new directory, and print its figures. A violation keeps the directory, and exits with 1."""
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that no process is left
+    directory = Path(tempfile.mkdtemp(prefix=f"coterie-{name}-"))
+    tell_with_time(f"seed {seed}, in {directory}")
+    try:
+        figures = campaign(directory, tell_with_time)
+    except BaseException:  # noqa: BLE001 - any error fails the run, and the message must say where the data is
+        traceback.print_exc()
+        tell_with_time(f"VIOLATION, seed {seed}; the data is kept in {directory}")
+        sys.exit(1)
+    shutil.rmtree(directory)
+    tell_with_time(f"no violation, seed {seed}: {dict(sorted(figures.items()))}")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.chaos.tasks", description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--tasks", type=int, default=20_000, help="that must be acknowledged (%(default)s)")
     parser.add_argument("--rounds", type=int, default=30, help="of faults (%(default)s)")
     parser.add_argument("--seed", type=int, default=int(time.time()), help="of the faults")
     given = parser.parse_args()
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that no process is left
-    directory = Path(tempfile.mkdtemp(prefix="coterie-tasks-"))
-    tell_with_time(f"seed {given.seed}, in {directory}")
-    try:
-        figures = run(directory, given.tasks, given.rounds, given.seed, tell_with_time)
-    except BaseException:  # noqa: BLE001 - any error fails the run, and the message must say where the data is
-        traceback.print_exc()
-        tell_with_time(f"VIOLATION, seed {given.seed}; the data is kept in {directory}")
-        sys.exit(1)
-    shutil.rmtree(directory)
-    tell_with_time(f"no violation in {given.rounds} rounds, seed {given.seed}: {dict(sorted(figures.items()))}")
+    run_and_report("tasks", given.seed, lambda directory, tell: run(directory, given.tasks, given.rounds, given.seed, tell))
 
 
 if __name__ == "__main__":
