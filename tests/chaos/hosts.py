@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from tests.product.nodes import Delivery, Node, node_of, pause_process
+from tests.product.template import Template, template
 
 WORKERS: Final = 2
 # Version 0.1.0 logs this when the leader's snapshot overtakes a state of its own, and goes on. Today's code has no such file.
@@ -33,6 +34,10 @@ class Worker(Node):
         self.config = host.config
         self.label = f"{host.name}{'ab'[number]}"  # the prefix of its clients' names
         self.history_path = host.directory / f"{self.label}.history"
+
+    def _template(self) -> Template | None:
+        has_current_clients = (self.source / "tests/chaos/forked.py").exists()
+        return template("tests.chaos.forked", self.source) if has_current_clients else None
 
     def _node_process(self) -> int:
         return 0

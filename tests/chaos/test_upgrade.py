@@ -42,7 +42,7 @@ def checkout(commit: str, root: Path) -> Path:
     for part in ("actors", "proto", "transport"):
         (root / "coterie" / part).unlink(missing_ok=True)
         (root / part).rename(root / "coterie" / part)
-    where = "import coterie.actors.supervisor as module; print(module.__file__)"
+    where = "import importlib.util; print(importlib.util.find_spec('coterie.actors.supervisor').origin)"
     found = subprocess.run([sys.executable, "-c", where], cwd=root, capture_output=True, text=True, check=True).stdout
     assert found.startswith(str(root)), found
     return root
@@ -55,6 +55,8 @@ def earlier(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def with_current_clients(root: Path) -> Path:
     shutil.copytree(Path(__file__).parent, root / "tests" / "chaos", dirs_exist_ok=True, ignore=shutil.ignore_patterns("__pycache__"))
+    for path in ("tests/product/template.py", "tests/product/preload.py"):
+        shutil.copy(Node.source / path, root / path)
     return root
 
 
@@ -100,13 +102,18 @@ def form_quorum(cluster: ChaosCluster, leader: Host, follower: Host) -> None:
         third.signal(signal.SIGCONT)
 
 
+def leave_behind(cluster: ChaosCluster, stopped: Host) -> None:
+    """Wait until the other hosts have gone so far that this one needs a snapshot."""
+    other = cluster.others(stopped)[0]
+    behind = other.status(local=True)["commit_index"] + MISSED
+    eventually(lambda: other.status(local=True)["commit_index"] > behind, f"{MISSED} entries are committed without {stopped.name}", 60)
+
+
 def upgrade(cluster: ChaosCluster, node: Host, source: Path = Node.source) -> None:
-    """Restart a host with this version, after the others have gone so far that it needs a snapshot."""
+    """Restart a host with this version, and let it catch up from a snapshot."""
     node.stop(30)
     node.install(source)
-    other = cluster.others(node)[0]
-    behind = other.status(local=True)["commit_index"] + MISSED
-    eventually(lambda: other.status(local=True)["commit_index"] > behind, f"{MISSED} entries are committed without {node.name}")
+    leave_behind(cluster, node)
     node.start()
     cluster.begin_clients(node.workers)
     cluster.wait_progress()
@@ -123,7 +130,7 @@ def test_a_rolling_upgrade_under_load_loses_no_acknowledged_record(tmp_path: Pat
     With TLS, the certificates name the node ids, as `clusterctl tls init` always did. Only the current version verifies them.
     """
 
-    cluster = ChaosCluster(tmp_path, 3, None, 0.06, trailing_entries=10)  # a short log, so that the versions also exchange snapshots
+    cluster = ChaosCluster(tmp_path, 3, None, 0.2, trailing_entries=10)  # a short log, so that the versions also exchange snapshots
     cluster.mixed = True
     first, second, third = cluster.nodes
     if secured:
@@ -183,7 +190,7 @@ def test_a_rolling_upgrade_keeps_maps_locks_and_jobs_and_ends_with_tasks(tmp_pat
     The new workers define a task at once. An old node would stop at the first command for tasks, and fail those checks.
     """
     # A short log and frequent states, so that the versions exchange snapshots with the shared state.
-    cluster = ChaosCluster(tmp_path, 3, None, 0.2, trailing_entries=10, command_snapshot_every=100)
+    cluster = ChaosCluster(tmp_path, 3, None, 0.6, trailing_entries=10, command_snapshot_every=100)
     first, second, third = cluster.nodes
     campaign = Campaign(cluster, random.Random(0), print, ())
 

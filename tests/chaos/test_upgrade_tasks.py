@@ -13,13 +13,14 @@ from tests.chaos.cluster import ChaosCluster
 from tests.chaos.hosts import Host, Worker
 from tests.chaos.task_checks import Outage, check_tasks, read_tasks
 from tests.chaos.tasks import DRAINING, TaskCluster, check_log
-from tests.chaos.test_upgrade import WITH_TASKS, checkout, make_leader, runs_from, use_shared_state, with_current_clients
+from tests.chaos.test_upgrade import WITH_TASKS, checkout, leave_behind, make_leader, runs_from, use_shared_state, with_current_clients
 from tests.product.nodes import CommandFailed, Node
 from tests.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 RELEASES = {"0.2.0": WITH_TASKS, "0.3.0": "0cf8f4b3"}  # their logs have the formats 5 and 6
-STEP = 100  # tasks between two steps
+TASKS = 600  # at least
+STEP = 50  # tasks between two steps
 
 
 class BusyCluster(TaskCluster):
@@ -42,20 +43,20 @@ def test_a_rolling_upgrade_loses_no_task_record_or_key_and_keeps_locks_and_jobs(
     """Each version leads while the other follows. A new worker uses an old node, and at the end an old worker uses a new one."""
     old = with_current_clients(checkout(RELEASES[release], tmp_path / "old"))
     # A short log and frequent states, so that the versions exchange snapshots with tasks.
-    cluster = BusyCluster(tmp_path, 3, None, 0.7, trailing_entries=10, command_snapshot_every=100)
+    cluster = BusyCluster(tmp_path, 3, None, 1.0, trailing_entries=10, command_snapshot_every=100)
     campaign = BusyCampaign(cluster, random.Random(0), print, ())
     first, second, third = cluster.nodes
     outages = []
 
     def load() -> None:
-        cluster.enqueue(3 * STEP, 15.0)  # bounded, or a slow machine would get ever more work
+        cluster.enqueue(2 * STEP, 6.0)  # bounded, or a slow machine would get ever more work
 
     def work() -> None:
         goal = cluster.acknowledged() + STEP
         load()
         eventually(lambda: cluster.acknowledged() > goal, f"{STEP} more tasks are enqueued", within=60)
 
-    def replace(host: Host, source: Path = Node.source, guest: Path | None = None) -> None:
+    def replace(host: Host, source: Path = Node.source, guest: Path | None = None, behind: bool = False) -> None:
         load()
         for worker in host.workers:  # a stopped cluster refuses them
             worker.ask("tasks-allow", count=0, seconds=0.0)
@@ -63,6 +64,8 @@ def test_a_rolling_upgrade_loses_no_task_record_or_key_and_keeps_locks_and_jobs(
         began, leads = time.monotonic(), cluster.leader() is host
         host.stop(30)
         host.install(source)
+        if behind:
+            leave_behind(cluster, host)
         host.workers[1].source = guest or source
         host.workers[0].start()
         host.start()
@@ -79,10 +82,10 @@ def test_a_rolling_upgrade_loses_no_task_record_or_key_and_keeps_locks_and_jobs(
         make_leader(cluster, first)
         work()
         use_shared_state(cluster)
-        replace(second)
+        replace(second, behind=True)
         assert [runs_from(node, old) for node in cluster.nodes] == [True, False, True]
         make_leader(cluster, second)
-        replace(third, old, guest=Node.source)  # a restart, after which an old node reads what a new one wrote
+        replace(third, old, guest=Node.source, behind=True)  # a restart, after which an old node reads what a new one wrote
         assert runs_from(third, old)
         use_shared_state(cluster)
         replace(third)
@@ -95,6 +98,8 @@ def test_a_rolling_upgrade_loses_no_task_record_or_key_and_keeps_locks_and_jobs(
         assert third.ask("use-store") == "value", "format 7 has begun"
         replace(second)
         use_shared_state(cluster)
+        while cluster.acknowledged() <= TASKS:
+            work()
         cluster.enqueue(0, 0.0)
         cluster.each(lambda worker: worker.ask("tasks-enqueued", wait=DRAINING), cluster.workers())
         campaign.check()
@@ -106,7 +111,7 @@ def test_a_rolling_upgrade_loses_no_task_record_or_key_and_keeps_locks_and_jobs(
     assert results[0] == results[1] == results[2], "the nodes have applied the log differently"
     figures = check_tasks(tasks, results[0], outages)
     print(dict(figures), *campaign.figures.lines(), sep="\n")
-    assert figures["acknowledged"] > 6 * STEP
+    assert figures["acknowledged"] > TASKS
     assert campaign.figures.outcomes["ok"] > 300
     assert campaign.figures.keys["ok"] > 50
     assert campaign.figures.snapshots

@@ -25,7 +25,7 @@ from typing import Any, Final, NamedTuple
 
 from tests.http import fetch
 from tests.ports import free_address
-from tests.product.template import SUPPORTED, ForkedProcess, template
+from tests.product.template import SUPPORTED, ForkedProcess, Template, template
 from tests.waiting import eventually
 
 ISOLATION: Final = os.environ.get("COTERIE_TEST_ISOLATION", "thread")  # of all nodes
@@ -130,8 +130,8 @@ class Node:
         self._ended = False
         begin = len(self.lines)
         with (self.directory / f"{self.name}.stderr").open("ab") as stderr:
-            if SUPPORTED and not self.machine and (self.program, self.source) == (Node.program, Node.source):
-                self.process = template(self.program, self.source, self.name).start([json.dumps(settings)], stderr)
+            if SUPPORTED and not self.machine and (forking := self._template()):
+                self.process = forking.start([json.dumps(settings)], stderr)
             else:
                 self.process = subprocess.Popen(
                     [*self.machine, sys.executable, "-m", self.program, json.dumps(settings)],
@@ -147,6 +147,12 @@ class Node:
         if line["event"] == "failed":
             raise NodeFailed(f"{line['error']}: {line['text']}")
         return self
+
+    def _template(self) -> Template | None:
+        """Return the template that forks this process, or None if it needs a new interpreter."""
+        if (self.program, self.source) != (Node.program, Node.source):
+            return None
+        return template(self.program, self.source, ord(self.name[-1]) % 3)  # n1, n2 and n3 must not share the hashes of texts
 
     def _read(self, process: subprocess.Popen[str] | ForkedProcess) -> None:
         assert process.stdout is not None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib
 from typing import Final
 
@@ -30,4 +31,5 @@ def preload(*, node: bool) -> None:
     for name in coterie.__all__:
         getattr(coterie, name)
     for module in (*SERVICE, *NODE) if node else SERVICE:
-        importlib.import_module(module)
+        with contextlib.suppress(ModuleNotFoundError):  # the upgrades run this with earlier versions too
+            importlib.import_module(module)

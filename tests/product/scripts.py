@@ -6,7 +6,6 @@ A test of the imports, or of the way a process starts, must use `subprocess` ins
 from __future__ import annotations
 
 import contextlib
-import functools
 import os
 import socket
 import subprocess
@@ -19,15 +18,14 @@ from pathlib import Path
 from typing import IO, Any, Final
 
 from coterie.actors.process import launch
-from tests.product.template import SUPPORTED, ForkedProcess, Template, fork
+from tests.product.template import SUPPORTED, ForkedProcess, Template, fork, template
 
 ROOT: Final = Path(__file__).parents[2]
 NODE_TEMPLATE: Final = "COTERIE_TEST_NODE_TEMPLATE"  # in the environment: the descriptor of that template's socket
 
 
-@functools.cache
 def _template(*, node: bool) -> Template:
-    return Template("tests.product.node_script" if node else "tests.product.client_script", ROOT)
+    return template("tests.product.node_script" if node else "tests.product.client_script", ROOT)
 
 
 def start_script(

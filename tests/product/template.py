@@ -18,6 +18,7 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from types import FrameType
@@ -117,17 +118,17 @@ def fork(requests: socket.socket, arguments: Sequence[str], files: Mapping[int, 
         return int(pid), descriptors[0], answers.detach()
 
 
-@functools.cache
-def _templates(program: str, directory: Path) -> list[Template]:
-    return [Template(program, directory) for _ in range(3)]
+_templates: dict[tuple[str, Path, int], Template] = {}
+_creating = threading.Lock()
 
 
-def template(program: str, directory: Path, node: str) -> Template:
-    """Return one of three templates.
-
-    n1, n2 and n3 get different ones. So the hashes of their texts differ, as if each had been started alone.
-    """
-    return _templates(program, directory)[ord(node[-1]) % 3]
+def template(program: str, directory: Path, number: int = 0) -> Template:
+    """Return the template for a program. Those with different numbers differ in the hashes of their texts."""
+    key = program, directory, number
+    with _creating:
+        if key not in _templates:
+            _templates[key] = Template(program, directory)
+        return _templates[key]
 
 
 def reap(callers: dict[int, socket.socket], _signal: int, _frame: FrameType | None) -> None:
@@ -144,6 +145,7 @@ def main() -> None:
     program = importlib.import_module(sys.argv[1])
     preload(node=getattr(program, "RUNS_NODE", True))
     gc.freeze()  # collections would copy the shared pages
+    gc.set_threshold(20_000, 20, 20)  # most forks end before they need a collection
     gc.enable()
     callers: dict[int, socket.socket] = {}  # by the id of the child
     signal.signal(signal.SIGCHLD, functools.partial(reap, callers))
