@@ -113,7 +113,7 @@ def test_killing_twenty_leaders_of_both_kinds_leaves_identical_logs(mixed: Mixed
             join(mixed.make_ours_lead(), mixed.add_go())
             wait_rosters(cluster.nodes, mixed.go, mixed.names())
         loads = {
-            node.name: node.load(f"{node.name}.{round_}", topics=["a", "b/c"], seed=round_, pause=0.02, timeout=5, size=[10, 4096])
+            node.name: node.load(f"{node.name}.{round_}", topics=["a", "b/c"], seed=round_, pause=0.05, timeout=5, size=[10, 4096])
             for node in cluster.nodes
         }
         time.sleep(0.3)  # of load

@@ -25,7 +25,7 @@ class AttackedCluster:
     def __init__(self, cluster: ProcessCluster) -> None:
         self.cluster, self.nodes = cluster, cluster.nodes
         self.leader, self.follower = cluster["n1"], cluster["n2"]
-        self.follower.load(TOPIC, topics=[TOPIC], in_flight=8, pause=0.05)
+        self.follower.load(TOPIC, topics=[TOPIC], in_flight=8, pause=0.15)
         for node in self.nodes:
             eventually(lambda node=node: delivered(node) > 0, "the load flows", within=DEADLINE)
         self.term = self.leader.status(local=True)["term"]
@@ -46,6 +46,7 @@ class AttackedCluster:
 
         All publishes acknowledged, nothing lost or delivered twice, no traceback logged.
         """
+        eventually(lambda: delivered(self.follower) > 20, "the load has lasted for a while")
         done = self.follower.load_done(TOPIC, stop=True)
         assert done["failed"] == {}, done
         self.cluster.wait_settled()

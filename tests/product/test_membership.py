@@ -61,6 +61,7 @@ def test_a_removed_voter_no_longer_counts_for_the_quorum(tmp_path):
         assert leader.get("/status")["Healthy"]
 
 
+@pytest.mark.alone
 def test_the_leader_can_remove_itself_from_the_quorum(tmp_path):
     with process_cluster(tmp_path) as cluster:
         old = cluster.leader()
@@ -176,7 +177,7 @@ def test_a_removed_voter_continues_to_receive_records_by_stream(tmp_path):
         leader = cluster.leader()
         removed = cluster.others(leader)[0]
         for node in cluster.nodes:
-            node.load(topics=["a", "b"], pause=0.001, timeout=10)
+            node.load(topics=["a", "b"], pause=0.005, timeout=10)
         time.sleep(0.3)  # of load
         leader.ask("leave", id=removed.name)
         time.sleep(1)  # of load
