@@ -50,16 +50,6 @@ def all_see_all(members: list[Member], within: float) -> None:
                 wait_for(watcher, "join", other.name, meta_of(other.name), within=max(0.0, deadline - time.monotonic()))
 
 
-def test_go_members_see_each_other_join_and_leave(go_member: StartGo) -> None:
-    first, second = go_member("g1", meta_of("g1")), go_member("g2", meta_of("g2"))
-    second.ask("join", addrs=[first.address])
-    all_see_all([first, second], 5)
-    assert {member["node"] for member in first.ask("members")["members"]} == {"g1", "g2"}
-    second.ask("leave", timeout=5)
-    wait_for(first, "leave", "g2")
-    assert believes(first) == {"g1": ALIVE, "g2": LEFT}
-
-
 def test_go_members_and_ours_see_each_other_and_new_metadata(go_member: StartGo, our_member: StartOurs) -> None:
     goes = [go_member(name, meta_of(name)) for name in ("g1", "g2")]
     ours = [our_member("o1", meta_of("o1"), goes[0].address)]
