@@ -6,6 +6,7 @@ A test in any other folder starts real nodes. It is only in CI, unless it has th
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Final
 
@@ -14,6 +15,7 @@ import pytest
 TESTS: Final = Path(__file__).parent
 PURE: Final = frozenset({"histories", "scenarios", "sim", "unit", "wire"})
 LEVELS: Final = ("quick", "ci", "alone")
+ALL_LONG: Final = re.compile(r"^pytestmark = .*\bmark\.long\b", re.MULTILINE)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -41,11 +43,12 @@ def possible_levels(path: Path) -> set[str]:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Skip the files of other levels, because every worker would import them."""
+    """Skip the files of which no test would run, because every worker would import them."""
     level = config.getoption("level")
-    if level and collection_path.match("test_*.py") and level not in possible_levels(collection_path):
-        return True
-    return None
+    if not level or not collection_path.match("test_*.py"):
+        return None
+    is_too_long = config.getoption("markexpr") == "not long" and ALL_LONG.search(collection_path.read_text())
+    return True if is_too_long or level not in possible_levels(collection_path) else None
 
 
 @pytest.hookimpl(trylast=True)
