@@ -118,8 +118,8 @@ class Work(NamedTuple):
             whose arguments are the msgpack of the failed `TaskRecord`.
         overdue: (id, since) of the ended attempts whose threads still run in this process. `slots` excludes them.
         ahead: How many tasks the process takes beyond its slots. See `Assignment.reserved`.
-        lent, awaited: So many of the `slots` are only for the tasks with these ids, for which functions of the process wait.
-            Formats 5 and 6 give them to any task.
+        lent: So many of the `slots` are only for `awaited` tasks. Formats 5 and 6 give them to any task.
+        awaited: The ids of the tasks, of any name, that the waiting functions of this name may need. The most urgent is first.
     """
 
     task: str

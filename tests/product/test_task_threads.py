@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from coterie import Cluster, TaskTimeout, current_run
+from coterie import Cluster, Retry, TaskTimeout, current_run
 from coterie.actors.service.runners import actor, hogs, places
 from coterie.actors.service.runners.definitions import task_results
 from coterie.testing import FREE_PORT
@@ -88,12 +88,13 @@ def test_parents_that_wait_leave_their_threads_to_their_children(cluster):
     assert countdown.enqueue(7).result(60) == 7
 
 
-def test_functions_may_wait_for_each_other(cluster):
+@pytest.mark.parametrize("concurrency", [None, 100])
+def test_functions_may_wait_for_each_other(cluster, concurrency):
     @cluster.task
     def ping(depth: int) -> int:
         return pong.enqueue(depth - 1).result() + 1 if depth else 0
 
-    @cluster.task
+    @cluster.task(concurrency=concurrency)
     def pong(depth: int) -> int:
         return ping.enqueue(depth - 1).result() + 1 if depth else 0
 
@@ -172,6 +173,24 @@ def test_a_backlog_of_tasks_that_wait_for_their_own_function_stays_bounded(clust
         tasks = [queue.enqueue(number, True) for number in range(12)]
     assert [task.result(60) for task in tasks] == list(range(1, 13))
     assert max(counts) <= 4
+
+
+def test_a_waiting_task_lends_its_slot_to_tasks_that_it_needs_only_through_another(cluster):
+    done = set()
+
+    @cluster.task
+    def gather(number: int, role: str) -> None:
+        if role == "parent":
+            gather.enqueue(number, "part")
+            gather.enqueue(number, "collector").result()
+        elif role == "part":
+            done.add(number)
+        elif number not in done:
+            raise Retry(after=0.05)
+
+    with cluster.batch():
+        tasks = [gather.enqueue(number, "parent") for number in range(8)]
+    assert [task.result(60) for task in tasks] == [None] * 8
 
 
 def test_a_parent_continues_although_all_places_wait_for_it(cluster):

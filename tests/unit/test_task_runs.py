@@ -249,14 +249,15 @@ def test_neither_a_timeout_nor_a_stop_changes_an_ending_that_the_function_has_le
     assert process.endings == ["rejected"]
 
 
-@pytest.mark.parametrize(("incident", "ending"), [("nothing", "raised"), ("stop", "stopped"), ("signal", "postponed")])
-def test_a_hook_that_fails_after_a_success_is_judged_like_any_failure(incident, ending):
-    process = Upgraded()
-    process.give("a")
+@pytest.mark.parametrize(("incident", "ending"), [("timeout", "raised"), ("stop", "stopped"), ("signal", "postponed")])
+def test_a_hook_that_fails_after_a_success_uses_a_retry_unless_the_worker_stops(incident, ending):
+    process = Upgraded(TaskOptions("task"))
+    process.give("a", timeout=0.1)
+    process.give("neighbour")
     assert process.begun[0].judge(Ending("succeeded")) is None
     INCIDENTS[incident](process)
     process.runner.ended(process.begun[0], Ending("raised"))
-    assert process.endings == [ending]
+    assert (process.endings, process.causes) == ([ending], [])
 
 
 @pytest.mark.parametrize(("retries", "announced"), [(0, 1), (1, 0)])
@@ -321,29 +322,33 @@ def test_a_reserve_exists_only_while_attempts_are_short_and_goes_back_behind_a_s
 def test_a_waiting_parent_frees_its_share_but_counts_towards_its_concurrency():
     process = Upgraded(TaskOptions("parent", 1, shared=True), TaskOptions("child", shared=True), pools=[(THREADS, 1)])
     process.give("parent", "parent")
-    process.runs.waits(process.begun[0], "child", "child")
+    process.runs.waits(process.begun[0], "child")
     process.give("another parent", "parent")
     process.give("child", "child")
     assert (process.called, process.works[-1].pool_slots) == (["parent", "child"], 2)
     assert {each.slots for each in process.works if each.task == "parent"} == {1}
-    process.runs.waits(process.begun[0], "child", "")
+    process.runs.resumes(process.begun[0])
     process.run(0.0)
     assert process.works[-1].pool_slots == 1
 
 
-def test_a_function_that_waits_for_itself_lends_its_slot_to_one_task_at_a_time():
+def test_a_task_lends_its_slot_unless_a_borrower_waits_too_and_never_to_a_reserve():
     process = Upgraded(TaskOptions("task", 1, shared=True), pools=[(THREADS, 8)])
+
+    def wait(attempt, *wanted):
+        attempt.wanted = wanted
+        process.runs.waits(attempt, "task")
+        process.run(0.0)
+        return process.works[-1].slots, process.works[-1].lent, process.works[-1].awaited
+
     process.give("parent")
-    for child in ("first", "second"):
-        process.runs.waits(process.begun[0], child, "task")
-    process.run(0.0)
-    assert (process.works[-1].slots, process.works[-1].lent, process.works[-1].awaited) == (2, 1, ["second"])
+    assert wait(process.begun[0], "first", "second") == (2, 1, ["second", "first"])
+    process.give("reserve", reserved=True)
     process.give("second")
-    assert (process.called, process.works[-1].awaited) == (["parent", "second"], [])
+    assert process.called == ["parent", "second"]
+    assert wait(process.begun[1], "parent", "grandchild") == (3, 2, ["grandchild", "parent"])
     process.finish(process.begun[1])
-    process.runs.waits(process.begun[0], "second", "")
-    process.run(0.0)
-    assert process.works[-1].awaited == ["first"]
+    assert process.works[-1].awaited == ["second", "first"]
 
 
 def test_a_function_for_child_processes_has_slots_only_while_children_are_ready():

@@ -65,10 +65,9 @@ class _Resized(NamedTuple):
 
 
 class _Waits(NamedTuple):
-    """A function waits for a task of this name. "": that wait has ended."""
+    """A function waits for a task of this name. "": one of its waits has ended."""
 
     attempt: Attempt
-    task_id: str
     name: str
 
 
@@ -172,8 +171,10 @@ class RunnerActor(Actor[RunnerMessage]):
 
     def _note(self, message: _Waits | _Reporter | _ForeignWait) -> None:
         assert self._tasks is not None
-        if isinstance(message, _Waits):
+        if isinstance(message, _Waits) and message.name:
             self._tasks.waits(*message)
+        elif isinstance(message, _Waits):
+            self._tasks.resumes(message.attempt)
         elif isinstance(message, _ForeignWait):
             # The thread may work for one of the functions, as that of a `ThreadPoolExecutor` does. Then none of them would ever end.
             if not message.stuck:
@@ -227,7 +228,9 @@ class RunnerActor(Actor[RunnerMessage]):
             assert not isinstance(definition, Job)
             execution.on_last_timeout = partial(definition._failed_outside, execution.task)
             invocation.run._on_progress = _Reporter(execution, self.ref)
-            invocation.run._on_wait = partial(self._waits, execution) if execution.options.pool == THREADS else None
+            invocation.run._on_wait = partial(self._waits, execution)
+            execution.wanted = invocation.run._wanted
+            execution.polled = invocation.run._polled
         try:
             self._place_of(invocation).start(execution, invocation, partial(self._ended, execution))
         except Exception as error:  # noqa: BLE001 - for example, the system refused to create a thread
@@ -243,9 +246,9 @@ class RunnerActor(Actor[RunnerMessage]):
     def _ended(self, execution: Execution, ending: Ending) -> None:
         self.ref.send(_Ended(execution, ending))
 
-    def _waits(self, attempt: Attempt, task_id: str, name: str) -> None:
+    def _waits(self, attempt: Attempt, name: str) -> None:
         if not self.ref.started_before_fork:  # the function has forked, and its share is in the parent
-            self.ref.send(_Waits(attempt, task_id, name))
+            self.ref.send(_Waits(attempt, name))
 
     def _waits_elsewhere(self, wait: object, stuck: bool) -> None:
         if not self.ref.started_before_fork:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Final
 
 from coterie.actors.runtime import LightFuture, presence
-from coterie.actors.service.runners.core import FAILURES, STOPPED, Call, Ending, Execution, Source
+from coterie.actors.service.runners.core import STOPPED, Call, Ending, Execution, Source
 from coterie.actors.service.runners.options import TaskOptions
 from coterie.actors.state.ownership import Owned
 from coterie.actors.state.task_commands import Progress, TaskRecord
@@ -34,7 +34,9 @@ class Attempt(Execution):
         self.on_last_timeout: Callable[[str], object] = lambda error: None  # gets the error if a timeout fails the task for good
         self.expires = math.inf  # from then on its function must not be called, in milliseconds since the epoch
         self.since = -math.inf  # when it became QUEUED, and later RUNNING
-        self.waits: dict[str, str] = {}  # {id: name} of the tasks for which its function waits; the latest is last
+        self.waits = 0  # for how many other tasks its function waits
+        self.wanted: Collection[str] = ()  # these two belong to its `Run`, and the function's threads change them
+        self.polled: Collection[str] = ()
         self.noted = False  # the cluster knows that it has begun, or soon will
         self.progress: Progress | None = None  # the latest, until it is sent
         self.progress_at = -math.inf  # when the next may be sent
@@ -63,19 +65,26 @@ class Attempt(Execution):
     def _overrule(self, own: Ending) -> Ending | None:
         runner = self.source.runner
         late = self._now() - self.limit
-        if late < 0 and self.lost.is_set():  # the cluster may refuse any outcome now, so no hook may see one
+        if late < 0:  # once it is lost, the cluster may refuse any outcome, so no hook may see one
+            return STOPPED if self.lost.is_set() else super()._overrule(own)
+        is_cancelled = self.interrupted.done and not self.lost.is_set()
+        if runner.leaving or is_cancelled:
             return STOPPED
-        if late >= 0 or own.ending in FAILURES:
-            is_cancelled = self.interrupted.done and not self.lost.is_set()
-            if runner.leaving or is_cancelled:
-                return STOPPED
-            if runner.ports.signalled():
-                return POSTPONED
-        if late < 0:
-            return super()._overrule(own)
+        if runner.ports.signalled():
+            return POSTPONED
         # Any of several functions may have frozen the process, so the cluster counts a death and not a failure.
         is_blameless = late > FROZE and runner.crowded_until >= self.limit
         return Ending("raised", error=self.timeout_error, cause="frozen" if is_blameless else "")
+
+    def _excuse(self) -> Ending | None:
+        runner = self.source.runner
+        if runner.leaving or self.lost.is_set():
+            return STOPPED
+        return super()._excuse() or (POSTPONED if runner.ports.signalled() else None)
+
+    def waits_behind(self, other: Attempt) -> bool:
+        """Return whether `other` may have begun in the slot that this attempt lends."""
+        return other.token > self.token and (other.task.id in self.wanted or other.task.id in self.polled)
 
     @property
     def timeout_error(self) -> str:

@@ -140,19 +140,23 @@ class Execution(Item):
         This is the only place that decides. The function's thread asks before it tells hooks, spans and signals, and the runner asks at a
         timeout and before it reports. The first question settles the answer for all.
         """
-        verdict = self._settle("first", own)
+        verdict = self._settle("first", partial(self._overrule, own))
         if verdict is None and own.ending in FAILURES:  # a hook may fail after the function has succeeded
-            return self._settle("failure", own)
+            return self._settle("failure", self._excuse)
         return verdict
 
-    def _settle(self, question: str, own: Ending) -> Ending | None:
-        return self._verdicts[question] if question in self._verdicts else self._verdicts.setdefault(question, self._overrule(own))
+    def _settle(self, question: str, answer: Callable[[], Ending | None]) -> Ending | None:
+        return self._verdicts[question] if question in self._verdicts else self._verdicts.setdefault(question, answer())
+
+    def _excuse(self) -> Ending | None:
+        """Return the ending that replaces a failure at this moment, or None."""
+        return STOPPED if self.stopping.done else None  # it was asked to stop, so the error is not its fault
 
     def _overrule(self, own: Ending) -> Ending | None:
         if self.cut_off.done:  # its own grace period decides, and not whether the process happens to wait for another function
             return STOPPED
         if own.ending in FAILURES:
-            return STOPPED if self.stopping.done else None  # it was asked to stop, so the error is not its fault
+            return self._excuse()
         has_obeyed = own.warned and (self.interrupted.done or not self.valid)
         return STOPPED if has_obeyed else None  # it may have left work undone
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import numbers
 import time
+from collections import deque
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from datetime import datetime
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
     from coterie.actors.service.runners.core import Call, Ending
 
 TIMEOUT_MARGIN: Final = 0.1  # seconds before its timeout at which a failure stops waiting for a signal
+MAX_WANTED: Final = 100  # tasks to which a function offers its slot while it waits
 
 
 class _Stopping(Flag):
@@ -67,7 +69,8 @@ class Run:
         self._item = item
         self._call: Call | None = None  # None in a plain call of a task
         self._on_progress: Callable[[Progress], object] = lambda progress: None
-        self._on_wait: Callable[[str, str], object] | None = None  # gets the id and name of an awaited task. No name: the wait has ended
+        self._on_wait: Callable[[str], object] | None = None  # gets the name of a task when a wait for it begins, and "" when it ends
+        self._wanted: deque[str] = deque(maxlen=MAX_WANTED)  # the ids of the latest tasks that it has enqueued or waited for
         self._polled: dict[str, bool] = {}  # {id of an unfinished task that it has looked at: whether that counts as a wait}
         self._judge: Callable[[bool, bool], Ending | None] | None = None  # see `_conclude`
         self._asked: set[bool] = set()  # the values of `raised` that it has judged

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from functools import partial
+from operator import attrgetter
 from typing import Final
 
 import attrs
@@ -26,6 +27,7 @@ from coterie.actors.state.task_commands import CHILDREN, HOOK_PREFIX, LEAVING, T
 from coterie.transport.logs import Log
 
 RETRY_PAUSE: Final = 0.2  # seconds before a command is sent again
+LOOK_AGAIN: Final = 1.0  # seconds between checks whether a function that waits wants further tasks
 RESERVE: Final = 3  # commits: a process takes as many tasks of a short function in reserve as it finishes in this time
 MAX_AHEAD: Final = 128  # tasks of one name in that reserve
 SAMPLE: Final = 16  # attempts after which the reserve is set again
@@ -133,7 +135,8 @@ class Slots:
     def free(self, attempt: Attempt) -> int:
         registration = self.registrations[attempt.task.name]
         pool = attempt.options.pool
-        free = attempt.options.concurrency + self._lent(registration) - len(registration.running)
+        lent = 0 if attempt.assignment.reserved else self._lent(registration)
+        free = attempt.options.concurrency + lent - len(registration.running)
         if pool not in self._sizes or (pool == THREADS and not self.format.shares_threads):
             return free
         return min(free, self._pool_size(pool) - len(self._running[pool]))
@@ -142,14 +145,16 @@ class Slots:
         # With the default of four, the fifth level of a recursion would wait for ever. A `concurrency` of its own has no exception.
         return len(registration.running & self._waiting) if registration.recursive else 0
 
-    def _awaited(self, name: str) -> tuple[str, ...]:
-        """Return the ids of the tasks that may use the lent slots of a name.
+    def _awaited(self, registration: Registration) -> tuple[str, ...]:
+        """Return the ids of the tasks that may borrow a slot, the most urgent first.
 
-        Each function names one task at a time, so that a backlog needs no more threads than its deepest recursion.
+        A function offers nothing while one of its borrowers waits too, and the youngest function goes first.
+        So the threads grow with the depth of a recursion, and not with its width or a backlog.
         """
-        running = {each.task.id for each in self._running[THREADS] if not each.reported}
-        latest = [next(reversed(each.waits.items())) for each in self._waiting if running.isdisjoint(each.waits)]
-        return tuple(sorted(task_id for task_id, its_name in latest if its_name == name))
+        waiting = [each for each in self._waiting if not each.reported]
+        lenders = [each for each in registration.running if each.waits and not any(map(each.waits_behind, waiting))]
+        lenders.sort(key=attrgetter("token", "task.id"), reverse=True)
+        return tuple(task_id for each in lenders for task_id in reversed(tuple(each.wanted)))
 
     def _pool_size(self, pool: str) -> int:
         return self._sizes[pool] + (len(self._waiting) if pool == THREADS else 0)  # the pool of children grows by itself
@@ -157,10 +162,6 @@ class Slots:
     def occupy(self, attempt: Attempt) -> None:
         self.registrations[attempt.task.name].running.add(attempt)
         self._running[attempt.options.pool].add(attempt)
-        self._awaited_may_change(attempt)
-
-    def _awaited_may_change(self, attempt: Attempt) -> None:
-        self.stirred |= self.registrations[attempt.task.name].recursive
 
     def keep(self, attempt: Attempt) -> None:
         """Withhold the slot of a function that outlives its attempt."""
@@ -172,7 +173,6 @@ class Slots:
         registration = self.registrations[attempt.task.name]
         registration.running.remove(attempt)
         self._running[attempt.options.pool].remove(attempt)
-        self._awaited_may_change(attempt)
         if attempt.waits:  # it has polled, and not seen the end
             self.note_waits(attempt)
         if self._kept.pop(attempt, None) is not None or registration.took(now - attempt.since, commit, now):
@@ -227,6 +227,8 @@ class Slots:
             if registration.sending or (pool in busy and pool in resized and not leaving):
                 continue
             work = self._work(registration)
+            if work.lent:
+                self.wake_at = min(self.wake_at, now + LOOK_AGAIN)
             if work == registration.known and (leaving or pool not in resized):
                 continue
             if now < registration.retry_at:
@@ -265,7 +267,7 @@ class Slots:
             overdue=overdue,
             ahead=0 if registration.recursive else registration.ahead,  # a reserve would take the lent slots
             lent=lent,
-            awaited=self._awaited(options.name) if registration.recursive else (),
+            awaited=self._awaited(registration) if registration.recursive else (),
         )
         return work._replace(slots=LEAVING, overdue=(), ahead=0, awaited=()) if self._runner.leaving else self.format.work(work, children)
 

@@ -164,13 +164,15 @@ class TaskRuns:
             self._warned_of_progress = True
             self.log.warning("the progress of tasks is not stored while a node runs version 0.2.0; upgrade all nodes")
 
-    def waits(self, attempt: Attempt, task_id: str, name: str) -> None:
-        """Note that a function waits for a task of this name. "": no longer."""
-        attempt.waits.pop(task_id, None)
-        if name:
-            attempt.waits[task_id] = name
+    def waits(self, attempt: Attempt, name: str) -> None:
+        """Note that a function waits for a task of this name, until `resumes`."""
+        attempt.waits += 1
         self.slots.note_waits(attempt, name)
         self._freed = True
+
+    def resumes(self, attempt: Attempt) -> None:
+        attempt.waits -= 1
+        self.slots.note_waits(attempt)
 
     # -- 4. It may be cancelled or lost, or pass its timeout: OVERDUE, ABANDONED ------------------------------------------------
 

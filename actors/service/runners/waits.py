@@ -6,6 +6,7 @@ made the `TaskResult`.
 
 from __future__ import annotations
 
+import contextlib
 import math
 import threading
 from collections.abc import Callable
@@ -25,6 +26,14 @@ def waiter(maker: Run | None) -> Run | None:
     return None if run is None or run._item.over else run
 
 
+def wants(run: Run | None, task_id: str) -> None:
+    """Note a task that a function may need, and so may lend its slot to."""
+    if run is not None and run._on_wait is not None:
+        with contextlib.suppress(ValueError):
+            run._wanted.remove(task_id)
+        run._wanted.append(task_id)
+
+
 def polled(run: Run | None, task: TaskRecord) -> None:
     """Note that a function has looked at a task.
 
@@ -34,12 +43,15 @@ def polled(run: Run | None, task: TaskRecord) -> None:
         return
     if task.state in ENDED:
         if run._polled.pop(task.id, False):
-            run._on_wait(task.id, "")
+            run._on_wait("")
     elif task.id not in run._polled:
         run._polled[task.id] = False
-    elif not run._polled[task.id] or task.state == "waiting":  # again, since only the latest can get the slot that the function lends
+    elif not run._polled[task.id]:
         run._polled[task.id] = True
-        run._on_wait(task.id, task.name)
+        wants(run, task.id)
+        run._on_wait(task.name)
+    elif task.id not in run._wanted:  # later ones have pushed it out
+        wants(run, task.id)
 
 
 class Wait:
@@ -50,29 +62,31 @@ class Wait:
     """
 
     def __init__(self, run: Run | None, blocks: bool) -> None:
+        self._run = run
         self._on_wait = None if run is None else run._on_wait
         self._foreign = blocks and run is None and threading.current_thread() is not threading.main_thread()
-        self._task_id = ""  # once the wait has begun
+        self._begun = False
 
     def __enter__(self) -> Self:
         return self
 
     def limit(self, until: float) -> float:
         """Return until when to wait now. A task first looks whether it must wait."""
-        return until if self._on_wait is None or self._task_id else -math.inf
+        return until if self._on_wait is None or self._begun else -math.inf
 
     def goes_on(self, task: TaskRecord) -> None:
-        if self._on_wait is not None:
-            self._task_id = task.id
-            self._on_wait(task.id, task.name)
+        wants(self._run, task.id)
+        if self._on_wait is not None and not self._begun:
+            self._begun = True
+            self._on_wait(task.name)
         elif self._foreign and task.state == "waiting":
-            self._task_id = task.id
+            self._begun = True
             for report in tuple(ON_FOREIGN_WAIT):
                 report(self, True)
 
     def __exit__(self, *_: object) -> None:
-        if self._task_id and self._on_wait is not None:
-            self._on_wait(self._task_id, "")
-        elif self._task_id:
+        if self._begun and self._on_wait is not None:
+            self._on_wait("")
+        elif self._begun:
             for report in tuple(ON_FOREIGN_WAIT):
                 report(self, False)

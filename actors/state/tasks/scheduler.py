@@ -92,7 +92,7 @@ class Scheduler:
     # -- tasks for which others wait --------------------------------------------------------------------------------------------
 
     def _start_awaited(self) -> None:
-        """Let awaited tasks overtake the backlog, which may hold up their waiters for ever."""
+        """Let awaited tasks overtake the backlog, which can't start before they end."""
         store = self._store
         for (_, place), waiter in sorted(store.awaiting.items()):
             for task_id in waiter.awaited:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from coterie.actors.service.runners import tasks as task_runs
 from coterie.actors.service.runners.attempts import Attempt
-from coterie.actors.service.runners.core import FAILURES, STOPPED, Ending, Execution, Runner
+from coterie.actors.service.runners.core import STOPPED, Ending, Execution, Runner
 from coterie.actors.service.runners.slots import Slots
 from coterie.actors.service.runners.tasks import TaskRuns
 from coterie.actors.state.commands import Counted
@@ -33,8 +33,7 @@ def death_uses_a_retry() -> Patch:
 
 def failure_during_a_stop_counts() -> Patch:
     """A task uses a retry when the signal for its worker ends its subprocess."""
-    original = Attempt._overrule
-    return Attempt, "_overrule", lambda self, own: None if own.ending in FAILURES and self.valid else original(self, own)
+    return Attempt, "_excuse", lambda self: None
 
 
 # -- 2. An interrupted task runs again, and holds back only its key ---------------------------------------------------------------

@@ -125,7 +125,8 @@ class TaskOrder:
             if _is_spaced(task) and (table.settles_at or self._head_start(table, worker.process)):
                 continue
             here = _running_in(table, worker)
-            own = worker.slots + worker.lent * (task.id in worker.awaited) - sum(each.name == task.name for each in here)
+            lent = worker.lent if worker.lent and task.id in _awaited_in(table, worker.process) else 0
+            own = worker.slots + lent - sum(each.name == task.name for each in here)
             shared = [each for each in here if each.run and worker.pool and each.run.pool == worker.pool]
             if own > 0 and (not worker.pool or len(shared) < table.pools[worker.node, worker.process, worker.pool].slots):
                 promise = "interrupted" if any(table.records[each].deaths for each in self._open) else "idle worker"
@@ -142,9 +143,13 @@ def _is_spaced(task: TaskRecord) -> bool:
 
 
 def _is_awaited(table: TaskTable, task: TaskRecord) -> bool:
-    """Return whether a task has started for a function of its process that waits for it."""
-    worker = table.queues[task.name].workers.get((task.run.node, task.run.process))
-    return worker is not None and task.id in worker.awaited
+    """Return whether a function of its process waits for a task that has started."""
+    return task.id in _awaited_in(table, task.run.process)
+
+
+def _awaited_in(table: TaskTable, process: str) -> set[str]:
+    workers = (worker for queue in table.queues.values() for worker in queue.workers.values())
+    return {task_id for worker in workers if worker.process == process for task_id in worker.awaited}
 
 
 def _running_in(table: TaskTable, worker: Worker) -> list[TaskRecord]:

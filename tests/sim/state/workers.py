@@ -271,12 +271,13 @@ class Worker:
             function.waits = True
             function.child = child
             self._awaited.add((function.task.name, name))
-            self._tasks.waits(attempt, child, name)
+            attempt.wanted = [child]
+            self._tasks.waits(attempt, name)
             self.thread.when_done(self._checks.end_of(child), proceed)
 
         def proceed(_: LightFuture) -> None:
             function.waits = False
-            self._tasks.waits(attempt, child, "")
+            self._tasks.resumes(attempt)
             self._later(function, function.seconds, self._finish)
 
         self.thread.when_done(stored, wait)

@@ -152,7 +152,7 @@ class _Child:
         confirm = partial(self._confirm, current)
         invocation = Invocation(definition, call, current.item, confirm, partial(self._judge, current), self._logs[call.kind])
         invocation.run._on_progress = partial(self._report, current)
-        invocation.run._on_wait = lambda task_id, name: self._channel.send(Waits(current.token, task_id, bool(name)))
+        invocation.run._on_wait = lambda name: self._channel.send(Waits(current.token, bool(name)))
         waits.IN_CHILD[:] = [invocation.run]
         current.invocation = invocation
         current.pass_on_stop()

@@ -106,7 +106,6 @@ class Waits(NamedTuple):
     """The function begins or ends to wait for the result of another task."""
 
     token: int
-    task_id: str
     waits: bool
 
 

@@ -78,7 +78,7 @@ class _Work:
     invocation: Invocation
     ended: Callable[[Ending], object]
     began: bool = False
-    waits: set[str] = attrs.field(factory=set)  # the ids of the tasks for which it waits
+    waits: int = 0  # how many of its threads wait for the result of another task
 
     def lease(self, held: bool) -> Lease:
         execution = self.execution
@@ -310,7 +310,7 @@ class Pool:
                 work.invocation.run._on_progress(message.progress)
         elif isinstance(message, Waits):
             if work is not None:
-                self._waits(work, message)
+                self._waits(work, message.waits)
         elif isinstance(message, Ready):
             self._ready(member, message)
         elif isinstance(message, CannotStart):
@@ -335,12 +335,9 @@ class Pool:
                 self._free(member)
             self._count()
 
-    def _waits(self, work: _Work, message: Waits) -> None:
+    def _waits(self, work: _Work, waits: bool) -> None:
         with self._lock:
-            if message.waits:
-                work.waits.add(message.task_id)
-            else:
-                work.waits.discard(message.task_id)
+            work.waits += 1 if waits else -1
             self._waited_at = time.monotonic()
             if self._size and len(self._threads) < self._wanted():
                 self._grow()

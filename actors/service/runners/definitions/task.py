@@ -22,6 +22,7 @@ from coterie.actors.runtime.durations import seconds
 from coterie.actors.service.holder import Flag, Item
 from coterie.actors.service.link import Link
 from coterie.actors.service.link.batching import Batcher, Combiner
+from coterie.actors.service.runners import waits
 from coterie.actors.service.runners.definitions import eager_mode, notes, task_spans, wrappers
 from coterie.actors.service.runners.definitions.deferred import Deferred, adefer, defer, refusal
 from coterie.actors.service.runners.definitions.signatures import body_runs, fingerprint, name_of, signature_of
@@ -331,6 +332,7 @@ class Task(Generic[P, R, T]):
         """Create the command, and trace the block that sends it."""
         using = self._using
         arguments, task_id = self.codec().encode(using.first + args, kwargs), using.id or random_id()
+        waits.wants(CURRENT.get(None), task_id)
         if TRACING.refresh():
             return self._traced(task_id, arguments)
         return contextlib.nullcontext(self._created(task_id, arguments, "", self._headers()))
