@@ -214,7 +214,7 @@ class StoreNode:
                 self._ports.log.warning("%s", self._warning(name))
 
     def warnings(self, now: float) -> tuple[str, ...]:
-        """Return a text for each store that has dropped values, or is filling with groups."""
+        """Return a text for each store that drops values, or fills with groups."""
         recent = [name for name, when in self._dropped_at.items() if now < when + WARNING_TIME]
         texts = [self._warning(name) for name in recent if name in self._state.stores]
         texts += [

@@ -61,7 +61,7 @@ class Chord:
         return backend.store(budget).group(key, expires or None, closed_ttl=max(backend.expires or 0, CLOSED_TTL))
 
     def forget(self) -> None:
-        """Give up the chord. Its callback never runs, and its tasks that still end change nothing."""
+        """Give up the chord, so that its callback never runs."""
         self._backend.retried(lambda: self._group().close())
 
     def begin(self, header: Iterable[Any]) -> None:

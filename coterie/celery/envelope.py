@@ -36,7 +36,7 @@ _occasion: Final[contextvars.ContextVar[tuple[str, Counter[str]] | None]] = cont
 
 @contextlib.contextmanager
 def sent_once(occasion: str) -> Iterator[None]:
-    """Give the block's messages the same ids in each process that runs it for `occasion`.
+    """Give the block's messages the same ids whenever it runs for `occasion`.
 
     The cluster then ignores the repeated ones, until a minute after the first is acknowledged.
     """

@@ -50,7 +50,7 @@ class _Guard:
         return None
 
     def _may_start(self, request: Any) -> bool:
-        """Return whether the worker holds a request's message. Otherwise drop the request."""
+        """Return whether the worker holds a request's message. Otherwise drop it."""
         message: Incoming = request.message
         if message.stored is None or message.acknowledged:
             return True
