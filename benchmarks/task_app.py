@@ -30,10 +30,16 @@ def work(label: str, sent: float, seconds: float) -> None:
         time.sleep(seconds)
 
 
-if settings.get("system") in ("celery", "celery-prefork"):
+if settings.get("system") in ("celery", "celery-prefork", "celery-coterie"):
     import celery
 
-    app = celery.Celery("benchmark", broker=f"redis://{settings['redis']}")
+    broker = f"redis://{settings['redis']}"
+    if settings["system"] == "celery-coterie":
+        import coterie.celery.process
+
+        coterie.celery.process.use(coterie.Cluster(**settings["config"]))
+        broker = "coterie://"
+    app = celery.Celery("benchmark", broker=broker)
     app.conf.update(task_acks_late=True, task_reject_on_worker_lost=True, task_ignore_result=True, broker_pool_limit=32)
     enqueue = app.task(work, name="work").delay
 elif settings.get("system") == "dramatiq":

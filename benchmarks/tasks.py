@@ -1,7 +1,7 @@
-"""Runs the same small tasks through coterie, Dramatiq and Celery. `python -m benchmarks.tasks [--systems coterie,dramatiq]`.
+"""Runs the same small tasks through coterie, Dramatiq and Celery. `python -m benchmarks.tasks [--systems A,B] [--rounds 5]`.
 
-Three workers have eight threads each. A producer has sixteen, and each waits for its acknowledgement. coterie runs three nodes.
-With child processes, each worker has two of them instead of threads, and the SIGKILL hits a child.
+Three workers have eight threads each. A producer has sixteen, and each waits for its acknowledgement. coterie runs three nodes,
+which use TLS when they are Celery's broker. With child processes, each worker has two of them instead of threads, and the SIGKILL hits a child.
 The others use one Redis that syncs every write, and need `pip install 'dramatiq[redis]' 'celery[redis]'` and `redis-server`.
 """
 
@@ -27,6 +27,7 @@ from typing import Any, NamedTuple
 
 from benchmarks import common, hosts, rows
 from benchmarks.task_app import CHILDREN, THREADS, VARIABLE
+from coterie.transport.secret import new_secret
 from tests.ports import free_address
 from tests.product.nodes import node_of
 
@@ -34,9 +35,10 @@ APP = "benchmarks.task_app"
 TASKS = 10_000
 SINGLES = 100  # tasks that find the queue idle
 PRODUCERS = 16
+FILLERS = 64  # threads that enqueue the backlog
 PATIENCE = 30.0  # seconds for the task of a killed worker to start again
 TITLES = {"celery": "Celery, Redis", "dramatiq": "Dramatiq, Redis", "coterie": "coterie, three nodes"}
-TITLES |= {"celery-prefork": "Celery's prefork pool", "coterie-children": "coterie, process=True"}
+TITLES |= {"celery-coterie": "Celery, coterie", "celery-prefork": "Celery's prefork pool", "coterie-children": "coterie, process=True"}
 WORKERS = {
     "celery": ("celery", "--app", APP, "worker", "--pool", "threads", "--concurrency", str(THREADS), "--hostname", "w{number}"),
     "dramatiq": ("dramatiq", APP, "--processes", "1", "--threads", str(THREADS)),
@@ -44,6 +46,8 @@ WORKERS = {
     "celery-prefork": ("celery", "--app", APP, "worker", "--pool", "prefork", "--concurrency", str(CHILDREN), "--hostname", "w{number}"),
     "coterie-children": (APP,),
 }
+WORKERS["celery-coterie"] = WORKERS["celery"]
+WITH_CHILDREN = ("celery-prefork", "coterie-children")
 
 
 class Start(NamedTuple):
@@ -60,12 +64,14 @@ class Figures(NamedTuple):
         cpu_ms: Processor time of all processes for one of these tasks.
         start_ms: Median time from the call of enqueue to the start, on an idle queue.
         rerun: Seconds from the SIGKILL of a worker until its task starts again. None: not within the patience.
+        drain: Tasks per second out of a backlog, which grew while the workers were paused. 0: not measured.
     """
 
     rate: float
     cpu_ms: float
     start_ms: float
     rerun: float | None
+    drain: float
 
 
 class Starts:
@@ -116,6 +122,19 @@ def produce(scale: float, pids: Callable[[], set[int]], only_rate: bool) -> Figu
     many = starts.wait("many", count * PRODUCERS)
     used, took = hosts.processor_seconds(processes) - used, max(start.at for start in many) - began
 
+    drain = 0.0
+    if not only_rate and application.settings["system"] not in WITH_CHILDREN:
+        workers = {start.pid for start in starts.wait("warm", sent)}
+        for pid in workers:
+            os.kill(pid, signal.SIGSTOP)
+        with ThreadPoolExecutor(FILLERS) as pool:
+            list(pool.map(send, ["backlog"] * count * PRODUCERS))
+        began = time.monotonic()
+        for pid in workers:
+            os.kill(pid, signal.SIGCONT)
+        backlog = starts.wait("backlog", count * PRODUCERS)
+        drain = len(backlog) / (max(start.at for start in backlog) - began)
+
     rerun = None
     if not only_rate:
         send("slow", seconds=5.0)
@@ -123,7 +142,7 @@ def produce(scale: float, pids: Callable[[], set[int]], only_rate: bool) -> Figu
         killed = time.monotonic()
         with contextlib.suppress(TimeoutError):
             rerun = starts.wait("slow", 2, patience(scale))[1].at - killed
-    return Figures(len(many) / took, 1e3 * used / len(many), 1e3 * latency, rerun)
+    return Figures(len(many) / took, 1e3 * used / len(many), 1e3 * latency, rerun, drain)
 
 
 def patience(scale: float) -> float:
@@ -134,7 +153,7 @@ def producer(scale: float) -> None:
     """Run in a process of its own, which reads the ids of the others from its input."""
     application, others = importlib.import_module(APP), json.loads(input())
     directories = [Path(each) for each in others["directories"]]
-    with application.app if directories else contextlib.nullcontext():
+    with application.app if application.settings["system"].startswith("coterie") else contextlib.nullcontext():
         figures = produce(
             scale, lambda: hosts.with_descendants([os.getpid(), *others["pids"], *map(node_of, directories)]), others["only_rate"]
         )
@@ -154,7 +173,10 @@ def measure(system: str, scale: float, only_rate: bool = False, imports: Path | 
         log = stack.enter_context((home / "log").open("wb"))
         settings: dict[str, Any] = {"system": system, "starts": str(home / "starts"), "redis": free_address()}
         configs = hosts.three_hosts(home)
-        directories = [config["data_dir"] for config in configs] if system.startswith("coterie") else []
+        if system == "celery-coterie":
+            secret = new_secret()
+            configs = [config | {"secret": secret} for config in configs]
+        directories = [config["data_dir"] for config in configs] if "coterie" in system else []
         pids: list[int] = []
 
         def environment(config: dict[str, Any]) -> dict[str, str]:
@@ -206,12 +228,31 @@ def _wait_for_port(host: str, port: int) -> None:
 
 def installed(system: str) -> bool:
     package = system.partition("-")[0]
+    if system == "celery-coterie":
+        return importlib.util.find_spec(package) is not None
     return package == "coterie" or all([shutil.which("redis-server"), *map(importlib.util.find_spec, (package, "redis"))])
 
 
 def in_children(found: dict[str, Figures]) -> list[rows.Row]:
     ours, peer = found.get("coterie-children"), found.get("celery-prefork")
     return [rows.ratio("tasks in child processes", ours.rate, "/s", "Celery's prefork pool", peer.rate, 1.0)] if ours and peer else []
+
+
+def as_broker(found: dict[str, Figures]) -> list[rows.Row]:
+    ours, peer = found.get("celery-coterie"), found.get("celery")
+    if not (ours and peer):
+        return []
+    return [
+        rows.ratio("Celery's tasks", ours.rate, "/s", "on Redis", peer.rate, 1.0),
+        rows.ratio("Celery's backlog", ours.drain, "/s", "on Redis", peer.drain, 2.0),
+        rows.ratio("Celery's delay to start, p50", ours.start_ms, "ms", "on Redis", peer.start_ms, 1.7, at_least=False),
+    ]
+
+
+def medians(rounds: list[Figures]) -> Figures:
+    """Return the median of each figure, or None for one that a round lacks."""
+    found: list[Any] = [None if None in each else statistics.median(each) for each in zip(*rounds, strict=True)]
+    return Figures(*found)
 
 
 def targets(found: dict[str, Figures], waited: float) -> list[rows.Row]:
@@ -232,6 +273,7 @@ def targets(found: dict[str, Figures], waited: float) -> list[rows.Row]:
 def main() -> None:
     parser = common.parser()
     parser.add_argument("--systems", type=lambda text: text.split(","), default=list(TITLES))
+    parser.add_argument("--rounds", type=int, default=1, help="the systems take turns, and the figures are medians")
     options = parser.parse_args()
     if unknown := set(options.systems) - set(TITLES):
         parser.error(f"unknown systems {sorted(unknown)}: give some of {', '.join(TITLES)}")
@@ -239,16 +281,19 @@ def main() -> None:
         producer(options.scale)
         return
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that no worker is left
-    found = {system: measure(system, options.scale) for system in options.systems if installed(system)}
+    systems = [system for system in options.systems if installed(system)]
+    rounds = [{system: measure(system, options.scale) for system in systems} for _ in range(max(1, options.rounds))]
+    found = {system: medians([each[system] for each in rounds]) for system in systems}
     waited = patience(options.scale)
-    table = [["tasks", "per second", "processor time each", "enqueue to start", "runs again after SIGKILL"]]
+    table = [["tasks", "per second", "out of a backlog", "processor time each", "enqueue to start", "runs again after SIGKILL"]]
     for system in options.systems:
         if (one := found.get(system)) is None:
             table.append([TITLES[system], "not installed"])
             continue
         rerun = f"not within {waited:g} s" if one.rerun is None else f"{one.rerun:.2f} s"
-        table.append([TITLES[system], rows.number(one.rate), f"{one.cpu_ms:.2f} ms", f"{one.start_ms:.1f} ms", rerun])
-    rows.report(targets(found, waited) + in_children(found), table)
+        drain = rows.number(one.drain) if one.drain else ""
+        table.append([TITLES[system], rows.number(one.rate), drain, f"{one.cpu_ms:.2f} ms", f"{one.start_ms:.1f} ms", rerun])
+    rows.report(targets(found, waited) + in_children(found) + as_broker(found), table)
 
 
 if __name__ == "__main__":

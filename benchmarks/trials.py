@@ -38,7 +38,7 @@ SYSTEMS: Final = (
 )
 TRIALS: Final = (
     System("service", ("benchmarks.service", "--json")),
-    System("tasks", ("benchmarks.tasks",)),
+    System("tasks", ("benchmarks.tasks",), seconds=600.0),
     System("reads", ("benchmarks.reads",)),
     System("maps", ("benchmarks.maps",)),
     System("cache", ("benchmarks.cache",)),
