@@ -37,7 +37,9 @@ class Worker(Node):
 
     def _template(self) -> Template | None:
         has_current_clients = (self.source / "tests/chaos/forked.py").exists()
-        return template("tests.chaos.forked", self.source) if has_current_clients else None
+        if self.program != Worker.program or not has_current_clients:
+            return None
+        return template("tests.chaos.forked", self.source)
 
     def _node_process(self) -> int:
         return 0
