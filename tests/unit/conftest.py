@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
-from collections.abc import Callable
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import pytest
 
 from coterie import cli
+from coterie.actors.maintenance import check
+from tests.product.commands import MODULE
+from tests.product.scripts import start_script
 
 
 class Ran(NamedTuple):
@@ -35,3 +43,20 @@ def clusterctl(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPat
         return Ran(int(ended.value.code or 0), captured.out, captured.err)
 
     return run
+
+
+@pytest.fixture
+def forked_readers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Save the imports of the process that reads a stopped node's files. The tests in `tests/product` start it as usual."""
+
+    @contextlib.contextmanager
+    def forked(module: str, *arguments: str) -> Iterator[Any]:
+        reader = start_script(MODULE, module, *arguments, stderr=sys.__stderr__, cwd=Path.cwd(), node=True)
+        with reader.stdin, reader.stdout:
+            yield reader
+        reader.wait()
+
+    def start(command: list[str], **options: Any) -> Any:
+        return forked(*command[3:]) if command[1:3] == ["-P", "-m"] else subprocess.Popen(command, **options)
+
+    monkeypatch.setattr(check, "subprocess", SimpleNamespace(**vars(subprocess) | {"Popen": start}))

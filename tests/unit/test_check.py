@@ -42,7 +42,7 @@ from coterie.proto.raft_messages import COMMAND, CONFIGURATION, Configuration, L
 from coterie.testing import LocalCluster
 from tests.unit.stored import BLOCKS, ROW, SERVERS, STATE, TERM, add_state, change, command, fingerprints, make, rows
 
-pytestmark = pytest.mark.ci
+pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("forked_readers")]
 
 Change = Callable[[Path], None]
 

@@ -37,7 +37,7 @@ from tests.product.management_world import FakeCluster
 from tests.unit.stored import change, fingerprints, make, rows
 from tests.waiting import eventually
 
-pytestmark = pytest.mark.ci
+pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("forked_readers")]
 
 ANY = "127.0.0.1:0"
 
