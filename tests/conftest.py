@@ -44,7 +44,7 @@ hypothesis.settings.load_profile("coterie")
 @pytest.hookimpl(optionalhook=True)  # of pytest-xdist
 def pytest_xdist_auto_num_workers() -> int:
     """Use more workers than cores, because many tests wait for elections and timeouts."""
-    return (os.cpu_count() or 1) + 4
+    return (os.cpu_count() or 1) + 3
 
 
 def pytest_configure(config: pytest.Config) -> None:

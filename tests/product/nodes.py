@@ -152,7 +152,7 @@ class Node:
         """Return the template that forks this process, or None if it needs a new interpreter."""
         if (self.program, self.source) != (Node.program, Node.source):
             return None
-        return template(self.program, self.source, ord(self.name[-1]) % 3)  # n1, n2 and n3 must not share the hashes of texts
+        return template(self.program, self.source, ord(self.name[-1]) % 2)  # so n2 hashes texts unlike n1 and n3
 
     def _read(self, process: subprocess.Popen[str] | ForkedProcess) -> None:
         assert process.stdout is not None

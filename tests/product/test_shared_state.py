@@ -109,6 +109,7 @@ def test_locks_and_expiring_keys_survive_a_change_of_the_leader() -> None:
             assert isinstance(apply(second, Acquire("l", second.name, second.ref.process, 1, ttl=1.0, wait=False)), Taken)
             left = read(first, "lease", 1.0, consistency="local")
             assert time.monotonic() < began + 30.0, "the node renews its lease at the new leader"
+            time.sleep(0.1)  # between two attempts
         for node in (first, second):
             cluster.wait_until(lambda node=node: [key for key, _ in read(node, "items", "flags")] == ["long"])
 
