@@ -79,7 +79,7 @@ def run(directory: Path, tasks: int, rounds: int, rate: float, seed: int, tell: 
         found = tasks_of(read_notes(cluster.notes))
         figures = check_tasks(found, host.ask("results", wait=DRAINING, labels=list(found)), cluster.kills)
         for host in cluster.nodes:
-            log = host.logs() + host.workers[CELERY].log_path.read_text()
+            log = host.logs()
             assert "Traceback" not in log, f"{host.name}: {log[log.index('Traceback') :][:5000]}"
         figures["faults"] = number
         figures["Celery workers killed"] = len(cluster.kills)

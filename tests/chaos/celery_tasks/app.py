@@ -7,6 +7,7 @@ The id of a task is its label. A worker is named by its process group, which inc
 from __future__ import annotations
 
 import json
+import logging
 import os
 import time
 from pathlib import Path
@@ -67,3 +68,4 @@ def note_commits() -> None:
 if SETTINGS in os.environ:
     process.use(Cluster(Config(**json.loads(os.environ[SETTINGS]))))
     note_commits()
+    logging.getLogger("coterie").setLevel(logging.INFO)  # the node may log through this process

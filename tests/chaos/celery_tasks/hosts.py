@@ -39,13 +39,12 @@ class CeleryWorker(Worker):
         super().__init__(host, CELERY)
         self.pool = pool
         self.kills = kills
-        self.log_path = self.directory / f"{self.name}.celery.log"
 
     def start(self, deadline: float = 60) -> CeleryWorker:
         """Start the process, without waiting until it consumes."""
         command = f"-m celery -A tests.chaos.celery_tasks.app worker -n {self.name}@chaos -P {self.pool} -c {CONCURRENCY}"
         variables = os.environ | {SETTINGS: json.dumps(self.config), "C_FORCE_ROOT": "1"}
-        with self.log_path.open("a") as log:
+        with (self.directory / f"{self.name}.stderr").open("a") as log:
             self.process = subprocess.Popen(
                 [sys.executable, *command.split()], cwd=self.source, env=variables, stdout=log, stderr=log, start_new_session=True
             )
