@@ -12,6 +12,7 @@ from pathlib import Path
 
 from coterie import Cluster
 from tests.celery import shop
+from tests.lines import complete_lines
 from tests.waiting import TIMEOUT, eventually
 
 ROOT = Path(__file__).parents[2]
@@ -51,8 +52,7 @@ class Shop:
         eventually(lambda: self.app.control.ping(limit=1, timeout=0.2), "the worker answers")
 
     def notes(self) -> list:
-        path = self.home / f"{self.name}.notes"
-        return [json.loads(line) for line in path.read_text().split("\n")[:-1]] if path.exists() else []
+        return [json.loads(line) for line in complete_lines(self.home / f"{self.name}.notes")]
 
     def await_note(self, note: object) -> None:
         eventually(lambda: note in self.notes(), f"the note {note!r}")

@@ -24,6 +24,7 @@ from typing import Any, Final
 import pykka
 
 from coterie import CoterieError, Indeterminate, NoQuorum, NotLeader, Overloaded, Publish
+from tests.lines import complete_lines
 
 LISTS: Final = ("list/a", "list/b", "list/c")
 REFUSED: Final = (NoQuorum, NotLeader, Overloaded)  # certainly not carried out
@@ -178,5 +179,5 @@ def left_open(path: str) -> list[tuple[str, str]]:
 
 
 def whole_lines(path: Path) -> list[Any]:
-    """Return the lines of a history; each was written at once, so none is truncated."""
-    return [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
+    """Return the entries of a history."""
+    return [json.loads(line) for line in complete_lines(path)]

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from coterie.actors.service.shared.views import RESOLUTION
+from tests.lines import complete_lines
 
 History = dict[str, list[list[Any]]]  # {kind: [[client, values…], …]}; the rows of one client are in order
 
@@ -21,7 +22,7 @@ History = dict[str, list[list[Any]]]  # {kind: [[client, values…], …]}; the 
 def read_history(paths: Iterable[Path]) -> History:
     history: History = defaultdict(list)
     for path in paths:
-        for line in path.read_text().split("\n")[:-1]:  # the last one may be incomplete
+        for line in complete_lines(path):
             kind, *row = json.loads(line)
             history[kind].append(row)
     return history

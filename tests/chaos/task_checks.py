@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 import attrs
 
 from tests.chaos.task_clients import TTL
+from tests.lines import complete_lines
 
 REPORTING: Final = 2.0  # seconds after the end of a function in which a fault may still keep the cluster from learning of it
 ROUNDING: Final = 0.005  # seconds; due times are milliseconds of another clock
@@ -60,7 +61,7 @@ class Task:
 
 
 def read_tasks(paths: Iterable[Path]) -> list[Task]:
-    notes = [(path.stem, *json.loads(line)) for path in paths for line in path.read_text().split("\n")[:-1]]
+    notes = [(path.stem, *json.loads(line)) for path in paths for line in complete_lines(path)]
     tasks = {label: Task(label, at, *more) for _, kind, label, at, *more in notes if kind == "enqueue"}
     attempts: dict[tuple[str, str, int], Attempt] = {}
     for worker, kind, label, at, *more in notes:

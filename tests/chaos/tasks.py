@@ -27,6 +27,7 @@ from tests.chaos.cluster import ChaosCluster
 from tests.chaos.faults import Draw, Fault, Freeze, Kill
 from tests.chaos.hosts import Host, Worker
 from tests.chaos.task_checks import Outage, check_tasks, read_tasks
+from tests.lines import complete_lines
 
 HOSTS: Final = 3
 FAULTS: Final = (
@@ -56,7 +57,7 @@ class TaskCluster(ChaosCluster):
         self.each(begin, workers)
 
     def acknowledged(self) -> int:
-        lines = (line for path in self.directory.glob("*.tasks") for line in path.read_text().splitlines())
+        lines = (line for path in self.directory.glob("*.tasks") for line in complete_lines(path))
         return len({line.split(",")[1] for line in lines if line.startswith('["acknowledged",')})
 
     def enqueue(self, count: float, seconds: float) -> None:

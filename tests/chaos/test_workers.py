@@ -19,6 +19,7 @@ import pytest
 
 from coterie import Cluster, Config, LeaderChanged, MemberFailed
 from tests.guides.shell import ROOT
+from tests.lines import complete_lines
 from tests.ports import free_address, free_port
 from tests.product.nodes import node_of
 from tests.waiting import eventually
@@ -82,8 +83,7 @@ class Host:
             return None
 
     def lines(self, file: str) -> list[list[str]]:
-        path = self.directory / file
-        return [line.split(" ", 1) for line in path.read_text().splitlines()] if path.exists() else []
+        return [line.split(" ", 1) for line in complete_lines(self.directory / file)]
 
     def kill_worker(self) -> None:
         for worker in list(self.workers())[:1]:

@@ -9,6 +9,7 @@ import pytest
 
 from coterie.proto.command import STATE_TOPIC
 from coterie.testing import LocalCluster, wait_for_tasks
+from tests.lines import complete_lines
 from tests.product.conftest import directory, forked_nodes, services
 from tests.product.services import kill_node
 from tests.waiting import eventually
@@ -60,7 +61,7 @@ def start(services, **settings):
 
 def started(directory):
     file = directory.with_name(directory.name + ".started")
-    return [(name, int(attempt), int(pid)) for name, attempt, pid in map(str.split, file.read_text().splitlines())] if file.exists() else []
+    return [(name, int(attempt), int(pid)) for name, attempt, pid in map(str.split, complete_lines(file))]
 
 
 def test_a_delayed_task_runs_once_although_workers_and_node_restart(directory, services):

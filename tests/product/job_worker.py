@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from coterie import Cluster, CoterieError, JobStatus, Run
+from tests.lines import complete_lines
 from tests.ports import free_port
 from tests.product.nodes import node_of
 from tests.waiting import eventually
@@ -111,8 +112,7 @@ class Hosts:
 
     def calls(self, what: str, name: str | None = None) -> list[dict[str, Any]]:
         """Return the calls so far, in order."""
-        path = self.directory / "calls"
-        lines = path.read_text().splitlines() if path.exists() else []
+        lines = complete_lines(self.directory / "calls")
         return [call for call in map(json.loads, lines) if call["what"] == what and name in (None, call["name"])]
 
     def plan(self, due: int) -> None:

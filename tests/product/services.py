@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from tests.lines import complete_lines
 from tests.product import commands
 from tests.product.nodes import node_of
 from tests.product.scripts import start_script
@@ -211,8 +212,7 @@ def delete_in_one_step(directory: Path | str) -> None:
 
 
 def handled(directory: Path) -> list[list[str]]:
-    file = Path(f"{directory}.handled")
-    return [line.split() for line in file.read_text().splitlines()] if file.exists() else []
+    return [line.split() for line in complete_lines(Path(f"{directory}.handled"))]
 
 
 def clusterctl(*arguments: str) -> str:

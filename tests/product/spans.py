@@ -13,6 +13,8 @@ from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor, SpanExporter, SpanExportResult
 
+from tests.lines import complete_lines
+
 VARIABLE: Final = "COTERIE_TEST_SPANS"  # the directory for the files; a worker traces only if it is set
 
 
@@ -55,7 +57,7 @@ def trace_to_files(node: str) -> trace.Tracer | None:
 
 
 def read(directory: Path, scope: str = "coterie") -> list[dict[str, Any]]:
-    found = [json.loads(line) for path in sorted(directory.glob("*.spans")) for line in path.read_text().splitlines()]
+    found = [json.loads(line) for path in sorted(directory.glob("*.spans")) for line in complete_lines(path)]
     return [span for span in found if scope in ("", span["scope"])]
 
 

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from coterie import Cluster
+from tests.lines import complete_lines
 from tests.ports import free_port
 from tests.product.job_worker import FORKS
 from tests.product.nodes import node_of, pause_process
@@ -71,8 +72,7 @@ class Hosts:
         eventually(lambda: not process.is_alive(), "the worker has ended", within=60)
 
     def calls(self):
-        path = self.directory / "calls"
-        return [tuple(map(int, line.split())) for line in (path.read_text().splitlines() if path.exists() else ())]
+        return [tuple(map(int, line.split())) for line in complete_lines(self.directory / "calls")]
 
     def numbers(self):
         return [number for number, _ in self.calls()]

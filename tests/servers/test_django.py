@@ -19,6 +19,7 @@ import pytest
 from coterie import Cluster
 from coterie.transport.secret import new_secret
 from tests.guides.test_setups import answer
+from tests.lines import complete_lines
 from tests.ports import free_entry, free_port
 from tests.product.nodes import node_of
 from tests.servers.support import output_of, running
@@ -63,8 +64,7 @@ class Project:
 
     def ran(self) -> list[tuple[str, int]]:
         """Return what the functions have noted, with their process ids."""
-        path = self.directory / "ran"
-        return [(line.rsplit(" ", 1)[0], int(line.split()[-1])) for line in path.read_text().splitlines()] if path.exists() else []
+        return [(line.rsplit(" ", 1)[0], int(line.split()[-1])) for line in complete_lines(self.directory / "ran")]
 
     def served(self) -> set[str]:
         """Return the tasks that a worker has named at its start."""
