@@ -84,6 +84,10 @@ class FiveRules:
             self._check_runs_again(ended)
         self._check_one_ending(ended, charged)
 
+    def earlier_attempt_ended(self, task_id: str) -> None:
+        """Note an attempt of an earlier format. Its process recorded no start, so nobody knows whether it has called the function."""
+        self._may_have_begun.add(task_id)
+
     def began(self, function: Function, first: bool) -> None:
         """Check the call of a function. `first`: no attempt of its task has called it."""
         for process in self._world.processes():
@@ -104,6 +108,8 @@ class FiveRules:
             kernel.seen["timeouts just before the call"] += 1
             return
         timed_out = 0 < ended.run.timeout * DRIFT <= min(function.ended_at, ended.process.died_at, kernel.now) - ended.assigned
+        # A process that freezes before it has reported a success looks like one that its function has frozen.
+        timed_out |= not ended.reported and bool(_freezes_at_limit(function, 0.0))
         kernel.require(timed_out or function.ending in ("raised", "rejected"), f"own failure: {ended} uses a retry, but has not failed")
         # The node of a frozen process can't know of the signal.
         if min(function.ended_at, function.limit) > ended.process.worker.leaving_since and not _freezes_at_limit(function, 0.0):

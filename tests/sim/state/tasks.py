@@ -126,6 +126,8 @@ class TaskChecks:
         if self._strict(before.run.token):
             process = self._world.all_processes[before.run.process]
             self._rules.attempt_ended(Ended(before, task, command, process, function, self._assigned[task.id]))
+        elif task.attempt >= before.attempt:  # otherwise the process has handed it back uncalled
+            self._rules.earlier_attempt_ended(task.id)
 
     def _check_handed_over(self, function: Function) -> None:
         """Check that a stopping process gives up a running function only when it is about to end."""
