@@ -77,7 +77,7 @@ def run(directory: Path, tasks: int, rounds: int, rate: float, seed: int, tell: 
         eventually(lambda: not host.ask("messages", states=["delayed", "waiting", "running"]), "all tasks have ended", within=DRAINING)
         assert not host.ask("messages", states=["failed"]), "messages have failed"
         found = tasks_of(read_notes(cluster.notes))
-        figures = check_tasks(found, host.ask("results", wait=DRAINING, labels=list(found)), cluster.kills)
+        figures = check_tasks(found, host.ask("results", wait=DRAINING, labels=list(found)), cluster.kills, cluster.pids_of("gevent"))
         for host in cluster.nodes:
             log = host.logs()
             assert "Traceback" not in log, f"{host.name}: {log[log.index('Traceback') :][:5000]}"

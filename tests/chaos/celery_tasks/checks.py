@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -15,6 +15,7 @@ import attrs
 from tests.chaos.task_checks import REPORTING, ROUNDING
 
 NOTES: Final = "notes"  # the name of the file
+EARLY: Final = 10.0  # seconds before its time at which the broker delivers a delayed task
 
 
 class Note(NamedTuple):
@@ -90,12 +91,15 @@ def tasks_of(notes: Iterable[Note]) -> dict[str, Task]:
     return tasks
 
 
-def check_tasks(tasks: Mapping[str, Task], results: Mapping[str, str], kills: Mapping[int, float]) -> Counter[str]:
+def check_tasks(
+    tasks: Mapping[str, Task], results: Mapping[str, str], kills: Mapping[int, float], with_gevent: Container[int] = ()
+) -> Counter[str]:
     """Return figures, or raise AssertionError.
 
     Args:
         results: What the result backend has for each label.
         kills: The time at which each worker was killed.
+        with_gevent: The workers of that pool. Its timers count from the last turn of the event loop, so they fire early with any broker.
     """
     figures: Counter[str] = Counter()
     for task in tasks.values():
@@ -104,7 +108,8 @@ def check_tasks(tasks: Mapping[str, Task], results: Mapping[str, str], kills: Ma
             assert task.runs and task.runs[-1].ended < math.inf, f"it is lost: {task}"
             assert results[task.label] == result_of(task.label), f"its result is {results[task.label]!r}: {task}"
         for run in task.runs:
-            assert run.started >= task.began + task.countdown - ROUNDING, f"it started early: {task}"
+            allowed = EARLY if run.worker in with_gevent else 0.0
+            assert run.started >= task.began + task.countdown - allowed - ROUNDING, f"it started early: {task}"
             assert task.header is None or run.results == list(map(result_of, task.header)), f"it got other results: {task}"
         for run, following in pairwise(task.runs):
             _check_interrupted(task, run, following, kills.get(run.worker, math.inf))

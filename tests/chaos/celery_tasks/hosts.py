@@ -39,6 +39,7 @@ class CeleryWorker(Worker):
         super().__init__(host, CELERY)
         self.pool = pool
         self.kills = kills
+        self.pids: list[int] = []  # of all its starts
 
     def start(self, deadline: float = 60) -> CeleryWorker:
         """Start the process, without waiting until it consumes."""
@@ -48,6 +49,7 @@ class CeleryWorker(Worker):
             self.process = subprocess.Popen(
                 [sys.executable, *command.split()], cwd=self.source, env=variables, stdout=log, stderr=log, start_new_session=True
             )
+        self.pids.append(self.process.pid)
         return self
 
     def signal(self, number: signal.Signals) -> None:
@@ -94,6 +96,10 @@ class CeleryCluster(ChaosCluster):
     def begin_clients(self, workers: list[Worker], **options: bool) -> None:
         for worker in workers:
             worker.ask("send-begin", seed=next(self.seeds), rate=self.rate / len(self.nodes))
+
+    def pids_of(self, pool: str) -> list[int]:
+        """Return the ids of all Celery workers that have had this pool."""
+        return self.nodes[POOLS.index(pool)].workers[CELERY].pids
 
     def accepted(self) -> int:
         return self.notes.read_text().count('["accepted",')
