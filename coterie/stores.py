@@ -261,7 +261,8 @@ class Group(Generic[T]):
     ```
 
     A full store never drops an open group. `expect` and `add` raise InvalidRequest if the open groups would exceed the budget.
-    You can safely repeat both. A closed group leaves an empty value under its key, so that late parts change nothing.
+    You can safely repeat both. A closed group leaves an empty value under its key, so that late calls change nothing.
+    To use the key for a new group, `delete` it from the store.
     """
 
     def __init__(self, store: Store[T], key: str, ttl: float | None, closed_ttl: float | None) -> None:
@@ -272,8 +273,6 @@ class Group(Generic[T]):
 
     def expect(self, parts: int, *, reason: str = "") -> bool:
         """Set the number of parts, before or after they arrive. Returns like `add`.
-
-        This opens a closed group again, without its parts.
 
         Args:
             reason: Expect these parts in addition. Each reason counts once.

@@ -44,9 +44,7 @@ class ExpireStored(NamedTuple):
 
 
 class ExpectParts(NamedTuple):
-    """Set how many parts a group needs. It replaces a value with this key.
-
-    Returns Counted with the number of missing parts.
+    """Set how many parts a group needs. Returns like `AddPart`.
 
     Attributes:
         reason: The counts of different reasons add up. The group is incomplete until it has a count for the reason "".

@@ -153,6 +153,8 @@ class StoreTable(dict[str, Store]):
     # -- groups -----------------------------------------------------------------------------------------------------------------
 
     def expect(self, command: ExpectParts, index: int) -> Result:
+        if self.value(command.store, command.key) is not None:
+            return NOTHING
         group = self.group(command.store, command.key)
         size = 0 if group is not None and command.reason in group.counts else _size(command.reason)
         opened = self._grow(command, size, index)
@@ -188,7 +190,6 @@ class StoreTable(dict[str, Store]):
         if size and self.size + size > MAX_STORED:
             return self._all_full()
         if is_new:
-            self._remove(name, key, index)
             self[name] = store
             store.groups[key] = Group()
             store.budget = store.budget or command.budget

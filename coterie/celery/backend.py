@@ -144,6 +144,13 @@ class Backend(Storage):
             chords.Chord(self, request.group).add(request, state, result)
 
 
+class _Replies(Backend):
+    """Takes the place of `rpc://`, which keeps no result from one call to the next."""
+
+    def on_task_call(self, producer: Any, task_id: str) -> None:
+        self.forget(task_id)  # the id may be that of an earlier call, whose success would stay
+
+
 def for_rpc(app: Any, url: str | None = None, **more: Any) -> Any:
     """Return the backend for `rpc://`, which is ours if the broker is.
 
@@ -151,7 +158,7 @@ def for_rpc(app: Any, url: str | None = None, **more: Any) -> Any:
     """
     broker = str(next(iter(maybe_list(app.conf.broker_write_url) or ()), "")).partition(";")[0]
     if broker.startswith("coterie://"):
-        return Backend(app=app, url=broker, **more)
+        return _Replies(app=app, url=broker, **more)
     return RPCBackend(app=app, url=url, **more)
 
 

@@ -21,7 +21,7 @@ from kombu.exceptions import EncodeError
 
 from coterie.actors.errors import InvalidRequest, LockLost
 from coterie.actors.state.messages import random_id
-from coterie.celery.envelope import sent_once
+from coterie.celery.envelope import current_occasion, sent_once
 from coterie.celery.storage import Storage
 from coterie.stores import MAX_BUDGET, Group, OpenGroup
 
@@ -65,12 +65,25 @@ class Chord:
         self._backend.retried(lambda: self._group().close())
 
     def begin(self, header: Iterable[Any]) -> None:
-        """Open the group, even if a chord with this id has run before."""
+        """Start a run of the chord, before its header is sent."""
+        self._drop_earlier_run()
         # A header that a generator yields must stay unread, and Celery flattens its results.
         nested = not isinstance(header, _regen) and any(isinstance(each, ResultSet) for each in header)
-        self.expect(int(nested), reason=SHAPE)
         if nested:
+            self.expect(1, reason=SHAPE)
             self._backend.retried(lambda: self._group().add(SHAPE, json.dumps(_shape(header)).encode()))
+
+    def _drop_earlier_run(self) -> None:
+        """Remove the group of an earlier chord with this id, which may have ended or been abandoned."""
+        backend = self._backend
+        key = backend.get_key_for_chord(self._id)
+        # This chord may be a callback that is sent again. The broker then ignores its header, so the parts so far must stay.
+        occasion = current_occasion().encode()
+        if occasion and backend.retried(lambda: backend.get(f"{key}.run")) == occasion:
+            return
+        backend.delete(key)
+        if occasion:
+            backend.set(f"{key}.run", occasion)
 
     def expect(self, parts: int, reason: str = "") -> None:
         self._backend.retried(lambda: self._group().expect(parts, reason=reason))

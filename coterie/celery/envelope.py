@@ -47,6 +47,12 @@ def sent_once(occasion: str) -> Iterator[None]:
         _occasion.reset(token)
 
 
+def current_occasion() -> str:
+    """Return the argument of the surrounding `sent_once`, or ""."""
+    current = _occasion.get()
+    return "" if current is None else current[0]
+
+
 class Outgoing:
     """A message that is being published.
 

@@ -11,6 +11,7 @@ import math
 import sys
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 from coterie.celery.envelope import Incoming
@@ -41,7 +42,9 @@ class _Guard:
         if not isinstance(getattr(request, "message", None), Incoming):
             return self._apply(target, *args, **options)
         if self._tasks_wait:
-            start = _Start(self._may_start, request, target, options["callback"])
+            # The time limit of gevent already runs during the wait.
+            limit = options.get("timeout") or getattr(self._consumer.pool, "timeout", None) or math.inf
+            start = _Start(partial(self._may_start, patience=min(PATIENCE, limit / 10)), request, target, options["callback"])
             return self._apply(start.run, *args, **options | {"accept_callback": start.accept, "callback": start.finish})
         if self._may_start(request):
             return self._apply(target, *args, **options)
@@ -49,13 +52,13 @@ class _Guard:
             self._consumer.call_soon(semaphore.release)  # a call from here would recurse through all prefetched tasks
         return None
 
-    def _may_start(self, request: Any) -> bool:
+    def _may_start(self, request: Any, patience: float = PATIENCE) -> bool:
         """Return whether the worker holds a request's message. Otherwise drop it."""
         message: Incoming = request.message
         if message.stored is None or message.acknowledged:
             return True
         # The tasks that were prefetched beside a dropped one must not block the worker as long again.
-        if message.stored.confirm(0 if message.received < self._dropped_at else PATIENCE):
+        if message.stored.confirm(0 if message.received < self._dropped_at else patience):
             return True
         self._dropped_at = time.monotonic()
         LOG.warning("the task %s[%s] returns to its queue, because this worker may have lost its lease", request.name, request.id)

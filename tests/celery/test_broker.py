@@ -271,6 +271,13 @@ def test_a_client_that_was_paused_drops_the_tasks_that_it_had_prefetched(client_
     assert sorted(shop.notes(), key=str) == [[pause, False], [pause, True], "last", "prefetched"]
 
 
+def test_a_time_limit_of_gevent_does_not_fail_a_task_that_waits_for_its_lease(shop):
+    shop.worker("-P", "gevent", "-c", "2", "--time-limit", "4", "--include", "tests.celery.silent_node")
+    result = shop.tasks["measure"].delay("abc")
+    assert result.get(timeout=TIMEOUT, interval=0.05) == 3
+    assert "returns to its queue" in shop.log()
+
+
 def test_without_prefetch_a_worker_holds_one_task_and_a_cold_shutdown_returns_it(shop):
     if not hasattr(shop.app.conf, "worker_disable_prefetch"):
         pytest.skip("this version of Celery has no --disable-prefetch")
@@ -450,10 +457,20 @@ def test_results_for_rpc_take_no_room_from_tasks(shop, cluster):
     assert celery.Celery(broker="memory://", backend="rpc://", set_as_current=False).backend.as_uri() == "rpc://"
 
 
+def test_rpc_gives_a_reused_id_its_new_result(shop):
+    app = celery.Celery(broker=f"coterie:///{shop.name}", backend="rpc://", set_as_current=False)
+    for value in ("first", "second"):
+        result = app.send_task("measure", task_id="report-7")
+        assert result.state == "PENDING"
+        app.backend.mark_as_done("report-7", value)
+        assert result.get(timeout=TIMEOUT) == value
+
+
 def test_a_callback_is_enqueued_once_if_its_sender_dies_before_it_closes_the_chord(shop, monkeypatch):
     app = celery.Celery(broker=f"coterie:///{shop.name}", backend=f"coterie:///{shop.name}", set_as_current=False)
     request = Context(id="last", group="header", group_index=0, chord=app.signature("note", task_id="callback"))
     for run in (1, 2):  # the same chord can be sent again
+        app.backend.apply_chord(("header", []), request.chord)
         app.backend.set_chord_size("header", 1)
         with monkeypatch.context() as patch, pytest.raises(SystemExit):
             patch.setattr(stores.Group, "close", lambda _: sys.exit())

@@ -17,7 +17,7 @@ from click.testing import CliRunner
 from kombu.exceptions import EncodeError
 
 from coterie import NoQuorum, stores
-from coterie.celery import command, process
+from coterie.celery import chords, command, process
 from coterie.testing import LocalCluster
 from tests.waiting import TIMEOUT, eventually
 
@@ -107,6 +107,26 @@ def test_a_chord_sends_its_callback_once_although_each_task_runs_twice(app):
     assert [list(request.args) for request in app.sent[6:]] == [[[0, 1, 2, 3, 4, 5]]]
 
 
+def test_a_chord_with_the_id_of_an_abandoned_one_gets_only_its_own_results(app):
+    chord([app.step.s(), app.step.s()], app.step.s()).set(task_id="nightly").delay()
+    finish(app, app.sent[0], "old")
+    chord([app.step.s(), app.step.s()], app.step.s()).set(task_id="nightly").delay()
+    finish(app, app.sent[2], "first")
+    finish(app, app.sent[3], "second")
+    assert [list(request.args) for request in app.sent[4:]] == [[["first", "second"]]]
+
+
+def test_a_repeated_task_that_extends_a_finished_chord_does_not_open_it(app):
+    chord([app.step.s()])(app.step.s())
+    request = app.sent[0]
+    finish(app, request, 1)
+    app.backend.set_chord_size(request.group, 1)
+    app.backend.add_to_chord(request.group, app.AsyncResult("added"))
+    finish(app, request, 1)
+    assert len(app.sent) == 2
+    assert chords.open_chords(app.backend) == {}
+
+
 def test_the_next_worker_sends_the_callback_if_the_last_one_dies_first(app):
     chord([app.step.s()])(app.step.s())
     send, app.amqp.send_task_message = app.amqp.send_task_message, lambda *_, **__: sys.exit()
@@ -115,6 +135,20 @@ def test_the_next_worker_sends_the_callback_if_the_last_one_dies_first(app):
     app.amqp.send_task_message = send
     finish(app, app.sent[0], 2)
     assert [list(request.args) for request in app.sent[1:]] == [[[1]]]
+
+
+def test_a_callback_that_is_a_chord_keeps_its_parts_when_it_is_sent_again(app, monkeypatch):
+    second = chord([app.step.si(), app.step.si()], app.step.s())
+    second.freeze()
+    chord([app.step.s()], second).delay()
+    with monkeypatch.context() as patch, pytest.raises(SystemExit):
+        patch.setattr(stores.Group, "close", lambda _: sys.exit())
+        finish(app, app.sent[0], 0)
+    finish(app, app.sent[1], 1)
+    finish(app, app.sent[0], 0)
+    del app.sent[3:]  # our broker ignores the repeated messages
+    finish(app, app.sent[2], 2)
+    assert [list(request.args) for request in app.sent[3:]] == [[[1, 2]]]
 
 
 def test_an_outage_that_stops_both_the_callback_and_its_error_does_not_close_the_chord(app, monkeypatch):

@@ -109,6 +109,8 @@ def test_a_group_counts_each_part_and_each_reason_once(node):
     node.do(PutStored("s", "g", b"", BUDGET))
     assert node.do(AddPart("s", "g", "r", b"", BUDGET)) == NOTHING
     assert parts(node) is None
+    assert node.do(ExpectParts("s", "g", "", 3, BUDGET)) == NOTHING
+    node.do(DeleteStored("s", "g"))
     assert node.do(ExpectParts("s", "g", "", 3, BUDGET)) == Counted(3)
 
 
