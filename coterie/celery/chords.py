@@ -74,7 +74,7 @@ class Chord:
             self._backend.retried(lambda: self._group().add(SHAPE, json.dumps(_shape(header)).encode()))
 
     def _drop_earlier_run(self) -> None:
-        """Remove the group of an earlier chord with this id, which may have ended or been abandoned."""
+        """Remove the group of an earlier chord with this id, ended or abandoned."""
         backend = self._backend
         key = backend.get_key_for_chord(self._id)
         # This chord may be a callback that is sent again. The broker then ignores its header, so the parts so far must stay.

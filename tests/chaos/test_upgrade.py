@@ -55,7 +55,7 @@ def earlier(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def with_current_clients(root: Path) -> Path:
     shutil.copytree(Path(__file__).parent, root / "tests" / "chaos", dirs_exist_ok=True, ignore=shutil.ignore_patterns("__pycache__"))
-    for path in ("tests/product/template.py", "tests/product/preload.py"):
+    for path in ("tests/lines.py", "tests/product/template.py", "tests/product/preload.py"):
         shutil.copy(Node.source / path, root / path)
     return root
 
