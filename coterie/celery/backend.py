@@ -148,7 +148,8 @@ class _Replies(Backend):
     """Takes the place of `rpc://`, which keeps no result from one call to the next."""
 
     def on_task_call(self, producer: Any, task_id: str) -> None:
-        self.forget(task_id)  # the id may be that of an earlier call, whose success would stay
+        self._cache.pop(task_id, None)
+        self.drop_earlier(self.get_key_for_task(task_id))  # its success would stay
 
 
 def for_rpc(app: Any, url: str | None = None, **more: Any) -> Any:

@@ -21,13 +21,12 @@ from kombu.exceptions import EncodeError
 
 from coterie.actors.errors import InvalidRequest, LockLost
 from coterie.actors.state.messages import random_id
-from coterie.celery.envelope import current_occasion, sent_once
+from coterie.celery.envelope import sent_once
 from coterie.celery.storage import Storage
 from coterie.stores import MAX_BUDGET, Group, OpenGroup
 
 LOG: Final = logging.getLogger("coterie.celery")
 SHAPE: Final = "shape"  # the part with the ids of a header that has nested groups, as nested lists
-CLOSED_TTL: Final = 86_400  # seconds for which a chord that has ended ignores repeated tasks, however soon results expire
 
 Shape = list["str | Shape"]
 
@@ -58,7 +57,7 @@ class Chord:
         backend = self._backend
         expires = backend.app.conf.get("result_chord_expires")  # Celery has it from 5.7 on
         key = backend.get_key_for_chord(self._id)
-        return backend.store(budget).group(key, expires or None, closed_ttl=max(backend.expires or 0, CLOSED_TTL))
+        return backend.store(budget).group(key, expires or None, closed_ttl=backend.repeat_ttl)
 
     def forget(self) -> None:
         """Give up the chord, so that its callback never runs."""
@@ -66,24 +65,12 @@ class Chord:
 
     def begin(self, header: Iterable[Any]) -> None:
         """Start a run of the chord, before its header is sent."""
-        self._drop_earlier_run()
+        self._backend.drop_earlier(self._backend.get_key_for_chord(self._id))  # one with this id may have ended or been abandoned
         # A header that a generator yields must stay unread, and Celery flattens its results.
         nested = not isinstance(header, _regen) and any(isinstance(each, ResultSet) for each in header)
         if nested:
             self.expect(1, reason=SHAPE)
             self._backend.retried(lambda: self._group().add(SHAPE, json.dumps(_shape(header)).encode()))
-
-    def _drop_earlier_run(self) -> None:
-        """Remove the group of an earlier chord with this id, ended or abandoned."""
-        backend = self._backend
-        key = backend.get_key_for_chord(self._id)
-        # This chord may be a callback that is sent again. The broker then ignores its header, so the parts so far must stay.
-        occasion = current_occasion().encode()
-        if occasion and backend.retried(lambda: backend.get(f"{key}.run")) == occasion:
-            return
-        backend.delete(key)
-        if occasion:
-            backend.set(f"{key}.run", occasion)
 
     def expect(self, parts: int, reason: str = "") -> None:
         self._backend.retried(lambda: self._group().expect(parts, reason=reason))

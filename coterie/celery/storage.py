@@ -16,6 +16,7 @@ from kombu.utils.functional import retry_over_time
 
 from coterie.actors.runtime import arguments
 from coterie.actors.state.store_commands import MAX_CONTENT
+from coterie.celery.envelope import current_occasion
 from coterie.celery.process import UNAVAILABLE, cluster, namespace
 from coterie.stores import MAX_BUDGET, Store
 
@@ -25,6 +26,7 @@ LOG: Final = logging.getLogger("coterie.celery")
 STORE: Final = "celery-results"
 OPTIONS: Final = "result_backend_transport_options"
 BUDGET: Final = 128 << 20
+REPEAT_TTL: Final = 86_400
 
 
 class Storage(KeyValueStoreBackend):
@@ -33,6 +35,7 @@ class Storage(KeyValueStoreBackend):
     Attributes:
         budget: Bytes for results, and as many again for open chords.
         max_size: Bytes of one encoded result.
+        repeat_ttl: Seconds for which a chord recognizes repeated tasks, however soon results expire.
     """
 
     key_t = staticmethod(bytes_to_str)
@@ -48,6 +51,7 @@ class Storage(KeyValueStoreBackend):
         self.retry_policy = {**KeyValueStoreBackend.retry_policy, **self.options.get("retry_policy", {})}
         failure_expires = self.app.conf.get("result_failure_expires")
         self.failure_expires = self.expires if failure_expires is None else self.prepare_expires(failure_expires)
+        self.repeat_ttl: float = max(self.expires or 0, REPEAT_TTL)
         self._name = namespace(urlsplit(url or "").path, {}) + STORE  # Celery applies `global_keyprefix` itself
         self.thread_safe = True
 
@@ -95,6 +99,17 @@ class Storage(KeyValueStoreBackend):
 
     def delete(self, key: str) -> None:
         self.retried(lambda: self.store().delete(key))
+
+    def drop_earlier(self, key: str) -> None:
+        """Delete what an earlier call with the same id has left under a key."""
+        # This call may be a chord's callback that is sent again. The broker then ignores it, so what the first one has stored must stay.
+        occasion = current_occasion().encode()
+        marker = f"{key}.run"
+        if occasion and self.retried(lambda: self.get(marker)) == occasion:
+            return
+        self.delete(key)
+        if occasion:
+            self.retried(lambda: self.store().put(marker, occasion, self.repeat_ttl))
 
     def _store_result(self, task_id: str, result: Any, state: str, traceback: str | None = None, request: Any = None, **_: Any) -> Any:
         meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)

@@ -479,6 +479,19 @@ def test_a_callback_is_enqueued_once_if_its_sender_dies_before_it_closes_the_cho
         assert shop.counts() == {"waiting": run}
 
 
+def test_rpc_keeps_the_result_of_a_callback_that_is_sent_again(shop, monkeypatch):
+    app = celery.Celery(broker=f"coterie:///{shop.name}", backend="rpc://", set_as_current=False)
+    request = Context(id="last", group="header", group_index=0, chord=app.signature("note", task_id="callback"))
+    app.backend.apply_chord(("header", []), request.chord)
+    app.backend.set_chord_size("header", 1)
+    with monkeypatch.context() as patch, pytest.raises(SystemExit):
+        patch.setattr(stores.Group, "close", lambda _: sys.exit())
+        app.backend.mark_as_done("last", 1, request)
+    app.backend.mark_as_done("callback", "total")
+    app.backend.mark_as_done("last", 1, request)
+    assert app.AsyncResult("callback").result == "total"
+
+
 def test_polling_finds_a_reply_that_an_idle_consumer_has_got(shop):
     """A subclass of Celery's RPCBackend keeps its consumer after `get`, and polls for `state`."""
     with shop.app.connection() as idle, shop.app.connection() as polling, idle.Consumer([Queue("replies")], no_ack=True):

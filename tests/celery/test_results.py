@@ -137,7 +137,8 @@ def test_the_next_worker_sends_the_callback_if_the_last_one_dies_first(app):
     assert [list(request.args) for request in app.sent[1:]] == [[[1]]]
 
 
-def test_a_callback_that_is_a_chord_keeps_its_parts_when_it_is_sent_again(app, monkeypatch):
+def test_a_callback_that_is_a_chord_keeps_its_parts_when_it_is_sent_again(monkeypatch):
+    app = create({"result_expires": 0.2})
     second = chord([app.step.si(), app.step.si()], app.step.s())
     second.freeze()
     chord([app.step.s()], second).delay()
@@ -145,6 +146,7 @@ def test_a_callback_that_is_a_chord_keeps_its_parts_when_it_is_sent_again(app, m
         patch.setattr(stores.Group, "close", lambda _: sys.exit())
         finish(app, app.sent[0], 0)
     finish(app, app.sent[1], 1)
+    eventually(lambda: app.AsyncResult(app.sent[1].id).state == "PENDING")
     finish(app, app.sent[0], 0)
     del app.sent[3:]  # our broker ignores the repeated messages
     finish(app, app.sent[2], 2)
