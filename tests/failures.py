@@ -13,6 +13,7 @@ from typing import Final
 import pytest
 
 from tests.levels import PURE, folder_of
+from tests.product.commands import PRINTED
 
 LOG_SUFFIXES: Final = (".log", ".stderr")
 MOST_FILES: Final = 12
@@ -21,6 +22,7 @@ CLOCK_STEP: Final = 0.05  # seconds by which the time of a file may lag
 
 _began = pytest.StashKey[float]()
 _directory = pytest.StashKey[Path]()
+_earlier_log = pytest.StashKey[str]()  # of the tests of one file, which may share a cluster
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -46,12 +48,19 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
 def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     report = yield
     began = item.stash.setdefault(_began, call.start)
+    file = item.getparent(pytest.Module) or item
     if report.failed and call.excinfo is not None:
         if seeds := "\n".join(_seeds(call.excinfo.value)):
             report.sections.append(("Seed", seeds))
         if _directory in item.config.stash:
             for path in _logs(item.config.stash[_directory], since=began - CLOCK_STEP):
                 report.sections.append((f"End of {path}", _end_of(path)))
+        if printed := [line for when, line in tuple(PRINTED) if when >= began]:
+            report.sections.append(("Latest output of programs", "\n".join(printed)))
+        if earlier := file.stash.get(_earlier_log, ""):
+            report.sections.append(("End of the log of earlier tests in this file", earlier))
+    if call.when == "teardown" and report.caplog:
+        file.stash[_earlier_log] = f"{file.stash.get(_earlier_log, '')}{report.caplog}\n"[-MOST_BYTES:]
     return report
 
 

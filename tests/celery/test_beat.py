@@ -55,6 +55,7 @@ class Replica:
         self._thread.shutdown()
 
 
+@pytest.mark.smoke
 def test_the_next_beat_continues_where_the_last_one_ended(cluster, tmp_path, monkeypatch):
     monkeypatch.setattr(beat, "PATIENCE", 0)
     now, sent = [datetime(2030, 1, 1, tzinfo=UTC)], []

@@ -7,6 +7,8 @@ import signal
 import subprocess
 import sys
 import threading
+import time
+from collections import deque
 from collections.abc import Callable
 from pathlib import Path
 
@@ -16,6 +18,7 @@ from tests.product.template import ForkedProcess
 ROOT = Path(__file__).parents[2]
 CLI = "coterie.cli"  # for `ForkedNode`
 CLUSTERCTL = str(Path(sys.executable).parent / "coterie")
+PRINTED: deque[tuple[float, str]] = deque(maxlen=300)  # the latest lines of all programs, for the report of a failed test
 
 MODULE = (
     "import runpy, sys; sys.stdout.reconfigure(line_buffering=True); runpy.run_module(sys.argv.pop(1), run_name='__main__', alter_sys=True)"
@@ -67,6 +70,7 @@ class Program:
     def _read(self) -> None:
         assert self.process.stdout is not None
         for line in self.process.stdout:
+            PRINTED.append((time.time(), f"[{self.process.pid}] {line.rstrip()}"))
             with self._changed:
                 self.lines.append(line.rstrip("\n"))
                 self._changed.notify_all()

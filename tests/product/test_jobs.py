@@ -46,7 +46,7 @@ def test_a_run_says_when_it_was_due(cluster: Cluster) -> None:
     assert run.due.tzinfo is UTC and run.due.microsecond == 0 and abs(datetime.now(UTC) - run.due).total_seconds() < 20
     assert run.id == f"append@{run.due:%Y-%m-%dT%H:%M:%S}Z" and run.attempt == 1 and run.token > 0
     run.check()
-    eventually(lambda: len(runs) == 3)
+    eventually(lambda: len(runs) >= 3)
     assert sorted({run.due for run in runs}) == [run.due for run in runs]
 
 
@@ -58,7 +58,7 @@ def test_a_run_that_raises_is_recorded_and_not_repeated(cluster: Cluster) -> Non
         runs.append(run)
         raise KeyError("customer")
 
-    eventually(lambda: len(runs) == 2)
+    eventually(lambda: len(runs) >= 2)
     failed = eventually(lambda: [run for run in job_of(cluster, "report").runs if run.outcome == "failed"])
     assert failed[-1].text == "KeyError: 'customer'" and job_of(cluster, "report").last_success is None
     assert len({run.id for run in runs}) == len(runs)

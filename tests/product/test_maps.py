@@ -351,12 +351,13 @@ def test_a_watch_begins_with_the_map_and_continues_with_every_change(flags: Map[
         first = next(changes)
         assert isinstance(first, Snapshot) and dict(first.values) == {"a": Flag(True)} and first.revision >= before
         there = three["n2"].map(flags.name, Flag)
-        put = there.put("b", Flag(False), ttl=0.3)
         there.delete("a")
+        put = there.put("b", Flag(False), ttl=0.3)
+        deleted = next(changes)
+        assert isinstance(deleted, Deleted) and deleted.key == "a" and first.revision < deleted.revision < put
         assert next(changes) == Put("b", Flag(False), put)
-        deleted, expired = next(changes), next(changes)
-        assert isinstance(deleted, Deleted) and deleted.key == "a" and deleted.revision > put
-        assert isinstance(expired, Expired) and expired.key == "b" and expired.revision > deleted.revision
+        expired = next(changes)
+        assert isinstance(expired, Expired) and expired.key == "b" and expired.revision > put
         assert changes.get(timeout=0.05) is None
     assert list(changes) == []
 
