@@ -149,7 +149,7 @@ class _Replies(Backend):
 
     def on_task_call(self, producer: Any, task_id: str) -> None:
         self._cache.pop(task_id, None)
-        self.drop_earlier(self.get_key_for_task(task_id))  # its success would stay
+        self.drop_earlier(self.get_key_for_task(task_id))  # or `get` would return the result of an earlier call with this id
 
 
 def for_rpc(app: Any, url: str | None = None, **more: Any) -> Any:

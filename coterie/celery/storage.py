@@ -26,7 +26,7 @@ LOG: Final = logging.getLogger("coterie.celery")
 STORE: Final = "celery-results"
 OPTIONS: Final = "result_backend_transport_options"
 BUDGET: Final = 128 << 20
-REPEAT_TTL: Final = 86_400
+REPEAT_TTL: Final = 86_400  # least seconds for which a chord remembers that it has sent its callback
 
 
 class Storage(KeyValueStoreBackend):

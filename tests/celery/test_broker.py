@@ -256,7 +256,7 @@ def test_a_clients_message_stays_while_it_lives_and_returns_after_its_ttl(client
 )
 def test_a_client_that_was_paused_drops_the_tasks_that_it_had_prefetched(client_shop, home, pool):
     shop, pause = client_shop, f"pause {pool}"
-    worker = shop.worker("-P", pool, "-c", "2" if pool == "gevent" else "1", "--without-gossip")  # remote control takes one greenlet
+    worker = shop.worker("-P", pool, "-c", "1", "--without-gossip")
     shop.tasks["hold"].delay(pause)
     shop.await_note([pause, False])
     shop.tasks["note"].delay("prefetched")
@@ -297,7 +297,7 @@ def test_without_prefetch_a_worker_holds_one_task_and_a_cold_shutdown_returns_it
 def test_a_warm_shutdown_finishes_its_task_and_hands_back_the_rest(shop, pool):
     if pool == "gevent" and celery.VERSION < (5, 5):
         pytest.skip("this version of Celery drops the late acknowledgements of greenlets at its end, with any broker")
-    worker = shop.worker("-P", pool, "-c", "2" if pool == "gevent" else "1", "--without-gossip")  # remote control takes one greenlet
+    worker = shop.worker("-P", pool, "-c", "1", "--without-gossip")
     shop.tasks["hold"].delay(pool)
     shop.await_note([pool, False])
     shop.tasks["note"].apply_async(["reserved"], countdown=9)

@@ -19,7 +19,7 @@ from coterie.testing import wait_for_tasks
 from tests.ports import free_address
 from tests.product.test_stored_shared_state import answer
 from tools import make_data_dir_suspects as suspects
-from tools.make_data_dir_tasks import ANYWHERE, HERE, PARTS, STATES, Order, enqueue, expected, step
+from tools.make_data_dir_tasks import ANYWHERE, CENTURY, HERE, PARTS, STATES, Order, enqueue, expected, step
 
 pytestmark = pytest.mark.usefixtures("forked_nodes")
 
@@ -56,7 +56,7 @@ def test_tasks_of_an_earlier_release_open_whole_and_run(directory: Path, source:
                 cluster.task_result(f"{part} cancelled").result(timeout=30)
         assert [queue.name for queue in cluster.status().tasks if queue.paused] == ["paused"]
 
-        task = cluster.task(noted, name="step", keep="24h")
+        task = cluster.task(noted, name="step", keep=CENTURY)  # a shorter time would drop the results, which age
         assert enqueue(task, "logged succeeded").result(timeout=30) == expected("logged succeeded"), "its id is still taken"
         for name in ("paused", "unknown", *(suspects.NAMES if more else ())):
             cluster.task(noted, name=name, concurrency=1)

@@ -173,19 +173,20 @@ def test_another_server_works_from_its_first_request_also_after_an_import_has_us
 
 
 @long
-def test_uvicorn_lets_a_task_finish_and_a_killed_worker_fails_it(project: Project) -> None:
-    for how, expected in ((signal.SIGTERM, "SUCCESSFUL 1 []"), (signal.SIGKILL, "FAILED 1 ['RunLost']")):
+def test_uvicorn_lets_a_task_finish_and_the_task_of_a_killed_worker_runs_again(project: Project) -> None:
+    for how, expected in ((signal.SIGTERM, "SUCCESSFUL 1 []"), (signal.SIGKILL, "SUCCESSFUL 2 ['RunLost']")):
         (project.directory / "ran").unlink(missing_ok=True)
         enqueued = project.shell(f"print(wait_for_file.enqueue({how.name!r}).id)")
         with project.start(f"uvicorn --port {free_port()} mysite.asgi:application") as server:
             project.await_runs("began")
             server.send_signal(how)
             eventually(lambda: server.poll() is not None or "Shutting down" in (project.directory / "output").read_text(), within=PATIENCE)
-            (project.directory / "SIGTERM").touch()
+            (project.directory / how.name).touch()
             server.wait(PATIENCE)
         report = "print(r.status, r.attempts, [e.exception_class.__name__ for e in r.errors])"
         wait = "from coterie.testing import wait_for_tasks; wait_for_tasks(cluster, 60)"
-        assert project.shell(f"{wait}; r = wait_for_file.get_result({enqueued!r}); {report}") == expected
+        with project.start("python manage.py coterie_worker"):
+            assert project.shell(f"{wait}; r = wait_for_file.get_result({enqueued!r}); {report}") == expected
 
 
 @long
