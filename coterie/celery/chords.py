@@ -65,7 +65,8 @@ class Chord:
 
     def begin(self, header: Iterable[Any]) -> None:
         """Start a run of the chord, before its header is sent."""
-        self._backend.drop_earlier(self._backend.get_key_for_chord(self._id))  # one with this id may have ended or been abandoned
+        # An earlier chord with this id may have left its parts, or the mark that its callback was sent.
+        self._backend.drop_earlier(self._backend.get_key_for_chord(self._id))
         # A header that a generator yields must stay unread, and Celery flattens its results.
         nested = not isinstance(header, _regen) and any(isinstance(each, ResultSet) for each in header)
         if nested:
