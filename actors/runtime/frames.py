@@ -5,9 +5,11 @@ Variables would mislead, because subprocesses inherit them. So would `sys.module
 
 from __future__ import annotations
 
+import gc
+import operator
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import Any, Final
 
@@ -18,11 +20,26 @@ def frames_of(*packages: str) -> Iterator[FrameType]:
     """Yield the frames of some packages or modules, in this and the main thread."""
     prefixes = tuple(f"{package}." for package in packages)
     frame: FrameType | None
-    for frame in (sys._getframe(), sys._current_frames().get(threading.main_thread().ident or 0)):
+    for frame in (sys._getframe(), _all_stacks().get(threading.main_thread().ident or 0)):
         while frame is not None:
             if f"{frame.f_globals.get('__name__')}.".startswith(prefixes):
                 yield frame
             frame = frame.f_back
+
+
+def _all_stacks() -> dict[int, FrameType]:
+    """Return the stack of each thread.
+
+    A garbage collection inside `sys._current_frames` can deadlock Python 3.11. See CPython's issue 106883.
+    """
+    if sys.version_info >= (3, 12) or not gc.isenabled():
+        return sys._current_frames()
+    steps: tuple[Callable[[], Any], ...] = (gc.disable, sys._current_frames, gc.enable)
+    try:
+        stacks: dict[int, FrameType] = list(map(operator.call, steps))[1]  # no other thread runs in between, or finds the collector off
+    finally:
+        gc.enable()
+    return stacks
 
 
 def in_test_runner() -> bool:
