@@ -6,6 +6,8 @@ SEEDS ?= 2000
 ROUNDS ?= 100
 # Tests that try many seeds or examples run a quarter of them.
 PYTEST := COTERIE_TEST_CAMPAIGNS=short $(BIN)/python -m pytest
+# In this mode, pytest-xdist repeats a test whose worker has crashed.
+BY_FILE := --dist loadfile --max-worker-restart 1
 # The slow tests that CI runs: upgrades, Go peers, and the examples of earlier releases.
 INTEGRATION := tests/chaos/test_upgrade.py tests/chaos/test_upgrade_tasks.py tests/interop tests/chaos/test_earlier_examples.py
 
@@ -87,10 +89,10 @@ peers:
 
 # The upgrades take longest, so they go first. More than two at a time would starve each other.
 integration: install
-	$(BIN)/python -m pytest -n 4 --dist loadfile --no-loadscope-reorder --durations 3 -m long $(INTEGRATION)
+	$(BIN)/python -m pytest -n 4 $(BY_FILE) --no-loadscope-reorder --durations 3 -m long $(INTEGRATION)
 
 long: install
-	$(BIN)/python -m pytest -n 3 --dist loadfile -m "(long or campaign or hypothesis) and not alone" $(INTEGRATION:%=--ignore=%)
+	$(BIN)/python -m pytest -n 3 $(BY_FILE) -m "(long or campaign or hypothesis) and not alone" $(INTEGRATION:%=--ignore=%)
 	$(BIN)/python -m pytest -m long --level alone
 
 sim: install

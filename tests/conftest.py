@@ -19,7 +19,7 @@ from coterie.transport import logs
 from tests import borrowed, patience
 from tests.campaigns import share
 
-pytest_plugins = ["tests.levels", "tests.failures"]
+pytest_plugins = ["tests.levels", "tests.failures", "tests.deadlocks"]
 
 MEMORY: Final = Path("/dev/shm")
 MEMORY_NEEDED: Final = 4 << 30  # bytes
