@@ -50,6 +50,9 @@ def main() -> None:
         tell(f"{rounds} rounds on {size} nodes")
         try:
             figures = run(directory, size, rounds, given.seed, tell, groups=given.faults.split(","))
+        except KeyboardInterrupt:
+            tell(f"interrupted, so the run proves nothing; the data is kept in {directory}")
+            sys.exit(1)
         except BaseException:  # noqa: BLE001 - any error fails the run, and the message must say where the data is
             traceback.print_exc()
             tell(f"VIOLATION on {size} nodes, seed {given.seed}; the data is kept in {directory}")
