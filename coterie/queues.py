@@ -25,7 +25,7 @@ from coterie.actors.runtime.durations import Duration, seconds
 from coterie.actors.service.link import Link
 from coterie.actors.service.link.batching import Combiner
 from coterie.actors.service.queues.inbox import Demand, Held, Inbox
-from coterie.actors.service.queues.receiver import Close, Confirm, Receiver, ReceiverMessage, Settle, Want
+from coterie.actors.service.queues.receiver import ENDED, Close, Confirm, Holdings, Receiver, ReceiverMessage, Settle, Want
 from coterie.actors.service.runners.definitions.deferred import Deferred, defer, refusal
 from coterie.actors.state import commands
 from coterie.actors.state.messages import StateRead, random_id, request
@@ -36,6 +36,8 @@ from coterie.transport.logs import Log
 __all__ = ["Consumer", "Message", "Queue"]
 
 CLOSE_PATIENCE: Final = 10.0  # seconds for which `close` waits for the cluster
+FETCH_CHECK: Final = 0.1  # seconds between two checks whether another consumer has got the message that `fetch` waits for
+FETCH_PATIENCE: Final = 30.0  # seconds
 
 _LOG: Final = Log("coterie.queues")
 _decode_failed: Final = msgspec.msgpack.Decoder(TaskRecord).decode
@@ -105,6 +107,12 @@ class Queue:
         """Return how many messages wait for a consumer, or have one of these states."""
         counts: dict[str, int] = msgpack.unpackb(self._node().ask(StateRead("task_counts", pack(())))).get(self.name, {})
         return sum(counts.get(state, 0) for state in states or ("waiting",))
+
+    def _offered(self) -> tuple[bool, set[tuple[str, int]]]:
+        """Return whether a message is ready, and (id, token) of those of this process."""
+        link, soon = self._node(), _milliseconds() + int(FETCH_CHECK * 1000)
+        waits, assigned = msgpack.unpackb(link.ask(StateRead("offered", pack((self.name, link.process, soon)))), use_list=False)
+        return waits, set(assigned)
 
     def purge(self) -> int:
         """Cancel the messages that wait or are delayed. Returns their number."""
@@ -220,11 +228,6 @@ class Consumer(Iterator[Message]):
             self._want(self._demand._replace(prefetch=_checked_prefetch(prefetch)))
 
     @property
-    def held(self) -> int:
-        """How many messages count against `prefetch`. It follows an `ack` after a moment."""
-        return len(self._inbox.held)
-
-    @property
     def lost(self) -> int:
         """How many messages it has lost because their lease has ended."""
         return self._inbox.lost
@@ -250,7 +253,7 @@ class Consumer(Iterator[Message]):
         self._check_process()
         self._demand = demand
         if not self._receiver.send(Want(self._inbox, demand)):
-            self._inbox.end(Unreachable("the connection to the cluster has ended; create a new consumer"))
+            self._inbox.end(Unreachable(ENDED))
 
     def _check_process(self) -> None:
         if self._receiver.started_before_fork:
@@ -266,6 +269,44 @@ class Consumer(Iterator[Message]):
         self._check_process()
         held = self._inbox.take(None if timeout is None else _seconds("timeout", timeout))
         return None if held is None else Message(held, self._receiver)
+
+    def fetch(self, queue: Queue) -> Message | None:
+        """Return the next message of a queue, or None if it has none or is paused.
+
+        It suits a program that polls. It ignores `prefetch`, and needs a consumer to which no queue is added.
+
+        Raises:
+            Unreachable: The cluster can't tell, or doesn't deliver the message.
+        """
+        self._check_process()
+        if (idle := self._demand).names:
+            raise InvalidRequest(f"this consumer already receives from {next(iter(idle.names))!r}; use another consumer for `fetch`")
+        if not self._expects(queue):
+            return None
+        held = sum(inbox is self._inbox for inbox in self._holdings().values())
+        until = time.monotonic() + FETCH_PATIENCE
+        self._want(idle._replace(names={queue.name: ()}, prefetch=held + 1))
+        try:
+            while (message := self.get(FETCH_CHECK)) is None:
+                if not self._expects(queue):
+                    return self.get(0)
+                if time.monotonic() >= until:
+                    raise Unreachable(f"the cluster has delivered no message of {queue.name!r} for {FETCH_PATIENCE:g} s; check its status")
+            return message
+        finally:
+            self._want(idle)
+
+    def _expects(self, queue: Queue) -> bool:
+        """Return whether a message waits, or is on its way to or from this process."""
+        waits, assigned = queue._offered()
+        return waits or bool(assigned and assigned - self._holdings().keys())
+
+    def _holdings(self) -> dict[tuple[str, int], Inbox]:
+        try:
+            holdings: dict[tuple[str, int], Inbox] = self._receiver.ask(Holdings())
+        except pykka.ActorDeadError:
+            raise Unreachable(ENDED) from None
+        return holdings
 
     def close(self) -> None:
         """Hand back all messages, and wait until the cluster has all acknowledgements."""

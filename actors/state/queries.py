@@ -15,6 +15,8 @@
     tasks   [name, state, after, limit, queue, newest]
                             [`TaskRecord`, …], see `task_reports.listing`
     task_counts []          {name: {state: number of tasks}}
+    offered [name, process, now]
+                            [whether a task of the name could start by `now`, [[id, token], …] of those that the process has]
     lease   [ttl]           the same for any item of the node; processes of version 0.1.0 ask this
     age     []              seconds since the node's copy was last known to be current
     progress []             [index of the last command, skipped, epoch]; the last two change when the cluster is restored
@@ -96,6 +98,17 @@ def _held(node: Sources, kind: str, name: str, process: str, number: int, token:
     return leases.seconds_left(Owned(kind, name, process, number), token, ttl)
 
 
+def _offered(node: Sources, name: str, process: str, now: int) -> tuple[bool, list[tuple[str, int]]]:
+    table = node.state.tasks
+    if (queue := table.queues.get(name)) is None:
+        return False, []
+    is_due = (delayed := table.next_delayed(queue)) is not None and delayed.due <= now
+    assigned = [
+        (task.id, run.token) for task in table.running.values() if task.name == name and (run := task.run) and run.process == process
+    ]
+    return queue.may_start and (is_due or queue.counts["waiting"] > 0), assigned
+
+
 QUERIES: Final[dict[str, Callable[..., Any]]] = {
     "get": lambda node, name, key: node.state.maps.entry(name, key),
     "items": lambda node, name, prefix="": _listing(node.state, name, prefix, values=True),
@@ -109,6 +122,7 @@ QUERIES: Final[dict[str, Callable[..., Any]]] = {
     "shown_task": lambda node, task_id: msgspec.Raw(msgspec.msgpack.encode(described(node.state.tasks, task_id))),
     "tasks": lambda node, *filters: listing(node.state.tasks, *filters),
     "task_counts": lambda node: {name: dict(+queue.counts) for name, queue in node.state.tasks.queues.items()},
+    "offered": _offered,
     "held": _held,
     "lease": lambda node, ttl: node.processes.seconds_left_for_all(ttl),
     "age": lambda node: node.age,

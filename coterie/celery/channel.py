@@ -8,7 +8,6 @@ from __future__ import annotations
 import functools
 import logging
 import os
-import time
 import weakref
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
@@ -29,8 +28,6 @@ LOG: Final = logging.getLogger("coterie.celery")
 REJECTED: Final = "Celery has rejected the message; the worker's log says why"
 FAILURE_PAUSE: Final = 30.0  # seconds before the next attempt to store a failure
 REQUEUE_PAUSE: Final = 0.001  # seconds; after any pause, a message waits behind the others
-GET_CHECK: Final = 0.1  # seconds between two checks whether another consumer has got the message that `basic_get` waits for
-GET_PATIENCE: Final = 5.0  # seconds; a paused queue has messages, but delivers none
 
 _consuming: Final[weakref.WeakValueDictionary[str, Channel]] = weakref.WeakValueDictionary()  # by the name in the cluster
 
@@ -330,19 +327,11 @@ class Channel(virtual.Channel):
         other = _consuming.get(queue.name)
         if other is not None and (unread := other._unread(queue.name)) is not None:
             return unread
-        if not queue.length():
-            return None
-        getter = self._getter = self._getter or self._cluster.consumer(prefetch=0, ttl=self._options.ttl)
-        getter.prefetch = getter.held + 1
-        getter.add(queue.name)
-        until = time.monotonic() + GET_PATIENCE
-        try:
-            while (stored := getter.get(GET_CHECK)) is None:
-                if time.monotonic() >= until or not queue.length():
-                    return getter.get(GET_CHECK)  # this consumer may be the one that has emptied the queue
-            return stored
-        finally:
-            getter.remove(queue.name)
+        if self._getter is None:
+            if not queue.length("waiting", "delayed"):  # a program that polls an empty queue needs no consumer
+                return None
+            self._getter = self._cluster.consumer(ttl=self._options.ttl)
+        return self._getter.fetch(queue)
 
     def _unread(self, name: str) -> Message | None:
         """Take a message that waits for this channel's only consumer.

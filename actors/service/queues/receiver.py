@@ -32,6 +32,7 @@ GATHER_PER_SLOT: Final = 0.0005
 LONGEST_GATHER: Final = 0.01
 RETRY_PAUSE: Final = 0.2  # seconds before a command is sent again
 LINK_CHECK: Final = 1.0  # seconds between checks whether the link has failed for good
+ENDED: Final = "the connection to the cluster has ended; create a new consumer"
 
 
 class Want(NamedTuple):
@@ -56,13 +57,20 @@ class Confirm(NamedTuple):
     held: Held
 
 
+class Holdings(NamedTuple):
+    """Returns {(id, token): inbox} of the tasks that consumers hold.
+
+    Any other task of this process is on its way from or to the cluster.
+    """
+
+
 class Close(NamedTuple):
     """Close a consumer, or all. Returns when the cluster knows all endings."""
 
     inbox: Inbox | None
 
 
-ReceiverMessage = Want | Settle | Confirm | Close | TaskChanges
+ReceiverMessage = Want | Settle | Confirm | Holdings | Close | TaskChanges
 
 
 class _Watcher(Ref[ReceiverMessage]):
@@ -113,7 +121,7 @@ class Receiver(Actor[ReceiverMessage]):
     def on_stop(self) -> None:
         self._link.ask(StopWatch(self._watcher), block=False)
         for inbox in self._inboxes:
-            inbox.end(Unreachable("the connection to the cluster has ended; create a new consumer"))
+            inbox.end(Unreachable(ENDED))
         self._reply()
 
     def on_receive(self, message: ReceiverMessage) -> object:
@@ -126,6 +134,8 @@ class Receiver(Actor[ReceiverMessage]):
         if isinstance(message, Confirm):
             self._verify(message.held, (self.reply_to or LightFuture()).set)
             return LATER
+        if isinstance(message, Holdings):
+            return {place: held.inbox for place, held in self._held.items() if held.inbox is not None}
         if isinstance(message, Want):
             self._want(*message)
         else:
