@@ -13,6 +13,9 @@ from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import Any, Final
 
+from coterie.actors.runtime import forks
+
+_pausing: Final = forks.ProcessLock()  # of the garbage collector
 _TEST_RUNNERS: Final = ("_pytest", "django.test.runner", "unittest.main", "unittest.suite", "unittest.loader")
 
 
@@ -20,26 +23,28 @@ def frames_of(*packages: str) -> Iterator[FrameType]:
     """Yield the frames of some packages or modules, in this and the main thread."""
     prefixes = tuple(f"{package}." for package in packages)
     frame: FrameType | None
-    for frame in (sys._getframe(), _all_stacks().get(threading.main_thread().ident or 0)):
+    for frame in (sys._getframe(), _main_stack()):
         while frame is not None:
             if f"{frame.f_globals.get('__name__')}.".startswith(prefixes):
                 yield frame
             frame = frame.f_back
 
 
-def _all_stacks() -> dict[int, FrameType]:
-    """Return the stack of each thread.
-
-    A garbage collection inside `sys._current_frames` can deadlock Python 3.11. See CPython's issue 106883.
-    """
-    if sys.version_info >= (3, 12) or not gc.isenabled():
-        return sys._current_frames()
-    steps: tuple[Callable[[], Any], ...] = (gc.disable, sys._current_frames, gc.enable)
-    try:
-        stacks: dict[int, FrameType] = list(map(operator.call, steps))[1]  # no other thread runs in between, or finds the collector off
-    finally:
-        gc.enable()
-    return stacks
+def _main_stack() -> FrameType | None:
+    """Return the stack of the main thread, unless that is the caller."""
+    main = threading.main_thread().ident or 0
+    if main == threading.get_ident():
+        return None
+    # A garbage collection inside `sys._current_frames` can deadlock Python 3.11. See CPython's issue 106883.
+    with _pausing():
+        if sys.version_info >= (3, 12) or not gc.isenabled():
+            return sys._current_frames().get(main)
+        steps: tuple[Callable[[], Any], ...] = (gc.disable, sys._current_frames, gc.enable)
+        try:
+            stacks: dict[int, FrameType] = list(map(operator.call, steps))[1]  # in one step, so that no thread forks in between
+        finally:
+            gc.enable()
+    return stacks.get(main)
 
 
 def in_test_runner() -> bool:
