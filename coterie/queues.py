@@ -8,6 +8,8 @@ from __future__ import annotations
 import atexit
 import contextlib
 import math
+import sys
+import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator
@@ -25,7 +27,7 @@ from coterie.actors.runtime.durations import Duration, seconds
 from coterie.actors.service.link import Link
 from coterie.actors.service.link.batching import Combiner
 from coterie.actors.service.queues.inbox import Demand, Held, Inbox
-from coterie.actors.service.queues.receiver import ENDED, Close, Confirm, Holdings, Receiver, ReceiverMessage, Settle, Want
+from coterie.actors.service.queues.receiver import ENDED, Close, Confirm, Flush, Holdings, Receiver, ReceiverMessage, Settle, Want
 from coterie.actors.service.runners.definitions.deferred import Deferred, defer, refusal
 from coterie.actors.state import commands
 from coterie.actors.state.messages import StateRead, random_id, request
@@ -215,6 +217,7 @@ class Consumer(Iterator[Message]):
         commands.check(Work("name", "node", "process", 1, self._demand.ttl))
         self._inbox = Inbox(self._demand, on_ready or (lambda: None))
         self._closed = False
+        self._fetching = threading.Lock()
         self._want(self._demand)
 
     @property
@@ -273,28 +276,45 @@ class Consumer(Iterator[Message]):
     def fetch(self, queue: Queue) -> Message | None:
         """Return the next message of a queue, or None if it has none or is paused.
 
-        It suits a program that polls. It ignores `prefetch`, and needs a consumer to which no queue is added.
+        It suits a program that polls. It ignores `prefetch`, and needs a consumer to which no queue is added. Threads take turns.
 
         Raises:
-            Unreachable: The cluster can't tell, or doesn't deliver the message.
+            InvalidRequest: As for `get`.
+            NoQuorum, Unreachable: The cluster can't tell, or doesn't deliver a waiting message within 30 s.
         """
         self._check_process()
-        if (idle := self._demand).names:
-            raise InvalidRequest(f"this consumer already receives from {next(iter(idle.names))!r}; use another consumer for `fetch`")
-        if not self._expects(queue):
-            return None
-        held = sum(inbox is self._inbox for inbox in self._holdings().values())
+        if not isinstance(queue, Queue):
+            raise InvalidRequest(f"queue={queue!r:.80}: give the result of cluster.queue(name)")
+        with self._fetching:
+            if (error := self._inbox.error) is not None:
+                raise error.with_traceback(None)
+            if (idle := self._demand).names:
+                raise InvalidRequest(f"this consumer already receives from {next(iter(idle.names))!r}; use another consumer for `fetch`")
+            if not self._expects(queue):
+                return None
+            held = sum(inbox is self._inbox for inbox in self._holdings().values())
+            self._want(idle._replace(names={queue.name: ()}, prefetch=held + 1))
+            try:
+                return self._next_of(queue)
+            finally:
+                self._want(idle)
+
+    def _next_of(self, queue: Queue) -> Message | None:
         until = time.monotonic() + FETCH_PATIENCE
-        self._want(idle._replace(names={queue.name: ()}, prefetch=held + 1))
-        try:
-            while (message := self.get(FETCH_CHECK)) is None:
-                if not self._expects(queue):
-                    return self.get(0)
-                if time.monotonic() >= until:
-                    raise Unreachable(f"the cluster has delivered no message of {queue.name!r} for {FETCH_PATIENCE:g} s; check its status")
-            return message
-        finally:
-            self._want(idle)
+        while (message := self.get(FETCH_CHECK)) is None:
+            if not self._expects(queue):
+                return self.get(0)
+            if time.monotonic() >= until:
+                raise Unreachable(
+                    f"the cluster has delivered no message of {queue.name!r} for {FETCH_PATIENCE:g} s; check its status, and acknowledge "
+                    "the messages that this process holds, because those under which processes have died come one after the other"
+                )
+        return message
+
+    def _prefetched(self, queue: str) -> Message | None:
+        """Return a message of one queue that `get` has not returned yet."""
+        held = None if self._receiver.started_before_fork else self._inbox.take_of(queue)
+        return None if held is None else Message(held, self._receiver)
 
     def _expects(self, queue: Queue) -> bool:
         """Return whether a message waits, or is on its way to or from this process."""
@@ -311,7 +331,7 @@ class Consumer(Iterator[Message]):
     def close(self) -> None:
         """Hand back all messages, and wait until the cluster has all acknowledgements."""
         self._closed = True
-        _close(self._receiver, self._inbox)
+        _finish(self._receiver, Close(self._inbox))
 
     def __next__(self) -> Message:
         try:
@@ -336,13 +356,13 @@ def _checked_prefetch(prefetch: int | None) -> int | None:
     return prefetch
 
 
-def _close(receiver: Ref[ReceiverMessage], inbox: Inbox | None) -> bool:
-    """Close one consumer or all. Returns False if the receiver belongs to the parent."""
+def _finish(receiver: Ref[ReceiverMessage], message: Close | Flush) -> bool:
+    """Wait for the last endings. Returns False if the receiver belongs to the parent."""
     if receiver.started_before_fork:
         return False
     try:
         with contextlib.suppress(pykka.ActorDeadError):
-            receiver.ask(Close(inbox), timeout=CLOSE_PATIENCE)
+            receiver.ask(message, timeout=CLOSE_PATIENCE)
     except pykka.Timeout:
         _LOG.warning("the cluster has not confirmed the last acknowledgements of a consumer, so those messages may be delivered again")
     return True
@@ -371,12 +391,18 @@ class Queues:
                 _receiving.add(self)
                 atexit.unregister(_close_all)
                 atexit.register(_close_all)  # now, so that it runs before the exit handlers of the link
+                if (util := sys.modules.get("multiprocessing.util")) is not None:  # its children skip `atexit`
+                    util.Finalize(None, _flush_all, exitpriority=0)
         return Consumer(receiver, prefetch, ttl, on_ready)
 
     def close(self) -> None:
         receiver, self._receiver = self._receiver, None
-        if receiver is not None and _close(receiver, None):
+        if receiver is not None and _finish(receiver, Close(None)):
             receiver.stop()
+
+    def flush(self) -> None:
+        if (receiver := self._receiver) is not None:
+            _finish(receiver, Flush())
 
 
 _receiving: Final[weakref.WeakSet[Queues]] = weakref.WeakSet()
@@ -385,3 +411,8 @@ _receiving: Final[weakref.WeakSet[Queues]] = weakref.WeakSet()
 def _close_all() -> None:
     for queues in tuple(_receiving):
         queues.close()
+
+
+def _flush_all() -> None:
+    for queues in tuple(_receiving):
+        queues.flush()

@@ -317,30 +317,30 @@ class Channel(virtual.Channel):
             bound.listen()
             found = bound.take(self)
             return None if found is None else self._handed_out(found[0], _Unstored(bound, found[1]), no_ack)
-        stored = self._fetch(self.stored_queue(queue))
-        if stored is None or (message := self._opened(stored)) is None:
-            return None
-        return self._handed_out(message, stored, no_ack)
+        source = self.stored_queue(queue)
+        # While `_fetch` looks, a message may go to a consumer of this process.
+        while (stored := self._prefetched(source.name) or self._fetch(source) or self._prefetched(source.name)) is not None:
+            if (message := self._opened(stored)) is not None:
+                return self._handed_out(message, stored, no_ack)
+        return None
 
     def _fetch(self, queue: Queue) -> Message | None:
-        """Consume one message, if the queue has one."""
-        other = _consuming.get(queue.name)
-        if other is not None and (unread := other._unread(queue.name)) is not None:
-            return unread
         if self._getter is None:
-            if not queue.length("waiting", "delayed"):  # a program that polls an empty queue needs no consumer
+            if not queue.length("waiting", "delayed", "running"):  # a program that polls an empty queue needs no consumer
                 return None
             self._getter = self._cluster.consumer(ttl=self._options.ttl)
         return self._getter.fetch(queue)
 
-    def _unread(self, name: str) -> Message | None:
-        """Take a message that waits for this channel's only consumer.
+    def _prefetched(self, name: str) -> Message | None:
+        """Take a message that waits for this channel's consumer, or for one of replies.
 
-        The backend `rpc://` polls for replies that the cluster has already sent to its own consumer, which is idle.
+        Celery's `RPCBackend` polls for replies that the cluster has already sent to its idle consumer, on another channel.
         """
-        subscription = self._by_name.get(name)
-        is_for_replies = subscription is not None and subscription.no_ack and len(self._by_name) == 1
-        return self._consumer.get(0) if is_for_replies and self._consumer is not None and self._pid == os.getpid() else None
+        channel = self if name in self._by_name else _consuming.get(name, self)
+        subscription, consumer = channel._by_name.get(name), channel._consumer
+        if subscription is None or consumer is None or not (channel is self or subscription.no_ack):
+            return None
+        return consumer._prefetched(name)
 
     def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
         earlier = [tag for tag in tuple(self._unacked) if int(tag) < int(delivery_tag)] if multiple else ()

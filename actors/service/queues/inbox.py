@@ -47,7 +47,7 @@ class Demand(NamedTuple):
 
 
 class Inbox:
-    """One consumer. Any thread may call `take`; all else belongs to the receiver.
+    """One consumer. Any thread may take a task; all else belongs to the receiver.
 
     Args:
         on_ready: Called after tasks have arrived, or after the end.
@@ -99,6 +99,14 @@ class Inbox:
                     return None
                 self._changed.wait(left)
         raise self.error.with_traceback(None)
+
+    def take_of(self, name: str) -> Held | None:
+        """Return the next task of one name, without waiting."""
+        with self._changed:
+            held = next((each for each in self._unread if each.task.name == name and not each.settled), None)
+            if held is not None:
+                self._unread.remove(held)
+        return held
 
     def recall(self) -> list[Held]:
         """Remove and return the unread tasks that the consumer no longer wants."""

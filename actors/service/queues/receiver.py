@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
@@ -64,13 +64,17 @@ class Holdings(NamedTuple):
     """
 
 
+class Flush(NamedTuple):
+    """Returns when the cluster knows all endings."""
+
+
 class Close(NamedTuple):
     """Close a consumer, or all. Returns when the cluster knows all endings."""
 
     inbox: Inbox | None
 
 
-ReceiverMessage = Want | Settle | Confirm | Holdings | Close | TaskChanges
+ReceiverMessage = Want | Settle | Confirm | Holdings | Flush | Close | TaskChanges
 
 
 class _Watcher(Ref[ReceiverMessage]):
@@ -103,6 +107,7 @@ class Receiver(Actor[ReceiverMessage]):
         self._names: set[str] = set()  # a name stays for good, since a task of it may still arrive
         self._known: dict[str, Work] = {}  # what the cluster has, or is being sent
         self._steps: dict[Inbox, int] = {}  # the slots of each consumer in `_wanted`
+        self._surplus: dict[Inbox, int] = {}  # how many tasks each consumer had then, if some were beyond its slots
         self._unregistered = False  # whether `_known` may differ from `_wanted`
         self._reports: deque[EndAttempt | NoteAttempt] = deque()  # to send
         self._unanswered = 0
@@ -138,7 +143,7 @@ class Receiver(Actor[ReceiverMessage]):
             return {place: held.inbox for place, held in self._held.items() if held.inbox is not None}
         if isinstance(message, Want):
             self._want(*message)
-        else:
+        elif isinstance(message, Close):
             for inbox in [each for each in self._inboxes if message.inbox in (None, each)]:
                 self._close(inbox)
         self._send_at = -math.inf
@@ -156,7 +161,8 @@ class Receiver(Actor[ReceiverMessage]):
     def flush(self) -> None:
         while self._stirred:
             self._stirred.pop().announce()
-        if any(_slots(inbox) != slots for inbox, slots in self._steps.items()):
+        has_surplus_changed = any(len(inbox.held) != count for inbox, count in self._surplus.items())
+        if has_surplus_changed or any(_slots(inbox) != slots for inbox, slots in self._steps.items()):
             self._plan()
         send_at = math.inf if self._unanswered else max(self._send_at, self._retry_at)
         if clock.now() >= send_at:
@@ -196,11 +202,18 @@ class Receiver(Actor[ReceiverMessage]):
         self._steps = {inbox: _slots(inbox) for inbox in self._inboxes}
         node = node_of(self._process, self.node)
         wanted = {name: work._replace(slots=LEAVING, pool="", pool_slots=0) for name, work in self._wanted.items()}
+        # The cluster counts the tasks of the whole process. Those that one consumer holds beyond its slots must not take another's.
+        holding = {inbox: Counter(held.task.name for held in inbox.held) for inbox in self._inboxes} if len(self._inboxes) > 1 else {}
+        self._surplus = {}
         for name in {name for inbox in self._inboxes for name in inbox.demand.names}:
             takers = [inbox for inbox in self._inboxes if name in inbox.demand.names]
             first = takers[0]
-            slots = sum(self._steps[inbox] for inbox in takers)
-            work = Work(name, node, self._process, slots, first.demand.ttl, retries=RETRIES, keep=KEEP, function="consumer")
+            slots = total = sum(self._steps[inbox] for inbox in takers)
+            for inbox, counts in holding.items():
+                if (surplus := counts[name] - (self._steps[inbox] if inbox in takers else 0)) > 0:
+                    self._surplus[inbox] = len(inbox.held)
+                    total += surplus
+            work = Work(name, node, self._process, total, first.demand.ttl, retries=RETRIES, keep=KEEP, function="consumer")
             work = work._replace(hooks=first.demand.names[name])
             wanted[name] = work._replace(pool=first.pool, pool_slots=slots) if len(takers) == 1 else work
         self._wanted = wanted
@@ -266,8 +279,9 @@ class Receiver(Actor[ReceiverMessage]):
         self._holder.hold(item, held.token, answered)
 
     def _offer(self, held: Held) -> None:
-        """Give a task to the consumer with most room."""
-        takers = [inbox for inbox in self._inboxes if held.task.name in inbox.demand.names]
+        """Give a task to the consumer of its pool, or else to the one with most room."""
+        assert held.task.run is not None
+        takers = [inbox for inbox in self._inboxes if held.task.name in inbox.demand.names and held.task.run.pool in ("", inbox.pool)]
         if not takers:
             self._settle(held, Outcome.UNSTARTED)
         elif not held.settled:
