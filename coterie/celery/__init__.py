@@ -18,7 +18,7 @@ from kombu.transport import TRANSPORT_ALIASES
 TRANSPORT_ALIASES["coterie"] = "coterie.celery.transport:Transport"  # kombu has no entry point for transports
 BACKEND_ALIASES["coterie"] = "coterie.celery.backend:Backend"
 if str(BACKEND_ALIASES.get("rpc")).startswith("celery."):  # an application may have registered its own
-    BACKEND_ALIASES["rpc"] = "coterie.celery.backend:for_rpc"
+    BACKEND_ALIASES["rpc"] = "coterie.celery.rpc:for_rpc"
 
 
 def _beat_starts(sender: Any, **_: Any) -> None:

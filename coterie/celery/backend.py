@@ -11,10 +11,8 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
 from celery import states
-from celery.backends.rpc import RPCBackend
 from celery.exceptions import TimeoutError as ResultTimeout
 from celery.result import AsyncResult, ResultSet
-from kombu.utils.functional import maybe_list
 
 from coterie.actors.service.runners.definitions import deferred
 from coterie.celery import chords
@@ -142,25 +140,6 @@ class Backend(Storage):
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
         if request.group and request.id:
             chords.Chord(self, request.group).add(request, state, result)
-
-
-class _Replies(Backend):
-    """Takes the place of `rpc://`, which keeps no result from one call to the next."""
-
-    def on_task_call(self, producer: Any, task_id: str) -> None:
-        self._cache.pop(task_id, None)
-        self.drop_earlier(self.get_key_for_task(task_id))  # or `get` would return the result of an earlier call with this id
-
-
-def for_rpc(app: Any, url: str | None = None, **more: Any) -> Any:
-    """Return the backend for `rpc://`, which is ours if the broker is.
-
-    Celery's own sends each result as a message. Those that nobody reads would take the room of tasks.
-    """
-    broker = str(next(iter(maybe_list(app.conf.broker_write_url) or ()), "")).partition(";")[0]
-    if broker.startswith("coterie://"):
-        return _Replies(app=app, url=broker, **more)
-    return RPCBackend(app=app, url=url, **more)
 
 
 def _members(results: Iterable[Any]) -> Iterator[AsyncResult]:

@@ -12,7 +12,7 @@ import math
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 
-from celery import states
+from celery import signals, states
 from celery.canvas import maybe_signature
 from celery.exceptions import ChordError
 from celery.result import ResultSet, allow_join_result
@@ -21,7 +21,8 @@ from kombu.exceptions import EncodeError
 
 from coterie.actors.errors import InvalidRequest, LockLost
 from coterie.actors.state.messages import random_id
-from coterie.celery.envelope import sent_once
+from coterie.celery.process import UNAVAILABLE
+from coterie.celery.resending import sent_once
 from coterie.celery.storage import Storage
 from coterie.stores import MAX_BUDGET, Group, OpenGroup
 
@@ -66,7 +67,10 @@ class Chord:
     def begin(self, header: Iterable[Any]) -> None:
         """Start a run of the chord, before its header is sent."""
         # An earlier chord with this id may have left its parts, or the mark that its callback was sent.
-        self._backend.drop_earlier(self._backend.get_key_for_chord(self._id))
+        if self._backend.drop_earlier(key := self._backend.get_key_for_chord(self._id)):
+            with self._group().claim():  # the sender of its callback may be about to leave that mark
+                pass
+            self._backend.delete(key)
         # A header that a generator yields must stay unread, and Celery flattens its results.
         nested = not isinstance(header, _regen) and any(isinstance(each, ResultSet) for each in header)
         if nested:
@@ -141,6 +145,29 @@ class Chord:
         app = self._backend.app
         with allow_join_result():  # another task has reported to the chord in its place
             return app.AsyncResult(shape, backend=self._backend).get(timeout=app.conf.result_chord_join_timeout)
+
+
+def _cover_lost_child(request: Any, **_: Any) -> None:
+    """Let a worker report to a chord for a child that died after its success.
+
+    Celery 5.7 acknowledges such a task, although the child may not have reached the chord. It has no hook for that moment.
+    """
+    if not (request.chord and hasattr(request, "_success_was_stored") and isinstance(backend := request.task.backend, Storage)):
+        return
+    was_stored = request._success_was_stored
+
+    def was_stored_and_reported() -> Any:
+        if meta := was_stored():
+            try:
+                backend.on_chord_part_return(request._context, states.SUCCESS, meta["result"])
+            except UNAVAILABLE:
+                return False  # so Celery handles it as any lost task
+        return meta
+
+    request._success_was_stored = was_stored_and_reported
+
+
+signals.task_received.connect(_cover_lost_child)
 
 
 def open_chords(backend: Storage) -> dict[str, OpenGroup]:

@@ -6,11 +6,9 @@ The bytes are one line of JSON with the headers and properties, and then the bod
 from __future__ import annotations
 
 import contextlib
-import contextvars
 import hashlib
 import itertools
 import time
-from collections import Counter
 from collections.abc import Iterator
 from datetime import datetime, timedelta
 from typing import Any, Final
@@ -21,6 +19,7 @@ from kombu.utils import json
 from coterie.actors.errors import PayloadTooLarge
 from coterie.actors.state.messages import random_id
 from coterie.actors.state.task_commands import MAX_PRIORITY
+from coterie.celery.resending import repeatable_id
 from coterie.queues import Message
 
 EARLY: Final = timedelta(seconds=10)  # by which a delayed message reaches its worker before its time
@@ -31,26 +30,6 @@ MAX_FAILED: Final = 10_000
 
 _tags: Final = itertools.count(1)
 _failed: Final[dict[bytes, str]] = {}  # {digest: id} of the messages whose publish has raised, oldest first
-_occasion: Final[contextvars.ContextVar[tuple[str, Counter[str]] | None]] = contextvars.ContextVar("occasion", default=None)
-
-
-@contextlib.contextmanager
-def sent_once(occasion: str) -> Iterator[None]:
-    """Give the block's messages the same ids whenever it runs for `occasion`.
-
-    The cluster then ignores the repeated ones, until a minute after the first is acknowledged.
-    """
-    token = _occasion.set((occasion, Counter()))
-    try:
-        yield
-    finally:
-        _occasion.reset(token)
-
-
-def current_occasion() -> str:
-    """Return the argument of the surrounding `sent_once`, or ""."""
-    current = _occasion.get()
-    return "" if current is None else current[0]
 
 
 class Outgoing:
@@ -98,11 +77,8 @@ class Outgoing:
 
     def _new_id(self) -> str:
         task_id = _printable(self._headers.get("id") or "message")[:50]
-        if (current := _occasion.get()) is None:
-            return f"{task_id}.{random_id(8)}"
-        occasion, sent = current
-        sent[task_id] += 1  # a frozen signature can be in a group twice
-        return f"{task_id}.{occasion}-{sent[task_id]}"
+        repeatable = repeatable_id(f"{self.label} {task_id} {self._headers.get('group')}")  # a message for another group is no repeat
+        return f"{task_id}.{repeatable.hex[-16:] if repeatable else random_id(8)}"
 
     def _digest(self) -> bytes:
         return hashlib.blake2b(self.data, digest_size=16).digest()

@@ -16,8 +16,8 @@ from kombu.utils.functional import retry_over_time
 
 from coterie.actors.runtime import arguments
 from coterie.actors.state.store_commands import MAX_CONTENT
-from coterie.celery.envelope import current_occasion
 from coterie.celery.process import UNAVAILABLE, cluster, namespace
+from coterie.celery.resending import current_occasion
 from coterie.stores import MAX_BUDGET, Store
 
 T = TypeVar("T")
@@ -100,16 +100,17 @@ class Storage(KeyValueStoreBackend):
     def delete(self, key: str) -> None:
         self.retried(lambda: self.store().delete(key))
 
-    def drop_earlier(self, key: str) -> None:
-        """Delete what an earlier call with the same id has left under a key."""
+    def drop_earlier(self, key: str) -> bool:
+        """Delete what an earlier call has left under a key, and return whether it had."""
         # This call may be a chord's callback that is sent again. The broker then ignores it, so what the first one has stored must stay.
         occasion = current_occasion().encode()
         marker = f"{key}.run"
         if occasion and self.retried(lambda: self.get(marker)) == occasion:
-            return
-        self.delete(key)
+            return False
+        found = self.retried(lambda: self.store().delete(key))
         if occasion:
             self.retried(lambda: self.store().put(marker, occasion, self.repeat_ttl))
+        return found
 
     def _store_result(self, task_id: str, result: Any, state: str, traceback: str | None = None, request: Any = None, **_: Any) -> Any:
         meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)

@@ -1,0 +1,49 @@
+"""Makes it harmless that a second worker sends a chord's callback again.
+
+The messages get the same ids as the first time, so the cluster ignores them, until a minute after the first is acknowledged.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import contextvars
+import uuid
+from collections import Counter
+from collections.abc import Iterator
+from typing import Final
+
+from celery import canvas
+
+_occasion: Final[contextvars.ContextVar[tuple[str, Counter[str]] | None]] = contextvars.ContextVar("occasion", default=None)
+_random_id: Final = canvas.uuid
+
+
+@contextlib.contextmanager
+def sent_once(occasion: str) -> Iterator[None]:
+    """Give the block's messages the same ids whenever it runs for `occasion`."""
+    # Celery invents ids while it sends a canvas, and has no hook for that. With new ones, a nested chord would get half of its parts.
+    canvas.uuid = _canvas_id
+    token = _occasion.set((occasion, Counter()))
+    try:
+        yield
+    finally:
+        _occasion.reset(token)
+
+
+def current_occasion() -> str:
+    """Return the argument of the surrounding `sent_once`, or ""."""
+    current = _occasion.get()
+    return "" if current is None else current[0]
+
+
+def repeatable_id(subject: str) -> uuid.UUID | None:
+    """Return the next id for a subject, or None outside `sent_once`."""
+    if (current := _occasion.get()) is None:
+        return None
+    occasion, used = current
+    used[subject] += 1
+    return uuid.uuid5(uuid.NAMESPACE_OID, ascii((occasion, subject, used[subject])))
+
+
+def _canvas_id() -> str:
+    return str(repeatable_id("canvas") or _random_id())
