@@ -203,7 +203,7 @@ class _Process:
         while True:
             with contextlib.suppress(NoQuorum, Indeterminate):  # `runworker` would end, or lose this channel without a word
                 await self.listen()  # for `flush`
-                return await _done(self.hub.add(self._layer.name_of("channel", channel.name), channel))
+                return await _done(self.hub.add_taker(self._layer.name_of("channel", channel.name), channel))
             await asyncio.sleep(RETRY_PAUSE)
 
     def add(self, group: str, name: str) -> LightFuture[None]:

@@ -7,6 +7,7 @@ import asyncio
 import datetime
 import sys
 import threading
+import time
 from unittest import mock
 
 import django
@@ -23,7 +24,9 @@ django.setup()
 
 from channels.testing import WebsocketCommunicator  # noqa: E402
 
-from coterie import InvalidRequest  # noqa: E402
+from coterie import InvalidRequest, Unreachable  # noqa: E402
+from coterie.actors.memory.live_messages import StopListening  # noqa: E402
+from coterie.actors.service.link.receivers import Listeners  # noqa: E402
 from coterie.actors.service.shared.listeners import Inbox  # noqa: E402
 from coterie.django import ChannelLayer, channel_layer, cluster  # noqa: E402
 
@@ -108,13 +111,40 @@ async def a_worker_keeps_more_than_its_capacity_of_what_was_accepted():
     assert [(await worker.receive("crowded"))["n"] for _ in range(30)] == list(range(30))
 
 
+def slow_to_stop_listening():
+    """Let other requests overtake those that end a listener, as on a busy machine."""
+    update = Listeners.update
+
+    def slowly(listeners, message, reply):
+        time.sleep(0.1 if isinstance(message, StopListening) else 0)
+        update(listeners, message, reply)
+
+    return mock.patch.object(Listeners, "update", slowly)
+
+
 async def a_worker_that_ends_gives_back_what_it_has_not_read():
     layer = ChannelLayer()
     for number in range(5):
         await layer.send("shared", {"n": number})
-    assert await layer.receive("shared") == {"n": 0}
-    channel_layer._hubs.close()  # as at an exit. A stop would end the node in memory too
+    with slow_to_stop_listening():
+        assert await layer.receive("shared") == {"n": 0}
+        channel_layer._hubs.close()  # as at an exit. A stop would end the node in memory too
     assert [(await layer.receive("shared"))["n"] for _ in range(4)] == [1, 2, 3, 4]
+
+
+async def a_worker_that_ends_while_it_waits_takes_no_later_message():
+    layer = ChannelLayer()
+    await layer.new_channel()
+    listeners = cluster.status().broadcasts[0].listeners
+    receiving = asyncio.create_task(layer.receive("awaited"))
+    while cluster.status().broadcasts[0].listeners <= listeners:
+        await asyncio.sleep(0)
+    with slow_to_stop_listening():
+        channel_layer._hubs.close()
+        await layer.send("awaited", END)
+    with pytest.raises(Unreachable):
+        await receiving
+    assert await layer.receive("awaited") == END
 
 
 async def a_process_that_no_longer_receives_takes_no_messages():
@@ -270,6 +300,7 @@ if __name__ == "__main__":
         a_named_channel_waits_for_a_worker_and_gives_each_message_to_one,
         a_worker_keeps_more_than_its_capacity_of_what_was_accepted,
         a_worker_that_ends_gives_back_what_it_has_not_read,
+        a_worker_that_ends_while_it_waits_takes_no_later_message,
         a_process_that_no_longer_receives_takes_no_messages,
         a_worker_that_cancels_its_reads_gets_all_in_order,
         a_change_of_a_large_group_follows_the_messages_before_it,

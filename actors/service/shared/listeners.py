@@ -32,6 +32,7 @@ from coterie.actors.memory.live_messages import (
 from coterie.actors.messages import Request
 from coterie.actors.runtime import LightFuture, forks
 from coterie.actors.runtime.durations import LONGEST
+from coterie.actors.runtime.futures import succeeded
 from coterie.actors.service.futures import waker, waking_together
 from coterie.actors.service.link import Link, R
 
@@ -79,7 +80,9 @@ class Hub:
         self._lock = threading.Lock()
         self._sinks: dict[str, dict[Sink, None]] = {}  # by name; none is empty
         self._registered: dict[str, LightFuture[None]] = {}
-        self._paused: dict[str, Sink] = {}  # by name, see `pause`
+        self._takers: dict[str, Sink] = {}  # by name, see `add_taker`
+        self._stopped: LightFuture[None] = succeeded()  # the latest request to stop listening
+        self._leaving = False  # whether `end` has stopped the takers
         self._latest: OrderedDict[str, int] = OrderedDict()  # {sender: number}
         self._turns = itertools.count()
         self._unreported, self._reporting = 0, False
@@ -113,25 +116,34 @@ class Hub:
         """Add a listener. If the future fails, the caller must `remove` it."""
         self._close_abandoned()
         with self._lock:
-            self._sinks.setdefault(name, {})[sink] = None
-            if name not in self._registered or self._registered[name].error is not None:
-                self._registered[name] = self.ask(Listen((name,), self))
-            return self._registered[name]
+            return self._add(name, sink)
+
+    def add_taker(self, name: str, sink: Sink) -> LightFuture[None]:
+        """Like `add`, for messages that have one listener and no other copy.
+
+        After `pause`, `sink` still takes those that are on their way. `remove` must follow in the end.
+        """
+        with self._lock:
+            self._takers[name] = sink
+            return succeeded() if self._leaving else self._add(name, sink)
+
+    def _add(self, name: str, sink: Sink) -> LightFuture[None]:
+        self._sinks.setdefault(name, {})[sink] = None
+        if name not in self._registered or self._registered[name].error is not None:
+            self._registered[name] = self.ask(Listen((name,), self))
+        return self._registered[name]
 
     def remove(self, name: str, sink: Sink) -> None:
         with self._lock:
-            if self._paused.get(name) is sink:
-                del self._paused[name]
+            if self._takers.get(name) is sink:
+                del self._takers[name]
             self._remove(name, sink)
 
     def pause(self, name: str, sink: Sink) -> None:
-        """Like `remove`, but `sink` still takes the messages that are on their way.
-
-        A message for one listener has no other copy. `remove` must follow in the end.
-        """
+        """Ask for no further messages for a sink of `add_taker`."""
         with self._lock:
             if sink in self._sinks.get(name, ()):
-                self._paused[name] = sink
+                self._takers[name] = sink
                 self._remove(name, sink)
 
     def _remove(self, name: str, sink: Sink) -> None:
@@ -139,7 +151,7 @@ class Hub:
             del sinks[sink]
             if not sinks:
                 del self._sinks[name], self._registered[name]
-                self.link.ask(StopListening(name, self), block=False)
+                self._stopped = self.link.ask(StopListening(name, self), block=False)
 
     def caught_up(self) -> LightFuture[None]:
         """Return a future that resolves when the sinks have all that has arrived."""
@@ -189,7 +201,7 @@ class Hub:
 
     def _put(self, message: LiveMessage, born: float) -> None:
         sinks = tuple(self._sinks.get(message.name, ()))
-        if not sinks and (paused := self._paused.get(message.name)) is not None:
+        if not sinks and (paused := self._takers.get(message.name)) is not None:
             sinks = (paused,)
         for sink in message.takers(sinks, self._turns):
             sink.put(message.data, born)
@@ -235,15 +247,25 @@ class Hub:
         """End all listeners. See `Sink.end`."""
         if self.forks != forks.count:
             return
-        if error is None and self._paused and not self.ended:
-            with contextlib.suppress(CoterieError, pykka.Timeout, pykka.ActorDeadError):
-                self.ask(LiveDropped(0)).get(timeout=END_PATIENCE)  # its answer follows the messages that are on their way
+        if error is None and self._takers and not self.ended:
+            self._stop_takers()
         with self._lock:
             self.ended, ended, self._sinks, self._registered = True, self._sinks, {}, {}
             self.link.ask(StopListening(None, self), block=False)
         for sinks in ended.values():
             for sink in sinks:
                 sink.end(error)
+
+    def _stop_takers(self) -> None:
+        """Wait until nothing more comes for the takers, since an ended sink drops it."""
+        with self._lock:
+            self._leaving = True
+            for name in self._takers:
+                for sink in tuple(self._sinks.get(name, ())):
+                    self._remove(name, sink)
+        with contextlib.suppress(CoterieError, pykka.Timeout, pykka.ActorDeadError):
+            self._stopped.get(timeout=END_PATIENCE)  # until then, other requests overtake it inside the link
+            self.ask(LiveDropped(0)).get(timeout=END_PATIENCE)  # its answer follows the messages that are on their way
 
     def dropped(self, count: int) -> None:
         """Report drops to the node, with one request at a time."""
