@@ -222,7 +222,10 @@ class Consumer(Iterator[Message]):
 
     @property
     def prefetch(self) -> int | None:
-        """How many messages it holds at most, of all its queues. You can change it."""
+        """How many messages it holds at most, of all its queues. You can change it.
+
+        If another consumer of this process has one of these queues too, the limit may apply to each queue separately.
+        """
         return self._demand.prefetch
 
     @prefetch.setter

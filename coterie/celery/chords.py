@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import logging
 import math
+import weakref
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 
@@ -68,14 +69,18 @@ class Chord:
         """Start a run of the chord, before its header is sent."""
         # An earlier chord with this id may have left its parts, or the mark that its callback was sent.
         if self._backend.drop_earlier(key := self._backend.get_key_for_chord(self._id)):
-            with self._group().claim():  # the sender of its callback may be about to leave that mark
-                pass
+            self._backend.retried(self._await_sender)
             self._backend.delete(key)
         # A header that a generator yields must stay unread, and Celery flattens its results.
         nested = not isinstance(header, _regen) and any(isinstance(each, ResultSet) for each in header)
         if nested:
             self.expect(1, reason=SHAPE)
             self._backend.retried(lambda: self._group().add(SHAPE, json.dumps(_shape(header)).encode()))
+
+    def _await_sender(self) -> None:
+        """Wait for the worker that sends an earlier callback, and then leaves its mark."""
+        with self._group().claim():
+            pass
 
     def expect(self, parts: int, reason: str = "") -> None:
         self._backend.retried(lambda: self._group().expect(parts, reason=reason))
@@ -154,10 +159,11 @@ def _cover_lost_child(request: Any, **_: Any) -> None:
     """
     if not (request.chord and hasattr(request, "_success_was_stored") and isinstance(backend := request.task.backend, Storage)):
         return
-    was_stored = request._success_was_stored
+    was_stored = type(request)._success_was_stored
+    request = weakref.proxy(request)  # a cycle would keep the task's arguments in memory
 
     def was_stored_and_reported() -> Any:
-        if meta := was_stored():
+        if meta := was_stored(request):
             try:
                 backend.on_chord_part_return(request._context, states.SUCCESS, meta["result"])
             except UNAVAILABLE:

@@ -6,6 +6,7 @@ import contextlib
 import itertools
 import sys
 import threading
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 
 import celery
@@ -13,6 +14,7 @@ import kombu.pools
 import pytest
 from celery import _state, chain, chord, group, signals
 from celery.app.trace import trace_task
+from celery.worker.request import Request
 
 from coterie import Cluster, NoQuorum, stores
 from coterie.celery import chords, process
@@ -184,3 +186,14 @@ def test_the_worker_sends_a_callback_if_its_child_dies_after_it_has_stored_its_s
         shop.await_note([4])
         assert (tmp_path / "died").exists()
         eventually(lambda: not chords.open_chords(shop.app.backend))
+
+
+def test_the_request_of_a_chords_task_is_freed_without_the_collector(cluster, monkeypatch):
+    solo = Solo(monkeypatch)
+    chord([solo.step(1, "header")], solo.step("callback")).delay()
+    with solo.app.connection() as connection:
+        request = Request(connection.default_channel.basic_get("celery", no_ack=True), app=solo.app)
+    signals.task_received.send(sender=None, request=request)
+    freed = weakref.ref(request)
+    del request
+    assert freed() is None
