@@ -111,8 +111,9 @@ class Queue:
         return sum(counts.get(state, 0) for state in states or ("waiting",))
 
     def _offered(self) -> tuple[bool, set[tuple[str, int]]]:
-        """Return whether a message is ready, and (id, token) of those of this process."""
-        link, soon = self._node(), _milliseconds() + int(FETCH_CHECK * 1000)
+        """Return whether a message waits, and the (id, token) that this process has."""
+        link = self._node()
+        soon = _milliseconds() + int(FETCH_CHECK * 1000)  # a message that was just handed back may have a short delay
         waits, assigned = msgpack.unpackb(link.ask(StateRead("offered", pack((self.name, link.process, soon)))), use_list=False)
         return waits, set(assigned)
 

@@ -14,7 +14,6 @@ from types import SimpleNamespace
 from unittest.mock import MagicMock
 
 import celery
-import kombu.pools
 import pytest
 from celery import group
 from celery.app.task import Context
@@ -33,20 +32,6 @@ from tests.product.test_clients import entry_of
 from tests.waiting import TIMEOUT, eventually
 
 _names = (f"shop{number}" for number in itertools.count())
-
-
-@pytest.fixture(scope="module")
-def home(tmp_path_factory):
-    return tmp_path_factory.mktemp("celery")
-
-
-@pytest.fixture(scope="module")
-def cluster(home):
-    with Cluster(**ALONE, data_dir=home / "node") as cluster:
-        process.use(cluster)
-        yield cluster
-        process.use(None)
-        kombu.pools.reset()
 
 
 @pytest.fixture

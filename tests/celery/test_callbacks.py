@@ -10,30 +10,19 @@ import weakref
 from concurrent.futures import ThreadPoolExecutor
 
 import celery
-import kombu.pools
 import pytest
 from celery import _state, chain, chord, group, signals
 from celery.app.trace import trace_task
 from celery.worker.request import Request
 
-from coterie import Cluster, NoQuorum, stores
-from coterie.celery import chords, process
+from coterie import NoQuorum, stores
+from coterie.celery import chords
 from coterie.celery.backend import Backend
 from coterie.celery.channel import Channel
 from tests.celery.world import Shop
-from tests.product.services import ALONE
 from tests.waiting import TIMEOUT, eventually
 
 _names = (f"shop{number}" for number in itertools.count())
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
-    with Cluster(**ALONE, data_dir=tmp_path_factory.mktemp("node")) as cluster:
-        process.use(cluster)
-        yield cluster
-        process.use(None)
-        kombu.pools.reset()
 
 
 class Solo:

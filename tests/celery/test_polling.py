@@ -10,29 +10,17 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-import kombu.pools
 import kombu.simple
 import pytest
 from kombu import Connection
 
-from coterie import Cluster, InvalidRequest
+from coterie import InvalidRequest
 from coterie.actors.service.queues import receiver
 from coterie.actors.state import messages
 from coterie.actors.state.task_commands import ChangeTasks
-from coterie.celery import process
-from tests.product.services import ALONE
 from tests.waiting import TIMEOUT
 
 LAG = 0.3  # seconds
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
-    with Cluster(**ALONE, data_dir=tmp_path_factory.mktemp("node")) as cluster:
-        process.use(cluster)
-        yield cluster
-        process.use(None)
-        kombu.pools.reset()
 
 
 @pytest.fixture(params=["late deliveries", "late endings"])

@@ -198,7 +198,7 @@ def test_a_task_of_a_chord_costs_the_same_however_large_the_header_is(app, monke
     decoded = []
     chord([app.step.s() for _ in range(30)])(app.step.s())
     monkeypatch.setattr(app.backend, "decode", lambda data, decode=app.backend.decode: decoded.append(data) or decode(data))
-    monkeypatch.delattr(stores.Store, "get_many")
+    monkeypatch.setattr(stores.Store, "get_many", None)
     for request in app.sent[:30]:
         finish(app, request, 1)
     assert list(app.sent[30].args) == [[1] * 30]

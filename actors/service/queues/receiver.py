@@ -107,7 +107,7 @@ class Receiver(Actor[ReceiverMessage]):
         self._names: set[str] = set()  # a name stays for good, since a task of it may still arrive
         self._known: dict[str, Work] = {}  # what the cluster has, or is being sent
         self._steps: dict[Inbox, int] = {}  # the slots of each consumer in `_wanted`
-        self._surplus: dict[Inbox, int] = {}  # how many tasks each consumer had then, if some were beyond its slots
+        self._surplus: dict[Inbox, int] = {}  # consumers with more tasks than slots, and how many they held at the last `_plan`
         self._unregistered = False  # whether `_known` may differ from `_wanted`
         self._reports: deque[EndAttempt | NoteAttempt] = deque()  # to send
         self._unanswered = 0

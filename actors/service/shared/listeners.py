@@ -40,7 +40,7 @@ N = TypeVar("N", int, float)
 
 MAX_SENDERS: Final = 16_384  # whose latest number a process remembers
 FEW_READERS: Final = 8  # of a message that the connection's thread passes on itself
-END_PATIENCE: Final = 2.0  # seconds for which paused listeners wait for their last messages
+END_PATIENCE: Final = 2.0  # seconds for each answer that `end` awaits, so that takers get their last messages
 OVERHEAD: Final = 1024  # bytes that a message in the backlog costs besides its data
 
 
