@@ -20,6 +20,7 @@ import msgspec
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime.durations import LONGEST
+from coterie.actors.state.earlier.format5 import FIELDS_IN_5, needs_upgrade
 from coterie.actors.state.job_commands import CHANGES, JOB_OPS, JobCommand
 from coterie.actors.state.store_commands import MAX_CONTENT, MAX_PARTS, MAX_STORED, STORE_OPS, StoreCommand
 from coterie.actors.state.task_commands import (
@@ -27,7 +28,6 @@ from coterie.actors.state.task_commands import (
     CAUSES,
     ENDINGS,
     EVENTS,
-    FIELDS_IN_5,
     HOOK_PREFIX,
     MAX_ARGUMENTS,
     MAX_HEADER_BYTES,
@@ -41,7 +41,6 @@ from coterie.actors.state.task_commands import (
     Enqueue,
     TaskCommand,
     Work,
-    format_needed,
 )
 from coterie.proto.command import ORIGIN_BYTES, UnknownCommand, encode_command
 from coterie.proto.packing import pack
@@ -467,13 +466,16 @@ def encode(command: Command) -> tuple[str, bytes]:
         values, first = (*command,), FIELDS_IN_5.get(type(command))
         if first is not None and values[first:] == _APPENDED[type(command)]:
             values = values[:first]
-        return _NAMES[type(command)], pack((VERSIONS[_format_needed(command)], *values))
+        return _NAMES[type(command)], pack((VERSIONS[format_needed(command)], *values))
     except OverflowError:
         raise InvalidRequest(f"{_NAMES[type(command)]}: a number has more than 64 bits") from None
 
 
-def _format_needed(command: Command) -> int:
-    return 7 if type(command) in OF_FORMAT_7 else format_needed(command)
+def format_needed(command: Command) -> int:
+    """Return the first format of the log in which a command has the right effect."""
+    if type(command) in OF_FORMAT_7 or (isinstance(command, Enqueue) and len(command.arguments) > MAX_ARGUMENTS):
+        return 7
+    return 6 if needs_upgrade(command) else 5
 
 
 def decode(op: str, data: bytes, form: int = 7) -> Command:
@@ -509,7 +511,7 @@ def decode(op: str, data: bytes, form: int = 7) -> Command:
         raise InvalidRequest(f"{op}: the data is not a command: {error}") from None
     check(command)
     # Its version may claim less. Format 5 has always accepted the `Work` of a hook then.
-    if form < 7 and kind is not Work and form < (needed := _format_needed(command)):
+    if form < 7 and kind is not Work and form < (needed := format_needed(command)):
         raise InvalidRequest(f"{op}: the data is not a command: it needs format {needed} of the log, which has not begun")
     return command
 

@@ -37,7 +37,7 @@ from coterie.actors.replication.publish_queue import check_command, check_data, 
 from coterie.actors.runtime import LightFuture
 from coterie.actors.state import job_reports, queries, store_node, task_reports
 from coterie.actors.state.clients import Clients
-from coterie.actors.state.commands import ACQUIRING, GATED, GROWING, WINDOWED, Command, decode, encode
+from coterie.actors.state.commands import ACQUIRING, GATED, GROWING, WINDOWED, Command, decode, encode, format_needed
 from coterie.actors.state.job_commands import JOB_OPS
 from coterie.actors.state.leading import DELAY, Leading
 from coterie.actors.state.locks import LockGranted
@@ -63,7 +63,7 @@ from coterie.actors.state.messages import (
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.processes import Processes
 from coterie.actors.state.state import SharedState
-from coterie.actors.state.task_commands import LEAVING, TASK_OPS, Work, format_needed
+from coterie.actors.state.task_commands import LEAVING, TASK_OPS, Work
 from coterie.actors.state.task_format import TaskFormat
 from coterie.actors.state.task_node import TaskNode
 from coterie.actors.state.watches import StateWatches

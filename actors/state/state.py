@@ -44,7 +44,8 @@ from coterie.actors.state.commands import (
     encode_result,
     of_row,
 )
-from coterie.actors.state.earlier import EarlierTable, migrated
+from coterie.actors.state.earlier.migration import migrated
+from coterie.actors.state.earlier.table import EarlierTable
 from coterie.actors.state.expiry import Elapsed
 from coterie.actors.state.job_commands import ChangeJob, SkipMissedRuns
 from coterie.actors.state.jobs import JobChanged, JobRecord, JobTable

@@ -1,7 +1,7 @@
 """The commands of tasks, and the record of a task. `commands` encodes them.
 
 Times are milliseconds since the epoch, on the clock of the sender. Processes and nodes of other versions read these by position,
-so a field is never moved or removed. `format_needed` says which format of the log a command needs.
+so a field is never moved or removed. `commands.format_needed` says which format of the log a command needs.
 """
 
 from __future__ import annotations
@@ -34,8 +34,19 @@ THREADS, CHILDREN = "threads", "children"  # the pools of a process; see `Work.p
 
 TaskState = Literal["delayed", "waiting", "running", "succeeded", "failed", "cancelled"]
 ENDED: Final = frozenset({"succeeded", "failed", "cancelled"})
-ACTIONS: Final = ("cancel", "retry", "delete", "hasten", "pause", "resume")  # see `ChangeTasks`
-EVENTS: Final = ("begun", "overdue", "progress")  # see `NoteAttempt`
+ACTIONS: Final = (
+    "cancel",  # end tasks that wait. For one running task, ask its function to stop; it counts as 0
+    "retry",  # let failed tasks run again, with all their retries
+    "delete",  # remove failed tasks, or one task that doesn't run
+    "hasten",  # make delayed tasks due now
+    "pause",  # start no tasks of a name, until `resume`
+    "resume",
+)
+EVENTS: Final = (
+    "begun",  # the process has called the function, or calls it when it has the answer. So its death is one during the attempt
+    "overdue",  # the function is past its timeout, and the attempt ends when it returns. With a `text`, that is no failure of the task
+    "progress",  # the function has reported `done`, `total` and `text`. This implies `begun`
+)
 
 
 class Outcome(enum.Enum):
@@ -61,6 +72,10 @@ class Outcome(enum.Enum):
     FROZEN = "hung", "frozen"  # the process may have begun it
     ABANDONED = "hung", "abandoned"  # the process has been frozen for `SetTaskPolicy.frozen`
 
+    def __init__(self, ending: str, cause: str) -> None:
+        self.ending = ending
+        self.cause = cause
+
 
 _OUTCOMES: Final = {outcome.value: outcome for outcome in Outcome}
 ENDINGS: Final = tuple(dict.fromkeys(ending for ending, _ in _OUTCOMES))
@@ -72,91 +87,60 @@ class Enqueue(NamedTuple):
 
     Returns Done, with revision 0 if the id exists. Returns Taken, with the name of the task, if a task of another name has the id.
     Returns Refused if too many tasks wait.
-
-    Attributes:
-        order_key: Tasks with the same key run one at a time. "": none.
-        due: When it may start. Up to `time`: at once.
-        trace: The trace context of the caller, or "".
-        label: What operators see beside the name, such as the function of a task of Django. Format 5 drops it.
-        headers: Format 5 drops those that `is_optional`, and can't express the others.
-        priority: A higher one starts first.
-        expires: If it has not started by then, it ends as cancelled. 0: never.
-        timeout: Seconds for one attempt. 0: those of the worker.
-        queue: The queue of the function, as the caller knows it. "": the default. Each worker decides itself which names it runs.
     """
 
     id: str
     task: str
     arguments: bytes
-    order_key: str = ""
-    due: int = 0
+    order_key: str = ""  # tasks with the same key run one at a time
+    due: int = 0  # when it may start. Up to `time`: at once
     time: int = 0
-    trace: str = ""
-    label: str = ""
+    trace: str = ""  # the trace context of the caller
+    label: str = ""  # what operators see beside the name, such as the function of a task of Django
     headers: dict[str, str] | None = None
-    priority: int = 0
-    expires: int = 0
-    timeout: float = 0.0
-    queue: str = ""
+    priority: int = 0  # a higher one starts first
+    expires: int = 0  # if it has not started by then, it ends as cancelled. 0: never
+    timeout: float = 0.0  # seconds for one attempt. 0: those of the worker
+    queue: str = ""  # as the caller knows it, for reports. Each worker decides itself which names it runs. "": the default
 
 
 class Work(NamedTuple):
     """Register a process for the tasks of a name, or change its registration.
 
     Returns Granted. `limit`, `retries` and `keep` of the newest living worker apply in the whole cluster.
-
-    Attributes:
-        slots: How many of these tasks it runs at a time, or `LEAVING`.
-        timeout: Seconds for one attempt. 0: no limit.
-        limit: How many of these tasks run at a time in the cluster. 0: no limit.
-        keep: Milliseconds for which results stay.
-        function: The module and qualified name of the function. Not empty: the process knows format 6, and so `NoteAttempt`.
-        queue: The queue of the function. "": the default.
-        pool: The names of one pool share `pool_slots` in this process, besides their own `slots`. "": none.
-        pool_slots: The latest registration for a pool sets them.
-        hooks: Names that begin with `HOOK_PREFIX`. When a task fails for good, the state enqueues one task for each of them,
-            whose arguments are the msgpack of the failed `TaskRecord`.
-        overdue: (id, since) of the ended attempts whose threads still run in this process. `slots` excludes them.
-        ahead: How many tasks the process takes beyond its slots. See `Assignment.reserved`.
-        lent: So many of the `slots` are only for `awaited` tasks. Formats 5 and 6 give them to any task.
-        awaited: The ids of the tasks, of any name, that the waiting functions of this name may need. The most urgent is first.
     """
 
     task: str
     node: str
     process: str
-    slots: int
+    slots: int  # how many of these tasks it runs at a time, or `LEAVING`
     ttl: float
-    timeout: float = 0.0
-    limit: int = 0
+    timeout: float = 0.0  # seconds for one attempt. 0: no limit
+    limit: int = 0  # how many of these tasks run at a time in the cluster. 0: no limit
     retries: int = 3
-    keep: int = 3_600_000
+    keep: int = 3_600_000  # milliseconds for which results stay
     time: int = 0
-    function: str = ""
-    queue: str = ""
-    pool: str = ""
-    pool_slots: int = 0
-    hooks: Sequence[str] = ()
-    overdue: Sequence[tuple[str, int]] = ()
-    ahead: int = 0
-    lent: int = 0
-    awaited: Sequence[str] = ()
+    function: str = ""  # its module and qualified name. Not empty: the process knows format 6, and so `NoteAttempt`
+    queue: str = ""  # "": the default
+    pool: str = ""  # the names of one pool share `pool_slots` in this process, besides their own `slots`. "": none
+    pool_slots: int = 0  # the latest registration for a pool sets them
+    hooks: Sequence[str] = ()  # when a task fails for good, each of these names gets a task with the msgpack of its `TaskRecord`
+    overdue: Sequence[tuple[str, int]] = ()  # (id, since) of the ended attempts whose threads still run. `slots` excludes them
+    ahead: int = 0  # how many tasks the process takes beyond its slots. See `Assignment.reserved`
+    lent: int = 0  # so many of the `slots` are only for `awaited` tasks. Formats 5 and 6 give them to any task
+    awaited: Sequence[str] = ()  # the ids of the tasks, of any name, that its waiting functions may need. The most urgent is first
 
 
 class EndAttempt(NamedTuple):
     """End the attempt of a task, and give its slot the next task.
 
     Returns Done, with revision 0 if the attempt with this token has ended before.
-
-    Attributes:
-        ending, cause: See `Outcome`.
-        data: The result. After a failure, notes that the task keeps as its `result`. Empty: earlier notes stay.
     """
 
     id: str
     token: int
-    ending: str
-    data: bytes = b""
+    ending: str  # see `Outcome`, also for `cause`
+    data: bytes = b""  # the result. After a failure, notes that the task keeps as its `result`. Empty: earlier notes stay
     error: str = ""
     due: int = 0
     time: int = 0
@@ -172,17 +156,11 @@ class NoteAttempt(NamedTuple):
     """Record a fact about an attempt that goes on. It belongs to format 6.
 
     Returns Done, with revision 0 if the attempt with this token has ended.
-
-    Attributes:
-        event: One of these:
-            begun: The process has called the function, or calls it when it has the answer. So its death is one during the attempt.
-            overdue: The function is past its timeout. The attempt ends when it returns. With a `text`, that is no failure of the task.
-            progress: The function has reported `done`, `total` and `text`. This implies `begun`.
     """
 
     id: str
     token: int
-    event: str
+    event: str  # one of `EVENTS`
     time: int = 0
     done: float = 0
     total: float | None = None
@@ -197,20 +175,13 @@ class SetTaskPolicy(NamedTuple):
     """Set the numbers in the rules for tasks. The first one begins format 7.
 
     The leader proposes its own whenever the state has others. So changing a number needs no new format.
-
-    Attributes:
-        deaths: A task fails when its process has died under it so often in a row.
-        spaced_after: Tasks with so many deaths start one after the other in each process.
-        head_start: Milliseconds for which such a task keeps the next one waiting. It doubles with each further death.
-        frozen: Milliseconds for which a task waits for a process that doesn't answer.
-        declines: How often a task is handed back as undecodable before it fails.
     """
 
-    deaths: int = 10
-    spaced_after: int = 2
-    head_start: int = 10_000
-    frozen: int = 300_000
-    declines: int = MAX_DECLINED
+    deaths: int = 10  # a task fails when its process has died under it so often in a row
+    spaced_after: int = 2  # tasks with so many deaths start one after the other in each process
+    head_start: int = 10_000  # milliseconds for which such a task keeps the next one waiting. It doubles with each further death
+    frozen: int = 300_000  # milliseconds for which a task waits for a process that doesn't answer
+    declines: int = MAX_DECLINED  # how often a task is handed back as undecodable before it fails
 
 
 class AdvanceTasks(NamedTuple):
@@ -223,24 +194,13 @@ class ChangeTasks(NamedTuple):
     """Carry out a request of an operator or of the application. Returns Counted.
 
     It changes up to `MAX_STEP` tasks. Repeat it while it counts that many.
-
-    Attributes:
-        action: One of these:
-            cancel: End tasks that wait. For one running task, ask its function to stop; it counts as 0.
-            retry: Let failed tasks run again, with all their retries.
-            delete: Remove failed tasks, or one task that doesn't run.
-            hasten: Make delayed tasks due now.
-            pause, resume: Stop and continue to start the tasks of a name.
-        task_id: One task. "": all tasks of `name`.
-        name: "": all names.
-        force: With `cancel` of one running task: kill its child process after the grace period.
     """
 
-    action: str
-    task_id: str = ""
-    name: str = ""
+    action: str  # one of `ACTIONS`
+    task_id: str = ""  # "": all tasks of `name`
+    name: str = ""  # "": all names
     time: int = 0
-    force: bool = False
+    force: bool = False  # with `cancel` of one running task: kill its child process after the grace period
 
 
 TaskCommand = Enqueue | Work | EndAttempt | NoteAttempt | UpgradeTasks | SetTaskPolicy | AdvanceTasks | ChangeTasks
@@ -254,29 +214,6 @@ TASK_OPS: Final[dict[str, type[Any]]] = {
     "upgrade_tasks": UpgradeTasks,
     "set_task_policy": SetTaskPolicy,
 }
-FIELDS_IN_5: Final[dict[type[Any], int]] = {Enqueue: 7, Work: 10, EndAttempt: 7, ChangeTasks: 4}
-
-
-def is_optional(header: str) -> bool:
-    """Return whether a header only serves tracing, so that it may be dropped."""
-    return header in ("baggage", "traceparent", "tracestate") or header.startswith("sentry-")
-
-
-def format_needed(command: object) -> int:
-    """Return the first format of the log in which a command has the right effect."""
-    if isinstance(command, Enqueue) and len(command.arguments) > MAX_ARGUMENTS:
-        return 7
-    return 6 if needs_upgrade(command) else 5
-
-
-def needs_upgrade(command: object) -> bool:
-    """Return whether a command would have a wrong effect by the rules of format 5."""
-    if isinstance(command, Enqueue):
-        essential = command.headers and not all(map(is_optional, command.headers))
-        return bool(command.priority or command.expires or command.timeout or command.queue or essential)
-    if isinstance(command, Work):
-        return command.task.startswith(HOOK_PREFIX)
-    return isinstance(command, NoteAttempt) or (isinstance(command, ChangeTasks) and command.force)
 
 
 def declined_pause(declined: int) -> int:
@@ -309,22 +246,7 @@ class Phase(enum.Enum):
 
 
 class Assignment(msgspec.Struct, array_like=True, gc=False, frozen=True, omit_defaults=True):
-    """The process that runs a task.
-
-    Attributes:
-        cancelled: Its function should stop. `forced`: its child process should be killed.
-        pool: See `Work`.
-        reserved: The process has no free slot yet. It hands the task back unless one becomes free at once.
-        confirm: The process must record the start in the log before it calls the function.
-        alone, alone_until: Only for `earlier`.
-        begun: The function is known to have been called. See `NoteAttempt`.
-        crowded: Its timeout uses no retry. Usually its process was found frozen with several tasks, so another may be at fault.
-        overdue: When the attempt was found to be past its timeout, or 0. `frozen`: its process doesn't answer.
-        head_start: Milliseconds for which the process gets no other task with repeated deaths. 0 when they are over.
-        head_start_until: Their end on the leader's clock. 0 until the leader has set it.
-        retries: Those of its name at its start. The process announces a final failure before the state has it, so both go by this number.
-            None: it began in an earlier format.
-    """
+    """The process that runs a task."""
 
     node: str
     process: str
@@ -332,20 +254,21 @@ class Assignment(msgspec.Struct, array_like=True, gc=False, frozen=True, omit_de
     ttl: float
     timeout: float
     started: int
-    cancelled: bool = False
-    pool: str = ""
-    reserved: bool = False
-    confirm: bool = False
-    alone: int = 0
+    cancelled: bool = False  # its function should stop, and the task never runs again
+    pool: str = ""  # see `Work`
+    reserved: bool = False  # the process has no free slot yet. It hands the task back unless one becomes free at once
+    confirm: bool = False  # the process must record the start in the log before it calls the function
+    alone: int = 0  # this and the next are only for `earlier`
     alone_until: int = 0
-    forced: bool = False
-    begun: bool = False
-    crowded: bool = False
-    overdue: int = 0
-    frozen: bool = False
-    head_start: int = 0
-    head_start_until: int = 0
-    retries: int | None = None
+    forced: bool = False  # it is `cancelled`, and its child process should be killed
+    begun: bool = False  # the function is known to have been called. This, `overdue` and `frozen` give the `phase`
+    crowded: bool = False  # its timeout uses no retry. Usually its process was frozen with several tasks, so another may be at fault
+    overdue: int = 0  # when the attempt was found to be past its timeout
+    frozen: bool = False  # it is `overdue`, and its process doesn't answer
+    head_start: int = 0  # milliseconds for which the process gets no other task with repeated deaths. 0 when they are over
+    head_start_until: int = 0  # their end on the leader's clock. 0 until the leader has set it
+    # Those of its name at its start. The process announces a final failure before the state has it, so both go by this number.
+    retries: int | None = None  # None: it began in an earlier format
 
     @property
     def phase(self) -> Phase:
@@ -361,27 +284,9 @@ class Assignment(msgspec.Struct, array_like=True, gc=False, frozen=True, omit_de
 
 # Snapshots contain the fields in this order. Half a million of these must fit into memory, and load within seconds.
 class TaskRecord(msgspec.Struct, array_like=True, gc=False, omit_defaults=True, order=True):
-    """A task. Never change one in the state, since a snapshot may be reading it.
+    """A task. Never change one in the state, since a snapshot may be reading it."""
 
-    Attributes:
-        order: Unique. Rises with the moment at which the task became due, or ended. Records compare by it.
-        turn: Its position among the tasks of its key. 0 until it is first due.
-        attempt: How often it was given to a process, without the attempts that certainly did not call the function.
-        failures: How many attempts count against its retries.
-        forgiven: Only for `earlier`.
-        result: What its function has returned. Until then, the notes of a failed attempt. See `EndAttempt`.
-        error: Why the last attempt failed, or why the task was cancelled.
-        label, headers, priority, expires, timeout, queue: See `Enqueue`.
-        progress: That of the latest attempt.
-        deaths: How often in a row its process has died under it.
-        stops: How often a graceful stop has cut it off.
-        pause: The milliseconds of its delay, until the leader has checked `due` against its own clock. Otherwise 0.
-        declined: How often in a row a process has handed it back as undecodable. `decliners` are those processes.
-        awaits: The token of an attempt whose process may be frozen. The delay ends when that process answers.
-        rank: Among tasks that wait for a head start, the highest goes first. It is the token of an interrupted attempt.
-    """
-
-    order: int
+    order: int  # unique. It rises with the moment at which the task became due, or ended. Records compare by it
     id: str
     name: str
     arguments: bytes
@@ -389,29 +294,29 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False, omit_defaults=True, 
     enqueued: int
     due: int
     key: str = ""
-    turn: int = 0
+    turn: int = 0  # its position among the tasks of its key. 0 until it is first due
     trace: str = ""
-    attempt: int = 0
-    failures: int = 0
-    forgiven: bool = False
-    run: Assignment | None = None
+    attempt: int = 0  # how often it was given to a process, without the attempts that certainly did not call the function
+    failures: int = 0  # how many attempts count against its retries
+    forgiven: bool = False  # only for `earlier`
+    run: Assignment | None = None  # set exactly while it is running
     ended: int = 0
-    result: bytes = b""
-    error: str = ""
-    label: str = ""
+    result: bytes = b""  # what its function has returned. Until then, the notes of a failed attempt
+    error: str = ""  # why the last attempt failed, or why the task was cancelled
+    label: str = ""  # see `Enqueue` for this and the next five
     headers: dict[str, str] | None = None
     priority: int = 0
     expires: int = 0
     timeout: float = 0.0
     queue: str = ""
-    progress: Progress | None = None
-    deaths: int = 0
-    stops: int = 0
-    pause: int = 0
-    declined: int = 0
-    decliners: tuple[str, ...] = ()
-    awaits: int = 0
-    rank: int = 0
+    progress: Progress | None = None  # that of the latest attempt
+    deaths: int = 0  # how often in a row its process has died under it
+    stops: int = 0  # how often a graceful stop has cut it off
+    pause: int = 0  # the milliseconds of its delay, until the leader has checked `due` against its own clock. Otherwise 0
+    declined: int = 0  # how often in a row a process has handed it back as undecodable
+    decliners: tuple[str, ...] = ()  # those processes
+    awaits: int = 0  # the token of an attempt whose process may be frozen. The delay ends when that process answers
+    rank: int = 0  # the token of an interrupted attempt. Among tasks that wait for a head start, the highest goes first
 
     @property
     def size(self) -> int:

@@ -42,8 +42,7 @@ class _Held(NamedTuple):
 class TaskFormat:
     """Call `applied` after commands, and `check` at `wake_at`.
 
-    Args:
-        admit: Proposes a request that has waited here. Raises CoterieError.
+    `admit` proposes a request that has waited here, and raises CoterieError.
     """
 
     def __init__(

@@ -31,18 +31,13 @@ TICK: Final = 0.05  # least seconds between two checks
 
 @attrs.define(eq=False)
 class _Timer:
-    """Times an attempt. Its process counts from before its first question.
-
-    Attributes:
-        asked: Whether the process has asked about the attempt. It can't begin without that.
-        frozen_at: When the node saw that the state has the process as frozen.
-    """
+    """Times an attempt. Its process counts from before its first question."""
 
     since: float
-    asked: bool = False
-    proposed_at: float = -math.inf
-    frozen_at: float | None = None
-    reported_at: float = -math.inf
+    asked: bool = False  # whether the process has asked about the attempt. It can't begin without that
+    proposed_at: float = -math.inf  # when this node last reported it as hung. From the first time on, the process may not begin
+    frozen_at: float | None = None  # when the node saw that the state has the process as frozen
+    reported_at: float = -math.inf  # when the process last sent its end through this node
 
 
 class TaskNode:

@@ -25,22 +25,15 @@ MAX_PAGE: Final = 1000  # tasks in one list
 
 
 class TaskReport(NamedTuple):
-    """The tasks and locks of a node's copy, for the status and the metrics.
+    """The tasks and locks of a node's copy, for the status and the metrics."""
 
-    Attributes:
-        queues: In the order of their first use.
-        totals: {name: `TaskQueue.totals`}.
-        oldest_lock: Seconds for which the oldest lock has had its holder.
-        processes: {queue: the number of processes that serve it}.
-    """
-
-    queues: tuple[TaskQueueStatus, ...] = ()
-    totals: Mapping[str, Mapping[str, int]] = {}
+    queues: tuple[TaskQueueStatus, ...] = ()  # in the order of their first use
+    totals: Mapping[str, Mapping[str, int]] = {}  # {name: `TaskQueue.totals`}
     open_bytes: int = 0
     warnings: tuple[str, ...] = ()
-    oldest_lock: float = 0.0
+    oldest_lock: float = 0.0  # seconds for which the oldest lock has had its holder
     findings: tuple[Finding, ...] = ()
-    processes: Mapping[str, int] = {}
+    processes: Mapping[str, int] = {}  # {queue: the number of processes that serve it}
 
 
 def report(state: SharedState, now: int) -> TaskReport:

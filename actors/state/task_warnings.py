@@ -13,6 +13,7 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 from coterie.actors.messages import TaskQueueStatus
+from coterie.actors.runtime.durations import brief_duration
 from coterie.actors.state.task_commands import CELERY, MAX_ENDED_BYTES, MAX_OPEN_BYTES, TaskRecord
 from coterie.actors.state.tasks.queue import TaskQueue, Worker
 from coterie.actors.state.tasks.store import TaskStore
@@ -43,13 +44,13 @@ class Finding(NamedTuple):
 
 
 class Overdue(NamedTuple):
-    """A call that runs past its timeout. `frozen`: its process doesn't answer."""
+    """A call that runs past its timeout."""
 
     since: int
     id: str
     node: str
     process: str
-    frozen: bool
+    frozen: bool  # its process doesn't answer
 
 
 def label_of(task: TaskRecord) -> str:
@@ -88,30 +89,24 @@ def _stuck(queue: TaskQueueStatus, served: Collection[str]) -> Iterator[tuple[st
     """Yield why the tasks of a name don't start."""
     if queue.oldest is None or (queue.oldest < LONG_WAIT and (queue.workers or queue.paused)):
         return
+    kind, why = _obstacle(queue, served)
+    yield kind, queue.waiting, f"waiting, the oldest for {brief_duration(queue.oldest)}, {why}"
+
+
+def _obstacle(queue: TaskQueueStatus, served: Collection[str]) -> tuple[str, str]:
     if queue.paused:
-        kind, why = "paused", "because it is paused; see coterie tasks resume"
-    elif not queue.workers and queue.queue not in served and queue.queue != DEFAULT_QUEUE:
-        kind, why = (
-            f"unserved {queue.queue}",
-            f"and no process serves the queue {queue.queue!r}; start a worker for it, or cancel the tasks",
-        )
-    elif not queue.workers:
-        kind, why = (
-            "unknown",
-            "and no process knows this task and serves its queue; finish the deploy or start a worker, or cancel the tasks",
-        )
-    elif queue.name.startswith(CELERY):
-        kind, why = "busy celery", "and all its workers are busy; add workers, raise their --concurrency, or look for tasks that hang"
-    elif not queue.slots:
-        kind, why = (
-            "no slot",
-            "and its workers have no slot: threads past their timeout hold them, or no child process starts; see their logs",
-        )
-    elif queue.running < queue.slots and queue.held:
-        kind, why = "key", "behind earlier tasks with the same key; look for one that hangs or is retried, with coterie tasks list"
-    else:
-        kind, why = "busy", "and all slots are busy; add workers, raise concurrency, task_threads or limit, or look for tasks that hang"
-    yield kind, queue.waiting, f"waiting, the oldest for {_duration(queue.oldest)}, {why}"
+        return "paused", "because it is paused; see coterie tasks resume"
+    if not queue.workers and queue.queue not in served and queue.queue != DEFAULT_QUEUE:
+        return f"unserved {queue.queue}", f"and no process serves the queue {queue.queue!r}; start a worker for it, or cancel the tasks"
+    if not queue.workers:
+        return "unknown", "and no process knows this task and serves its queue; finish the deploy or start a worker, or cancel the tasks"
+    if queue.name.startswith(CELERY):
+        return "busy celery", "and all its workers are busy; add workers, raise their --concurrency, or look for tasks that hang"
+    if not queue.slots:
+        return "no slot", "and its workers have no slot: threads past their timeout hold them, or no child process starts; see their logs"
+    if queue.running < queue.slots and queue.held:
+        return "key", "behind earlier tasks with the same key; look for one that hangs or is retried, with coterie tasks list"
+    return "busy", "and all slots are busy; add workers, raise concurrency, task_threads or limit, or look for tasks that hang"
 
 
 def _calls(table: TaskStore, overdue: Sequence[Overdue], now: int) -> Iterator[tuple[str, int, str]]:
@@ -121,29 +116,24 @@ def _calls(table: TaskStore, overdue: Sequence[Overdue], now: int) -> Iterator[t
     ):
         if calls := sorted(call for call in overdue if call.frozen is frozen):
             each = [f"{_task(table, call.id)} in {_process(call.node, call.process)}" for call in calls[:MOST_NAMES]]
-            since = _duration(max(0, now - calls[0].since) / 1000)
+            since = brief_duration(max(0, now - calls[0].since) / 1000)
             text = f"past the timeout {what}, for up to {since}: {_some(each, len(calls))}"
             yield kind, len(calls), f"{text}; {remedy}, and give the function process=True so that a timeout can end it"
 
 
 def _repeated(table: TaskStore, queue: TaskQueue) -> Iterator[tuple[str, int, str]]:
-    for kind, ids, what, remedy in (
-        (
-            "suspect",
-            queue.interrupted,
-            "interrupted again and again by the death of their processes",
-            "look for a crash or a lack of memory in the logs, and give the cause process=True",
-        ),
-        (
-            "cut_off",
-            queue.cut_off,
-            "cut off again and again by stops, and may never finish",
-            "raise grace, or use a worker that restarts less",
-        ),
-        ("undecodable", queue.declined, "handed back, because a worker can't decode them", "finish the deploy, or they fail after 10 min"),
-    ):
-        if ids:
-            yield kind, len(ids), f"{what}: {_some([_task(table, each) for each in islice(ids, MOST_NAMES)], len(ids))}; {remedy}"
+    def found(kind: str, ids: Collection[str], what: str, remedy: str) -> tuple[str, int, str]:
+        return kind, len(ids), f"{what}: {_some([_task(table, each) for each in islice(ids, MOST_NAMES)], len(ids))}; {remedy}"
+
+    if queue.interrupted:
+        remedy = "look for a crash or a lack of memory in the logs, and give the cause process=True"
+        yield found("suspect", queue.interrupted, "interrupted again and again by the death of their processes", remedy)
+    if queue.cut_off:
+        remedy = "raise grace, or use a worker that restarts less"
+        yield found("cut_off", queue.cut_off, "cut off again and again by stops, and may never finish", remedy)
+    if queue.declined:
+        remedy = "finish the deploy, or they fail after 10 min"
+        yield found("undecodable", queue.declined, "handed back, because a worker can't decode them", remedy)
 
 
 def _workers(queue: TaskQueue, status: TaskQueueStatus) -> Iterator[tuple[str, int, str]]:
@@ -167,11 +157,8 @@ def _workers(queue: TaskQueue, status: TaskQueueStatus) -> Iterator[tuple[str, i
 def _ended(table: TaskStore, queue: TaskQueue, now: int) -> Iterator[tuple[str, int, str]]:
     totals, room = queue.totals, f"together may have {MAX_ENDED_BYTES >> 20} MiB"
     if totals["dropped"] and now - totals["dropped_at"] < 1000 * RECENT_DROP:
-        yield (
-            "dropped",
-            totals["dropped"],
-            f"failed and dropped for lack of space, since all failed tasks {room}; retry or delete the others",
-        )
+        text = f"failed and dropped for lack of space, since all failed tasks {room}"
+        yield "dropped", totals["dropped"], f"{text}; retry or delete the others"
     # Celery's results are elsewhere. Its ids only cover a retried publish, which takes seconds.
     if totals["evicted"] and not queue.name.startswith(CELERY) and now - totals["evicted_at"] < 1000 * RECENT_DROP:
         text = f"results were dropped early, and their ids no longer prevent a second enqueue, since all results {room}"
@@ -219,8 +206,3 @@ def _process(node: str, process: str) -> str:
 
 def _some(shown: Sequence[str], total: int) -> str:
     return ", ".join(shown) + (f" and {total - len(shown):,} more" if total > len(shown) else "")
-
-
-def _duration(seconds: float) -> str:
-    size, unit = next((each for each in ((86400, "days"), (3600, "h"), (60, "min")) if seconds >= 2 * each[0]), (1, "s"))
-    return f"{seconds / size:.0f} {unit}"

@@ -19,9 +19,9 @@ from coterie.actors.errors import PayloadTooLarge, RejectRecord, Retry, meaning
 from coterie.actors.runtime import forks
 from coterie.actors.runtime.databases import FreshConnections
 from coterie.actors.service.runners.calls import HandBack
+from coterie.actors.service.runners.core import TaskOptions
 from coterie.actors.service.runners.definitions.adapter import QueueAttempt, QueueTask
 from coterie.actors.service.runners.hooks import Arguments
-from coterie.actors.service.runners.options import TaskOptions
 from coterie.actors.service.runners.run import Run, current_run
 from coterie.actors.state.task_commands import TaskRecord
 from coterie.django import packages, reports, results

@@ -17,9 +17,9 @@ from django.utils import timezone
 
 from coterie.actors.errors import InvalidRequest, UnknownTask
 from coterie.actors.runtime.forks import ProcessLock
+from coterie.actors.service.runners.core import TaskOptions
 from coterie.actors.service.runners.definitions import adapter
 from coterie.actors.service.runners.definitions.task import options_of
-from coterie.actors.service.runners.options import TaskOptions
 from coterie.actors.service.runners.run import CURRENT
 from coterie.actors.service.runners.worker_settings import DEFAULT_QUEUE, MAX_QUEUE
 from coterie.actors.state.task_commands import TaskRecord

@@ -11,7 +11,18 @@ from coterie.actors.service.runners.tasks import TaskOptions, TaskRuns
 from coterie.actors.state.commands import Done, Granted, decode, encode_result
 from coterie.actors.state.messages import AppliedBatch, StateRead, TaskChanges
 from coterie.actors.state.ownership import Owned
-from coterie.actors.state.task_commands import CHILDREN, LEAVING, THREADS, Assignment, EndAttempt, NoteAttempt, Progress, TaskRecord, Work
+from coterie.actors.state.task_commands import (
+    CHILDREN,
+    LEAVING,
+    THREADS,
+    Assignment,
+    EndAttempt,
+    NoteAttempt,
+    Outcome,
+    Progress,
+    TaskRecord,
+    Work,
+)
 from coterie.transport.logs import Log
 
 
@@ -73,7 +84,7 @@ def test_a_task_is_sent_back_while_an_overdue_function_uses_its_slot():
     process.run(0.25)
     assert [each[:3] for each in process.ends[1:]] == [EndAttempt("next", 6, "stopped")[:3]]
 
-    process.runner.ended(process.begun[0], Ending("succeeded"))
+    process.runner.ended(process.begun[0], Ending(Outcome.SUCCEEDED))
     process.assign("next", 7)
     assert [each.task.id for each in process.begun] == ["slow", "next"]
 
@@ -81,7 +92,7 @@ def test_a_task_is_sent_back_while_an_overdue_function_uses_its_slot():
 def test_a_finished_attempt_does_not_run_again_when_a_restarted_node_replays_it():
     process = Process()
     process.assign("once", 5)
-    process.runner.ended(process.begun[0], Ending("succeeded"))
+    process.runner.ended(process.begun[0], Ending(Outcome.SUCCEEDED))
     process.run(0.0)
 
     process.held = None  # the node has lost its latest commands, and has no leader yet
@@ -98,7 +109,7 @@ def test_attempts_that_begin_together_share_a_report_but_a_slow_one_hardly_delay
     for token, task_id in enumerate(("a", "b", "slow"), 5):
         process.assign(task_id, token)
     for attempt in process.begun[:2]:
-        process.runner.ended(attempt, Ending("succeeded"))
+        process.runner.ended(attempt, Ending(Outcome.SUCCEEDED))
         process.run(0.0)
     assert process.ends == []
     assert process.runner.wake_at <= process.time + 0.002
@@ -150,7 +161,7 @@ class Upgraded(Process):
         self.run(0.0)
 
     def finish(self, attempt):
-        self.runner.ended(attempt, Ending("succeeded"))
+        self.runner.ended(attempt, Ending(Outcome.SUCCEEDED))
         self.run(0.0)
 
     @property
@@ -234,18 +245,18 @@ def test_a_function_learns_the_ending_that_the_cluster_gets(incidents, own, endi
     process.give("a", timeout=1.0)
     for incident in incidents.split():
         INCIDENTS[incident](process)
-    learnt = process.begun[0].judge(Ending(own)) or Ending(own)
-    process.runner.ended(process.begun[0], Ending(own))
-    assert [learnt.ending] == process.endings == [ending]
+    learnt = process.begun[0].judge(Ending(Outcome[own.upper()])) or Ending(Outcome[own.upper()])
+    process.runner.ended(process.begun[0], Ending(Outcome[own.upper()]))
+    assert [learnt.outcome.ending] == process.endings == [ending]
 
 
 def test_neither_a_timeout_nor_a_stop_changes_an_ending_that_the_function_has_learnt():
     process = Upgraded()
     process.give("a", timeout=1.0)
-    assert process.begun[0].judge(Ending("rejected")) is None
+    assert process.begun[0].judge(Ending(Outcome.REJECTED)) is None
     process.run(2.0)  # its hooks are slow
     process.runner.leave()
-    process.runner.ended(process.begun[0], Ending("rejected"))
+    process.runner.ended(process.begun[0], Ending(Outcome.REJECTED))
     assert process.endings == ["rejected"]
 
 
@@ -254,9 +265,9 @@ def test_a_hook_that_fails_after_a_success_uses_a_retry_unless_the_worker_stops(
     process = Upgraded(TaskOptions("task"))
     process.give("a", timeout=0.1)
     process.give("neighbour")
-    assert process.begun[0].judge(Ending("succeeded")) is None
+    assert process.begun[0].judge(Ending(Outcome.SUCCEEDED)) is None
     INCIDENTS[incident](process)
-    process.runner.ended(process.begun[0], Ending("raised"))
+    process.runner.ended(process.begun[0], Ending(Outcome.RAISED))
     assert (process.endings, process.causes) == ([ending], [])
 
 
@@ -271,7 +282,7 @@ def test_a_process_announces_a_final_failure_by_the_retries_of_the_cluster(retri
 
 @pytest.mark.parametrize(
     ("incident", "excused"),
-    [(INCIDENTS["nothing"], False), (signal_server, True), (lambda process: process.begun[0].judge(Ending("succeeded")), True)],
+    [(INCIDENTS["nothing"], False), (signal_server, True), (lambda process: process.begun[0].judge(Ending(Outcome.SUCCEEDED)), True)],
     ids=["timeout", "signal", "slow hooks"],
 )
 def test_the_cluster_learns_whether_an_overdue_attempt_has_failed(incident, excused):
@@ -288,7 +299,7 @@ def test_a_timeout_before_a_stop_uses_a_retry():
     process.run(1.0)
     process.runner.hand_over(LightFuture())
     process.run(0.0)
-    assert process.begun[0].judge(STOPPED).ending == "raised"
+    assert process.begun[0].judge(STOPPED).outcome is Outcome.RAISED
     assert process.endings == ["raised"]
 
 

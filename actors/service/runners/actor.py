@@ -18,12 +18,11 @@ from coterie.actors.service.link import Link
 from coterie.actors.service.runners import shutdown, signals
 from coterie.actors.service.runners.attempts import Attempt
 from coterie.actors.service.runners.calls import Definition, Invocation
-from coterie.actors.service.runners.core import Ending, Execution, Runner, RunnerPorts
+from coterie.actors.service.runners.core import Ending, Execution, Runner, RunnerPorts, TaskOptions
 from coterie.actors.service.runners.definitions.job import Job
 from coterie.actors.service.runners.hogs import HogWatch
 from coterie.actors.service.runners.jobs import JobRuns
 from coterie.actors.service.runners.loop import EventLoop
-from coterie.actors.service.runners.options import TaskOptions
 from coterie.actors.service.runners.places import OnEventLoop, OwnThreads, Place, ThreadPool
 from coterie.actors.service.runners.tasks import TaskRuns
 from coterie.actors.service.runners.waits import ON_FOREIGN_WAIT
@@ -32,7 +31,7 @@ from coterie.actors.state.task_commands import CHILDREN, THREADS, Progress
 from coterie.transport.logs import Log
 
 if TYPE_CHECKING:
-    from coterie.actors.service.runners.children.children import Children
+    from coterie.actors.service.runners.children.pool import Children
 
 STALL: Final = 4.0  # seconds for which all shared threads are busy before `_ForeignWait` has an effect
 LEAVE_TIMEOUT: Final = 3.0  # seconds to report the endings when the process stops, in addition to the grace periods
@@ -106,19 +105,13 @@ RunnerMessage = Add | Leave | HandOver | TaskChanges | OwnedChanges | _Ended | _
 
 
 class RunnerActor(Actor[RunnerMessage]):
-    """Connects a `Runner` to the node, and to the places in which functions run.
-
-    Args:
-        ref: The reference of the node.
-        task_threads: See `Config`.
-        serves_web: Whether this process may answer requests, which tasks could slow down.
-    """
+    """Connects a `Runner` to the node, and to the places in which functions run."""
 
     concern = "runner"
 
     def __init__(self, node: str, ref: Link, loop: EventLoop, task_threads: int = 8, serves_web: bool = False) -> None:
         super().__init__(node)
-        self._task_threads = task_threads
+        self._task_threads = task_threads  # see `Config`
         self._foreign_waits: set[object] = set()  # each adds one to `task_threads`
         self._node_ref = ref
         self._definitions: dict[tuple[str, str], Definition] = {}  # by kind and name
@@ -128,7 +121,7 @@ class RunnerActor(Actor[RunnerMessage]):
         self._tasks: TaskRuns | None = None
         self._places: dict[str, Place] = {
             "job": OwnThreads(f"{node}/job-", loop),
-            "task": ThreadPool(f"{node}/task", loop, HogWatch(node) if serves_web else None),
+            "task": ThreadPool(f"{node}/task", loop, HogWatch(node) if serves_web else None),  # tasks could slow down requests
             "async": OnEventLoop(f"{node}/async", loop),
         }
 
@@ -152,7 +145,6 @@ class RunnerActor(Actor[RunnerMessage]):
         elif isinstance(message, Add):
             for definition in message.definitions:
                 self._add(definition, message.children)
-                self._add_pool(definition, message.children)
         elif isinstance(message, _Resized) and self._tasks is not None:
             self._tasks.set_pool(CHILDREN, message.slots)
         elif isinstance(message, (_Waits, _Reporter, _ForeignWait)):
@@ -193,21 +185,18 @@ class RunnerActor(Actor[RunnerMessage]):
         self.wake_at(clock.for_timer(self._runner.wake_at))
 
     def _add(self, definition: Definition, children: Children | None) -> None:
+        kind = "job" if isinstance(definition, Job) else "task"
+        self._definitions[kind, definition.name] = definition
         if isinstance(definition, Job):
-            self._jobs = self._jobs or JobRuns(*self._source("job"))
-            self._definitions["job", definition.name] = definition
+            self._jobs = self._jobs or JobRuns(*self._source(kind))
             self._jobs.add(definition)
         else:
             if self._tasks is None:
-                self._tasks = TaskRuns(*self._source("task"))
+                self._tasks = TaskRuns(*self._source(kind))
                 self._tasks.set_pool(THREADS, self._task_threads)
                 ON_FOREIGN_WAIT.append(self._waits_elsewhere)
-            self._definitions["task", definition.name] = definition
             options = _in_this_process(definition.options, children)
             self._tasks.add(options._replace(on_loop=inspect.iscoroutinefunction(definition.defined) and not options.process))
-
-    def _add_pool(self, definition: Definition, children: Children | None) -> None:
-        kind = "job" if isinstance(definition, Job) else "task"
         if children is not None and _wants_child(definition):
             self._places[f"child {kind}"] = children.pool(kind, lambda slots: self.ref.send(_Resized(slots)))
 

@@ -7,13 +7,12 @@ from collections.abc import Callable, Collection
 from typing import Final
 
 from coterie.actors.runtime import LightFuture, presence
-from coterie.actors.service.runners.core import STOPPED, Call, Ending, Execution, Source
-from coterie.actors.service.runners.options import TaskOptions
+from coterie.actors.service.runners.core import STOPPED, Call, Ending, Execution, Source, TaskOptions
 from coterie.actors.state.ownership import Owned
-from coterie.actors.state.task_commands import Progress, TaskRecord
+from coterie.actors.state.task_commands import Outcome, Progress, TaskRecord
 
 FROZE: Final = 0.5  # seconds by which this process must notice a timeout late to conclude that it was frozen
-POSTPONED: Final = Ending("postponed", after=1.0)  # at once, the task would circle in a process that still takes tasks
+POSTPONED: Final = Ending(Outcome.POSTPONED, after=1.0)  # at once, the task would circle in a process that still takes tasks
 
 
 class Attempt(Execution):
@@ -74,7 +73,7 @@ class Attempt(Execution):
             return POSTPONED
         # Any of several functions may have frozen the process, so the cluster counts a death and not a failure.
         is_blameless = late > FROZE and runner.crowded_until >= self.limit
-        return Ending("raised", error=self.timeout_error, cause="frozen" if is_blameless else "")
+        return Ending(Outcome.THAWED if is_blameless else Outcome.RAISED, error=self.timeout_error)
 
     def _excuse(self) -> Ending | None:
         runner = self.source.runner

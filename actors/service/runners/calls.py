@@ -10,7 +10,7 @@ import contextvars
 import inspect
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime
 from functools import partial
 from types import MappingProxyType
@@ -21,14 +21,16 @@ from coterie.actors.runtime import forks
 from coterie.actors.runtime.databases import FreshConnections, like_a_request
 from coterie.actors.runtime.durations import seconds
 from coterie.actors.service.holder import Item
-from coterie.actors.service.runners import signals
+from coterie.actors.service.runners import hooks, signals
 from coterie.actors.service.runners.core import Call, Ending
+from coterie.actors.service.runners.definitions import task_spans
 from coterie.actors.service.runners.definitions.job import Job
 from coterie.actors.service.runners.interruptions import LoopEnded
 from coterie.actors.service.runners.loop import EventLoop
 from coterie.actors.service.runners.run import CURRENT, Run
-from coterie.actors.service.runners.scopes import Scope
 from coterie.actors.state.commands import MAX_TEXT
+from coterie.actors.state.task_commands import Outcome
+from coterie.actors.tracing import TRACING
 from coterie.transport.logs import Log
 
 if TYPE_CHECKING:
@@ -44,16 +46,52 @@ class HandBack(Retry):
     """This process lacks the code for a task, but another one may have it."""
 
 
+class _Unwrap(contextlib.AbstractContextManager[None]):
+    """Raises a signal such as `Retry` in place of the task group that has wrapped it."""
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if error is not None and (meant := meaning(error)) is not error:
+            raise meant from None
+
+
+class Scope:
+    """The integrations, the span and the hooks of one call, from the outside in."""
+
+    def __init__(self, call: Call, run: Run, around: Sequence[Callable[[Run], object]]) -> None:
+        self._call, self._run, self._around = call, run, around
+        self.failed_in: contextvars.Context | None = None  # the variables when the call raised, for the log record of the failure
+
+    def entered(self) -> contextlib.AbstractContextManager[None]:
+        """Surround the function. An exception of a hook fails the call."""
+        task = self._call.task
+        is_traced = task is not None and bool(task.headers or TRACING.refresh())
+        return self._observers() if is_traced or self._around or hooks.INTEGRATIONS else _Unwrap()  # most calls need no slow stack
+
+    @contextlib.contextmanager
+    def _observers(self) -> Iterator[None]:
+        with contextlib.ExitStack() as stack:
+            for integration in hooks.INTEGRATIONS:
+                stack.enter_context(integration.around(self._run, self._call.kind))
+            if self._call.task is not None:
+                stack.enter_context(task_spans.running(self._call.task))
+            for hook in self._around:
+                stack.push(self._note)
+                stack.enter_context(hooks.around(hook, self._run))
+            stack.push(self._note)
+            with _Unwrap():
+                yield
+
+    def _note(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if error is not None and self.failed_in is None:
+            self.failed_in = contextvars.copy_context()
+
+
 class Invocation:
     """One call of a function.
 
     Args:
         item: Its lease. In a child process, a stand-in whose `lost` the parent controls.
         confirm: See `holder.LostFlag`.
-
-    Attributes:
-        run: What the function sees. `run.stopping.set()` asks it to end soon, and `run._cancel()` also cancels a coroutine.
-            `run._on_progress` receives what it reports.
     """
 
     def __init__(self, definition: Definition, call: Call, item: Item, confirm: Callable[[Item], bool], judge: Judge, log: Log) -> None:
@@ -62,7 +100,7 @@ class Invocation:
         self._log = log
         due = datetime.fromtimestamp(call.due // 1000, UTC).replace(microsecond=call.due % 1000 * 1000)
         due = due.astimezone(definition.tz) if isinstance(definition, Job) else due
-        self.run = Run(call.id, due, call.attempt, call.token, item, confirm)
+        self.run = Run(call.id, due, call.attempt, call.token, item, confirm)  # what the function sees
         self.run.name = (call.task and call.task.label) or call.name
         self.run._call = call
         self.run._judge = partial(_ask, judge, forks.count)
@@ -143,7 +181,7 @@ class Invocation:
         """Raise the ending into hooks, spans and Sentry, unless it is the function's own."""
         if not loop_ends and self.run._conclude(error is not None and _is_failure(error)):
             return
-        if (ending := self.run._overruled) is not None and ending.ending == "raised" and not ending.cause:
+        if (ending := self.run._overruled) is not None and ending.outcome is Outcome.RAISED:
             raise RunLost(f"{self.run.id} is lost: {ending.error}") from error
         raise Retry("it was interrupted or cancelled") from error  # no error for them
 
@@ -162,11 +200,11 @@ class Invocation:
     def _succeeded(self, value: object) -> Ending:
         definition = self.definition
         try:
-            return Ending("succeeded", b"" if isinstance(definition, Job) else definition.codec().encode_result(value))
+            return Ending(Outcome.SUCCEEDED, b"" if isinstance(definition, Job) else definition.codec().encode_result(value))
         except BaseException as error:  # noqa: BLE001 - the result's own methods run here; the work is done, so a retry would repeat it
             text = _storable(str(error) if isinstance(error, CoterieError) else describe(error))
             self._log.warning("%s has succeeded, but its result is not stored: %s", str(self.call), text)
-            return Ending("succeeded", error=text)
+            return Ending(Outcome.SUCCEEDED, error=text)
 
     def crashed(self, error: Exception) -> Ending:
         """Like `failed`, but report a dead child process to spans and Sentry."""
@@ -181,7 +219,7 @@ class Invocation:
         ending = contextvars.Context().run(report)
         task, options = self.call.task, self.call.options
         if task is not None and options is not None and not isinstance(self.definition, Job):
-            is_own = ending.ending == "raised" and self.run._overruled is None  # the runner reports a timeout itself
+            is_own = ending.outcome is Outcome.RAISED and self.run._overruled is None  # the runner reports a timeout itself
             if is_own and task.failures >= options.retries:
                 self.definition._failed_outside(task, ending.error)
         return ending._replace(data=b"")  # the function has raised nothing
@@ -192,8 +230,8 @@ class Invocation:
             return self.failed(error)
         text = _storable(f"its function could not be called: {explain(error)}")
         self._log.warning("%s is handed back, because %s", str(self.call), text)
-        # With this cause, the task can still expire. Format 6 then skips the pause, so a task without a deadline might circle for ever.
-        return Ending("postponed", error=text, after=START_PAUSE, cause="unstarted" if self.call.task.expires else "")
+        # An uncallable task can still expire. But format 6 skips its pause, so one without a deadline might circle for ever.
+        return Ending(Outcome.UNCALLABLE if self.call.task.expires else Outcome.POSTPONED, error=text, after=START_PAUSE)
 
     def failed(self, error: BaseException) -> Ending:
         """Log an error of the call, and return its ending. Never raises."""
@@ -203,7 +241,7 @@ class Invocation:
                 return self.run._overruled
             context = self._scope.failed_in or contextvars.copy_context()  # so that the log has what the hooks have set
             return context.run(self._failed, error)._replace(data=context.run(self._notes, error))
-        return Ending("raised", error=f"{type(error).__name__}: (no text, because describing it raises an error)")
+        return Ending(Outcome.RAISED, error=f"{type(error).__name__}: (no text, because describing it raises an error)")
 
     def _notes(self, error: BaseException) -> bytes:
         if isinstance(self.definition, Job) or self.call.task is None:
@@ -216,25 +254,25 @@ class Invocation:
         if isinstance(error, LoopEnded):
             if not self.run.stopping:
                 self._log.warning("%s is cut off: %s. Stop the cluster first, to give it its grace period", str(call), str(error))
-            return Ending("stopped", cause="cut_off")
+            return Ending(Outcome.CUT_OFF)
         if call.task is None or call.options is None:
             self._log.error("%s failed: %s", call.id, text, exc_info=error)
-            return Ending("raised", error=text)
+            return Ending(Outcome.RAISED, error=text)
         if self._undecodable is not None or isinstance(error, HandBack):
             text = _storable(describe(self._undecodable) if self._undecodable else str(error))
             if not call.task.declined:
                 self._log.warning("%s is handed back, because this process can't decode it: %s", str(call), text)
-            return Ending("postponed", error=text, cause="undecodable")
+            return Ending(Outcome.UNDECODABLE, error=text)
         if isinstance(error, Retry):
             try:
-                return Ending("postponed", error=text, after=None if error.after is None else seconds(error.after))
+                return Ending(Outcome.POSTPONED, error=text, after=None if error.after is None else seconds(error.after))
             except ValueError as invalid:
                 text = _storable(f"Retry(after={error.after!r}): {invalid}")
         last = isinstance(error, RejectRecord) or call.task.failures >= call.options.retries
         then = "it is kept for `coterie tasks retry`" if last else "it will be retried"
         log = self._log.error if last else self._log.warning
         log("%s failed in attempt %d, and %s: %s", str(call), call.attempt, then, text, exc_info=error)
-        return Ending("rejected" if isinstance(error, RejectRecord) else "raised", error=text)
+        return Ending(Outcome.REJECTED if isinstance(error, RejectRecord) else Outcome.RAISED, error=text)
 
 
 def _is_failure(error: BaseException) -> bool:
@@ -244,7 +282,7 @@ def _is_failure(error: BaseException) -> bool:
 def _ask(judge: Judge, forks_before: int, raised: bool, warned: bool) -> Ending | None:
     if forks.count != forks_before:  # the function has forked, and the attempt belongs to the parent
         return None
-    return judge(Ending("raised" if raised else "succeeded", warned=warned))
+    return judge(Ending(Outcome.RAISED if raised else Outcome.SUCCEEDED, warned=warned))
 
 
 def _exit(code: object) -> NoReturn:

@@ -10,35 +10,50 @@ import enum
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple, Protocol
+from typing import Final, Literal, NamedTuple, Protocol
 
 from coterie.actors.runtime import LightFuture
 from coterie.actors.service.holder import Flag, Holder, HolderPorts, Item
 from coterie.actors.state.ownership import Owned
+from coterie.actors.state.task_commands import CHILDREN, THREADS, Outcome, TaskRecord
 from coterie.transport.logs import Log
 
-if TYPE_CHECKING:
-    from coterie.actors.service.runners.options import TaskOptions
-    from coterie.actors.state.task_commands import TaskRecord
+
+class TaskOptions(NamedTuple):
+    """The arguments of `Cluster.task`. Durations are seconds. 0 means no limit."""
+
+    name: str
+    concurrency: int = 4
+    limit: int = 0
+    retries: int = 3
+    backoff: float = 1.0
+    timeout: float = 0.0
+    keep: float = 3600.0
+    grace: float = 10.0
+    ttl: float = 10.0
+    queue: str = "default"
+    process: bool = False  # the function runs in a child process
+    shared: bool = False  # it is a plain function without its own `concurrency`, so it shares `task_threads` with the others
+    function: str = ""  # see `Work`, also for `hooks`
+    hooks: tuple[str, ...] = ()
+    on_loop: bool = False  # its calls wait for an event loop of this process, which other code may block. The runner sets this
+
+    @property
+    def pool(self) -> str:
+        """See `Work.pool`."""
+        return CHILDREN if self.process else THREADS if self.shared else ""
 
 
 class Call(NamedTuple):
-    """A call, as plain data that can go to another process.
-
-    Attributes:
-        name: The name of the job or the task.
-        id: See `Run`, also for `attempt` and `token`.
-        due: Milliseconds since the epoch.
-        task: The record of a task, with its encoded arguments. None for a job, like `options`.
-    """
+    """A call, as plain data that can go to another process."""
 
     kind: Literal["job", "task"]
     name: str
-    id: str
-    due: int
+    id: str  # see `Run`, also for `attempt` and `token`
+    due: int  # milliseconds since the epoch
     attempt: int
     token: int
-    task: TaskRecord | None = None
+    task: TaskRecord | None = None  # it has the encoded arguments. None for a job, like `options`
     options: TaskOptions | None = None
 
     def __str__(self) -> str:
@@ -46,24 +61,19 @@ class Call(NamedTuple):
 
 
 class Ending(NamedTuple):
-    """How an execution has ended, as plain data. See `EndAttempt`.
+    """How an execution has ended, as plain data. See `EndAttempt`."""
 
-    Attributes:
-        after: Seconds until the next attempt. None: the task's back-off.
-        warned: The function has seen that it should stop, so its return doesn't prove that its work is done.
-    """
-
-    ending: str
+    outcome: Outcome
     data: bytes = b""
     error: str = ""
-    after: float | None = None
-    cause: str = ""
-    warned: bool = False
+    after: float | None = None  # seconds until the next attempt. None: the task's back-off
+    warned: bool = False  # the function has seen that it should stop, so its return doesn't prove that its work is done
 
 
-STOPPED: Final = Ending("stopped")  # it runs again, and uses no retry
-UNSTARTED: Final = Ending("stopped", cause="unstarted")  # the same, and its function was not called
-FAILURES: Final = ("raised", "rejected")
+STOPPED: Final = Ending(Outcome.STOPPED)
+UNSTARTED: Final = Ending(Outcome.UNSTARTED)
+FAILURES: Final = (Outcome.RAISED, Outcome.REJECTED, Outcome.THAWED)
+UNCALLED: Final = (Outcome.UNSTARTED, Outcome.UNCALLABLE)
 
 
 class LocalPhase(enum.Enum):
@@ -88,27 +98,19 @@ _REPORTED: Final = (LocalPhase.ABANDONED, LocalPhase.ENDED)
 
 
 class Execution(Item):
-    """One run of a job, or one attempt of a task, in this process.
+    """One run of a job, or one attempt of a task, in this process."""
 
-    Attributes:
-        call: Set by the source, once the cluster has granted the execution.
-        grace: Seconds that the function has when its process stops.
-        stopping: Resolved when the function should end soon.
-        interrupted: Resolved when it should end now, so that a coroutine is cancelled. Implies `stopping`.
-        cut_off: Resolved when its grace period has ended before the function. Implies `interrupted`.
-    """
-
-    call: Call
+    call: Call  # set by the source, once the cluster has granted the execution
 
     def __init__(self, source: Source, owned: Owned, ttl: float, now: Callable[[], float], grace: float) -> None:
         super().__init__(owned, ttl, now, Flag())
         self.source = source
         self.phase = LocalPhase.GRANTED
-        self.grace = grace
+        self.grace = grace  # seconds that the function has when its process stops
         self.grace_until = math.inf
-        self.stopping = LightFuture()
-        self.interrupted = LightFuture()
-        self.cut_off = LightFuture()
+        self.stopping = LightFuture()  # resolved when the function should end soon
+        self.interrupted = LightFuture()  # resolved when it should end now, so that a coroutine is cancelled. Implies `stopping`
+        self.cut_off = LightFuture()  # resolved when its grace period has ended before the function. Implies `interrupted`
         self._verdicts: dict[str, Ending | None] = {}  # a dict, because `setdefault` is atomic
 
     @property
@@ -141,7 +143,7 @@ class Execution(Item):
         timeout and before it reports. The first question settles the answer for all.
         """
         verdict = self._settle("first", partial(self._overrule, own))
-        if verdict is None and own.ending in FAILURES:  # a hook may fail after the function has succeeded
+        if verdict is None and own.outcome in FAILURES:  # a hook may fail after the function has succeeded
             return self._settle("failure", self._excuse)
         return verdict
 
@@ -155,7 +157,7 @@ class Execution(Item):
     def _overrule(self, own: Ending) -> Ending | None:
         if self.cut_off.done:  # its own grace period decides, and not whether the process happens to wait for another function
             return STOPPED
-        if own.ending in FAILURES:
+        if own.outcome in FAILURES:
             return self._excuse()
         has_obeyed = own.warned and (self.interrupted.done or not self.valid)
         return STOPPED if has_obeyed else None  # it may have left work undone
@@ -196,31 +198,18 @@ class Source(Protocol):
 
 
 class RunnerPorts(NamedTuple):
-    """The surroundings of a runner, besides those of a holder.
+    """The surroundings of a runner, besides those of a holder."""
 
-    Attributes:
-        wall: Returns the seconds since the epoch.
-        random: Returns a number from 0 to 1.
-        start: Calls the function of an execution, in another place. `Runner.ended` must follow.
-        signalled: Returns whether the server of this process has begun to stop. `Runner.leave` may follow much later.
-    """
-
-    wall: Callable[[], float]
-    random: Callable[[], float]
-    start: Callable[[Execution], object]
-    signalled: Callable[[], bool] = lambda: False
+    wall: Callable[[], float]  # seconds since the epoch
+    random: Callable[[], float]  # from 0 to 1
+    start: Callable[[Execution], object]  # calls the function in another place. `Runner.ended` must follow
+    signalled: Callable[[], bool] = lambda: False  # whether this process's server has begun to stop. `Runner.leave` may follow much later
 
 
 class Runner:
     """The executions of one process.
 
     Call `flush` after each batch of calls, and `wake` at `wake_at`.
-
-    Attributes:
-        sources: Each source adds itself.
-        leaving: Whether the process is stopping.
-        crowded_until: The latest time at which several functions ran. It is infinite while they do.
-        drained: Resolved when the process is stopping, and no function is within its grace period.
     """
 
     def __init__(self, holder_ports: HolderPorts, ports: RunnerPorts) -> None:
@@ -228,10 +217,10 @@ class Runner:
         self.ports = ports
         self.now = holder_ports.now
         self.holder = Holder(holder_ports)
-        self.sources: list[Source] = []
-        self.leaving = False
-        self.crowded_until = -math.inf
-        self.drained = LightFuture()
+        self.sources: list[Source] = []  # each adds itself
+        self.leaving = False  # whether the process is stopping
+        self.crowded_until = -math.inf  # the latest time at which several functions ran. It is infinite while they do
+        self.drained = LightFuture()  # resolved when the process is stopping, and no function is within its grace period
         self._working = 0  # functions
         self._open: dict[Execution, None] = {}  # until their ending is reported
         self._left: LightFuture | None = None  # see `hand_over`
@@ -291,7 +280,7 @@ class Runner:
         """Process the end of a function."""
         if not execution.working:  # its call was refused, and that is reported
             return
-        if ending.cause != "unstarted":
+        if ending.outcome not in UNCALLED:
             ending = execution.judge(ending) or ending
         execution.over = True
         self._working -= 1
@@ -317,7 +306,7 @@ class Runner:
         if ending == STOPPED and not execution.working:
             ending = UNSTARTED
         elif ending == STOPPED and execution.cut_off.done:
-            ending = ending._replace(cause="cut_off")
+            ending = Ending(Outcome.CUT_OFF)
         execution.phase = LocalPhase.ABANDONED if execution.working else LocalPhase.ENDED
         self._open.pop(execution, None)
         self.holder.drop(execution)

@@ -87,16 +87,12 @@ class Running:
 
     An application that ends cancels all tasks of its loop. The call then ends with LoopEnded, however its function reacts.
     An idle task is the witness of that, since nobody else has a reason to cancel it.
-
-    Args:
-        borrowed: The loop belongs to the application, which may end it.
-
-    Attributes:
-        ended: Its result or its error. It stays open if the loop ends first, until somebody calls `abandon`.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, borrowed: bool, awaitable: Awaitable[object], began: Began) -> None:
-        self.loop, self._borrowed, self.ended = loop, borrowed, Future[object]()
+        self.loop = loop
+        self.ended = Future[object]()  # it stays open if the loop ends first, until somebody calls `abandon`
+        self._borrowed = borrowed  # the loop belongs to the application, which may end it
         self._task: asyncio.Task[None] | None = None
         self._witness: asyncio.Task[None] | None = None
         self._beginning = loop.call_soon_threadsafe(self._begin, awaitable, began)

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from coterie.actors.service.runners.actor import RunnerMessage
     from coterie.actors.service.runners.calls import Definition
     from coterie.actors.service.runners.children.application import Application
-    from coterie.actors.service.runners.children.children import Children
+    from coterie.actors.service.runners.children.pool import Children
     from coterie.actors.service.runners.definitions.job import Job
     from coterie.actors.service.runners.definitions.task import Task
     from coterie.actors.service.runners.hooks import Hooks
@@ -75,12 +75,6 @@ class Functions:
     Args:
         blocking: Whether `add_topic` waits until the node has registered the function, so that it receives the caller's next publish.
         unstarted: Called when a function or a job is added while no node runs.
-
-    Attributes:
-        registering: The registrations that the node has not answered yet. If `add_topic` doesn't wait for them, the next publish must.
-        works: `Config.worker`. If not, the functions are only known, so that tasks can be enqueued.
-        settings: The queues and limits of this process.
-        forked: The jobs and tasks were started in the parent process, but not in this one.
     """
 
     uses_children = True  # if not, `process=True` has no effect
@@ -89,12 +83,12 @@ class Functions:
         shutdown.prepare()
         self._blocking, self._unstarted = blocking, unstarted
         self.loop = EventLoop()
-        self.registering: list[LightFuture] = []
-        self.forked = False
+        self.registering: list[LightFuture] = []  # not answered yet. If `add_topic` doesn't wait for them, the next publish must
+        self.forked = False  # the jobs and tasks were started in the parent process, but not in this one
         self.topics: dict[str, TopicFunction] = {}
         self.jobs: dict[str, Job] = {}
         self.tasks: dict[str, Task[..., Any, Any]] = {}
-        self.works = True
+        self.works = True  # `Config.worker`. If not, the functions are only known, so that tasks can be enqueued
         self.settings = WorkerSettings()
         self.origins = Origins()
         self._config: Config | None = None  # of the latest start
@@ -229,9 +223,8 @@ class Functions:
         Raises InvalidRequest if a child can't import a function.
         """
         if definitions is None:
-            definitions = [job for job in self.jobs.values() if job.process] + [
-                task for task in self.served_tasks() if task.options.process
-            ]
+            tasks = [task for task in self.served_tasks() if task.options.process]
+            definitions = [*(job for job in self.jobs.values() if job.process), *tasks]
         if not (definitions and self.works and self.uses_children):
             return None
         with IMPORTING:
@@ -243,7 +236,7 @@ class Functions:
         """Let the children of this process know its functions and hooks."""
         if self._ref is not None and not self.forked and (application := self._application()) is not None:
             with IMPORTING:
-                from coterie.actors.service.runners.children.children import Children
+                from coterie.actors.service.runners.children.pool import Children
 
                 assert self._config is not None
                 self._children = self._children or Children(self.origins.identity, self.settings, self._node, self._config, self._ref)
@@ -319,9 +312,7 @@ class Functions:
     def begin(self, node: str, ref: Link) -> None:
         """Start the jobs, and register the functions that were added during the start.
 
-        Args:
-            node: The id of the node, "" if it has chosen one itself.
-            ref: The reference of the node.
+        `node` is the id of the node, or "" if it has chosen one itself.
         """
         reminders.cancel(node)  # a handler may have added a function during the start
         if ref is not self._ref:  # otherwise this is a forked child, whose topic functions already run

@@ -10,7 +10,7 @@ import statistics
 import sys
 import threading
 import time
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -44,7 +44,7 @@ class HogWatch:
     def __init__(self, node: str) -> None:
         self._node, self._log = node, Log(f"coterie.{node}.tasks", node, "tasks")
         self._running: dict[int, tuple[str, int | None, float]] = {}  # by thread: the task, its clock, and the time counted so far
-        self._used = Counter[str]()  # processor time in this window, by task
+        self._used = defaultdict[str, float](float)  # processor time in this window, by task
         self._lock = threading.Lock()
         self._measuring, self._quiet_until = False, 0.0
 
@@ -65,10 +65,7 @@ class HogWatch:
             yield
         finally:
             with self._lock:
-                self._count(name, time.thread_time() - self._running.pop(me)[2])
-
-    def _count(self, name: str, seconds: float) -> None:
-        self._used[name] += seconds  # type: ignore[assignment]  # a Counter can hold floats
+                self._used[name] += time.thread_time() - self._running.pop(me)[2]
 
     def _measure(self) -> None:
         while True:
@@ -79,8 +76,8 @@ class HogWatch:
                 for thread, (name, clock, counted) in tuple(self._running.items()):
                     if clock is not None:
                         self._running[thread] = name, clock, (now := time.clock_gettime(clock))
-                        self._count(name, now - counted)
-                used, self._used = self._used, Counter()
+                        self._used[name] += now - counted
+                used, self._used = self._used, defaultdict(float)
                 if text := complaint(waits, dict(used), time.process_time() - before):
                     self._log.warning("%s", text)
                     self._quiet_until = time.monotonic() + QUIET

@@ -62,14 +62,10 @@ class TaskFailure:
 
 
 class FailureCodec:
-    """The codec of the task that the state enqueues for `on_task_failed`.
-
-    Args:
-        find: Returns the function that decodes the arguments of a task's name, or None.
-    """
+    """The codec of the task that the state enqueues for `on_task_failed`."""
 
     def __init__(self, find: Callable[[str], Callable[[bytes], Arguments] | None]) -> None:
-        self._find = find
+        self._find = find  # returns the function that decodes the arguments of a task's name
 
     def decode(self, data: bytes) -> Arguments:
         task = cast(TaskRecord, decode_task(data))
@@ -92,7 +88,7 @@ class Integration(Protocol):
     """A library's hooks, for the tasks and jobs of all cluster objects."""
 
     def headers(self) -> Mapping[str, str]:
-        """Return headers for a new task. They must be `is_optional`."""
+        """Return headers for a new task. They must be `format5.is_optional`."""
 
     def around(self, run: Run, kind: str) -> AbstractContextManager[object]:
         """Return the context of a call. `kind` is "task" or "job"."""
@@ -102,18 +98,13 @@ INTEGRATIONS: Final[list[Integration]] = []
 
 
 class Hooks:
-    """The hooks of one cluster object.
-
-    Attributes:
-        before_enqueue, around_task: In the order of their registration.
-        on_task_failed: By the name of the task that calls each.
-    """
+    """The hooks of one cluster object."""
 
     def __init__(self) -> None:
-        self.before_enqueue: list[BeforeEnqueue] = []
+        self.before_enqueue: list[BeforeEnqueue] = []  # in the order of their registration, like the next
         self.around_task: list[Callable[[Run], object]] = []
         self.origins: dict[int, Origin] = {}  # of those, by their id
-        self.on_task_failed: dict[str, Callable[[TaskFailure], object]] = {}
+        self.on_task_failed: dict[str, Callable[[TaskFailure], object]] = {}  # by the name of the task that calls each
 
     @property
     def functions(self) -> list[Callable[..., object]]:

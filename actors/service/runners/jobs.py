@@ -24,23 +24,12 @@ from coterie.actors.service.runners.core import Call, Ending, Execution, Runner
 from coterie.actors.service.runners.definitions.job import Job
 from coterie.actors.service.runners.definitions.signatures import fingerprint
 from coterie.actors.state import commands, schedules
-from coterie.actors.state.commands import (
-    FAILED,
-    STOPPED,
-    SUCCEEDED,
-    Claim,
-    Finish,
-    Granted,
-    Refused,
-    Registered,
-    RegisterJob,
-    UnregisterJob,
-)
+from coterie.actors.state.commands import FAILED, STOPPED, SUCCEEDED, Claim, Finish, Granted, Refused, Registered
 from coterie.actors.state.jobs import RUNNING, JobRecord, Registration, RunRecord
 from coterie.actors.state.messages import OwnedChanges, StateRead, request
 from coterie.actors.state.ownership import Owned, node_of
 from coterie.actors.state.queries import job_document
-from coterie.actors.state.task_commands import MAX_SHORT
+from coterie.actors.state.task_commands import MAX_SHORT, Outcome
 from coterie.transport.logs import Log
 
 SPREAD: Final = 0.05  # seconds over which the processes spread their claims, so that most of them see that another one was faster
@@ -54,19 +43,14 @@ SHORT_RUN: Final = 60_000
 
 
 class JobRun(Execution):
-    """One run of a job in this process. Its lease counts from the first claim.
-
-    Attributes:
-        end: The report of its end, until the cluster has answered.
-        revoked: Whether an operator has cancelled it.
-    """
+    """One run of a job in this process. Its lease counts from the first claim."""
 
     def __init__(self, source: JobRuns, job: Job, claim: Claim) -> None:
         super().__init__(source, Owned("run", job.name, claim.process, claim.due), job.ttl, source.runner.now, job.grace)
         self.job, self.claim = job, claim
-        self.end: Finish | None = None
+        self.end: Finish | None = None  # the report of its end, until the cluster has answered
         self.retry_at = math.inf
-        self.revoked = False
+        self.revoked = False  # whether an operator has cancelled it
 
     def grant(self, granted: Granted) -> None:
         name, due = self.job.name, self.claim.due
@@ -178,7 +162,8 @@ class JobRuns:
 
     def _register(self, entry: _Entry) -> None:
         job, entry.registering = entry.job, True
-        command = RegisterJob(job.name, self._owner, self._process, job.schedule, job.ttl, job.repeat, self._milliseconds(), entry.function)
+        time = self._milliseconds()
+        command = commands.RegisterJob(job.name, self._owner, self._process, job.schedule, job.ttl, job.repeat, time, entry.function)
         self._ask(command, partial(self._registered, entry))
 
     def _registered(self, entry: _Entry, result: Any) -> None:
@@ -193,14 +178,8 @@ class JobRuns:
         entry.revision, entry.warned = result.revision, False
         self._changed.add(job.name)
         for schedule, node in result.others.items():
-            self.log.warning(
-                "the job %r has the schedule %r here, but %r on node %s. The cluster uses %r, which was registered last. Set the same schedule everywhere",
-                job.name,
-                job.schedule,
-                schedule,
-                node,
-                job.schedule,
-            )
+            text = "the job %r has the schedule %r here, but %r on node %s. The cluster uses %r, which was registered last. Set the same schedule everywhere"
+            self.log.warning(text, job.name, job.schedule, schedule, node, job.schedule)
 
     def _read_jobs(self) -> None:
         names, self._changed = list(self._changed), set()
@@ -228,11 +207,8 @@ class JobRuns:
     def _look_at(self, entry: _Entry, row: dict[str, Any]) -> None:
         """Update a job from the shared state: detect lost runs, and schedule a claim."""
         known = max(row["revision"], self._skipped)  # after a restore, the cluster will never know more from the time before
-        if (
-            entry.revision
-            and known >= entry.revision
-            and (self._owner, self._process) not in [tuple(each[:2]) for each in row["registrations"]]
-        ):
+        is_registered = (self._owner, self._process) in [tuple(each[:2]) for each in row["registrations"]]
+        if known >= entry.revision and not is_registered:
             entry.revision = 0
         self._warn_of_rivals(entry, row["registrations"])
         running = {run.token: run for run in map(_run_row, row["runs"]) if run.outcome == RUNNING}
@@ -256,9 +232,8 @@ class JobRuns:
             if entry.claimed is None:
                 entry.claim_at = math.inf
         elif entry.claimed is None and (due != entry.due or entry.claim_at == math.inf):
-            pause = (
-                pause_before([_run_row(run) for run in row["recent"]], self._milliseconds()) if row["schedule"] == schedules.ALWAYS else 0
-            )
+            always_runs = row["schedule"] == schedules.ALWAYS
+            pause = pause_before([_run_row(run) for run in row["recent"]], self._milliseconds()) if always_runs else 0
             entry.due = due + pause  # so that the cluster refuses the claim if another process has run the job meanwhile
             entry.claim_at = now + pause / 1000 + self.runner.ports.random() * SPREAD
 
@@ -266,14 +241,9 @@ class JobRuns:
         for other in (commands.of_row(Registration, values) for values in registrations):
             if other.process != self._process and other.function not in ("", entry.function, *entry.rivals):
                 entry.rivals.add(other.function)
-                self.log.warning(
-                    "the job %r is the function %r here, but %r in a process on node %s, so either may get a run; "
-                    "pass name=… to the decorator of one of them",
-                    entry.job.name,
-                    entry.function,
-                    other.function,
-                    other.node,
-                )
+                text = "the job %r is the function %r here, but %r in a process on node %s, so either may get a run; %s"
+                remedy = "pass name=… to the decorator of one of them"
+                self.log.warning(text, entry.job.name, entry.function, other.function, other.node, remedy)
 
     # -- runs -----------------------------------------------------------------------------------------------------------------
 
@@ -299,9 +269,8 @@ class JobRuns:
             return
         entry.claimed, entry.due = None, None
         record = (self._records or {}).get(run.job.name)
-        if not (
-            isinstance(result, Granted) and record is not None and record.revision < result.token
-        ):  # otherwise the change is on its way
+        change_is_on_its_way = isinstance(result, Granted) and record is not None and record.revision < result.token
+        if not change_is_on_its_way:
             self._changed.add(run.job.name)
         if isinstance(result, Refused):
             entry.revision = 0
@@ -328,10 +297,10 @@ class JobRuns:
 
     def report(self, execution: Execution, ending: Ending) -> None:
         run = cast(JobRun, execution)
-        if ending.ending == "stopped" or (run.stopping.done and run.job.schedule == schedules.ALWAYS):
+        if ending.outcome.ending == "stopped" or (run.stopping.done and run.job.schedule == schedules.ALWAYS):
             outcome, text = STOPPED, "the process has stopped"
         else:
-            outcome, text = (SUCCEEDED, "") if ending.ending == "succeeded" else (FAILED, ending.error)
+            outcome, text = (SUCCEEDED, "") if ending.outcome is Outcome.SUCCEEDED else (FAILED, ending.error)
         run.end = Finish(run.job.name, run.claim.due, run.token, outcome, text, self._milliseconds())
         self._report(run)
 
@@ -366,7 +335,7 @@ class JobRuns:
     def leave(self) -> None:
         for run in self._runs:
             run.warn()
-            self._ask(UnregisterJob(run.job.name, self._owner, self._process, self._milliseconds()), lambda result: None)
+            self._ask(commands.UnregisterJob(run.job.name, self._owner, self._process, self._milliseconds()), lambda result: None)
             if run.job.schedule == schedules.ALWAYS:
                 run.stop()  # it would never end
 

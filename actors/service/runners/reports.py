@@ -10,13 +10,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from coterie.actors.service.link.batching import Outbox, Outcome
+from coterie.actors.service.link import batching
 from coterie.actors.service.runners.attempts import Attempt
-from coterie.actors.service.runners.core import Ending, Runner
-from coterie.actors.service.runners.format5 import Format, Format5
+from coterie.actors.service.runners.core import UNCALLED, Ending, Runner
 from coterie.actors.service.runners.slots import RETRY_PAUSE
 from coterie.actors.state.commands import NOTHING, decode_result
-from coterie.actors.state.task_commands import EndAttempt, NoteAttempt
+from coterie.actors.state.earlier.format5 import Format, Format5
+from coterie.actors.state.task_commands import EndAttempt, NoteAttempt, Outcome
 
 GATHER: Final = 0.002  # seconds for which the report of an attempt waits for others that may end soon
 SHARE: Final = 0.02  # the same while short tasks stream in, and the reserve keeps the slots busy
@@ -28,29 +28,21 @@ SHORTEST_COMMIT, LONGEST_COMMIT = 0.01, 0.1  # seconds: the bounds of the time t
 
 
 class Reports:
-    """The commands about the attempts of one process. Call `flush` at `flush_at`.
-
-    Args:
-        wake: Asks for a call of `resend` and `note` at a time.
-
-    Attributes:
-        open: The attempts by id and token, until the cluster knows their end.
-        commit: The moving average of the seconds until the cluster answers.
-    """
+    """The commands about the attempts of one process. Call `flush` at `flush_at`."""
 
     def __init__(self, runner: Runner, wake: Callable[[float], object]) -> None:
         self._runner = runner
         self._now = runner.now
-        self._wake = wake
-        self._outbox = Outbox(runner.holder_ports)  # apart from `Work`, which a node refuses if it can't apply the log
+        self._wake = wake  # asks for a call of `resend` and `note` at a time
+        self._outbox = batching.Outbox(runner.holder_ports)  # apart from `Work`, which a node refuses if it can't apply the log
         self._unsent: list[EndAttempt | NoteAttempt] = []
         self._young: set[Attempt] = set()  # that began together and still run; short ones can share a report
         self._young_until = -math.inf
         self._gather_until = math.inf  # until when the commands in the outbox may wait
         self._shared = 0  # how many of them wait for `SHARE`
-        self.open: dict[tuple[str, int], Attempt] = {}
+        self.open: dict[tuple[str, int], Attempt] = {}  # by id and token, until the cluster knows their end
         self.format: Format = Format5()
-        self.commit = SHORTEST_COMMIT
+        self.commit = SHORTEST_COMMIT  # the moving average of the seconds until the cluster answers
         self.flush_at = math.inf
 
     def confirm(self, attempt: Attempt, then: Callable[[bool], object]) -> None:
@@ -85,7 +77,7 @@ class Reports:
         if progress is not None:
             attempt.progress_at = math.inf  # until the answer, so that no later report can overtake this one
 
-        def answered(outcome: Outcome) -> None:
+        def answered(outcome: batching.Outcome) -> None:
             if not isinstance(outcome, bytes):
                 attempt.noted = False
                 attempt.progress = attempt.progress or progress
@@ -99,7 +91,8 @@ class Reports:
 
     def overdue(self, attempt: Attempt, ending: Ending) -> None:
         attempt.noted = True
-        excuse = ending.cause if ending.ending == "raised" else ending.ending  # it counts if this process dies before the function ends
+        outcome = ending.outcome  # it counts if this process dies before the function ends
+        excuse = "" if outcome is Outcome.RAISED else outcome.cause or outcome.ending
         self._send(NoteAttempt(attempt.task.id, attempt.token, "overdue", self._runner.milliseconds(), text=excuse))
 
     def end(self, attempt: Attempt, ending: Ending, ahead: int, any_queued: bool) -> None:
@@ -109,7 +102,7 @@ class Reports:
         if attempt.progress is not None:
             self._send_note(attempt)
         # The caller of a lone task may wait for its result, and the next task of a key does wait. So those are sent at once.
-        streams = self._shared < ahead // 3 and len(self.open) > 2 and ending.cause != "unstarted"
+        streams = self._shared < ahead // 3 and len(self.open) > 2 and ending.outcome not in UNCALLED
         until = self._now()
         if streams and not (task.key or self._runner.leaving):
             self._shared += 1
@@ -119,13 +112,13 @@ class Reports:
         elif self._young:
             until = self._young_until
         self._gather_until = min(until, self._gather_until)
-        ending = self.format.ending(ending, task)
         time = self._runner.milliseconds()
         due = time + int(self._pause(attempt, ending) * 1000)
-        self._send(EndAttempt(task.id, attempt.token, ending.ending, ending.data, ending.error, due, time, ending.cause))
+        command = EndAttempt(task.id, attempt.token, ending.outcome.ending, ending.data, ending.error, due, time, ending.outcome.cause)
+        self._send(self.format.end_attempt(command, task))
 
     def _pause(self, attempt: Attempt, ending: Ending) -> float:
-        if ending.after is not None or ending.ending not in ("raised", "postponed"):
+        if ending.after is not None or ending.outcome.ending not in ("raised", "postponed"):
             return ending.after or 0.0
         backoff = attempt.options.backoff
         longest: float = min(backoff * 2 ** min(attempt.task.failures, 32), max(MAX_BACKOFF, backoff))
@@ -136,7 +129,7 @@ class Reports:
         if (command.id, command.token) in self.open and (isinstance(command, EndAttempt) or self.format.takes_notes):
             self._outbox.add(command, partial(self._answered, command, self._now()))
 
-    def _answered(self, command: EndAttempt | NoteAttempt, sent: float, outcome: Outcome) -> None:
+    def _answered(self, command: EndAttempt | NoteAttempt, sent: float, outcome: batching.Outcome) -> None:
         if not isinstance(outcome, bytes):
             self._unsent.append(command)
             self._wake(self._now() + RETRY_PAUSE)

@@ -18,10 +18,9 @@ from coterie.actors.errors import describe
 from coterie.actors.service.holder import Item
 from coterie.actors.service.link.batching import Outbox, Outcome
 from coterie.actors.service.runners.attempts import Attempt
-from coterie.actors.service.runners.core import Runner
-from coterie.actors.service.runners.format5 import Format, Format5
-from coterie.actors.service.runners.options import TaskOptions
+from coterie.actors.service.runners.core import Runner, TaskOptions
 from coterie.actors.state.commands import Granted, decode_result
+from coterie.actors.state.earlier.format5 import Format, Format5
 from coterie.actors.state.ownership import Owned
 from coterie.actors.state.task_commands import CHILDREN, HOOK_PREFIX, LEAVING, THREADS, Work
 from coterie.transport.logs import Log

@@ -14,19 +14,17 @@ from typing import Final, cast
 from coterie.actors.runtime import presence
 from coterie.actors.service.holder import HolderLease
 from coterie.actors.service.runners.attempts import Attempt
-from coterie.actors.service.runners.core import STOPPED, UNSTARTED, Ending, Execution, LocalPhase, Runner
-from coterie.actors.service.runners.format5 import Format, Format5
-from coterie.actors.service.runners.options import TaskOptions
+from coterie.actors.service.runners.core import STOPPED, UNSTARTED, Ending, Execution, LocalPhase, Runner, TaskOptions
 from coterie.actors.service.runners.reports import Reports
 from coterie.actors.service.runners.slots import Slots
+from coterie.actors.state.earlier.format5 import Format, Format5
 from coterie.actors.state.messages import TaskChanges
 from coterie.actors.state.ownership import node_of
-from coterie.actors.state.task_commands import Progress, TaskRecord, decode_tasks
+from coterie.actors.state.task_commands import Outcome, Progress, TaskRecord, decode_tasks
 from coterie.transport.logs import Log
 
 RESERVE_PATIENCE: Final = 10  # commits for which a reserved task waits here for a slot
 SLOT_PATIENCE: Final = 0.2  # seconds for which another task does. Without it, the task would circle until the cluster knows the slots
-EXPIRED: Final = Ending("stopped", cause="expired")  # the task was not called, and waits until the leader has looked at its clock
 
 
 class TaskRuns:
@@ -148,7 +146,7 @@ class TaskRuns:
         may_call = not attempt.has_expired if attempt.options.on_loop else attempt.enter()  # an event loop enters it later
         if not may_call:
             self._expired.append(attempt.task.id)
-            self.runner.finish(attempt, EXPIRED)
+            self.runner.finish(attempt, Ending(Outcome.EXPIRED))
             return
         attempt.since = self._now()
         self._running[attempt] = None
@@ -234,19 +232,14 @@ class TaskRuns:
     def report(self, execution: Execution, ending: Ending) -> None:
         attempt = cast(Attempt, execution)
         self._queued.pop(attempt, None)
-        if ending.ending == "raised" and attempt.judge(ending) is not None:  # a timeout; the function's thread logs its own failures
-            self._tell_of_timeout(attempt, ending)
+        if ending.outcome is Outcome.THAWED:
+            text = "%s is interrupted, because its process was frozen with several functions: %s"
+            self.log.warning(text, str(attempt.call), ending.error)
+        elif ending.outcome is Outcome.RAISED and attempt.judge(ending) is not None:  # a timeout; a function's thread logs its failures
+            self.log.error("%s failed: %s", str(attempt.call), ending.error)
+            if attempt.task.failures >= attempt.options.retries:
+                attempt.on_last_timeout(ending.error)
         self._reports.end(attempt, ending, self.slots.registrations[attempt.task.name].ahead, bool(self._queued))
-
-    def _tell_of_timeout(self, attempt: Attempt, ending: Ending) -> None:
-        if ending.cause == "frozen":
-            self.log.warning(
-                "%s is interrupted, because its process was frozen with several functions: %s", str(attempt.call), ending.error
-            )
-            return
-        self.log.error("%s failed: %s", str(attempt.call), ending.error)
-        if attempt.task.failures >= attempt.options.retries:
-            attempt.on_last_timeout(ending.error)
 
     # -- time, and the end of the process ---------------------------------------------------------------------------------------
 

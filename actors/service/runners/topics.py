@@ -18,6 +18,7 @@ from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.runners.definitions.annotations import Annotations, UnresolvedAnnotation
 from coterie.actors.service.runners.definitions.signatures import annotation_text, body_runs, fingerprint, is_option, name_of, unsupplied
+from coterie.actors.service.runners.interruptions import Began
 from coterie.actors.service.runners.loop import EventLoop
 from coterie.transport.logs import Log
 
@@ -37,9 +38,6 @@ class TopicFunction:
     Args:
         loop: Runs `async` functions. See `runners.loop.EventLoop`.
         names: The local variables of the scope that defines the function. Its annotations may refer to them.
-
-    Attributes:
-        began: See `runners.loop.EventLoop.call`.
     """
 
     def __init__(
@@ -65,7 +63,7 @@ class TopicFunction:
         self.handler_name = name or f"{getattr(function, '__name__', type(function).__name__)} on {topics}"
         if each == "cluster" and len(self.handler_name.encode()) > MAX_CLUSTER_NAME:
             raise InvalidRequest(f"the name {self.handler_name!r:.80} has more than {MAX_CLUSTER_NAME} bytes; pass a shorter name=…")
-        self.began: Callable[[Callable[[], object]], object] = lambda cancel: None
+        self.began: Began = lambda cancel: None  # a `TurnHandler` replaces it, to cancel a coroutine
         self._decode: Callable[[bytes], Any] | None = None
         self._type: Any = bytes
         self._positional: list[str] | None = None  # what the function gets: `data` or `record`

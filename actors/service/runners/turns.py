@@ -38,11 +38,7 @@ class _TurnOver(BaseException):
 
 
 class TurnHandler(HandlerActor):
-    """The handler of a function with `each="cluster"` in one process.
-
-    Args:
-        node: The reference of the node.
-    """
+    """The handler of a function with `each="cluster"` in one process."""
 
     takes_turns = True
 

@@ -55,15 +55,12 @@ def polled(run: Run | None, task: TaskRecord) -> None:
 
 
 class Wait:
-    """One call of `result`, as a context manager.
-
-    Args:
-        blocks: The caller blocks its thread, which may work for a task although `run` is None.
-    """
+    """One call of `result`, as a context manager."""
 
     def __init__(self, run: Run | None, blocks: bool) -> None:
         self._run = run
         self._on_wait = None if run is None else run._on_wait
+        # A caller that `blocks` its thread may work for a task although `run` is None.
         self._foreign = blocks and run is None and threading.current_thread() is not threading.main_thread()
         self._begun = False
 

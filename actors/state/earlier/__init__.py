@@ -3,8 +3,3 @@
 Never change what this package does, not even to mend a fault: nodes of 0.2.0 and 0.3.0 apply the same commands, and all must agree.
 It shares only the indexes of `tasks.store` with today's rules. A test replays commands that 0.3.0 has recorded.
 """
-
-from coterie.actors.state.earlier.migration import migrated
-from coterie.actors.state.earlier.table import EarlierTable
-
-__all__ = ["EarlierTable", "migrated"]

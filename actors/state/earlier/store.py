@@ -31,6 +31,10 @@ class EarlierStore(TaskStore):
         self.any_closed = False
 
     @property
+    def ended_bytes(self) -> int:
+        return self.result_bytes + self.failed_bytes
+
+    @property
     def used(self) -> bool:
         """Whether the log has had any command for tasks."""
         return self.upgraded or bool(self.queues)

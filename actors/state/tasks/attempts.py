@@ -33,11 +33,7 @@ MAX_DECLINERS: Final = 32  # processes that a task remembers as unable to decode
 
 
 class RunningAttempt:
-    """The current attempt of a task, while the command `index` changes it.
-
-    Args:
-        time: That of the command, on the clock of its sender.
-    """
+    """The current attempt of a task, while the command `index` changes it."""
 
     def __init__(self, store: TaskStore, task: TaskRecord, run: Assignment, index: int, time: int) -> None:
         self._store = store
@@ -45,7 +41,7 @@ class RunningAttempt:
         self._task = task
         self._run = run
         self._index = index
-        self._time = time
+        self._time = time  # of the command, on the clock of its sender
         self._retries = self._queue.retries if run.retries is None else run.retries
 
     @property

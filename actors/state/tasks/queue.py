@@ -16,20 +16,15 @@ ProcessKey = tuple[str, str]  # a node and one of its processes
 
 
 class Worker(NamedTuple):
-    """A process that runs the tasks of a name. See `Work`.
-
-    Attributes:
-        slots: Without those that are `lent`.
-        since: The revision since which it has had its `limit`, `retries` and `keep`.
-    """
+    """A process that runs the tasks of a name. See `Work`."""
 
     node: str
     process: str
-    slots: int
+    slots: int  # without those that are `lent`
     ttl: float
     timeout: float
     revision: int
-    since: int = 0
+    since: int = 0  # the revision since which it has had its `limit`, `retries` and `keep`
     limit: int = 0
     retries: int = 0
     keep: int = 0
@@ -44,30 +39,21 @@ class Worker(NamedTuple):
 
 
 class Stamp(NamedTuple):
-    """The results up to `order` had ended at `time`, on the leader's clock.
-
-    Attributes:
-        opened: The earliest time for which this stamp stands. Close ones are merged.
-    """
+    """The results up to `order` had ended at `time`, on the leader's clock."""
 
     order: int
     time: int
-    opened: int
+    opened: int  # the earliest time for which this stamp stands, since close ones are merged
 
 
 @attrs.define(eq=False)
 class Pool:
-    """The slots that some names share in one process.
-
-    Attributes:
-        busy: The tasks that it runs. `reserved` of them were assigned without a free slot.
-        queues: The names whose workers belong to it.
-    """
+    """The slots that some names share in one process."""
 
     slots: int = 0
-    busy: int = 0
-    reserved: int = 0
-    queues: dict[str, TaskQueue] = attrs.field(factory=dict)
+    busy: int = 0  # the tasks that it runs
+    reserved: int = 0  # those of them that were assigned without a free slot
+    queues: dict[str, TaskQueue] = attrs.field(factory=dict)  # the names whose workers belong to it
 
     def free(self, place: ProcessKey) -> int:
         if not self.reserved:
@@ -79,50 +65,37 @@ class Pool:
 
 @attrs.define(eq=False)
 class TaskQueue:
-    """The tasks of one name.
-
-    Attributes:
-        limit, retries, keep, hooks: See `Work` and `adopt_options`.
-        prioritized: Whether one of its tasks has ever had a priority.
-        turn: The token of the attempt that has started last.
-        workers: The one that has waited longest for a task comes first.
-        totals: Statistics since the first task, on which no rule depends. They count tasks by their last state, those that have
-            `expired`, results `evicted` early, and `dropped` failed tasks. They count attempts that were `started`, `retried`,
-            `interrupted` by a death, `cut_off` by a stop, and `returned` without a call, among them the `undecodable`. `waited` and
-            `ran` are milliseconds. `evicted_at`, `dropped_at` and `active_at` are the times of the latest such events.
-        counts: Its tasks, by state.
-        busy: The running tasks of each process.
-        ready: {priority: a heap of the waiting tasks that no key holds back}. The heaps may also have outdated records.
-        delayed: A heap by due time. It may also have outdated records.
-        held: The ids of the tasks that wait behind their key, oldest first.
-        results, failed: The ids of ended tasks, oldest first. `result_bytes` and `failed_bytes` are their sizes.
-        stamps: When the results have ended, oldest first. The latest results may have none yet.
-        interrupted, cut_off, declined: The ids of the open tasks with repeated `deaths`, repeated `stops`, or `declined`, in no fixed order.
-    """
+    """The tasks of one name."""
 
     name: str
-    limit: int = 0
+    limit: int = 0  # `adopt_options` sets this, `retries`, `keep` and `hooks`. See `Work`
     retries: int = 3
     keep: int = 3_600_000
     paused: bool = False
     hooks: Sequence[str] = ()
-    prioritized: bool = False
-    turn: int = 0
-    workers: dict[ProcessKey, Worker] = attrs.field(factory=dict)
+    prioritized: bool = False  # whether one of its tasks has ever had a priority
+    turn: int = 0  # the token of the attempt that has started last
+    workers: dict[ProcessKey, Worker] = attrs.field(factory=dict)  # the one that has waited longest for a task comes first
+    # Statistics since the first task, on which no rule depends. They count tasks by their last state, those that have `expired`,
+    # results `evicted` early, and `dropped` failed tasks. They count attempts that were `started`, `retried`, `interrupted` by a
+    # death, `cut_off` by a stop, and `returned` without a call, among them the `undecodable`. `waited` and `ran` are milliseconds.
+    # `evicted_at`, `dropped_at` and `active_at` are the times of the latest such events.
     totals: Counter[str] = attrs.field(factory=Counter)
-    counts: Counter[str] = attrs.field(factory=Counter)
-    busy: dict[ProcessKey, int] = attrs.field(factory=dict)
-    ready: dict[int, list[TaskRecord]] = attrs.field(factory=dict)
-    delayed: list[tuple[int, TaskRecord]] = attrs.field(factory=list)
-    # A plain dict finds its first key slowly after many deletions.
-    held: OrderedDict[str, None] = attrs.field(factory=OrderedDict)
-    results: OrderedDict[str, None] = attrs.field(factory=OrderedDict)
+    counts: Counter[str] = attrs.field(factory=Counter)  # its tasks, by state
+    busy: dict[ProcessKey, int] = attrs.field(factory=dict)  # the running tasks of each process
+    # These heaps may also have outdated records. See `TaskStore.is_current`.
+    ready: dict[int, list[TaskRecord]] = attrs.field(factory=dict)  # {priority: the waiting tasks that no key holds back}
+    delayed: list[tuple[int, TaskRecord]] = attrs.field(factory=list)  # by due time
+    # These have ids, oldest first. A plain dict finds its first key slowly after many deletions.
+    held: OrderedDict[str, None] = attrs.field(factory=OrderedDict)  # the tasks that wait behind their key
+    results: OrderedDict[str, None] = attrs.field(factory=OrderedDict)  # succeeded or cancelled
     failed: OrderedDict[str, None] = attrs.field(factory=OrderedDict)
     result_bytes: int = 0
     failed_bytes: int = 0
-    stamps: deque[Stamp] = attrs.field(factory=deque)
-    interrupted: dict[str, None] = attrs.field(factory=dict)
-    cut_off: dict[str, None] = attrs.field(factory=dict)
+    stamps: deque[Stamp] = attrs.field(factory=deque)  # when the results have ended, oldest first. The latest may have none yet
+    # These have the ids of open tasks, in no fixed order.
+    interrupted: dict[str, None] = attrs.field(factory=dict)  # with repeated `deaths`
+    cut_off: dict[str, None] = attrs.field(factory=dict)  # with repeated `stops`
     declined: dict[str, None] = attrs.field(factory=dict)
 
     @property

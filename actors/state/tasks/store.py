@@ -30,14 +30,11 @@ MAX_SEARCH: Final = 256  # records that the search for a queue's oldest task loo
 
 
 class TaskAssigned(NamedTuple):
-    """A process has got a task, or should stop it.
-
-    Without an `id`: a new format has begun.
-    """
+    """A process has got a task, or should stop it."""
 
     node: str
     process: str
-    id: str
+    id: str  # "": a new format has begun
 
 
 class TaskEnded(NamedTuple):
@@ -57,49 +54,30 @@ TaskChange = TaskAssigned | TaskEnded | TaskTrouble | Lost
 
 
 class TaskStore:
-    """All tasks and workers.
-
-    Attributes:
-        records: By id. The other containers are indexes of these, and `put` and `remove` keep them so.
-        running: The running tasks, by id.
-        occupied: The ids of the running tasks of each process.
-        pools: By node, process and name of the pool.
-        awaiting: The workers that name `awaited` tasks, by name and process.
-        spaced: The tasks that wait for a head start, by id. They are in no heap of `TaskQueue.ready`.
-        head_starts: The ids of the running tasks that have one.
-        unchecked: The ids of the tasks with a time that the leader must still set. See `TaskRecord.pause` and `Assignment.head_start_until`.
-        open_bytes, result_bytes, failed_bytes: As `MAX_OPEN_BYTES` and `MAX_ENDED_BYTES` limit them.
-        policy: The numbers for the rules. `spaced` and `TaskQueue.interrupted` depend on them.
-        settles_at: Until this time of the leader, no task in `spaced` overtakes another, because a new process may still be registering
-            its names. 0: no process is new. `UNTIMED`: the leader must still set it.
-        order: The latest `TaskRecord.order`.
-        clock: The leader's time in the latest `AdvanceTasks`.
-        stirred: The queues in which a task may be able to start. In all others, none can.
-    """
+    """All tasks and workers."""
 
     def __init__(self, ownership: Ownership, changed: Callable[[TaskChange], object], policy: SetTaskPolicy) -> None:
         self.ownership = ownership
         self.changed = changed
-        self.policy = policy
-        self.records: dict[str, TaskRecord] = {}
+        self.policy = policy  # `spaced` and `TaskQueue.interrupted` depend on it
+        self.order = 0  # the latest `TaskRecord.order`
+        self.clock = 0  # the leader's time in the latest `AdvanceTasks`
+        # Until this time of the leader, no task in `spaced` overtakes another, because a new process may still be registering its names.
+        self.settles_at = 0  # 0: no process is new. `UNTIMED`: the leader must still set it
         self.queues: dict[str, TaskQueue] = {}
+        self.stirred: dict[str, TaskQueue] = {}  # those in which a task may be able to start. In all others, none can
+        self.pools: dict[tuple[str, str, str], Pool] = {}  # by node, process and name of the pool
+        self.awaiting: dict[tuple[str, ProcessKey], Worker] = {}  # the workers that name `awaited` tasks, by name and process
+        self.records: dict[str, TaskRecord] = {}  # by id. All that follows is an index of these, and `put` and `remove` keep it so
         self.running: dict[str, TaskRecord] = {}
-        self.occupied: dict[ProcessKey, dict[str, None]] = {}
-        self.pools: dict[tuple[str, str, str], Pool] = {}
-        self.awaiting: dict[tuple[str, ProcessKey], Worker] = {}
-        self.spaced: dict[str, TaskRecord] = {}
-        self.head_starts: dict[str, None] = {}
-        self.unchecked: dict[str, None] = {}
-        self.open_bytes = self.result_bytes = self.failed_bytes = self.clock = self.order = 0
-        self.settles_at = 0
-        self.stirred: dict[str, TaskQueue] = {}
+        self.occupied: dict[ProcessKey, dict[str, None]] = {}  # the ids of the running tasks of each process
+        self.spaced: dict[str, TaskRecord] = {}  # the tasks that wait for a head start. They are in no heap of `TaskQueue.ready`
+        self.head_starts: dict[str, None] = {}  # the running tasks that have one
+        self.unchecked: dict[str, None] = {}  # the tasks whose `pause` or `head_start_until` the leader must still time
+        self.open_bytes = self.result_bytes = self.failed_bytes = 0  # as `MAX_OPEN_BYTES` and `MAX_ENDED_BYTES` limit them
         self._lines: dict[str, list[str] | OrderedDict[str, None]] = {}  # {key: the ids of its due tasks}; only the first may run
         self._expiring: dict[str, int] = {}  # {id: `expires`} of the tasks that have not started
         self._expiries: list[tuple[int, str]] = []  # a heap of those; it may also have outdated entries
-
-    @property
-    def ended_bytes(self) -> int:
-        return self.result_bytes + self.failed_bytes
 
     def next_order(self) -> int:
         self.order += 1

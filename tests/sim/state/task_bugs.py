@@ -76,7 +76,7 @@ def deaths_are_never_enough() -> Patch:
 
 def timeout_frees_the_key() -> Patch:
     """An attempt with a key ends at its timeout, although its thread goes on."""
-    return TaskRuns, "_time_out", lambda self, attempt: self._withdraw(attempt) or self.runner.give_up(attempt, Ending("raised"))
+    return TaskRuns, "_time_out", lambda self, attempt: self._withdraw(attempt) or self.runner.give_up(attempt, Ending(Outcome.RAISED))
 
 
 def frozen_process_loses_its_task() -> Patch:
@@ -114,7 +114,7 @@ def waiting_parents_are_unbounded() -> Patch:
 def hooks_overlook_the_timeout() -> Patch:
     """The hooks of a function that returns after its timeout see a success."""
     original = Execution.judge
-    return Execution, "judge", lambda self, own: None if own.ending == "succeeded" and self.reported else original(self, own)
+    return Execution, "judge", lambda self, own: None if own.outcome is Outcome.SUCCEEDED and self.reported else original(self, own)
 
 
 def cancelled_task_runs_again() -> Patch:
@@ -153,7 +153,7 @@ def failures_evict_results() -> Patch:
     def end(store: Any, *given: Any) -> Any:
         ended = endings.end(store, *given)
         for queue in store.queues.values():
-            while queue.results and store.ended_bytes > endings.MAX_ENDED_BYTES:
+            while queue.results and store.result_bytes + store.failed_bytes > endings.MAX_ENDED_BYTES:
                 store.remove(next(iter(queue.results)))
         return ended
 

@@ -14,13 +14,12 @@ import attrs
 
 from coterie.actors.runtime import LightFuture, clock
 from coterie.actors.service.holder import HolderPorts
-from coterie.actors.service.runners.core import Ending, Execution, Runner, RunnerPorts
+from coterie.actors.service.runners.core import Ending, Execution, Runner, RunnerPorts, TaskOptions
 from coterie.actors.service.runners.definitions.job import Job
 from coterie.actors.service.runners.jobs import JobRuns
-from coterie.actors.service.runners.options import TaskOptions
 from coterie.actors.service.runners.tasks import TaskRuns
 from coterie.actors.state.messages import TaskChanges, WatchOwned
-from coterie.actors.state.task_commands import CHILDREN, THREADS, Progress
+from coterie.actors.state.task_commands import CHILDREN, THREADS, Outcome, Progress
 from tests.sim.state.machine import Thread
 from tests.sim.state.workload import Plan
 
@@ -179,7 +178,7 @@ class Worker:
         plan = Plan() if task is None else self._world.workload.plans[task.id]
         if plan.version > self.version:
             kernel.seen["tasks not decoded"] += 1
-            self.thread.post(partial(self._runner.ended, execution, Ending("postponed", error="unknown argument", cause="undecodable")))
+            self.thread.post(partial(self._runner.ended, execution, Ending(Outcome.UNDECODABLE, error="unknown argument")))
             return
         function = Function(process, execution, plan, kernel.now, self._seconds(plan, task is None))
         if task is not None:
@@ -222,14 +221,14 @@ class Worker:
         self._later(function, function.seconds, self._finish)
         if function.task is not None and execution.options.process:  # the child is killed
             for signal in (execution.gone, execution.forced):
-                signal.on_done(partial(self._later, function, execution.grace, partial(self._return, ending=Ending("raised"))))
+                signal.on_done(partial(self._later, function, execution.grace, partial(self._return, ending=Ending(Outcome.RAISED))))
         if function.plan.kind != "usual":
             return
         self._later(function, kernel.between(0.0, function.seconds), self._check)
         if kernel.chance(0.5):  # it checks between short steps
             execution.gone.on_done(partial(self._later, function, kernel.between(0.0, 0.05), self._check))
         if kernel.chance(0.15):  # a coroutine
-            execution.interrupted.on_done(partial(self._later, function, 0.0, partial(self._return, ending=Ending("raised"))))
+            execution.interrupted.on_done(partial(self._later, function, 0.0, partial(self._return, ending=Ending(Outcome.RAISED))))
 
     def _check(self, function: Function) -> None:
         kernel, passed = self._kernel, LightFuture()
@@ -240,7 +239,8 @@ class Worker:
             self._world.truth.checked(self._process, function.execution, passed.get())
             if not passed.get() and kernel.chance(0.7):  # it returns, as `RunLost` asks it to, or lets the error pass
                 kernel.seen["functions that obeyed RunLost"] += 1
-                self._later(function, 0.0, partial(self._return, ending=Ending(kernel.random.choice(("succeeded", "raised")), warned=True)))
+                outcome = kernel.random.choice((Outcome.SUCCEEDED, Outcome.RAISED))
+                self._later(function, 0.0, partial(self._return, ending=Ending(outcome, warned=True)))
 
         if function.task is not None and self._world.workload.features and kernel.chance(0.2):
             self._tasks.progress(function.execution, Progress(1, 2))
@@ -288,13 +288,13 @@ class Worker:
             if self._kernel.chance(0.15):  # while it waits for its retry
                 self._world.workload.cancel(self._process, function.task.id, 0.05)
         function.ending = ending
-        self._return(function, Ending(ending))
+        self._return(function, Ending(Outcome[ending.upper()]))
 
     def _return(self, function: Function, ending: Ending) -> None:
         """End a function. Its hooks learn the outcome before the runner does, and may take a moment."""
         function.ended_at = self._kernel.now
         if function.execution.judge(ending) is None:
-            function.told = ending.ending
+            function.told = ending.outcome.ending
             self._checks.told(function)
         if self._kernel.chance(0.1):
             self.thread.after(self._kernel.between(0.0, 0.05), partial(self._report, function, ending))

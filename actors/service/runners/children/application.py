@@ -29,16 +29,11 @@ class Module(NamedTuple):
 
 
 class Reference(NamedTuple):
-    """A job, a task or a hook.
+    """A job, a task or a hook."""
 
-    Attributes:
-        kind: `job`, `task`, or the name of the hook's decorator.
-        function: Its module and its qualified name.
-    """
-
-    kind: str
+    kind: str  # `job`, `task`, or the name of the hook's decorator
     name: str
-    function: tuple[str, str]
+    function: tuple[str, str]  # its module and its qualified name
     tz: tzinfo | None = None
 
 

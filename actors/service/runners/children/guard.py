@@ -17,6 +17,7 @@ import time
 CHECK_INTERVAL = 0.5  # seconds between checks that the worker lives, because a fork of the worker may keep CONTROL open
 SWEEP_PATIENCE = 5.0  # seconds for killed subprocesses to end; one may belong to another user, or wait for a disk
 TRACKER_PATIENCE = 2.0  # seconds for a resource tracker to free what the child has left
+TRACKER = b".resource_tracker import main"  # in the command line of one
 PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
 
 
@@ -104,17 +105,17 @@ def _let_trackers_finish(child: int) -> None:
     until, pause = time.monotonic() + TRACKER_PATIENCE, 0.001
     while time.monotonic() < until:
         living = [each for each, state, parent, group in _processes() if state != b"Z" and (parent == os.getpid() or group == child)]
-        others = [each for each in living if each == child or not _is_tracker(each)]
+        others = [each for each in living if each == child or TRACKER not in _read(f"/proc/{each}/cmdline")]
         if len(others) == len(living):
             return
-        for each in others:
-            with contextlib.suppress(OSError):
-                os.kill(each, signal.SIGKILL)
+        _kill(others)
         time.sleep(pause := min(2 * pause, 0.05))
 
 
-def _is_tracker(process: int) -> bool:
-    return b".resource_tracker import main" in _read(f"/proc/{process}/cmdline")
+def _kill(processes: list[int]) -> None:
+    for each in processes:
+        with contextlib.suppress(OSError):
+            os.kill(each, signal.SIGKILL)
 
 
 def _sweep(child: int) -> None:
@@ -125,14 +126,8 @@ def _sweep(child: int) -> None:
     with contextlib.suppress(ChildProcessError):
         while time.monotonic() < until:
             if not os.waitpid(-1, os.WNOHANG)[0]:
-                for each in _own_children():  # their ids can't be reused before we reap them
-                    with contextlib.suppress(OSError):
-                        os.kill(each, signal.SIGKILL)
+                _kill([each for each, _, parent, _ in _processes() if parent == os.getpid()])  # no id is reused before we reap it
                 time.sleep(pause := min(2 * pause, 0.05))
-
-
-def _own_children() -> list[int]:
-    return [each for each, _, parent, _ in _processes() if parent == os.getpid()]
 
 
 def _processes() -> list[tuple[int, bytes, int, int]]:

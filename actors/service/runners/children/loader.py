@@ -25,17 +25,12 @@ from coterie.actors.service.runners.functions import Functions
 
 
 class Loader:
-    """Imports the application.
-
-    Attributes:
-        functions: Those of the child's copy of the cluster object, or of a stand-in.
-        definitions: By kind and name, or why one is missing. That fails only its own calls.
-    """
+    """Imports the application."""
 
     def __init__(self) -> None:
         self._decorators: Any = Decorators()
-        self.functions = self._decorators._functions = Functions()
-        self.definitions: dict[tuple[str, str], Definition | InvalidRequest] = {}
+        self.functions = self._decorators._functions = Functions()  # a stand-in, unless the import creates the cluster object
+        self.definitions: dict[tuple[str, str], Definition | InvalidRequest] = {}  # by kind and name. An error fails only its own calls
         self._has_main = False
 
     def load(self, application: Application) -> None:

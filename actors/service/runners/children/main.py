@@ -27,28 +27,14 @@ from coterie.actors.runtime import clock, forks, green
 from coterie.actors.service.holder import Flag, Item
 from coterie.actors.service.runners import waits
 from coterie.actors.service.runners.calls import Invocation
-from coterie.actors.service.runners.children import role
+from coterie.actors.service.runners.children import messages, role
 from coterie.actors.service.runners.children.channel import Channel
 from coterie.actors.service.runners.children.loader import Loader
-from coterie.actors.service.runners.children.messages import (
-    Began,
-    CannotStart,
-    Confirm,
-    Ended,
-    Judge,
-    Lease,
-    Perform,
-    Ready,
-    Reported,
-    Setup,
-    Stop,
-    Verdict,
-    Waits,
-)
+from coterie.actors.service.runners.children.messages import Confirm, Judge, Lease, Perform, Stop, Verdict
 from coterie.actors.service.runners.children.telemetry import Forwarding
 from coterie.actors.service.runners.core import Ending
 from coterie.actors.state.ownership import Owned
-from coterie.actors.state.task_commands import Progress
+from coterie.actors.state.task_commands import Outcome, Progress
 from coterie.transport.logs import Log
 
 REPORT_INTERVAL: Final = 0.05  # least seconds between two reports of progress
@@ -62,7 +48,7 @@ def main(descriptor: int) -> None:
     forks.reset_after_fork(channel.close)  # a fork of a function must not write between our messages
     with contextlib.suppress(AttributeError, OSError, RuntimeError, ValueError):  # there is no standard error
         faulthandler.enable()  # the line of a crash is in no other message
-    if not isinstance(setup := channel.receive(), Setup):
+    if not isinstance(setup := channel.receive(), messages.Setup):
         return
     sys.argv[:] = setup.argv
     sys.setrecursionlimit(setup.recursion_limit)
@@ -76,7 +62,7 @@ def main(descriptor: int) -> None:
         channel.adapt()
         forwarding.complete()
     except BaseException as error:  # noqa: BLE001 - this is application code
-        channel.send(CannotStart(describe(error), traceback.format_exc()))
+        channel.send(messages.CannotStart(describe(error), traceback.format_exc()))
         return
     _Child(channel, loader, forwarding, setup.node.node_id).serve(_resident_bytes if setup.measures else lambda: 0)
 
@@ -119,15 +105,15 @@ class _Child:
         signal.signal(signal.SIGTERM, self._terminated)
         forks.reset_after_fork(lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))  # `multiprocessing` relies on that
         forks.own_thread("coterie/worker", self._read).start()
-        self._channel.send(Ready(memory()))
+        self._channel.send(messages.Ready(memory()))
         while not self._last and (current := self._calls.get()) is not None:
-            self._channel.send(Began())
+            self._channel.send(messages.Began())
             ending = self._perform(current)
             if os.getpid() != self._pid:  # the function has forked, and returned twice
                 os._exit(0)
             self._send_progress(current)
             self._forwarding.after_call()
-            self._channel.send(Ended(ending, memory(), self._last))
+            self._channel.send(messages.Ended(ending, memory(), self._last))
 
     def _terminated(self, *_: object) -> None:
         """Exit after the current function.
@@ -143,16 +129,16 @@ class _Child:
             try:
                 self._loader.load(application)
             except BaseException as error:  # noqa: BLE001 - this is application code
-                self._channel.send(CannotStart(describe(error), traceback.format_exc()))
+                self._channel.send(messages.CannotStart(describe(error), traceback.format_exc()))
                 raise SystemExit(1) from None
         definition = self._loader.definitions[call.kind, call.name]
         if isinstance(definition, InvalidRequest):
             self._logs[call.kind].error("%s failed: %s", str(call), definition)
-            return Ending("raised", error=describe(definition))
+            return Ending(Outcome.RAISED, error=describe(definition))
         confirm = partial(self._confirm, current)
         invocation = Invocation(definition, call, current.item, confirm, partial(self._judge, current), self._logs[call.kind])
         invocation.run._on_progress = partial(self._report, current)
-        invocation.run._on_wait = lambda name: self._channel.send(Waits(current.token, bool(name)))
+        invocation.run._on_wait = lambda name: self._channel.send(messages.Waits(current.token, bool(name)))
         waits.IN_CHILD[:] = [invocation.run]
         current.invocation = invocation
         current.pass_on_stop()
@@ -208,7 +194,7 @@ class _Child:
         with self._reporting:
             progress, current.progress, current.reported_at = current.progress, None, time.monotonic()
             if progress is not None:
-                self._channel.send(Reported(current.token, progress))
+                self._channel.send(messages.Reported(current.token, progress))
 
 
 def _resident_bytes() -> int:

@@ -22,20 +22,13 @@ _created: Final[collections.Counter[tuple[str, str, int]]] = collections.Counter
 
 
 class Origin(NamedTuple):
-    """The call that has created or registered something.
+    """The call that has created or registered something."""
 
-    Attributes:
-        file, line: The place of the call in the application.
-        module: The module that was being imported or run, or "".
-        statement: The line that was running at the top level of this module.
-        direct: Whether the call is at the top level itself.
-    """
-
-    file: str = ""
+    file: str = ""  # this and `line` are the place of the call in the application
     line: int = 0
-    module: str = ""
-    statement: int = 0
-    direct: bool = False
+    module: str = ""  # the module that was being imported or run
+    statement: int = 0  # the line that was running at the top level of this module
+    direct: bool = False  # whether the call is at the top level itself
 
     @classmethod
     def here(cls) -> Origin:
@@ -60,17 +53,13 @@ def _is_top_level(frame: FrameType) -> bool:
 
 
 class Origins:
-    """The origins of a new cluster object, and of its functions.
-
-    Attributes:
-        identity: Names the object. A child's copy of it has the same.
-    """
+    """The origins of a new cluster object, and of its functions."""
 
     def __init__(self) -> None:
         self.own = own = Origin.here()
         place = real_name(own.module), Path(own.file).name, own.line  # a child may spell the directory in another way
         _created[place] += 1
-        self.identity: Identity = (*place, _created[place])
+        self.identity: Identity = (*place, _created[place])  # a child's copy of the object has the same
         self._functions: dict[int, tuple[object, Origin]] = {}  # by id, because a callable may have no hash
 
     def note(self, function: object) -> None:

@@ -7,38 +7,30 @@ A child that is due to be killed never gets another call, so a kill can't hit th
 from __future__ import annotations
 
 import collections
+import contextlib
 import math
+import sys
 import threading
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 import attrs
 
+from coterie.actors.config import Config
 from coterie.actors.errors import describe
+from coterie.actors.process.launch import with_absolute_paths
 from coterie.actors.runtime import clock, forks
+from coterie.actors.service.link import Link, in_thread
+from coterie.actors.service.link.start import socket_for_children
 from coterie.actors.service.runners.attempts import Attempt
 from coterie.actors.service.runners.calls import Invocation
-from coterie.actors.service.runners.children import telemetry
+from coterie.actors.service.runners.children import messages, role, telemetry
 from coterie.actors.service.runners.children.application import Application
 from coterie.actors.service.runners.children.child import Child
-from coterie.actors.service.runners.children.messages import (
-    Began,
-    CannotStart,
-    Confirm,
-    Ended,
-    Judge,
-    Lease,
-    Perform,
-    Quit,
-    Ready,
-    Reported,
-    Setup,
-    Stop,
-    Verdict,
-    Waits,
-)
+from coterie.actors.service.runners.children.messages import CannotStart, Lease, Setup
+from coterie.actors.service.runners.children.origins import Identity
 from coterie.actors.service.runners.core import STOPPED, UNSTARTED, Ending, Execution
 from coterie.actors.service.runners.worker_settings import WorkerSettings
 from coterie.transport.logs import Log
@@ -57,19 +49,66 @@ class ChildCrashed(Exception):
     """The process of a function has ended before the function."""
 
 
-class Blueprint(Protocol):
-    """What the children of a worker have in common."""
+class Children:
+    """The children of one cluster object: a pool for tasks, and one for jobs.
+
+    It starts nothing until a pool is asked for.
+    """
+
+    def __init__(self, identity: Identity, settings: WorkerSettings, node: str, config: Config, ref: Link) -> None:
+        self.settings = settings
+        self._identity = identity  # of the cluster object
+        self._node = node
+        self._ref = ref
+        self._config = with_absolute_paths(config)  # with which `ref` was started
+        self.log = Log(f"coterie.{node}.children", node, "children")
+        self.application = Application((), (), (), None)  # the same object until a function or a hook is added
+        self._pools: dict[str, Pool] = {}
+        self._lock = threading.Lock()
+        self._way: Config | None = None
+        self._resources = contextlib.ExitStack()
+
+    def update(self, application: Application) -> None:
+        """Let each child import a changed application before its next call."""
+        if application != self.application:
+            self.application = application
+
+    def setup(self) -> Setup:
+        measures = bool(self.settings.max_memory)
+        limits = sys.getrecursionlimit(), sys.get_int_max_str_digits()  # the main function may have set them
+        return Setup(self._way_to_node(), self._identity, self.application, telemetry.observers(), list(sys.argv), measures, *limits)
 
     @property
-    def settings(self) -> WorkerSettings: ...
+    def failure(self) -> str:
+        """See `Pool.failure`."""
+        return next((pool.failure for pool in tuple(self._pools.values()) if pool.failure), "")
 
-    @property
-    def log(self) -> Log: ...
+    def _way_to_node(self) -> Config:
+        with self._lock:
+            if self._way is None and self._config.is_client:
+                self._way = role.without_work(self._config)
+            elif self._way is None:
+                directory = self._config.data_dir
+                if in_thread(self._ref):
+                    directory = self._resources.enter_context(socket_for_children(self._config.replace(node_id=self._node), self._ref))
+                limits: dict[str, Any] = {"request_timeout": self._config.request_timeout, "max_payload": self._config.max_payload}
+                self._way = Config(node_id=self._node, data_dir=directory, worker=False, **limits)
+            return self._way
 
-    def setup(self) -> Setup: ...
+    def pool(self, kind: str, resized: Callable[[int], object]) -> Pool:
+        """Return the pool for jobs or for tasks. Only the runner's thread calls this."""
+        if kind not in self._pools:
+            self._pools[kind] = Pool(self, 0) if kind == "job" else Pool(self, self.settings.processes, resized)
+        return self._pools[kind]
 
-    def application(self) -> Application:
-        """Return the same object until a function or a hook is added."""
+    def close(self) -> None:
+        """End all children, and wait for that."""
+        pools = tuple(self._pools.values())
+        for pool in pools:
+            pool.close()
+        for pool in pools:
+            pool.join()
+        self._resources.close()
 
 
 @attrs.define(eq=False)
@@ -87,21 +126,15 @@ class _Work:
 
 @attrs.define(eq=False)
 class _Member:
-    """A child in the pool.
-
-    Attributes:
-        application: What it has imported.
-        doomed: It has a deadline, and takes no further call.
-        ending: Of its last call, which is reported when its subprocesses have ended too.
-    """
+    """A child in the pool."""
 
     child: Child
-    application: Application
-    ready_at: float = 0.0
+    application: Application  # what it has imported
+    ready_at: float = 0.0  # 0 while it imports
     calls: int = 0
     work: _Work | None = None
-    doomed: bool = False
-    ending: Ending | None = None
+    doomed: bool = False  # it has a deadline, and takes no further call
+    ending: Ending | None = None  # of its last call, which is reported when its subprocesses have ended too
     failure: CannotStart | None = None
 
 
@@ -111,14 +144,10 @@ class Pool:
     Args:
         size: How many children to keep. 0: start one whenever a call finds none idle, as for jobs, which have no slots.
         resized: Gets the number of children that are ready or busy. A lower number arrives before the ending that causes it.
-
-    Attributes:
-        failure: Why no child has started for `GIVE_UP_AFTER`, although earlier ones did, or "". Only a new worker may help then,
-            for example after a deploy has removed the files of this one.
     """
 
-    def __init__(self, blueprint: Blueprint, size: int, resized: Callable[[int], object] = lambda slots: None) -> None:
-        self._blueprint, self._size, self._resized, self._log = blueprint, size, resized, blueprint.log
+    def __init__(self, children: Children, size: int, resized: Callable[[int], object] = lambda slots: None) -> None:
+        self._children, self._size, self._resized, self._log = children, size, resized, children.log
         self._lock = threading.RLock()  # for all that follows, and for the members
         self._members: set[_Member] = set()
         self._idle: list[_Member] = []  # the latest is last, and has the warmest caches
@@ -128,7 +157,8 @@ class Pool:
         self._waited_at = -math.inf
         self._closed = threading.Event()
         self._warned_of_memory = False
-        self.failure = ""
+        # Only a new worker may help with a lasting failure, for example after a deploy has removed the files of this one.
+        self.failure = ""  # why no child has started for `GIVE_UP_AFTER`, although earlier ones did
         self._has_started = False
         self._failing_since = math.inf
         for _ in range(size):
@@ -177,10 +207,10 @@ class Pool:
             self._threads.add(thread)
 
     def _assign(self, member: _Member, work: _Work) -> None:
-        application = self._blueprint.application()
+        application = self._children.application
         changed = application if application is not member.application else None
         member.work, member.application, member.calls = work, application, member.calls + 1
-        member.child.channel.send_soon(Perform(work.execution.call, work.lease(True), work.execution.limit, changed))
+        member.child.channel.send_soon(messages.Perform(work.execution.call, work.lease(True), work.execution.limit, changed))
         if (limit := work.execution.limit) < math.inf:  # so that the timeout holds even if this process is stuck
             member.child.kill_after(max(0.0, limit - clock.now()) + work.execution.grace + LATE)
 
@@ -198,7 +228,7 @@ class Pool:
 
     def _retire(self, member: _Member) -> None:
         self._doom(member, QUIT_PATIENCE)
-        member.child.channel.send_soon(Quit())
+        member.child.channel.send_soon(messages.Quit())
 
     def _count(self) -> None:
         slots = sum(1 for each in self._members if each.ready_at and (each.work is not None or not each.doomed))
@@ -217,7 +247,7 @@ class Pool:
             for member in self._members:
                 if member.work is work:
                     lost = (execution.why or "its lease has ended") if execution.lost.is_set() else ""
-                    member.child.channel.send_soon(Stop(execution.call.token, execution.interrupted.done or bool(lost), lost))
+                    member.child.channel.send_soon(messages.Stop(execution.call.token, execution.interrupted.done or bool(lost), lost))
                     if execution.cut_off.done:
                         self._doom(member, 0.0)
                     elif lost or (isinstance(execution, Attempt) and execution.forced.done):
@@ -265,7 +295,7 @@ class Pool:
         if self._closed.is_set():
             return None
         try:
-            setup = self._blueprint.setup()
+            setup = self._children.setup()
             member = _Member(Child(), setup.application)
         except Exception as error:  # noqa: BLE001 - for example, the system has no memory or descriptors left
             return CannotStart(describe(error), "")
@@ -289,39 +319,34 @@ class Pool:
 
     def _handle(self, member: _Member, message: Any) -> None:
         work = member.work
-        if isinstance(message, (Confirm, Reported, Waits)) and work is not None and work.execution.call.token != message.token:
-            work = None  # from a thread that an earlier function has left behind
-        if isinstance(message, Began):
-            assert work is not None
-            work.began = True
-        elif isinstance(message, Ended):
-            assert work is not None
-            self._ended(member, work, message)
-        elif isinstance(message, Judge):
-            assert work is not None
-            member.child.channel.send_soon(Verdict(message.token, work.execution.judge(message.own)))
-        elif isinstance(message, Confirm):
-            lease = (
-                work.lease(not work.invocation.run._lost.verify()) if work is not None else Lease(message.token, False, 0.0, "it has ended")
-            )
-            member.child.channel.send_soon(lease)
-        elif isinstance(message, Reported):
-            if work is not None:
+        answer = member.child.channel.send_soon
+        match message:
+            case messages.Ready():
+                self._ready(member, message)
+            case CannotStart():
+                with self._lock:
+                    member.failure = message
+                    member.child.kill_after(QUIT_PATIENCE)
+            case messages.Confirm() | messages.Reported() | messages.Waits() if not work or work.execution.call.token != message.token:
+                if isinstance(message, messages.Confirm):  # these are from a thread that an earlier function has left behind
+                    answer(Lease(message.token, False, 0.0, "it has ended"))
+            case messages.Began() if work:
+                work.began = True
+            case messages.Confirm() if work:
+                answer(work.lease(not work.invocation.run._lost.verify()))
+            case messages.Reported() if work:
                 work.invocation.run._on_progress(message.progress)
-        elif isinstance(message, Waits):
-            if work is not None:
+            case messages.Waits() if work:
                 self._waits(work, message.waits)
-        elif isinstance(message, Ready):
-            self._ready(member, message)
-        elif isinstance(message, CannotStart):
-            with self._lock:
-                member.failure = message
-                member.child.kill_after(QUIT_PATIENCE)
-        else:
-            telemetry.deliver(message)
+            case messages.Judge() if work:
+                answer(messages.Verdict(message.token, work.execution.judge(message.own)))
+            case messages.Ended() if work:
+                self._ended(member, work, message)
+            case _:
+                telemetry.deliver(message)
 
-    def _ready(self, member: _Member, message: Ready) -> None:
-        limit = self._blueprint.settings.max_memory
+    def _ready(self, member: _Member, message: messages.Ready) -> None:
+        limit = self._children.settings.max_memory
         with self._lock:
             if 0 < limit < message.memory and not self._warned_of_memory:
                 self._warned_of_memory = True
@@ -343,8 +368,8 @@ class Pool:
                 self._grow()
             self._count()
 
-    def _ended(self, member: _Member, work: _Work, message: Ended) -> None:
-        settings = self._blueprint.settings
+    def _ended(self, member: _Member, work: _Work, message: messages.Ended) -> None:
+        settings = self._children.settings
         with self._lock:
             if member.doomed:
                 member.ending = message.ending
@@ -377,11 +402,8 @@ class Pool:
             work.ended(member.ending or self._cut_short(member, work, how, expected))
         if expected or (work is not None and work.began and member.failure is None):
             return None
-        if (
-            member.failure is not None
-            or not member.ready_at
-            or (member.calls <= (work is not None) and time.monotonic() < member.ready_at + STABLE)
-        ):
+        died_unused = member.calls <= (work is not None) and time.monotonic() < member.ready_at + STABLE
+        if member.failure is not None or not member.ready_at or died_unused:
             return member.failure or CannotStart(how, "")
         self._log.warning("%s while it was idle", how)
         return None

@@ -43,30 +43,21 @@ class Sentry(NamedTuple):
 
 
 class Observers(NamedTuple):
-    """The setup of a worker.
+    """The setup of a worker."""
 
-    Attributes:
-        levels: {name of a logger: its level}.
-        early: Whether the worker's log was set up before the import, so that `logging.basicConfig` had no effect.
-        files: The log files that the worker rotates.
-    """
-
-    levels: dict[str, int]
-    early: bool
+    levels: dict[str, int]  # by the name of the logger
+    early: bool  # whether the worker's log was set up before the import, so that `logging.basicConfig` had no effect
     traces: bool
     sentry: Sentry | None
-    files: tuple[str, ...]
+    files: tuple[str, ...]  # the log files that the worker rotates
 
 
 class Logged(NamedTuple):
-    """A log record with pickled `fields`. The loggers in `handled` have had it.
+    """A log record."""
 
-    With a `file`, it is only for the handler of that file. See `log_files`.
-    """
-
-    fields: dict[str, bytes]
-    handled: tuple[str, ...]
-    file: str = ""
+    fields: dict[str, bytes]  # pickled
+    handled: tuple[str, ...]  # the loggers that have had it in the child
+    file: str = ""  # it is only for the handler of this file. See `log_files`
 
 
 class Captured(NamedTuple):

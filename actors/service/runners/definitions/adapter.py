@@ -9,15 +9,15 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Self
 
 from coterie.actors.errors import RejectRecord, Retry, meaning
+from coterie.actors.service.runners.core import TaskOptions
 from coterie.actors.service.runners.definitions.task import Task
-from coterie.actors.service.runners.options import TaskOptions
+from coterie.actors.state.task_commands import MAX_SHORT, TaskRecord
 
 if TYPE_CHECKING:
     from coterie.actors.service.runners.decorators import Decorators
     from coterie.actors.service.runners.definitions.task_results import TaskResult
     from coterie.actors.service.runners.hooks import Arguments
     from coterie.actors.service.runners.run import Run
-    from coterie.actors.state.task_commands import TaskRecord
 
 
 class QueueTask(Task[..., Any, Any]):
@@ -43,13 +43,9 @@ class QueueTask(Task[..., Any, Any]):
         self._functions.tasks.pop(self.name, None)
 
     def for_call(self, label: str, on_commit: bool | None = None) -> Self:
-        """Return this task with the name that lists, logs, spans and hooks show.
-
-        Args:
-            on_commit: None: as for the whole queue.
-        """
-        other = self._labelled(label)
-        if on_commit is not None:
+        """Return this task with the name that lists, logs, spans and hooks show."""
+        other = self._with(self._using._replace(label=label[:MAX_SHORT]))
+        if on_commit is not None:  # otherwise that of the whole queue applies
             other._on_commit = on_commit
         return other
 
@@ -82,16 +78,12 @@ class QueueTask(Task[..., Any, Any]):
 
 
 class QueueAttempt:
-    """The attempt of a `QueueTask`, in the thread of its function.
-
-    Attributes:
-        record: The task at the start of the attempt.
-    """
+    """The attempt of a `QueueTask`, in the thread of its function."""
 
     def __init__(self, run: Run) -> None:
         call = run._call
         assert call is not None and call.task is not None and call.options is not None
-        self.record = call.task
+        self.record = call.task  # as at the start of the attempt
         self._retries = call.options.retries
         self._run = run
 

@@ -27,14 +27,12 @@ class UnresolvedAnnotation(InvalidRequest):
 
 
 class Annotations:
-    """The annotations of one function.
-
-    Args:
-        names: The variables of the scope that has applied the decorator.
-    """
+    """The annotations of one function."""
 
     def __init__(self, function: Callable[..., object], names: Mapping[str, object]) -> None:
-        self._function, self._names, self._inner = function, names, innermost(function)
+        self._function = function
+        self._inner = innermost(function)
+        self._names = names  # the variables of the scope that has applied the decorator. Annotations may use them
         self._imported: dict[str, object] = {}
 
     def resolve(self, name: str, may_import: bool = True) -> object:

@@ -15,23 +15,15 @@ from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
 from contextvars import ContextVar
 from typing import Any, Final, NamedTuple, TypeVar
 
-from coterie.actors.errors import (
-    BatchFailed,
-    CoterieError,
-    Indeterminate,
-    InvalidRequest,
-    Overloaded,
-    UnknownTask,
-    VersionMismatch,
-    describe,
-)
+from coterie.actors.errors import BatchFailed, Indeterminate, InvalidRequest, Overloaded, UnknownTask, VersionMismatch, describe
 from coterie.actors.runtime import LightFuture, forks, gather
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.link import Link, batching
 from coterie.actors.service.runners.run import CURRENT
 from coterie.actors.state import commands
+from coterie.actors.state.earlier.format5 import needs_upgrade
 from coterie.actors.state.messages import MAX_BATCH
-from coterie.actors.state.task_commands import Enqueue, needs_upgrade
+from coterie.actors.state.task_commands import Enqueue
 
 WINDOW: Final = 16  # requests of one sender that wait for their answers; together they fill the node's window
 CANCEL_DELAY: Final = 60_000  # milliseconds by which a task is delayed that is sent only to be cancelled
@@ -49,20 +41,15 @@ class Deferred:
         node: Returns the reference of the node.
         stamp: Sets the times of the command, at the moment of sending.
         own_id: The application has chosen the id, so other requests may know it too.
-
-    Attributes:
-        wanted: A holder that learns of no rollback sets this. Once it returns False, the task counts as dropped.
-        when_stored: Called once the task is stored, in the thread that has sent it. It must not raise.
-        error: Why the task was not stored, or may not be. None while it is held, and when it is stored.
     """
 
     def __init__(self, command: Enqueue, node: Callable[[], Link], stamp: Callable[[Enqueue], Enqueue], own_id: bool) -> None:
         if own_id or command.order_key or command.headers or command.label:  # the task has checked all other fields
             commands.check(command)
         self.id, self.name = command.id, command.label or command.task
-        self.wanted: Callable[[], bool] = _always
-        self.error: BaseException | None = None
-        self.when_stored: list[Callable[[], object]] = []
+        self.wanted: Callable[[], bool] = lambda: True  # a holder that learns of no rollback sets this. False: it counts as dropped
+        self.error: BaseException | None = None  # why the task was not stored, or may not be. None while it is held
+        self.when_stored: list[Callable[[], object]] = []  # called in the thread that has sent it. They must not raise
         self._node, self._stamp, self._key = node, stamp, command.order_key
         self._newer = needs_upgrade(command)  # a cluster with old nodes refuses the whole request, so it has only such tasks
         self._run = _running()
@@ -147,10 +134,6 @@ def _sender() -> _Sender:
     return _Sender(threading.get_ident(), batch)
 
 
-def _always() -> bool:
-    return True
-
-
 _numbers: Final = itertools.count()
 _pending: Final[weakref.WeakValueDictionary[int, Deferred]] = weakref.WeakValueDictionary()  # oldest first
 forks.reset_after_fork(_pending.clear)  # the parent sends them
@@ -176,15 +159,12 @@ def find(task_id: str) -> Deferred | None:
 
 
 class Transactions:
-    """The link to the application's database. `coterie.django` sets it.
+    """The link to the application's database. `coterie.django` sets it."""
 
-    Attributes:
-        begin: Gets the `on_commit` of a task, which is None if the task leaves it to the project. Returns None to send the task without
-            waiting. Otherwise it returns a function, which gets the task with a hold for the transaction, and must `release` it at the commit.
-        in_thread: Gets `on_commit` and a function. For a coroutine, it calls the function where `begin` sees the transaction.
-    """
-
+    # It gets the `on_commit` of a task, which is None if the task leaves it to the project. It returns None to send the task at once.
+    # Otherwise it returns a function, which gets the task with a hold for the transaction, and must `release` it at the commit.
     begin: Callable[[bool | None], Callable[[Deferred], object] | None] | None = None
+    # It gets `on_commit` and a function. For a coroutine, it calls the function where `begin` sees the transaction.
     in_thread: Callable[[bool | None, Callable[[], Any]], Awaitable[Any]] | None = None
 
 
@@ -447,7 +427,7 @@ def refusal(name: str, task_id: str, outcome: bytes | BaseException) -> BaseExce
     return None
 
 
-def old_node(node: Callable[[], Link]) -> CoterieError:
+def old_node(node: Callable[[], Link]) -> InvalidRequest:
     """Return the error for a node whose version lacks tasks, or an option of them."""
     return InvalidRequest(
         f"the node of this host runs a version of coterie without tasks ({node().node}), or without this option of them; "

@@ -22,11 +22,10 @@ import msgspec
 from msgspec.structs import replace
 
 from coterie.actors.errors import CoterieError, InvalidRequest, RejectRecord, Retry, describe
-from coterie.actors.service.runners.calls import explain
+from coterie.actors.service.runners.calls import Scope, explain
 from coterie.actors.service.runners.core import Call
 from coterie.actors.service.runners.definitions.task import Task, local_run
 from coterie.actors.service.runners.run import CURRENT, Run
-from coterie.actors.service.runners.scopes import Scope
 from coterie.actors.state import commands
 from coterie.actors.state.messages import random_id
 from coterie.actors.state.task_commands import HOOK_PREFIX, Assignment, Enqueue, Progress, TaskRecord
@@ -39,16 +38,11 @@ WORKER: Final = "eager"  # in place of a node and a process
 
 
 class EagerTasks:
-    """The eager mode of a cluster object. See `eager_mode.EagerMode`.
-
-    Attributes:
-        tasks: Those of the cluster object, by name.
-        propagates: Whether `enqueue` raises the exception of a task that has failed for good.
-    """
+    """The eager mode of a cluster object. See `eager_mode.EagerMode`."""
 
     def __init__(self, tasks: Mapping[str, Task[..., Any, Any]], propagates: bool = False) -> None:
-        self.tasks = tasks
-        self.propagates = propagates
+        self.tasks = tasks  # of the cluster object, by name
+        self.propagates = propagates  # whether `enqueue` raises the exception of a task that has failed for good
         self.records: OrderedDict[str, TaskRecord] = OrderedDict()
 
     def run(self, task: Task[..., Any, Any], command: Enqueue) -> None:

@@ -17,21 +17,17 @@ from coterie.actors.state.commands import RegisterJob
 
 @attrs.frozen(eq=False)
 class Job:
-    """A function that runs on a schedule.
+    """A function that runs on a schedule."""
 
-    See `schedules` for the format of `schedule`. `grace` and `ttl` are in seconds.
-    `defined` is the application's function. `function` is the same, or an adapter that passes the `Run` by keyword.
-    """
-
-    function: Callable[..., object]
+    function: Callable[..., object]  # `defined`, or an adapter that passes the `Run` by keyword
     name: str
-    schedule: str
+    schedule: str  # see `schedules` for its format
     tz: tzinfo
     repeat: bool
-    grace: float
+    grace: float  # seconds, like `ttl`
     ttl: float
     wants_run: bool
-    defined: Callable[..., object]
+    defined: Callable[..., object]  # the application's function
     process: bool = False
 
     @classmethod

@@ -156,16 +156,15 @@ def job_caller(function: Callable[..., object]) -> tuple[Callable[..., object], 
     """
     (signature, certain), call = unsupplied(function), body_runs(function)
     parameters = [each for each in signature.parameters.values() if not _is_bound(function, each)]
+    taker = next(filter(_asks_for_run, parameters), None)
     if not certain and _supplied(function, parameters):
-        taker = next(filter(_asks_for_run, parameters), None)
         if taker is None or taker is parameters[0] or taker.kind is Parameter.POSITIONAL_ONLY:
             return call, taker is not None
         keyword = taker.name
         return (lambda run: call(**{keyword: run})), True
-    taker = next(filter(_asks_for_run, parameters), None)
     if taker is None and parameters and parameters[0].default is Parameter.empty and parameters[0].kind is not Parameter.VAR_KEYWORD:
         taker = parameters[0]
-        if taker.kind is Parameter.KEYWORD_ONLY or (_VALUE_TYPE.match(_annotation(taker)) and _uses(function, taker.name)):
+        if taker.kind is Parameter.KEYWORD_ONLY or (_VALUE_TYPE.match(annotation_text(taker.annotation)) and _uses(function, taker.name)):
             raise InvalidRequest(
                 f"the function gets only a Run, but {name_of(function)} needs {taker.name!r}; give it a default, or use functools.partial"
             )
@@ -195,20 +194,16 @@ def _supplied(function: Callable[..., object], parameters: list[Parameter]) -> b
 
 
 def _is_resource(parameter: Parameter) -> bool:
-    text = _annotation(parameter)
+    text = annotation_text(parameter.annotation)
     return text.rpartition(".")[2] not in ("", "Any", "object") and not _VALUE_TYPE.match(text)
 
 
 def _asks_for_run(parameter: Parameter) -> bool:
     if parameter.kind in _VARIABLE:
         return False
-    annotation = _annotation(parameter)
+    annotation = annotation_text(parameter.annotation)
     by_name = parameter.name.lstrip("_") == "run" and (parameter.default is None or parameter.default is Parameter.empty)
     return bool(_RUN.search(annotation)) or (by_name and not _VALUE_TYPE.match(annotation))
-
-
-def _annotation(parameter: Parameter) -> str:
-    return annotation_text(parameter.annotation)
 
 
 def annotation_text(annotation: object) -> str:

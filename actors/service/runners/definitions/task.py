@@ -23,19 +23,20 @@ from coterie.actors.service.holder import Flag, Item
 from coterie.actors.service.link import Link
 from coterie.actors.service.link.batching import Batcher, Combiner
 from coterie.actors.service.runners import waits
+from coterie.actors.service.runners.core import TaskOptions
 from coterie.actors.service.runners.definitions import eager_mode, notes, task_spans, wrappers
 from coterie.actors.service.runners.definitions.deferred import Deferred, adefer, defer, refusal
 from coterie.actors.service.runners.definitions.signatures import body_runs, fingerprint, name_of, signature_of
 from coterie.actors.service.runners.definitions.task_codec import TaskCodec
 from coterie.actors.service.runners.definitions.task_results import TaskResult, explain_old_node
 from coterie.actors.service.runners.hooks import INTEGRATIONS, Arguments, FailureCodec, Hooks, check_hook, fits, replaces
-from coterie.actors.service.runners.options import TaskOptions
 from coterie.actors.service.runners.run import CURRENT, Run
 from coterie.actors.service.runners.worker_settings import DEFAULT_QUEUE, queue_name
 from coterie.actors.state import commands
+from coterie.actors.state.earlier.format5 import needs_upgrade
 from coterie.actors.state.messages import random_id
 from coterie.actors.state.ownership import Owned
-from coterie.actors.state.task_commands import HOOK_PREFIX, MAX_HOOKS, MAX_PRIORITY, MAX_SHORT, Enqueue, TaskRecord, Work, needs_upgrade
+from coterie.actors.state.task_commands import HOOK_PREFIX, MAX_HOOKS, MAX_PRIORITY, MAX_SHORT, Enqueue, TaskRecord, Work
 from coterie.actors.tracing import TRACING
 
 P = ParamSpec("P")
@@ -50,13 +51,7 @@ _NO_HOOKS: Final = Hooks()
 
 
 class _Using(NamedTuple):
-    """The options that `using` sets on a copy of a task. Times are seconds.
-
-    Attributes:
-        expires: After `enqueue`. `expires_at` is the same as a moment. 0: never.
-        label: See `Enqueue`.
-        first: The arguments that precede the caller's. See `_Method`.
-    """
+    """The options that `using` sets on a copy of a task. Times are seconds."""
 
     id: str = ""
     key: str = ""
@@ -64,10 +59,10 @@ class _Using(NamedTuple):
     run_after: float = 0.0
     priority: int = 0
     timeout: float = 0.0
-    expires: float = 0.0
-    expires_at: float = 0.0
-    label: str = ""
-    first: tuple[None, ...] = ()
+    expires: float = 0.0  # after `enqueue`. 0: never
+    expires_at: float = 0.0  # the same as a moment
+    label: str = ""  # see `Enqueue`
+    first: tuple[None, ...] = ()  # the arguments that precede the caller's. See `_Method`
 
 
 def options_of(name: str, **given: object) -> TaskOptions:
@@ -175,10 +170,6 @@ class Task(Generic[P, R, T]):
         other = object.__new__(type(self))
         vars(other).update(vars(self), _using=using)
         return other
-
-    def _labelled(self, label: str) -> Self:
-        """Return this task with the name that lists, logs, spans and hooks show."""
-        return self._with(self._using._replace(label=label[:MAX_SHORT]))
 
     @property
     def around(self) -> list[Callable[[Run], object]]:

@@ -86,11 +86,7 @@ def _readable(hint: object) -> Any:
 
 
 class TaskCodec:
-    """The codec of one function, which resolves annotations on demand.
-
-    Args:
-        names: The names beside the function's definition, which its annotations may use.
-    """
+    """The codec of one function, which resolves annotations on demand."""
 
     def __init__(self, name: str, function: Callable[..., object], names: Mapping[str, object]) -> None:
         self._name, self._function, self._annotations = name, function, Annotations(function, names)
@@ -323,8 +319,10 @@ class TaskCodec:
 
     def _by_name(self, given: dict[str, object]) -> Call:
         """Build a call that gives each parameter its value, and leaves out the others."""
-        last = [name for name in self._positional if name in given and self._parameters[name].kind is Parameter.POSITIONAL_ONLY]
-        needed = self._positional if self._variable.get(Parameter.VAR_POSITIONAL) in given else self._positional[: self._end_of(last)]
+        needed = self._positional  # these must be passed by position
+        if self._variable.get(Parameter.VAR_POSITIONAL) not in given:
+            ends = [end for end, name in enumerate(needed, 1) if name in given and self._parameters[name].kind is Parameter.POSITIONAL_ONLY]
+            needed = needed[: max(ends, default=0)]
         for name, parameter in self._parameters.items():
             if name in given or parameter.kind in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD):
                 continue
@@ -334,9 +332,6 @@ class TaskCodec:
                 given[name] = parameter.default
         call = inspect.BoundArguments(self._signature, given)
         return call.args, call.kwargs
-
-    def _end_of(self, names: list[str]) -> int:
-        return self._positional.index(names[-1]) + 1 if names else 0
 
     # -- results ----------------------------------------------------------------------------------------------------------------
 

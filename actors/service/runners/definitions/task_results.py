@@ -12,24 +12,8 @@ from typing import Any, Final, Generic, TypeVar
 import msgspec
 import pykka
 
-from coterie.actors.errors import (
-    Indeterminate,
-    InvalidRequest,
-    NoQuorum,
-    NotLeader,
-    Overloaded,
-    StorageError,
-    TaskCancelled,
-    TaskFailed,
-    TaskTimeout,
-    UndecodablePayload,
-    UnknownTask,
-    Unreachable,
-    VersionMismatch,
-    describe,
-)
-from coterie.actors.messages import Request
-from coterie.actors.runtime import LightFuture
+from coterie.actors import errors
+from coterie.actors.errors import Indeterminate, InvalidRequest, NoQuorum, NotLeader, Overloaded, TaskTimeout, describe
 from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.durations import seconds
 from coterie.actors.runtime.imports import IMPORTING
@@ -39,7 +23,7 @@ from coterie.actors.service.runners.definitions import deferred, eager_mode
 from coterie.actors.service.runners.definitions.deferred import Deferred
 from coterie.actors.service.runners.run import CURRENT
 from coterie.actors.state.commands import Counted, check, decode_result
-from coterie.actors.state.messages import AppliedBatch, StateCommand, StateRead, request
+from coterie.actors.state.messages import StateCommand, StateRead, request
 from coterie.actors.state.task_commands import ENDED, ChangeTasks, Enqueue, Progress, TaskRecord, TaskState, decode_task
 from coterie.proto.packing import pack
 
@@ -49,7 +33,7 @@ LONGEST_WAIT: Final = 5.0  # seconds that the node holds one request for a resul
 LEADER_PATIENCE: Final = 2.0  # seconds that a read may take, even if the caller waits for less
 PAUSE: Final = 0.1  # seconds before a read that has failed is repeated
 # The errors of a read while nodes start, stop, hang or elect a leader.
-_PASSING: Final = (NoQuorum, NotLeader, Indeterminate, Overloaded, Unreachable, StorageError, pykka.ActorDeadError)
+_PASSING: Final = (NoQuorum, NotLeader, Indeterminate, Overloaded, errors.Unreachable, errors.StorageError, pykka.ActorDeadError)
 
 
 class _Unanswered(TaskTimeout, NoQuorum):
@@ -64,19 +48,10 @@ def explain_old_node(node: Callable[[], Link]) -> Iterator[None]:
     """Replace the errors that a node of version 0.1.0 gives for tasks."""
     try:
         yield
-    except (VersionMismatch, InvalidRequest) as error:
+    except (errors.VersionMismatch, InvalidRequest) as error:
         if isinstance(error, InvalidRequest) and "no such query" not in str(error):
             raise
         raise deferred.old_node(node) from None
-
-
-async def ask_async(node: Link, message: Request[object]) -> LightFuture:
-    """Send a request without blocking the event loop. Returns its resolved future."""
-    with IMPORTING:  # a service without coroutines never imports asyncio
-        from coterie.actors.service.futures import resolved
-    answer = node.ask(message, block=False)
-    await resolved(answer)
-    return answer
 
 
 class TaskResult(Generic[R]):
@@ -186,12 +161,12 @@ class TaskResult(Generic[R]):
             force: With `process=True`, also kill the child process if the function has not ended after its `grace`.
         """
         self._send(to_cancel=True)
-        return self._eager is None and _counted(self._ask(self._cancellation(force)))
+        return self._eager is None and decode_result(self._ask(self._cancellation(force)).result) == Counted(1)
 
     async def acancel(self, *, force: bool = False) -> bool:
         """Cancel the task. See `cancel`."""
         await self._asend(to_cancel=True)
-        return self._eager is None and _counted(await self._aask(self._cancellation(force)))
+        return self._eager is None and decode_result((await self._aask(self._cancellation(force))).result) == Counted(1)
 
     def _send(self, to_cancel: bool = False) -> None:
         if (task := self._deferred or deferred.find(self.id)) is not None:
@@ -218,8 +193,10 @@ class TaskResult(Generic[R]):
     async def _aask(self, message: StateCommand | StateRead) -> Any:
         if self._eager is not None:
             return self._ask(message)
+        with IMPORTING:  # a service without coroutines never imports asyncio
+            from coterie.actors.service.futures import resolved
         with explain_old_node(self._node):
-            return (await ask_async(self._node(), message)).get()
+            return await resolved(self._node().ask(message, block=False))
 
     def _cancellation(self, force: bool) -> StateCommand:
         return request(ChangeTasks("cancel", self.id, time=int(time.time() * 1000), force=bool(force)))
@@ -231,20 +208,22 @@ class TaskResult(Generic[R]):
     def _found(self, answer: bytes) -> TaskRecord:
         task: TaskRecord | None = decode_task(answer)
         if task is None:
-            raise UnknownTask(f"task {self.id!r} is unknown: it was never enqueued, was deleted, or ended longer ago than its `keep`")
+            raise errors.UnknownTask(
+                f"task {self.id!r} is unknown: it was never enqueued, was deleted, or ended longer ago than its `keep`"
+            )
         return task
 
     def _value(self, task: TaskRecord) -> R:
         what = f"task {task.label or task.name} ({task.id})"
         if task.state == "cancelled":
-            raise TaskCancelled(f"{what} was cancelled: {task.error}" if task.error else f"{what} was cancelled")
+            raise errors.TaskCancelled(f"{what} was cancelled: {task.error}" if task.error else f"{what} was cancelled")
         if task.state == "failed":
-            raise TaskFailed(f"{what} failed in attempt {task.attempt}: {task.error}; `coterie tasks retry` runs it again")
+            raise errors.TaskFailed(f"{what} failed in attempt {task.attempt}: {task.error}; `coterie tasks retry` runs it again")
         if task.state != "succeeded":
             last = f" (last error: {task.error})" if task.error else ""
             raise TaskTimeout(f"{what} is still {task.state}{last}; wait longer, or see `coterie tasks` for why")
         if task.error:
-            raise UndecodablePayload(f"{what} has succeeded, but its result was not stored: {task.error}")
+            raise errors.UndecodablePayload(f"{what} has succeeded, but its result was not stored: {task.error}")
         return self._decode(task.name, task.result)
 
 
@@ -253,7 +232,3 @@ def _deadline(timeout: object) -> float:
         return math.inf if timeout is None else time.monotonic() + seconds(timeout)
     except ValueError as error:
         raise InvalidRequest(f"timeout={timeout!r}: {error}") from None
-
-
-def _counted(applied: AppliedBatch) -> bool:
-    return decode_result(applied.result) == Counted(1)
