@@ -367,6 +367,7 @@ class Outgoing:
         asked = self._take(TakeSnapshot(request.peer, other_form))
         if asked is None:
             return 0, None
+        self._notes.info("creating a snapshot for %s", request.peer)  # on a busy leader, this takes longer than the transfer
         taken: RaftSnapshot = asked.get(timeout=TAKE_PATIENCE)
         with taken.content:
             at, configuration = self._log.configuration_before(taken.index + 1)

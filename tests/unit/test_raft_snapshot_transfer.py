@@ -36,6 +36,7 @@ from coterie.proto.raft_messages import (
     SnapshotRequest,
     SnapshotResponse,
 )
+from coterie.transport import logs
 from coterie.transport.addresses import parse_address
 from coterie.transport.errors import DialError
 from coterie.transport.limits import Counters
@@ -289,6 +290,14 @@ def test_follower_gets_the_form_that_it_accepts(takes: int, foreign: bool) -> No
         sender = Sender(foreign).send(to.address)
         assert sender.outcome() == ("n2", SnapshotToken(1, 3), 7, SnapshotResponse(YOU, 3, True))
         assert to.got == [b"{}" if takes == GO_SNAPSHOT else b"frames"]
+
+
+def test_log_says_when_a_snapshot_is_begun_and_when_it_is_ready(caplog: pytest.LogCaptureFixture) -> None:
+    with caplog.at_level("INFO", "coterie.n1.test"), receiver() as to:
+        Sender().send(to.address).outcome()
+        assert logs.backlog.drain(WAIT)
+    said = [record.getMessage() for record in caplog.records if record.name == "coterie.n1.test"]
+    assert said == ["creating a snapshot for n2", "sending n2 a snapshot up to entry 7 (6 bytes)"]
 
 
 @pytest.mark.alone
