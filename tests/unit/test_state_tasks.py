@@ -105,7 +105,7 @@ def test_the_notes_of_a_failed_attempt_stay_until_other_notes_or_a_result_replac
         state.do(EndAttempt("a", state.tasks.running["a"].run.token, ending, data, time=NOW))
         seen.append(state.tasks.records["a"].result)
     assert seen == [b"first", b"first", b"second", b""]
-    assert (state.tasks.open_bytes, state.tasks.ended_bytes) == (0, TASK_OVERHEAD + 1)
+    assert (state.tasks.open_bytes, state.tasks.result_bytes, state.tasks.failed_bytes) == (0, TASK_OVERHEAD + 1, 0)
 
 
 def test_a_delayed_task_has_no_owner_and_joins_its_key_when_it_is_due(state):
