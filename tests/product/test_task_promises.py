@@ -46,6 +46,27 @@ def test_tasks_that_went_to_a_process_which_never_called_them_run_after_its_deat
     assert client("cluster.task_result('a').result(60)") == 7
 
 
+def test_a_cancelled_task_does_not_name_a_later_death_as_the_reason(directory, services):
+    code = """
+@cluster.task(ttl=3600)
+def video() -> None:
+    note("video")
+    release.wait(600)
+
+def message():
+    try:
+        cluster.task_result("a").result(60)
+    except Exception as error:
+        return str(error)
+"""
+    client, worker = start(services, code, worker=False), start(services, code)
+    client("video.using(id='a').enqueue().id")
+    eventually(lambda: notes(directory))
+    client("cluster.task_result('a').cancel()")
+    worker.kill()
+    assert client("message()") == "task video (a) was cancelled"
+
+
 @pytest.mark.long
 @pytest.mark.alone
 def test_a_task_that_kills_its_process_fails_alone_and_holds_up_no_other(directory, services):

@@ -502,8 +502,8 @@ def test_a_cancelled_task_stays_cancelled(state, ending):
     state.add("a")
     state.note("a")
     state.do(ChangeTasks("cancel", "a"))
-    state.die() if ending == "death" else state.end("a", ending)
-    assert {each.id: each.state for each in state.tasks.records.values()} == {"a": "cancelled"}
+    state.die() if ending == "death" else state.end("a", ending, error="not the reason")
+    assert {each.id: (each.state, each.error) for each in state.tasks.records.values()} == {"a": ("cancelled", "")}
 
 
 @pytest.mark.parametrize("skew", [HOUR, -HOUR])

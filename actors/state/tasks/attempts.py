@@ -245,7 +245,7 @@ class RunningAttempt:
     def _repeat(self, error: str, due: int = 0) -> TaskRecord:
         """Let the task wait again. It keeps its turn, so it holds back its key."""
         if self._run.cancelled:
-            return self._end("cancelled", error)
+            return self._end("cancelled", "")
         self._queue.totals["retried"] += 1
         pause = max(0, due - self._time)
         state: TaskState = "delayed" if pause else "waiting"
@@ -265,5 +265,6 @@ class RunningAttempt:
             self._store.put(replace(self._task, state="waiting"))
 
     def _end(self, state: TaskState, error: str) -> TaskRecord:
-        # A cancelled task must not fail: hooks would run, and an operator's `retry` would call it again.
-        return end(self._store, self._task, "cancelled" if self._run.cancelled else state, error[:MAX_TEXT], self._time)
+        if self._run.cancelled:  # it must not fail: hooks would run, and an operator's `retry` would call it again
+            return end(self._store, self._task, "cancelled", "", self._time)  # an error would read as the reason for the cancellation
+        return end(self._store, self._task, state, error[:MAX_TEXT], self._time)
