@@ -28,7 +28,7 @@ MAX_QUEUES: Final = 1000  # names of tasks
 MAX_STEP: Final = 2000  # tasks that one `AdvanceTasks` or `ChangeTasks` changes
 MAX_DECLINED: Final = 125  # see `SetTaskPolicy.declines`; it takes ten minutes
 LEAVING: Final = -1  # the slots of a process that stops gracefully
-HOOK_PREFIX: Final = "coterie.on_task_failed:"  # of the name of a task that calls a hook; see `Work.hooks`
+HOOK_PREFIX: Final = "coterie.on_task_failed:"  # begins the name of each task that calls a hook, as in `Work.hooks`
 CELERY: Final = "celery:"  # begins the name of a queue of Celery. Only reports read it
 THREADS, CHILDREN = "threads", "children"  # the pools of a process; see `Work.pool`
 

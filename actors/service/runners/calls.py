@@ -100,7 +100,8 @@ class Invocation:
         self._log = log
         due = datetime.fromtimestamp(call.due // 1000, UTC).replace(microsecond=call.due % 1000 * 1000)
         due = due.astimezone(definition.tz) if isinstance(definition, Job) else due
-        self.run = Run(call.id, due, call.attempt, call.token, item, confirm)  # what the function sees
+        # The function sees this. `stopping.set` asks it to end soon, `_cancel` also cancels a coroutine, and `_on_progress` gets reports.
+        self.run = Run(call.id, due, call.attempt, call.token, item, confirm)
         self.run.name = (call.task and call.task.label) or call.name
         self.run._call = call
         self.run._judge = partial(_ask, judge, forks.count)

@@ -342,6 +342,8 @@ class Pool:
                 answer(messages.Verdict(message.token, work.execution.judge(message.own)))
             case messages.Ended() if work:
                 self._ended(member, work, message)
+            case messages.Began() | messages.Judge() | messages.Ended():
+                raise RuntimeError(f"it has sent {type(message).__name__} without a call")
             case _:
                 telemetry.deliver(message)
 

@@ -48,7 +48,7 @@ class Deferred:
             commands.check(command)
         self.id, self.name = command.id, command.label or command.task
         self.wanted: Callable[[], bool] = lambda: True  # a holder that learns of no rollback sets this. False: it counts as dropped
-        self.error: BaseException | None = None  # why the task was not stored, or may not be. None while it is held
+        self.error: BaseException | None = None  # why the task was not stored, or may not be. None while it is held, and once it is stored
         self.when_stored: list[Callable[[], object]] = []  # called in the thread that has sent it. They must not raise
         self._node, self._stamp, self._key = node, stamp, command.order_key
         self._newer = needs_upgrade(command)  # a cluster with old nodes refuses the whole request, so it has only such tasks
@@ -161,7 +161,7 @@ def find(task_id: str) -> Deferred | None:
 class Transactions:
     """The link to the application's database. `coterie.django` sets it."""
 
-    # It gets the `on_commit` of a task, which is None if the task leaves it to the project. It returns None to send the task at once.
+    # It gets the `on_commit` of a task, which is None if the task leaves it to the project. It returns None if the task need not wait.
     # Otherwise it returns a function, which gets the task with a hold for the transaction, and must `release` it at the commit.
     begin: Callable[[bool | None], Callable[[Deferred], object] | None] | None = None
     # It gets `on_commit` and a function. For a coroutine, it calls the function where `begin` sees the transaction.
