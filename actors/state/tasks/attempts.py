@@ -95,7 +95,7 @@ class RunningAttempt:
         if outcome is Outcome.SUCCEEDED:  # even after a cancel: the work is done, and the status must not deny that
             end(self._store, self._task, "succeeded", error, self._time)
         elif outcome is Outcome.REJECTED:
-            self._end("failed", error)
+            self._end(error)
         elif outcome is Outcome.RAISED:
             self._fail(error, due)
         else:
@@ -118,7 +118,7 @@ class RunningAttempt:
             self._take_back(declined_pause(task.declined))
         else:
             self._task = replace(task, attempt=task.attempt - 1)
-            self._log(self._end("failed", f"no process could decode it, so its function was not called: {error}"))
+            self._log(self._end(f"no process could decode it, so its function was not called: {error}"))
 
     # -- a process that dies or freezes -----------------------------------------------------------------------------------------
 
@@ -211,7 +211,7 @@ class RunningAttempt:
         past_timeout = 0 < run.timeout * 1000 <= self._time - run.started
         if self._task.deaths >= policy.deaths:
             advice = "look for a lack of memory" if run.pool == CHILDREN else "give it process=True, so that a crash ends only its child"
-            after = self._end("failed", f"its process died under it {self._task.deaths} times in a row; {advice}. The last time, {error}")
+            after = self._end(f"its process died under it {self._task.deaths} times in a row; {advice}. The last time, {error}")
         elif may_be_frozen and is_client(run.process) and task.deaths and past_timeout:
             self._task = replace(self._task, awaits=run.token)
             after = self._repeat(error, self._time + policy.frozen)
@@ -239,13 +239,13 @@ class RunningAttempt:
         """Use a retry, or end the task if it has none."""
         self._task = replace(self._task, failures=self._task.failures + 1, deaths=0)
         if self._task.failures > self._retries:
-            return self._end("failed", error)
+            return self._end(error)
         return self._repeat(error, due)
 
     def _repeat(self, error: str, due: int = 0) -> TaskRecord:
         """Let the task wait again. It keeps its turn, so it holds back its key."""
         if self._run.cancelled:
-            return self._end("cancelled", "")
+            return self._end()
         self._queue.totals["retried"] += 1
         pause = max(0, due - self._time)
         state: TaskState = "delayed" if pause else "waiting"
@@ -258,13 +258,14 @@ class RunningAttempt:
         self._queue.totals["returned"] += 1
         self._task = replace(self._task, attempt=self._task.attempt - 1, run=None)
         if self._run.cancelled:
-            self._end("cancelled", "")
+            self._end()
         elif pause:
             self._store.put(replace(self._task, state="delayed", due=self._time + pause, pause=pause))
         else:
             self._store.put(replace(self._task, state="waiting"))
 
-    def _end(self, state: TaskState, error: str) -> TaskRecord:
+    def _end(self, error: str = "") -> TaskRecord:
+        """End the task as failed with this error, unless it was cancelled."""
         if self._run.cancelled:  # it must not fail: hooks would run, and an operator's `retry` would call it again
             return end(self._store, self._task, "cancelled", "", self._time)  # an error would read as the reason for the cancellation
-        return end(self._store, self._task, state, error[:MAX_TEXT], self._time)
+        return end(self._store, self._task, "failed", error[:MAX_TEXT], self._time)

@@ -174,7 +174,7 @@ def handed_over_after_its_own_grace() -> Patch:
 
 def older_worker_fails_a_task() -> Patch:
     """A task fails for good in a process that can't decode it."""
-    return RunningAttempt, "_decline", lambda self, error: self._end("failed", error)
+    return RunningAttempt, "_decline", lambda self, error: self._end(error)
 
 
 def options_outlive_their_process() -> Patch:
