@@ -24,7 +24,7 @@ from benchmarks import common, hosts
 from benchmarks.rows import Row, absolute, info, ratio, report
 from coterie import Cluster, NoQuorum
 from coterie.actors.state.messages import StateRead, request
-from coterie.actors.state.task_commands import ChangeTasks
+from coterie.actors.state.tasks.commands import ChangeTasks
 from tests.product.nodes import node_of
 
 SIZES = (50_000, 500_000)

@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 from coterie.actors.state.commands import Command, Counted, decode_result, encode
 from coterie.actors.state.state import SharedState
-from coterie.actors.state.task_commands import MAX_STEP, AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, UpgradeTasks, Work
+from coterie.actors.state.tasks.commands import MAX_STEP, AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, UpgradeTasks, Work
 
 NOW = 1_800_000_000_000
 # The first half of each backlog belongs to another name, and stays.

@@ -31,7 +31,7 @@ from coterie.actors.service.queues.receiver import ENDED, Close, Confirm, Flush,
 from coterie.actors.service.runners.definitions.deferred import Deferred, defer, refusal
 from coterie.actors.state import commands
 from coterie.actors.state.messages import StateRead, random_id, request
-from coterie.actors.state.task_commands import HOOK_PREFIX, MAX_SHORT, MAX_STEP, ChangeTasks, Enqueue, Outcome, TaskRecord, Work
+from coterie.actors.state.tasks.commands import HOOK_PREFIX, MAX_SHORT, MAX_STEP, ChangeTasks, Enqueue, Outcome, TaskRecord, Work
 from coterie.proto.packing import pack
 from coterie.transport.logs import Log
 

@@ -28,7 +28,7 @@ from coterie.actors.service.link import Link
 from coterie.actors.service.payloads import decoder, encoder
 from coterie.actors.state import commands
 from coterie.actors.state.messages import StateRead, request
-from coterie.actors.state.store_commands import MAX_STORED, AddPart, DeleteStored, ExpectParts, PutStored
+from coterie.actors.state.stores.commands import MAX_STORED, AddPart, DeleteStored, ExpectParts, PutStored
 from coterie.proto.packing import pack
 
 __all__ = ["Group", "OpenGroup", "Store", "StoreWatch"]

@@ -3,6 +3,6 @@
 from coterie.actors.service.runners.definitions.task import Task
 from coterie.actors.service.runners.definitions.task_results import TaskResult
 from coterie.actors.service.runners.hooks import TaskFailure
-from coterie.actors.state.task_commands import Progress, TaskState
+from coterie.actors.state.tasks.commands import Progress, TaskState
 
 __all__ = ["Progress", "Task", "TaskFailure", "TaskResult", "TaskState"]

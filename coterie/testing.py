@@ -43,7 +43,7 @@ from coterie.actors.service.runners.functions import Functions
 from coterie.actors.service.runners.topics import TopicFunction
 from coterie.actors.state.commands import Counted, decode_result
 from coterie.actors.state.messages import StateRead, request
-from coterie.actors.state.task_commands import MAX_STEP, ChangeTasks
+from coterie.actors.state.tasks.commands import MAX_STEP, ChangeTasks
 from coterie.aio import AsyncCluster
 from coterie.broadcasts import Listener
 from coterie.caches import Cache

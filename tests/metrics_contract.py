@@ -15,7 +15,7 @@ from coterie.actors.messages import JobStatus, TaskQueueStatus
 from coterie.actors.metrics.metrics import Metrics
 from coterie.actors.raft.messages import RaftView, ServerView
 from coterie.actors.runtime import LightFuture
-from coterie.actors.state.task_reports import TaskReport
+from coterie.actors.state.tasks.reports import TaskReport
 
 TOPIC = ("topic",)
 NODE = ("node", "topic")

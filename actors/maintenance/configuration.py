@@ -12,7 +12,7 @@ from typing import Any, Final
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.raft.log import FORCED_TERMS, HardState
 from coterie.actors.state.commands import Command, SkipRevisions, encode
-from coterie.actors.state.job_commands import SkipMissedRuns
+from coterie.actors.state.jobs.commands import SkipMissedRuns
 from coterie.proto.command import ORIGIN_BYTES, STATE_TOPIC, encode_command
 from coterie.proto.raft_codec import encode_configuration
 from coterie.proto.raft_messages import COMMAND, CONFIGURATION, NONVOTER, VOTER, Configuration, LogEntry, Server

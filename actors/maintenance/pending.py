@@ -13,8 +13,8 @@ from typing import NamedTuple
 from coterie.actors.buffer.contract import ReplicationBuffer
 from coterie.actors.buffer.reader import Reader, refuse_gap
 from coterie.actors.commands.snapshots import Snapshots
-from coterie.actors.state import schedules
-from coterie.actors.state.jobs import RUNNING, JobRecord
+from coterie.actors.state.jobs import schedules
+from coterie.actors.state.jobs.table import RUNNING, JobRecord
 from coterie.actors.state.state import SharedState
 from coterie.proto.command import STATE_TOPIC, UnknownCommand, decode_command
 from coterie.proto.errors import WireError

@@ -12,7 +12,7 @@ from coterie.actors.management.requests import Document, Operation, optional, re
 from coterie.actors.management.state_api import revision_of
 from coterie.actors.messages import Applied
 from coterie.actors.runtime.arguments import switch
-from coterie.actors.state.job_commands import ChangeJob
+from coterie.actors.state.jobs.commands import ChangeJob
 from coterie.actors.state.messages import StateCommand, request
 from coterie.proto.untrusted import shown
 from coterie.transport.tokens import Role

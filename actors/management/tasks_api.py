@@ -19,7 +19,7 @@ from coterie.actors.management.requests import Document, Operation, optional, re
 from coterie.actors.runtime.arguments import switch
 from coterie.actors.state.commands import Counted, decode_result, utf8
 from coterie.actors.state.messages import AppliedBatch, StateCommand, StateRead, request
-from coterie.actors.state.task_commands import (
+from coterie.actors.state.tasks.commands import (
     CELERY,
     CHILDREN,
     MAX_STEP,
@@ -30,8 +30,8 @@ from coterie.actors.state.task_commands import (
     decode_task,
     decode_tasks,
 )
-from coterie.actors.state.task_reports import MAX_PAGE
-from coterie.actors.state.task_warnings import DEFAULT_QUEUE, DJANGO, pid_of
+from coterie.actors.state.tasks.reports import MAX_PAGE
+from coterie.actors.state.tasks.warnings import DEFAULT_QUEUE, DJANGO, pid_of
 from coterie.proto.packing import pack
 from coterie.proto.record_batch import MAX_NAME
 from coterie.proto.untrusted import encode_base64, shown

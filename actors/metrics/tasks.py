@@ -14,8 +14,8 @@ from prometheus_client.registry import Collector
 
 from coterie.actors.messages import TaskQueueStatus
 from coterie.actors.metrics.views import counter_family, gauge_family
-from coterie.actors.state.task_commands import MAX_OPEN_BYTES
-from coterie.actors.state.task_reports import TaskReport
+from coterie.actors.state.tasks.commands import MAX_OPEN_BYTES
+from coterie.actors.state.tasks.reports import TaskReport
 
 MOST_NAMES: Final = 256  # names of tasks that have their own series
 OTHERS: Final = "(other tasks)"

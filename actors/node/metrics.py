@@ -24,8 +24,8 @@ from coterie.actors.raft.messages import GetRaftView, RaftView
 from coterie.actors.replication.messages import GetReplicationView, Topology
 from coterie.actors.runtime import LightFuture, Ref, WhenDone
 from coterie.actors.state.messages import GetJobs, GetTasks
-from coterie.actors.state.task_reports import TaskReport
-from coterie.actors.state.task_warnings import warnings
+from coterie.actors.state.tasks.reports import TaskReport
+from coterie.actors.state.tasks.warnings import warnings
 from coterie.transport import logs
 
 REFRESH: Final = 5.0  # seconds between requests for the components' views

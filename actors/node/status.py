@@ -30,9 +30,9 @@ from coterie.actors.replication.messages import GetReplicationView, ReplicationV
 from coterie.actors.replication.publish_queue import check_timeout
 from coterie.actors.runtime import LightFuture, WhenDone, gather
 from coterie.actors.state.commands import MAX_TOTAL
-from coterie.actors.state.job_reports import job_warnings
+from coterie.actors.state.jobs.reports import job_warnings
 from coterie.actors.state.messages import GetJobs, GetTasks
-from coterie.actors.state.task_reports import TaskReport
+from coterie.actors.state.tasks.reports import TaskReport
 from coterie.actors.tracing import TRACING
 from coterie.transport import logs
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged

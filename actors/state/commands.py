@@ -21,9 +21,9 @@ import msgspec
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime.durations import LONGEST
 from coterie.actors.state.earlier.format5 import FIELDS_IN_5, needs_upgrade
-from coterie.actors.state.job_commands import CHANGES, JOB_OPS, JobCommand
-from coterie.actors.state.store_commands import MAX_CONTENT, MAX_PARTS, MAX_STORED, STORE_OPS, StoreCommand
-from coterie.actors.state.task_commands import (
+from coterie.actors.state.jobs.commands import CHANGES, JOB_OPS, JobCommand
+from coterie.actors.state.stores.commands import MAX_CONTENT, MAX_PARTS, MAX_STORED, STORE_OPS, StoreCommand
+from coterie.actors.state.tasks.commands import (
     ACTIONS,
     CAUSES,
     ENDINGS,

@@ -35,10 +35,12 @@ from coterie.actors.errors import (
 from coterie.actors.replication.messages import Topology
 from coterie.actors.replication.publish_queue import check_command, check_data, check_timeout
 from coterie.actors.runtime import LightFuture
-from coterie.actors.state import job_reports, queries, store_node, task_reports
+from coterie.actors.state import queries
 from coterie.actors.state.clients import Clients
 from coterie.actors.state.commands import ACQUIRING, GATED, GROWING, WINDOWED, Command, decode, encode, format_needed
-from coterie.actors.state.job_commands import JOB_OPS
+from coterie.actors.state.formats import TaskFormat
+from coterie.actors.state.jobs import reports as job_reports
+from coterie.actors.state.jobs.commands import JOB_OPS
 from coterie.actors.state.leading import DELAY, Leading
 from coterie.actors.state.locks import LockGranted
 from coterie.actors.state.messages import (
@@ -63,9 +65,10 @@ from coterie.actors.state.messages import (
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.processes import Processes
 from coterie.actors.state.state import SharedState
-from coterie.actors.state.task_commands import LEAVING, TASK_OPS, Work
-from coterie.actors.state.task_format import TaskFormat
-from coterie.actors.state.task_node import TaskNode
+from coterie.actors.state.stores import node as store_node
+from coterie.actors.state.tasks import reports as task_reports
+from coterie.actors.state.tasks.commands import LEAVING, TASK_OPS, Work
+from coterie.actors.state.tasks.node import TaskNode
 from coterie.actors.state.watches import StateWatches
 from coterie.proto.command import STATE_TOPIC, UnknownCommand, decode_command
 from coterie.proto.errors import WireError

@@ -18,9 +18,9 @@ from coterie.actors.state.messages import RenewLease
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.processes import Propose
 from coterie.actors.state.state import Change, SharedState
-from coterie.actors.state.store_commands import ExpireStored
-from coterie.actors.state.stores import StoreChanged
-from coterie.actors.state.task_commands import AdvanceTasks
+from coterie.actors.state.stores.commands import ExpireStored
+from coterie.actors.state.stores.table import StoreChanged
+from coterie.actors.state.tasks.commands import AdvanceTasks
 from coterie.actors.state.tasks.times import SKEW
 from coterie.proto.record_batch import BULK
 

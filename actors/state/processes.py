@@ -17,7 +17,7 @@ from coterie.actors.state.leases import NodeLease
 from coterie.actors.state.ownership import ASK_BEFORE, RENEWALS, Owned
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.state import SharedState
-from coterie.actors.state.task_commands import EndAttempt, NoteAttempt
+from coterie.actors.state.tasks.commands import EndAttempt, NoteAttempt
 
 RENEWAL_TIMEOUT: Final = 2.0  # seconds to wait for the leader's answer
 PAUSE: Final = 0.1  # seconds before the next attempt after a renewal or a command has failed

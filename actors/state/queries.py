@@ -35,13 +35,13 @@ import msgspec
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.state.clients import Clients
-from coterie.actors.state.jobs import JobRecord
+from coterie.actors.state.jobs.table import JobRecord
 from coterie.actors.state.maps import sorted_keys
 from coterie.actors.state.ownership import Owned, is_client
 from coterie.actors.state.processes import Processes
 from coterie.actors.state.state import SharedState
-from coterie.actors.state.task_node import TaskNode
-from coterie.actors.state.task_reports import described, listing
+from coterie.actors.state.tasks.node import TaskNode
+from coterie.actors.state.tasks.reports import described, listing
 from coterie.proto.packing import pack
 
 FEW: Final = 1000  # keys or lock requests; another thread answers a read of more

@@ -47,14 +47,14 @@ from coterie.actors.state.commands import (
 from coterie.actors.state.earlier.migration import migrated
 from coterie.actors.state.earlier.table import EarlierTable
 from coterie.actors.state.expiry import Elapsed
-from coterie.actors.state.job_commands import ChangeJob, SkipMissedRuns
-from coterie.actors.state.jobs import JobChanged, JobRecord, JobTable
+from coterie.actors.state.jobs.commands import ChangeJob, SkipMissedRuns
+from coterie.actors.state.jobs.table import JobChanged, JobRecord, JobTable
 from coterie.actors.state.locks import LockGranted, LockRequest, LockTable
 from coterie.actors.state.maps import KeyChanged, MapTable, StoredValue, sorted_keys
 from coterie.actors.state.ownership import Lost, Owned, Ownership
-from coterie.actors.state.store_commands import AddPart, DeleteStored, ExpectParts, ExpireStored, PutStored
-from coterie.actors.state.stores import STORE_ROWS, StoreChanged, StoreTable
-from coterie.actors.state.task_commands import (
+from coterie.actors.state.stores.commands import AddPart, DeleteStored, ExpectParts, ExpireStored, PutStored
+from coterie.actors.state.stores.table import STORE_ROWS, StoreChanged, StoreTable
+from coterie.actors.state.tasks.commands import (
     AdvanceTasks,
     ChangeTasks,
     EndAttempt,
@@ -64,7 +64,8 @@ from coterie.actors.state.task_commands import (
     UpgradeTasks,
     Work,
 )
-from coterie.actors.state.tasks import TaskAssigned, TaskEnded, TaskTable, TaskTrouble
+from coterie.actors.state.tasks.store import TaskAssigned, TaskEnded, TaskTrouble
+from coterie.actors.state.tasks.table import TaskTable
 from coterie.proto.command import UnknownCommand
 from coterie.proto.command_state import MAX_CHUNK
 

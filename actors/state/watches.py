@@ -20,14 +20,14 @@ from coterie.actors.commands.progress import CommandProgress
 from coterie.actors.errors import describe
 from coterie.actors.runtime import LightFuture
 from coterie.actors.state.commands import RETRY
-from coterie.actors.state.jobs import JobChanged
+from coterie.actors.state.jobs.table import JobChanged
 from coterie.actors.state.locks import LockGranted
 from coterie.actors.state.maps import KeyChanged, StoredValue, sorted_keys
 from coterie.actors.state.messages import KeyRow, MapChanges, MapsConfirmed, OwnedChanges, TaskChanges, WatchMap, WatchOwned
 from coterie.actors.state.ownership import Lost, Owned, is_client, node_of
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.state import Change, SharedState
-from coterie.actors.state.tasks import TaskAssigned
+from coterie.actors.state.tasks.store import TaskAssigned
 from coterie.proto.packing import pack
 
 MAX_WAITING: Final = 10_000  # changes that may wait for a receiver, before it gets the whole content again

@@ -18,7 +18,7 @@ from kombu.utils import json
 
 from coterie.actors.errors import PayloadTooLarge
 from coterie.actors.state.messages import random_id
-from coterie.actors.state.task_commands import MAX_PRIORITY
+from coterie.actors.state.tasks.commands import MAX_PRIORITY
 from coterie.celery.resending import repeatable_id
 from coterie.queues import Message
 

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 from celery.exceptions import ImproperlyConfigured
 
 from coterie.actors.runtime.durations import seconds
-from coterie.actors.state.task_commands import CELERY
+from coterie.actors.state.tasks.commands import CELERY
 from coterie.celery import process
 
 LOG: Final = logging.getLogger("coterie.celery")

@@ -15,7 +15,7 @@ from kombu.utils.encoding import bytes_to_str, ensure_bytes
 from kombu.utils.functional import retry_over_time
 
 from coterie.actors.runtime import arguments
-from coterie.actors.state.store_commands import MAX_CONTENT
+from coterie.actors.state.stores.commands import MAX_CONTENT
 from coterie.celery.process import UNAVAILABLE, cluster, namespace
 from coterie.celery.resending import current_occasion
 from coterie.stores import MAX_BUDGET, Store

@@ -23,7 +23,7 @@ from coterie.actors.service.runners.core import TaskOptions
 from coterie.actors.service.runners.definitions.adapter import QueueAttempt, QueueTask
 from coterie.actors.service.runners.hooks import Arguments
 from coterie.actors.service.runners.run import Run, current_run
-from coterie.actors.state.task_commands import TaskRecord
+from coterie.actors.state.tasks.commands import TaskRecord
 from coterie.django import packages, reports, results
 from coterie.django.project import cluster
 from coterie.django.reports import Report

@@ -22,7 +22,7 @@ from coterie.actors.service.runners.definitions import adapter
 from coterie.actors.service.runners.definitions.task import options_of
 from coterie.actors.service.runners.run import CURRENT
 from coterie.actors.service.runners.worker_settings import DEFAULT_QUEUE, MAX_QUEUE
-from coterie.actors.state.task_commands import TaskRecord
+from coterie.actors.state.tasks.commands import TaskRecord
 from coterie.django import packages, reports, results, transactions
 from coterie.django.attempts import Queue, stored_metadata
 from coterie.django.project import cluster, lower_keys

@@ -14,7 +14,7 @@ import msgspec
 
 from coterie.actors.errors import PayloadTooLarge
 from coterie.actors.service.runners.definitions import notes
-from coterie.actors.state.task_commands import TaskRecord
+from coterie.actors.state.tasks.commands import TaskRecord
 
 # Together, these limits keep a report below the 1 MiB of a result.
 MAX_CALL: Final = 512 << 10  # bytes of JSON

@@ -12,7 +12,7 @@ from django.apps import apps
 from django.conf import settings
 from django.utils import timezone
 
-from coterie.actors.state.task_commands import ENDED, TaskRecord
+from coterie.actors.state.tasks.commands import ENDED, TaskRecord
 from coterie.django import packages, reports
 from coterie.django.reports import Report
 

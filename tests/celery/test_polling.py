@@ -17,7 +17,7 @@ from kombu import Connection
 from coterie import InvalidRequest
 from coterie.actors.service.queues import receiver
 from coterie.actors.state import messages
-from coterie.actors.state.task_commands import ChangeTasks
+from coterie.actors.state.tasks.commands import ChangeTasks
 from tests.waiting import TIMEOUT
 
 LAG = 0.3  # seconds

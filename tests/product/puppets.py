@@ -9,7 +9,7 @@ from typing import Any
 from coterie import Cluster
 from coterie.actors.state.commands import EndProcess
 from coterie.actors.state.messages import StateRead, request
-from coterie.actors.state.task_commands import ChangeTasks, EndAttempt, Enqueue, NoteAttempt, TaskRecord, Work, decode_task
+from coterie.actors.state.tasks.commands import ChangeTasks, EndAttempt, Enqueue, NoteAttempt, TaskRecord, Work, decode_task
 from coterie.proto.packing import pack
 
 

@@ -20,7 +20,7 @@ import pytest
 from coterie import Cluster, InvalidRequest, JobStatus, Run, RunLost
 from coterie.actors.service.runners import actor as runner_module
 from coterie.actors.service.runners import jobs as jobs_module
-from coterie.actors.state.job_commands import ChangeJob
+from coterie.actors.state.jobs.commands import ChangeJob
 from coterie.actors.state.messages import request
 from coterie.testing import LocalCluster, in_memory
 from tests.product.commands import clusterctl

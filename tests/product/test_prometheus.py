@@ -26,7 +26,7 @@ import pytest
 from coterie import Cluster, HandlerActor, RejectRecord
 from coterie.actors.state.commands import Acquire, RegisterJob, UnregisterJob
 from coterie.actors.state.messages import request
-from coterie.actors.state.task_commands import Enqueue
+from coterie.actors.state.tasks.commands import Enqueue
 from tests.authority import HOUR, Authority
 from tests.http import fetch
 from tests.metrics_contract import CONTRACT, OURS, PROCESS, RARE, full

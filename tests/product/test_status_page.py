@@ -29,7 +29,7 @@ from coterie.actors.management.http_app import http_app
 from coterie.actors.management.status_page import status_page
 from coterie.actors.messages import JobRun, JobStatus, Status, Subscribe, TaskQueueStatus
 from coterie.actors.state.messages import StateRead, request
-from coterie.actors.state.task_commands import Enqueue, TaskRecord
+from coterie.actors.state.tasks.commands import Enqueue, TaskRecord
 from coterie.cli.client import Target
 from coterie.cli.ui import page_server
 from coterie.testing import LocalCluster

@@ -16,7 +16,7 @@ from click.testing import CliRunner
 from coterie import LockLost, RejectRecord, TaskCancelled, current_run
 from coterie.actors.state.commands import encode
 from coterie.actors.state.messages import request, request_encoded
-from coterie.actors.state.task_commands import MAX_STEP, Enqueue
+from coterie.actors.state.tasks.commands import MAX_STEP, Enqueue
 from coterie.cli import commands
 from coterie.testing import LocalCluster
 from tests.product import child_functions

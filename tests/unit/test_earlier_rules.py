@@ -9,7 +9,7 @@ import pytest
 
 from coterie.actors.state.commands import EndProcess, encode
 from coterie.actors.state.state import SharedState
-from coterie.actors.state.task_commands import ENDED, AdvanceTasks, ChangeTasks, EndAttempt, SetTaskPolicy, Work
+from coterie.actors.state.tasks.commands import ENDED, AdvanceTasks, ChangeTasks, EndAttempt, SetTaskPolicy, Work
 from tools.make_rule_digests import HERE, LARGE, PLACES, SEEDS, Stream
 
 RECORDED = json.loads(HERE.read_text())

@@ -15,7 +15,7 @@ from coterie.actors.maintenance.configuration import parse_peers
 from coterie.actors.membership.discovery import FileSeeds
 from coterie.actors.messages import Retention
 from coterie.actors.runtime.arguments import warn_once
-from coterie.actors.state.schedules import cron
+from coterie.actors.state.jobs.schedules import cron
 from coterie.cli import variables
 from coterie.cli.choice import Choice
 from coterie.cli.run import ignored_variables

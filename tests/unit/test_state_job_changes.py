@@ -19,8 +19,8 @@ from coterie.actors.state.commands import (
     decode_result,
     encode,
 )
-from coterie.actors.state.job_commands import ChangeJob, SkipMissedRuns
-from coterie.actors.state.job_reports import job_warnings, jobs_status
+from coterie.actors.state.jobs.commands import ChangeJob, SkipMissedRuns
+from coterie.actors.state.jobs.reports import job_warnings, jobs_status
 from coterie.actors.state.messages import TaskBatch, request
 from coterie.actors.state.state import SharedState
 

@@ -10,7 +10,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from coterie.actors.errors import InvalidRequest
-from coterie.actors.state import commands, schedules
+from coterie.actors.state import commands
 from coterie.actors.state.commands import (
     FAILED,
     MAX_JOBS,
@@ -44,8 +44,9 @@ from coterie.actors.state.commands import (
     decode_result,
     encode,
 )
-from coterie.actors.state.job_reports import jobs_status
-from coterie.actors.state.jobs import ABANDONED, INTERRUPTED, MAX_RANGES, RECENT_RUNS, SKIPPED, DueTimes, JobChanged, JobRecord
+from coterie.actors.state.jobs import schedules
+from coterie.actors.state.jobs.reports import jobs_status
+from coterie.actors.state.jobs.table import ABANDONED, INTERRUPTED, MAX_RANGES, RECENT_RUNS, SKIPPED, DueTimes, JobChanged, JobRecord
 from coterie.actors.state.locks import LockGranted
 from coterie.actors.state.maps import KeyChanged, sorted_keys
 from coterie.actors.state.ownership import Lost, Owned

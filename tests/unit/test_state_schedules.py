@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie.actors.errors import InvalidRequest
-from coterie.actors.state.schedules import ALWAYS, cron, every, parse
+from coterie.actors.state.jobs.schedules import ALWAYS, cron, every, parse
 from tests.speed import at_most
 
 HOUR, DAY = 3_600_000, 86_400_000

@@ -6,11 +6,11 @@ import msgpack
 import pytest
 
 from coterie.actors.errors import InvalidRequest
-from coterie.actors.state import stores
 from coterie.actors.state.commands import NOTHING, Counted, Done, Refused, encode
 from coterie.actors.state.messages import GetTasks, StateRead
 from coterie.actors.state.state import SharedState
-from coterie.actors.state.store_commands import MAX_CONTENT, AddPart, DeleteStored, ExpectParts, PutStored
+from coterie.actors.state.stores import table as stores
+from coterie.actors.state.stores.commands import MAX_CONTENT, AddPart, DeleteStored, ExpectParts, PutStored
 from coterie.proto.packing import pack
 from tests.unit.state_cores import Driven
 

@@ -10,7 +10,7 @@ import pytest
 from coterie.actors.state.commands import NOTHING, BeginTerm, Counted, Done, EndProcess, ExpireLeases, Refused, Taken, decode_result, encode
 from coterie.actors.state.earlier import table
 from coterie.actors.state.state import SharedState
-from coterie.actors.state.task_commands import LEAVING, TASK_OVERHEAD, AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, SetTaskPolicy, Work
+from coterie.actors.state.tasks.commands import LEAVING, TASK_OVERHEAD, AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, SetTaskPolicy, Work
 
 NOW, HOUR = 1_800_000_000_000, 3_600_000
 

@@ -10,8 +10,9 @@ from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import presence
 from coterie.actors.state import commands
 from coterie.actors.state.commands import Granted, decode_result
+from coterie.actors.state.formats import PAUSE
 from coterie.actors.state.messages import BatchOfFormat7, NewTaskBatch, ProcessStarted, ReleaseEnded, TaskBatch, request
-from coterie.actors.state.task_commands import (
+from coterie.actors.state.tasks.commands import (
     HOOK_PREFIX,
     LEAVING,
     ChangeTasks,
@@ -22,7 +23,6 @@ from coterie.actors.state.task_commands import (
     UpgradeTasks,
     Work,
 )
-from coterie.actors.state.task_format import PAUSE
 from tests.unit.state_cores import Driven
 from tests.unit.test_task_runs import Upgraded
 

@@ -1,7 +1,7 @@
 """When a node ends the attempt of a process that does not report it."""
 
 from coterie.actors.state.messages import ProcessStarted
-from coterie.actors.state.task_commands import EndAttempt, Enqueue, SetTaskPolicy, Work
+from coterie.actors.state.tasks.commands import EndAttempt, Enqueue, SetTaskPolicy, Work
 from tests.unit.state_cores import Driven
 
 

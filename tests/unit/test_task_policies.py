@@ -9,7 +9,8 @@ import pytest
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.state.commands import NOTHING, BeginTerm, Counted, EndProcess, ExpireLeases, Refused, encode
-from coterie.actors.state.task_commands import (
+from coterie.actors.state.tasks import endings
+from coterie.actors.state.tasks.commands import (
     HOOK_PREFIX,
     LEAVING,
     MAX_DECLINED,
@@ -26,7 +27,7 @@ from coterie.actors.state.task_commands import (
     Work,
     decode_task,
 )
-from coterie.actors.state.tasks import TaskTrouble, endings
+from coterie.actors.state.tasks.store import TaskTrouble
 from tests.unit.test_state_tasks import HOUR, NOW, State
 
 POLICY = SetTaskPolicy()

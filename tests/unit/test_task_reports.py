@@ -18,11 +18,13 @@ from coterie.actors.messages import JobStatus
 from coterie.actors.metrics.metrics import Metrics
 from coterie.actors.metrics.tasks import MOST_NAMES, OTHERS
 from coterie.actors.service.runners.definitions import notes
-from coterie.actors.state import queries, task_warnings
+from coterie.actors.state import queries
 from coterie.actors.state.commands import Acquire, EndProcess, Release
-from coterie.actors.state.job_reports import job_warnings
+from coterie.actors.state.jobs.reports import job_warnings
 from coterie.actors.state.state import SharedState
-from coterie.actors.state.task_commands import (
+from coterie.actors.state.tasks import endings
+from coterie.actors.state.tasks import warnings as task_warnings
+from coterie.actors.state.tasks.commands import (
     LEAVING,
     AdvanceTasks,
     ChangeTasks,
@@ -33,8 +35,7 @@ from coterie.actors.state.task_commands import (
     Work,
     decode_tasks,
 )
-from coterie.actors.state.task_reports import listing, report
-from coterie.actors.state.tasks import endings
+from coterie.actors.state.tasks.reports import listing, report
 from coterie.cli import tables
 from coterie.cli.output import OK, for_table, status_code
 from coterie.proto.packing import pack

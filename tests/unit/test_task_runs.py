@@ -11,7 +11,7 @@ from coterie.actors.service.runners.tasks import TaskOptions, TaskRuns
 from coterie.actors.state.commands import Done, Granted, decode, encode_result
 from coterie.actors.state.messages import AppliedBatch, StateRead, TaskChanges
 from coterie.actors.state.ownership import Owned
-from coterie.actors.state.task_commands import (
+from coterie.actors.state.tasks.commands import (
     CHILDREN,
     LEAVING,
     THREADS,

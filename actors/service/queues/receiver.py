@@ -22,7 +22,7 @@ from coterie.actors.service.queues.inbox import Demand, Held, Inbox
 from coterie.actors.state.commands import NOTHING, Granted, Refused, decode_result
 from coterie.actors.state.messages import StopWatch, TaskChanges, WatchOwned
 from coterie.actors.state.ownership import Owned, node_of
-from coterie.actors.state.task_commands import LEAVING, EndAttempt, NoteAttempt, Outcome, TaskRecord, Work, decode_tasks
+from coterie.actors.state.tasks.commands import LEAVING, EndAttempt, NoteAttempt, Outcome, TaskRecord, Work, decode_tasks
 
 KEEP: Final = 60_000  # milliseconds for which the id of an acknowledged task stays, so that a repeated `put` has no effect
 RETRIES: Final = 1_000_000  # only format 6 uses one, for a death

@@ -27,7 +27,7 @@ from coterie.actors.service.runners.places import OnEventLoop, OwnThreads, Place
 from coterie.actors.service.runners.tasks import TaskRuns
 from coterie.actors.service.runners.waits import ON_FOREIGN_WAIT
 from coterie.actors.state.messages import OwnedChanges, TaskChanges, WatchOwned
-from coterie.actors.state.task_commands import CHILDREN, THREADS, Progress
+from coterie.actors.state.tasks.commands import CHILDREN, THREADS, Progress
 from coterie.transport.logs import Log
 
 if TYPE_CHECKING:

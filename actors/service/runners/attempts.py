@@ -9,7 +9,7 @@ from typing import Final
 from coterie.actors.runtime import LightFuture, presence
 from coterie.actors.service.runners.core import STOPPED, Call, Ending, Execution, Source, TaskOptions
 from coterie.actors.state.ownership import Owned
-from coterie.actors.state.task_commands import Outcome, Progress, TaskRecord
+from coterie.actors.state.tasks.commands import Outcome, Progress, TaskRecord
 
 FROZE: Final = 0.5  # seconds by which this process must notice a timeout late to conclude that it was frozen
 POSTPONED: Final = Ending(Outcome.POSTPONED, after=1.0)  # at once, the task would circle in a process that still takes tasks

@@ -29,7 +29,7 @@ from coterie.actors.service.runners.interruptions import LoopEnded
 from coterie.actors.service.runners.loop import EventLoop
 from coterie.actors.service.runners.run import CURRENT, Run
 from coterie.actors.state.commands import MAX_TEXT
-from coterie.actors.state.task_commands import Outcome
+from coterie.actors.state.tasks.commands import Outcome
 from coterie.actors.tracing import TRACING
 from coterie.transport.logs import Log
 

@@ -15,7 +15,7 @@ from typing import Final, Literal, NamedTuple, Protocol
 from coterie.actors.runtime import LightFuture
 from coterie.actors.service.holder import Flag, Holder, HolderPorts, Item
 from coterie.actors.state.ownership import Owned
-from coterie.actors.state.task_commands import CHILDREN, THREADS, Outcome, TaskRecord
+from coterie.actors.state.tasks.commands import CHILDREN, THREADS, Outcome, TaskRecord
 from coterie.transport.logs import Log
 
 

@@ -17,7 +17,7 @@ from coterie.actors.service.runners.children.origins import Origin
 from coterie.actors.service.runners.definitions import notes, wrappers
 from coterie.actors.service.runners.definitions.signatures import is_redefinition, name_of, signature_of
 from coterie.actors.service.runners.run import Run
-from coterie.actors.state.task_commands import MAX_HEADER_BYTES, MAX_HEADERS, TaskRecord, decode_task
+from coterie.actors.state.tasks.commands import MAX_HEADER_BYTES, MAX_HEADERS, TaskRecord, decode_task
 
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 BeforeEnqueue = Callable[[dict[str, str]], object]

@@ -23,13 +23,14 @@ from coterie.actors.service.runners import core
 from coterie.actors.service.runners.core import Call, Ending, Execution, Runner
 from coterie.actors.service.runners.definitions.job import Job
 from coterie.actors.service.runners.definitions.signatures import fingerprint
-from coterie.actors.state import commands, schedules
+from coterie.actors.state import commands
 from coterie.actors.state.commands import FAILED, STOPPED, SUCCEEDED, Claim, Finish, Granted, Refused, Registered
-from coterie.actors.state.jobs import RUNNING, JobRecord, Registration, RunRecord
+from coterie.actors.state.jobs import schedules
+from coterie.actors.state.jobs.table import RUNNING, JobRecord, Registration, RunRecord
 from coterie.actors.state.messages import OwnedChanges, StateRead, request
 from coterie.actors.state.ownership import Owned, node_of
 from coterie.actors.state.queries import job_document
-from coterie.actors.state.task_commands import MAX_SHORT, Outcome
+from coterie.actors.state.tasks.commands import MAX_SHORT, Outcome
 from coterie.transport.logs import Log
 
 SPREAD: Final = 0.05  # seconds over which the processes spread their claims, so that most of them see that another one was faster

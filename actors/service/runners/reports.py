@@ -16,7 +16,7 @@ from coterie.actors.service.runners.core import UNCALLED, Ending, Runner
 from coterie.actors.service.runners.slots import RETRY_PAUSE
 from coterie.actors.state.commands import NOTHING, decode_result
 from coterie.actors.state.earlier.format5 import Format, Format5
-from coterie.actors.state.task_commands import EndAttempt, NoteAttempt, Outcome
+from coterie.actors.state.tasks.commands import EndAttempt, NoteAttempt, Outcome
 
 GATHER: Final = 0.002  # seconds for which the report of an attempt waits for others that may end soon
 SHARE: Final = 0.02  # the same while short tasks stream in, and the reserve keeps the slots busy

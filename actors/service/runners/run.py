@@ -16,7 +16,7 @@ from coterie.actors.errors import InvalidRequest, RunLost
 from coterie.actors.runtime import clock
 from coterie.actors.service.holder import Flag, Item, LostFlag
 from coterie.actors.service.runners import signals
-from coterie.actors.state.task_commands import MAX_SHORT, Progress
+from coterie.actors.state.tasks.commands import MAX_SHORT, Progress
 
 if TYPE_CHECKING:
     from coterie.actors.service.runners.core import Call, Ending

@@ -22,7 +22,7 @@ from coterie.actors.service.runners.core import Runner, TaskOptions
 from coterie.actors.state.commands import Granted, decode_result
 from coterie.actors.state.earlier.format5 import Format, Format5
 from coterie.actors.state.ownership import Owned
-from coterie.actors.state.task_commands import CHILDREN, HOOK_PREFIX, LEAVING, THREADS, Work
+from coterie.actors.state.tasks.commands import CHILDREN, HOOK_PREFIX, LEAVING, THREADS, Work
 from coterie.transport.logs import Log
 
 RETRY_PAUSE: Final = 0.2  # seconds before a command is sent again

@@ -20,7 +20,7 @@ from coterie.actors.service.runners.slots import Slots
 from coterie.actors.state.earlier.format5 import Format, Format5
 from coterie.actors.state.messages import TaskChanges
 from coterie.actors.state.ownership import node_of
-from coterie.actors.state.task_commands import Outcome, Progress, TaskRecord, decode_tasks
+from coterie.actors.state.tasks.commands import Outcome, Progress, TaskRecord, decode_tasks
 from coterie.transport.logs import Log
 
 RESERVE_PATIENCE: Final = 10  # commits for which a reserved task waits here for a slot

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Final, Self
 
 from coterie.actors.service.runners.run import CURRENT, Run
-from coterie.actors.state.task_commands import ENDED, TaskRecord
+from coterie.actors.state.tasks.commands import ENDED, TaskRecord
 
 IN_CHILD: Final[list[Run]] = []  # in a child process: the run of its current function
 # The runners of this process. Each gets the waits of threads that work for no known task, and whether such a wait is stuck.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from coterie.actors.state.task_commands import (
+from coterie.actors.state.tasks.commands import (
     CHILDREN,
     HOOK_PREFIX,
     MAX_DECLINED,

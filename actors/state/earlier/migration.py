@@ -6,8 +6,8 @@ from msgspec.structs import replace
 
 from coterie.actors.state.earlier.store import ALONE_AFTER
 from coterie.actors.state.earlier.table import EarlierTable
-from coterie.actors.state.task_commands import SetTaskPolicy, UpgradeTasks
-from coterie.actors.state.tasks import TaskTable
+from coterie.actors.state.tasks.commands import SetTaskPolicy, UpgradeTasks
+from coterie.actors.state.tasks.table import TaskTable
 
 
 def migrated(old: EarlierTable, policy: SetTaskPolicy, index: int) -> TaskTable:

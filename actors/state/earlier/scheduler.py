@@ -14,7 +14,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from coterie.actors.state.earlier.store import ALONE_AFTER, EarlierStore
-from coterie.actors.state.task_commands import Assignment, TaskRecord
+from coterie.actors.state.tasks.commands import Assignment, TaskRecord
 from coterie.actors.state.tasks.queue import ProcessKey, TaskQueue, Worker
 from coterie.actors.state.tasks.store import TaskAssigned
 

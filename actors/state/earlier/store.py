@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from coterie.actors.state.ownership import Ownership
-from coterie.actors.state.task_commands import Assignment, SetTaskPolicy, TaskRecord
+from coterie.actors.state.tasks.commands import Assignment, SetTaskPolicy, TaskRecord
 from coterie.actors.state.tasks.queue import TaskQueue
 from coterie.actors.state.tasks.store import TaskChange, TaskStore, snapshot_rows
 

@@ -24,7 +24,7 @@ from coterie.actors.state.earlier import times as task_times
 from coterie.actors.state.earlier.scheduler import Scheduler
 from coterie.actors.state.earlier.store import ALONE_AFTER, FROZEN_TIME, MAX_DECLINED, EarlierStore
 from coterie.actors.state.ownership import Lost, Owned, Ownership, is_client
-from coterie.actors.state.task_commands import (
+from coterie.actors.state.tasks.commands import (
     ENDED,
     LEAVING,
     MAX_ENDED_BYTES,

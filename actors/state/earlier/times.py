@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from coterie.actors.state.earlier.scheduler import DRAIN_TIME
 from coterie.actors.state.earlier.store import EarlierStore
-from coterie.actors.state.task_commands import TaskRecord
+from coterie.actors.state.tasks.commands import TaskRecord
 from coterie.actors.state.tasks.queue import Stamp, TaskQueue
 
 CHECK_WITHIN: Final = 1000  # milliseconds after which the leader checks the time of a retry

@@ -7,8 +7,3 @@
 The state machine itself assigns tasks to the free slots of processes. So a task starts with the commit that enqueues it, and no process
 races for a claim. Begin with `table`, which has the commands, and `attempts`, which decides what follows each attempt.
 """
-
-from coterie.actors.state.tasks.store import TaskAssigned, TaskEnded, TaskTrouble
-from coterie.actors.state.tasks.table import TaskTable
-
-__all__ = ["TaskAssigned", "TaskEnded", "TaskTable", "TaskTrouble"]

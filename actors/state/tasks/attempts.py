@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from coterie.actors.state.commands import MAX_TEXT
 from coterie.actors.state.ownership import Lost, Owned, is_client
-from coterie.actors.state.task_commands import (
+from coterie.actors.state.tasks.commands import (
     CHILDREN,
     LEAVING,
     MAX_SHORT,

@@ -7,7 +7,7 @@ from operator import attrgetter
 import msgspec
 from msgspec.structs import replace
 
-from coterie.actors.state.task_commands import MAX_ENDED_BYTES, TaskRecord, TaskState
+from coterie.actors.state.tasks.commands import MAX_ENDED_BYTES, TaskRecord, TaskState
 from coterie.actors.state.tasks.queue import TaskQueue
 from coterie.actors.state.tasks.store import TaskEnded, TaskStore
 

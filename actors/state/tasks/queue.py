@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 import attrs
 
-from coterie.actors.state.task_commands import LEAVING, TaskRecord
+from coterie.actors.state.tasks.commands import LEAVING, TaskRecord
 
 FORGET_SLACK: Final = 0.1  # of `keep`, and at least half a second: how late the leader forgets results, so that one command serves many
 

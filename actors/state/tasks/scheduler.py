@@ -12,7 +12,7 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
-from coterie.actors.state.task_commands import Assignment, TaskRecord
+from coterie.actors.state.tasks.commands import Assignment, TaskRecord
 from coterie.actors.state.tasks.queue import ProcessKey, TaskQueue, Worker
 from coterie.actors.state.tasks.store import TaskAssigned, TaskStore
 

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from coterie.actors.state.commands import of_row
 from coterie.actors.state.ownership import Lost, Owned, Ownership
-from coterie.actors.state.task_commands import ENDED, Assignment, SetTaskPolicy, TaskRecord, decode_tasks
+from coterie.actors.state.tasks.commands import ENDED, Assignment, SetTaskPolicy, TaskRecord, decode_tasks
 from coterie.actors.state.tasks.queue import Pool, ProcessKey, Stamp, TaskQueue, Worker
 
 UNTIMED: Final = -1

@@ -11,7 +11,9 @@ from msgspec.structs import replace
 
 from coterie.actors.state.commands import NOTHING, Counted, Done, Granted, Refused, Result, Taken, of_row
 from coterie.actors.state.ownership import Ownership
-from coterie.actors.state.task_commands import (
+from coterie.actors.state.tasks import times
+from coterie.actors.state.tasks.attempts import RunningAttempt
+from coterie.actors.state.tasks.commands import (
     ENDED,
     MAX_OPEN_BYTES,
     MAX_QUEUES,
@@ -25,8 +27,6 @@ from coterie.actors.state.task_commands import (
     TaskRecord,
     Work,
 )
-from coterie.actors.state.tasks import times
-from coterie.actors.state.tasks.attempts import RunningAttempt
 from coterie.actors.state.tasks.endings import end
 from coterie.actors.state.tasks.queue import TaskQueue, Worker
 from coterie.actors.state.tasks.scheduler import Scheduler

@@ -15,7 +15,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from coterie.actors.state.ownership import Lost, Owned
-from coterie.actors.state.task_commands import MAX_STEP, TaskRecord
+from coterie.actors.state.tasks.commands import MAX_STEP, TaskRecord
 from coterie.actors.state.tasks.endings import end
 from coterie.actors.state.tasks.queue import Stamp, TaskQueue
 from coterie.actors.state.tasks.store import UNTIMED, TaskStore

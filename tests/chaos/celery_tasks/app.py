@@ -17,7 +17,7 @@ from celery import Celery, signals
 
 from coterie import Cluster, Config
 from coterie.actors.service.queues.receiver import Receiver
-from coterie.actors.state.task_commands import EndAttempt, Outcome
+from coterie.actors.state.tasks.commands import EndAttempt, Outcome
 from coterie.celery import process
 from tests.chaos.celery_tasks.checks import NOTES, result_of
 

@@ -17,10 +17,11 @@ from coterie.actors.service.runners.slots import Slots
 from coterie.actors.service.runners.tasks import TaskRuns
 from coterie.actors.state.commands import Counted
 from coterie.actors.state.processes import Processes
-from coterie.actors.state.task_commands import Outcome
-from coterie.actors.state.tasks import TaskTable, attempts, endings, times
+from coterie.actors.state.tasks import attempts, endings, times
 from coterie.actors.state.tasks.attempts import RunningAttempt
+from coterie.actors.state.tasks.commands import Outcome
 from coterie.actors.state.tasks.scheduler import Scheduler
+from coterie.actors.state.tasks.table import TaskTable
 from tests.sim.state.bugs import Patch
 
 # -- 1. Only a task's own failure uses a retry ------------------------------------------------------------------------------------

@@ -12,9 +12,9 @@ from contextlib import ExitStack
 from unittest import mock
 
 from coterie.actors.service.runners import slots
-from coterie.actors.state import task_format
-from coterie.actors.state.task_commands import SetTaskPolicy
+from coterie.actors.state import formats as task_format
 from coterie.actors.state.tasks import endings
+from coterie.actors.state.tasks.commands import SetTaskPolicy
 from tests.sim.state.clients import ClientWorld
 from tests.sim.state.faults import StateFaults
 from tests.sim.state.node import StateNode

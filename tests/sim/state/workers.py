@@ -19,7 +19,7 @@ from coterie.actors.service.runners.definitions.job import Job
 from coterie.actors.service.runners.jobs import JobRuns
 from coterie.actors.service.runners.tasks import TaskRuns
 from coterie.actors.state.messages import TaskChanges, WatchOwned
-from coterie.actors.state.task_commands import CHILDREN, THREADS, Outcome, Progress
+from coterie.actors.state.tasks.commands import CHILDREN, THREADS, Outcome, Progress
 from tests.sim.state.machine import Thread
 from tests.sim.state.workload import Plan
 

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from coterie.actors.runtime import LightFuture
 from coterie.actors.service.runners.core import TaskOptions
-from coterie.actors.state.task_commands import ChangeTasks, Enqueue
+from coterie.actors.state.tasks.commands import ChangeTasks, Enqueue
 
 HARMFUL = ("kills", "hangs", "freezes")
 FEATURES = (*HARMFUL, "versions", "queues", "priorities", "expiry", "shared", "parents", "children", "bursts", "reserves")

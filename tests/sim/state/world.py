@@ -16,7 +16,7 @@ from coterie.actors.raft.settings import Settings
 from coterie.actors.service.runners.definitions.job import Job
 from coterie.actors.state.commands import Delete, PutKey
 from coterie.actors.state.state import SharedState
-from coterie.actors.state.task_commands import CHILDREN
+from coterie.actors.state.tasks.commands import CHILDREN
 from coterie.proto.raft_messages import Configuration, Server
 from tests.sim.clocks import Clock
 from tests.sim.kernel import Kernel

@@ -34,7 +34,7 @@ from coterie.actors.service.runners.children.messages import Confirm, Judge, Lea
 from coterie.actors.service.runners.children.telemetry import Forwarding
 from coterie.actors.service.runners.core import Ending
 from coterie.actors.state.ownership import Owned
-from coterie.actors.state.task_commands import Outcome, Progress
+from coterie.actors.state.tasks.commands import Outcome, Progress
 from coterie.transport.logs import Log
 
 REPORT_INTERVAL: Final = 0.05  # least seconds between two reports of progress

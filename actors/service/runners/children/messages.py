@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from coterie.actors.service.runners.children.origins import Identity
     from coterie.actors.service.runners.children.telemetry import Observers
     from coterie.actors.service.runners.core import Call, Ending
-    from coterie.actors.state.task_commands import Progress
+    from coterie.actors.state.tasks.commands import Progress
 
 # -- to the child ---------------------------------------------------------------------------------------------------------------------
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Self
 from coterie.actors.errors import RejectRecord, Retry, meaning
 from coterie.actors.service.runners.core import TaskOptions
 from coterie.actors.service.runners.definitions.task import Task
-from coterie.actors.state.task_commands import MAX_SHORT, TaskRecord
+from coterie.actors.state.tasks.commands import MAX_SHORT, TaskRecord
 
 if TYPE_CHECKING:
     from coterie.actors.service.runners.decorators import Decorators

@@ -23,7 +23,7 @@ from coterie.actors.service.runners.run import CURRENT
 from coterie.actors.state import commands
 from coterie.actors.state.earlier.format5 import needs_upgrade
 from coterie.actors.state.messages import MAX_BATCH
-from coterie.actors.state.task_commands import Enqueue
+from coterie.actors.state.tasks.commands import Enqueue
 
 WINDOW: Final = 16  # requests of one sender that wait for their answers; together they fill the node's window
 CANCEL_DELAY: Final = 60_000  # milliseconds by which a task is delayed that is sent only to be cancelled

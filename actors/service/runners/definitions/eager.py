@@ -28,7 +28,7 @@ from coterie.actors.service.runners.definitions.task import Task, local_run
 from coterie.actors.service.runners.run import CURRENT, Run
 from coterie.actors.state import commands
 from coterie.actors.state.messages import random_id
-from coterie.actors.state.task_commands import HOOK_PREFIX, Assignment, Enqueue, Progress, TaskRecord
+from coterie.actors.state.tasks.commands import HOOK_PREFIX, Assignment, Enqueue, Progress, TaskRecord
 from coterie.transport.logs import Log
 
 LOG: Final = Log("coterie.functions")

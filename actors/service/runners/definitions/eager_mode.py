@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 if TYPE_CHECKING:
-    from coterie.actors.state.task_commands import Enqueue, TaskRecord
+    from coterie.actors.state.tasks.commands import Enqueue, TaskRecord
 
 
 class EagerMode(Protocol):

@@ -11,8 +11,9 @@ from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime.arguments import plain, switch
 from coterie.actors.runtime.durations import seconds
 from coterie.actors.service.runners.definitions.signatures import job_caller, name_of
-from coterie.actors.state import commands, schedules
+from coterie.actors.state import commands
 from coterie.actors.state.commands import RegisterJob
+from coterie.actors.state.jobs import schedules
 
 
 @attrs.frozen(eq=False)

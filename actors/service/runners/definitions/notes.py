@@ -10,7 +10,7 @@ from traceback import format_exception
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
-    from coterie.actors.state.task_commands import TaskRecord
+    from coterie.actors.state.tasks.commands import TaskRecord
 
 MAX_TRACEBACK: Final = 16 << 10  # bytes of JSON
 

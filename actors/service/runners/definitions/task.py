@@ -36,7 +36,7 @@ from coterie.actors.state import commands
 from coterie.actors.state.earlier.format5 import needs_upgrade
 from coterie.actors.state.messages import random_id
 from coterie.actors.state.ownership import Owned
-from coterie.actors.state.task_commands import HOOK_PREFIX, MAX_HOOKS, MAX_PRIORITY, MAX_SHORT, Enqueue, TaskRecord, Work
+from coterie.actors.state.tasks.commands import HOOK_PREFIX, MAX_HOOKS, MAX_PRIORITY, MAX_SHORT, Enqueue, TaskRecord, Work
 from coterie.actors.tracing import TRACING
 
 P = ParamSpec("P")

@@ -25,7 +25,7 @@ from coterie.actors.service.payloads.shapes import Shape, has_fields, is_typed_d
 from coterie.actors.service.runners.definitions import wrappers
 from coterie.actors.service.runners.definitions.annotations import RESULT, Annotations
 from coterie.actors.service.runners.definitions.signatures import name_of, signature_of
-from coterie.actors.state.task_commands import MAX_ARGUMENTS
+from coterie.actors.state.tasks.commands import MAX_ARGUMENTS
 from coterie.proto.packing import pack
 from coterie.transport.logs import Log
 

@@ -24,7 +24,7 @@ from coterie.actors.service.runners.definitions.deferred import Deferred
 from coterie.actors.service.runners.run import CURRENT
 from coterie.actors.state.commands import Counted, check, decode_result
 from coterie.actors.state.messages import StateCommand, StateRead, request
-from coterie.actors.state.task_commands import ENDED, ChangeTasks, Enqueue, Progress, TaskRecord, TaskState, decode_task
+from coterie.actors.state.tasks.commands import ENDED, ChangeTasks, Enqueue, Progress, TaskRecord, TaskState, decode_task
 from coterie.proto.packing import pack
 
 R = TypeVar("R", covariant=True)

@@ -11,7 +11,7 @@ from opentelemetry.baggage.propagation import W3CBaggagePropagator
 from opentelemetry.trace import SpanKind
 
 from coterie.actors.errors import Retry
-from coterie.actors.state.task_commands import TaskRecord
+from coterie.actors.state.tasks.commands import TaskRecord
 from coterie.actors.tracing import TRACING, from_text, to_text
 
 _BAGGAGE: Final = W3CBaggagePropagator()

@@ -11,7 +11,6 @@ from typing import Any, Final, NamedTuple
 import attrs
 
 from coterie.actors.errors import InvalidRequest
-from coterie.actors.state import schedules
 from coterie.actors.state.commands import (
     FAILED,
     MAX_JOBS,
@@ -32,7 +31,8 @@ from coterie.actors.state.commands import (
     UnregisterJob,
     of_row,
 )
-from coterie.actors.state.job_commands import ChangeJob, SkipMissedRuns
+from coterie.actors.state.jobs import schedules
+from coterie.actors.state.jobs.commands import ChangeJob, SkipMissedRuns
 from coterie.actors.state.ownership import Owned, Ownership
 
 CLAIM_TIME: Final = 1000  # milliseconds; a claim for a job that always runs is stale if a run ended this soon after it was sent

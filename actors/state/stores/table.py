@@ -14,7 +14,7 @@ import attrs
 
 from coterie.actors.state.commands import KEY_OVERHEAD, NOTHING, Counted, Delete, Done, PutKey, Refused, Result, of_row
 from coterie.actors.state.maps import KeyChanged, MapTable, StoredValue
-from coterie.actors.state.store_commands import MAX_STORED, AddPart, DeleteStored, ExpectParts, ExpireStored, PutStored
+from coterie.actors.state.stores.commands import MAX_STORED, AddPart, DeleteStored, ExpectParts, ExpireStored, PutStored
 
 # Each store has two maps, whose names begin with these. A key is in at most one of them.
 VALUES: Final = "v"  # oldest first

@@ -14,12 +14,13 @@ import msgspec
 from msgspec.structs import replace
 
 from coterie.actors.messages import TaskQueueStatus
-from coterie.actors.state import positions, task_warnings
+from coterie.actors.state import positions
 from coterie.actors.state.state import SharedState
-from coterie.actors.state.task_commands import CELERY, CHILDREN, HOOK_PREFIX, TaskRecord
-from coterie.actors.state.task_warnings import DEFAULT_QUEUE, DJANGO, UNNAMED, Finding, Overdue, label_of, options_of
+from coterie.actors.state.tasks import warnings as task_warnings
+from coterie.actors.state.tasks.commands import CELERY, CHILDREN, HOOK_PREFIX, TaskRecord
 from coterie.actors.state.tasks.queue import TaskQueue, Worker
 from coterie.actors.state.tasks.store import TaskStore
+from coterie.actors.state.tasks.warnings import DEFAULT_QUEUE, DJANGO, UNNAMED, Finding, Overdue, label_of, options_of
 
 MAX_PAGE: Final = 1000  # tasks in one list
 

@@ -19,8 +19,8 @@ from coterie.actors.state.commands import RETRY, decode
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.processes import Propose
 from coterie.actors.state.state import Change, SharedState
-from coterie.actors.state.task_commands import ENDED, EndAttempt, NoteAttempt
-from coterie.actors.state.tasks import TaskAssigned, TaskEnded, TaskTrouble
+from coterie.actors.state.tasks.commands import ENDED, EndAttempt, NoteAttempt
+from coterie.actors.state.tasks.store import TaskAssigned, TaskEnded, TaskTrouble
 from coterie.proto.command import UnknownCommand
 
 HUNG_AFTER: Final = 1.0  # seconds after a `timeout`, and a tenth of it for clocks of different speed

@@ -6,9 +6,9 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from coterie.actors.messages import JobRun, JobStatus
-from coterie.actors.state import schedules
 from coterie.actors.state.commands import SUCCEEDED
-from coterie.actors.state.jobs import SKIPPED, JobRecord, RunRecord
+from coterie.actors.state.jobs import schedules
+from coterie.actors.state.jobs.table import SKIPPED, JobRecord, RunRecord
 from coterie.actors.state.state import SharedState
 
 SHOWN_RUNS: Final = 5  # runs of each job in the status

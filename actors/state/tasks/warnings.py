@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from coterie.actors.messages import TaskQueueStatus
 from coterie.actors.runtime.durations import brief_duration
-from coterie.actors.state.task_commands import CELERY, MAX_ENDED_BYTES, MAX_OPEN_BYTES, TaskRecord
+from coterie.actors.state.tasks.commands import CELERY, MAX_ENDED_BYTES, MAX_OPEN_BYTES, TaskRecord
 from coterie.actors.state.tasks.queue import TaskQueue, Worker
 from coterie.actors.state.tasks.store import TaskStore
 

@@ -26,7 +26,7 @@ from coterie.actors.runtime import LightFuture
 from coterie.actors.state.maps import StoredValue
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.state import Change, SharedState
-from coterie.actors.state.stores import VALUES, StoreChanged
+from coterie.actors.state.stores.table import VALUES, StoreChanged
 from coterie.proto.packing import pack
 
 QUERIES: Final = ("stored", "parts", "groups")

@@ -1,0 +1,1 @@
+"""Jobs in the shared state: their commands, rules, schedules and reports."""

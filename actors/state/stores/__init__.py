@@ -1,0 +1,1 @@
+"""Stores in the shared state: their commands, their rules, and what a node adds."""
