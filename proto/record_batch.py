@@ -31,6 +31,7 @@ SHARED: Final = 4  # entries with commands for the shared state
 BULK: Final = 5  # the shared state's commands for tasks, `expire_many` and `skip_to`; their entries have the layout of format 4
 POLICIES: Final = 6  # the commands for tasks from `upgrade_tasks` on, also in entries with the layout of format 4
 RULES: Final = 7  # the commands from `set_task_policy` on, likewise
+TABLES: Final = 8  # the commands from a `set_task_policy` with limits on, likewise
 RESERVED_TOPICS: Final = ("coterie.commands", "coterie.state")  # the channels of `command`
 MAX_NAME: Final = 255  # bytes of UTF-8 in a topic, and in a message id
 MAX_RECORDS: Final = 65_536  # records in a batch; this also limits the memory that the decoder reserves for a list

@@ -20,6 +20,7 @@ from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
 import attrs
 
+from coterie.actors.buffer.storage import RowChange, Storage
 from coterie.actors.messages import Retention
 from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.record_batch import time_of
@@ -83,6 +84,8 @@ class NewState(NamedTuple):
 
     head: StateHead
     blocks: Iterable[bytes]
+    storage: Storage | None = None  # the rows of the shared state, from format 8 on. It becomes `current`, and stays open
+    changes: Sequence[RowChange] = ()  # of `storage`, by rising key. They are in the transaction that stores `head`
 
 
 class Trim(NamedTuple):
@@ -294,6 +297,21 @@ class ReplicationBuffer(Protocol):
 
     def block(self, index: int, number: int, channel: str = COMMANDS_TOPIC) -> bytes | None:
         """Return a block of the state as of command `index`, or None if it was replaced."""
+        ...
+
+    def open_storage(self, index: int) -> Storage | None:
+        """Open the rows of the shared state as of command `index`.
+
+        Returns None if that state was replaced, or has no rows.
+        """
+        ...
+
+    def new_storage(self) -> Storage:
+        """Open an empty storage, which any thread may fill. A crash discards it.
+
+        Raises:
+            Overloaded: Another storage that is not current is still open.
+        """
         ...
 
     def results(self) -> list[tuple[int, bytes]]:
