@@ -20,7 +20,7 @@ from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
 import attrs
 
-from coterie.actors.buffer.storage import RowChange, Storage
+from coterie.actors.buffer.storage import Row, RowChange, Storage
 from coterie.actors.messages import Retention
 from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.record_batch import time_of
@@ -211,17 +211,31 @@ class Anew(Generic[T]):
         return self._begin()
 
 
+class FrozenRows(NamedTuple):
+    """The `number` rows of a shared state, by rising key. They take about `size` bytes of disk."""
+
+    number: int
+    size: int
+    rows: Iterable[Row]
+
+
 class Frozen(NamedTuple):
     """A consistent view of a buffer. The iterables can be used several times.
 
     Attributes:
         batches: All batches, ordered by topic.
         blocks: The blocks of the handlers' states, by channel.
+        rows: The rows of the shared state. None if it has no storage.
     """
 
     state: BufferState
     batches: Iterable[StoredBatch]
     blocks: Mapping[str, Iterable[bytes]]
+    rows: FrozenRows | None = None
+
+
+class StaleStorage(ValueError):
+    """The storage of a new state is closed, and its rows are deleted or opened again."""
 
 
 class Gap(KeyError):

@@ -8,7 +8,7 @@ from __future__ import annotations
 import struct
 import zlib
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgpack
 
@@ -26,6 +26,7 @@ _ORDER = struct.Struct(">Q")  # position of a message id, in the order in which 
 _REMEMBERED = struct.Struct(">BIQQ")  # version, topic id, seq, Raft index; then the message id
 _ID_BLOCK = struct.Struct(">BQQQ")  # version, generation, since, until; then the rows
 _STATE = struct.Struct(">BQQIQ")  # version, index of the last command, Raft index, blocks, bytes
+_ROWS = struct.Struct(">BBQ")  # version, position in `ROW_TABLES`, rows
 _BLOCK_KEY = struct.Struct(">QI")  # index of the last command, number
 _APPLIED = struct.Struct(">BQQ")  # version, index, term
 _REACHED = struct.Struct(">QB")  # next seq, length of the topic's name; then the name
@@ -40,6 +41,9 @@ KEY_MARK: Final = b"installed"
 KEY_STATE: Final = b"state"
 KEY_SHARED: Final = b"shared state"
 KEY_REACHED: Final = b"reached"
+KEY_ROWS: Final = b"shared rows"
+
+ROW_TABLES: Final = ("rows 0", "rows 1")
 
 batch_key = _BATCH_KEY.pack
 order_key = _ORDER.pack
@@ -149,6 +153,25 @@ def unpack_state(body: bytes) -> StateHead:
     version, *values = _STATE.unpack(body)
     _check(version)
     return StateHead(*values)
+
+
+class RowsHead(NamedTuple):
+    """The table that has the rows of the stored shared state, and their number."""
+
+    table: str
+    rows: int
+
+
+def pack_rows_head(head: RowsHead) -> bytes:
+    return _ROWS.pack(_VERSION, ROW_TABLES.index(head.table), head.rows)
+
+
+def unpack_rows_head(body: bytes) -> RowsHead:
+    version, table, rows = _ROWS.unpack(body)
+    _check(version)
+    if table >= len(ROW_TABLES):
+        raise ValueError(f"table {table} is not known")
+    return RowsHead(ROW_TABLES[table], rows)
 
 
 def unpack_block_key(key: bytes) -> tuple[int, int]:

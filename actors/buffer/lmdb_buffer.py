@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from itertools import groupby, islice, takewhile
 from operator import itemgetter
@@ -22,6 +22,7 @@ from coterie.actors.buffer.contract import (
     BufferState,
     BufferWrite,
     Frozen,
+    FrozenRows,
     Gap,
     IdBlock,
     KnownMessageId,
@@ -51,6 +52,7 @@ from coterie.actors.buffer.format import (
     KEY_ROSTER,
     KEY_SHARED,
     KEY_STATE,
+    ROW_TABLES,
     batch_key,
     block_key,
     order_key,
@@ -77,10 +79,12 @@ from coterie.actors.buffer.format import (
     unpack_topic,
     unsealed_batches,
 )
+from coterie.actors.buffer.lmdb_storage import RowTables
+from coterie.actors.buffer.storage import Storage
 from coterie.actors.disk.lmdb_env import META, Layout, LmdbEnvironment, LmdbStore, seal
 from coterie.actors.errors import DiskFull
 from coterie.proto.command import COMMANDS_TOPIC, STATE_TOPIC
-from coterie.proto.record_batch import SHARED, TIMED, TOPICS
+from coterie.proto.record_batch import SHARED, TABLES, TIMED, TOPICS
 
 if TYPE_CHECKING:
     from coterie.actors.disk.lmdb_env import Transaction
@@ -92,10 +96,10 @@ MOST_RECENT: Final = 1024  # topics whose position stays in memory after a write
 LAYOUT: Final = Layout(
     kind="coterie replication buffer",
     format=1,
-    newest=SHARED,
+    newest=TABLES,
     databases=("topics", "batches", "dedupe"),
     later=("blocks", "results"),
-    optional=("shared",),
+    optional=("shared", *ROW_TABLES),
     metasync=False,
     remedy=(
         "start the node again: it gets lost records from its log or its leader. If that fails, "
@@ -132,12 +136,15 @@ class LmdbBuffer(LmdbStore):
             environment.database(name) for name in (META, "topics", "batches", "dedupe", "results")
         )
         self._mirror = _Mirror()
+        self._rows = RowTables(environment)
         # The topics of the latest writes. Replaced and never changed, so that any thread may read it.
         self._recent: dict[str, TopicState] = {}
 
     def _load(self) -> None:
         with self._environment.read() as transaction:
             self._mirror = self._read_all_of(transaction)[0]
+            shared = self.state_head(STATE_TOPIC)
+            self._rows.load(transaction, shared.index if shared is not None else 0)
 
     @property
     def applied(self) -> tuple[int, int]:
@@ -181,6 +188,13 @@ class LmdbBuffer(LmdbStore):
         return (0, TopicState()) if value is None else self._environment.unpack(f"topic {topic!r}", name, value, unpack_topic)
 
     def write(self, change: BufferWrite) -> bool:
+        shared = change.states.get(STATE_TOPIC)
+        with self._rows.committing(shared) if shared is not None else nullcontext():
+            more = self._write(change)
+        self._rows.sweep()
+        return more
+
+    def _write(self, change: BufferWrite) -> bool:
         if len(change.states) == 1 and change == BufferWrite(states=change.states):
             ((channel, new),) = change.states.items()
             stored = self.state_head(channel)
@@ -231,7 +245,14 @@ class LmdbBuffer(LmdbStore):
                 return Anew(lambda: self._unhurried(self._block(transaction, channel, head.index, n) for n in range(head.blocks)))
 
             states_blocks = {channel: blocks(channel, head) for channel, head in mirror.states.items()}
-            yield Frozen(state, Anew(lambda: self._unhurried(batches())), states_blocks)
+            yield Frozen(state, Anew(lambda: self._unhurried(batches())), states_blocks, self._frozen_rows(transaction))
+
+    def _frozen_rows(self, transaction: Transaction) -> FrozenRows | None:
+        head = self._rows.head(transaction)
+        if head is None:
+            return None
+        rows = Anew(lambda: self._unhurried(self._rows.rows(transaction, head.table)))
+        return FrozenRows(head.rows, self._environment.size_of(transaction, head.table), rows)
 
     def _unhurried(self, items: Iterator[T]) -> Iterator[T]:
         give_way = self._environment.give_way
@@ -254,7 +275,7 @@ class LmdbBuffer(LmdbStore):
                 count += len(some)
             if count != head.blocks:
                 raise ValueError(f"state={head}: got {count} blocks")
-            write(partial(self._use_blocks, channel, head))
+            write(partial(self._use_state, channel, new))
         except (DiskFull, ValueError):
             with suppress(DiskFull):
                 write(partial(self._use_blocks, channel, stored))
@@ -268,6 +289,11 @@ class LmdbBuffer(LmdbStore):
             key = block_key(index, first + count - 1)
             transaction.put(key, seal(key, pack_document(block)), db=self._blocks(channel), append=True)
         return count
+
+    def _use_state(self, channel: str, new: NewState, transaction: Transaction) -> None:
+        self._use_blocks(channel, new.head, transaction)
+        if channel == STATE_TOPIC:
+            self._rows.put(transaction, new)
 
     def _use_blocks(self, channel: str, head: StateHead | None, transaction: Transaction) -> None:
         """Store the head of a state, and remove the blocks of all other states."""
@@ -298,6 +324,12 @@ class LmdbBuffer(LmdbStore):
 
     def _state_head(self, transaction: Transaction, channel: str) -> StateHead | None:
         return self._get(transaction, f"the head of the handler's state ({channel})", STATES[channel][0], unpack_state)
+
+    def open_storage(self, index: int) -> Storage | None:
+        return self._rows.open(index)
+
+    def new_storage(self) -> Storage:
+        return self._rows.new()
 
     def results(self) -> list[tuple[int, bytes]]:
         with self._environment.read() as transaction:
@@ -488,6 +520,8 @@ class _Writer:
         if count != head.blocks:
             raise ValueError(f"state={head}: got {count} blocks")
         transaction.put(key_of_head, seal(key_of_head, pack_state(head)), db=buffer._meta)
+        if channel == STATE_TOPIC:
+            buffer._rows.put(transaction, new)
 
     def _put_results(self) -> None:
         if self._change.results_anew:

@@ -14,9 +14,11 @@ from coterie.actors.buffer.contract import (
     BufferState,
     BufferWrite,
     Frozen,
+    FrozenRows,
     Gap,
     IdBlock,
     KnownMessageId,
+    NewState,
     StateHead,
     StoredBatch,
     TopicState,
@@ -33,7 +35,8 @@ from coterie.actors.buffer.contract import (
     trimmed,
     window_change,
 )
-from coterie.proto.command import COMMANDS_TOPIC
+from coterie.actors.buffer.storage import MemoryStorage, Storage
+from coterie.proto.command import COMMANDS_TOPIC, STATE_TOPIC
 
 
 class MemoryBuffer:
@@ -50,6 +53,7 @@ class MemoryBuffer:
         self._mark: bytes | None = None
         self._reached: Mapping[str, int] | None = None
         self._states: dict[str, tuple[StateHead, list[bytes]]] = {}  # {command channel: (head, blocks)}
+        self._storage: MemoryStorage | None = None
         self._results: dict[int, bytes] = {}
         self._window: OrderedDict[bytes, KnownMessageId] = OrderedDict()  # unlike dict, it removes its first item in constant time
         self._id_blocks: list[IdBlock] = []
@@ -100,6 +104,8 @@ class MemoryBuffer:
             states = {channel: (check_state(self.state_head(channel), new), list(new.blocks)) for channel, new in change.states.items()}
             # All changes are checked. Nothing below raises.
             self._states.update(states)
+            if STATE_TOPIC in states:
+                self._keep_rows(change.states[STATE_TOPIC])
             if change.results_anew:
                 self._results.clear()
             for index, row in change.results.items():
@@ -129,6 +135,24 @@ class MemoryBuffer:
                 self._window[remembered.message_id] = remembered
             return trimming.more
 
+    def _keep_rows(self, new: NewState) -> None:
+        storage = new.storage
+        assert storage is None or isinstance(storage, MemoryStorage)
+        if self._storage is not None and self._storage is not storage:
+            self._storage.current = False
+        self._storage = storage
+        if storage is not None:
+            storage.change(new.changes)
+            storage.current = True
+
+    def open_storage(self, index: int) -> Storage | None:
+        with self._lock:
+            head = self.state_head(STATE_TOPIC)
+            return self._storage if head is not None and head.index == index else None
+
+    def new_storage(self) -> Storage:
+        return MemoryStorage()
+
     def read(self, topic: str, seq: int, max_bytes: int, max_batches: int) -> list[StoredBatch]:
         with self._lock:
             state = self._topics.get(topic)
@@ -151,7 +175,9 @@ class MemoryBuffer:
         with self._lock:
             batches = [batch for topic in self._topics for batch in self._batches.get(topic, ())]
             state, blocks = self._all(), {channel: blocks for channel, (_, blocks) in self._states.items()}
-        yield Frozen(state, batches, blocks)
+            rows = self._storage.copy() if self._storage is not None else None
+        size = sum(len(key) + len(value) for key, value in rows or ())
+        yield Frozen(state, batches, blocks, None if rows is None else FrozenRows(len(rows), size, rows))
 
     def state_head(self, channel: str = COMMANDS_TOPIC) -> StateHead | None:
         return self._states.get(channel, (None, ()))[0]

@@ -78,7 +78,7 @@ class RestoreRoster:
 class KeepState:
     """Ask the buffer writer to store a channel's state, unless its own is newer.
 
-    Returns True.
+    Returns whether it stored the state. If not, the rows of its storage are unchanged too.
     """
 
     new: NewState

@@ -102,6 +102,11 @@ class MemoryStorage:
     def fill(self, rows: Iterable[Row]) -> None:
         self.change(rows)
 
+    def copy(self) -> list[Row]:
+        """Return all rows."""
+        with self._lock:
+            return list(self._rows.items())
+
     def change(self, changes: Iterable[RowChange]) -> None:
         """Commit changes."""
         with self._lock:

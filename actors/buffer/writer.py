@@ -23,6 +23,7 @@ from coterie.actors.buffer.contract import (
     KnownMessageId,
     ReplicationBuffer,
     RetentionPolicy,
+    StaleStorage,
     StoredBatch,
     TopicState,
     Trim,
@@ -192,11 +193,7 @@ class BufferWriter(Actor[BufferWriterMessage]):
             self._results.update(message.rows)
             self._dirty = True
         elif type(message) is KeepState:
-            stored = self._buffer.state_head(message.channel)
-            if stored is None or stored.index <= message.new.head.index:  # the leader's snapshot may have overtaken it
-                self._write_before_large()
-                self._buffer.write(BufferWrite(states={message.channel: message.new}))
-            return True
+            return self._keep_state(message)
         elif type(message) is MakeSafe:
             return self._make_safe()
         elif type(message) is Restore:
@@ -252,6 +249,17 @@ class BufferWriter(Actor[BufferWriterMessage]):
 
     def on_restart(self) -> None:
         raise RuntimeError("the buffer writer lost changes that were not stored yet; the node stops, because its buffer would have a gap")
+
+    def _keep_state(self, message: KeepState) -> bool:
+        stored = self._buffer.state_head(message.channel)
+        if stored is not None and stored.index > message.new.head.index:  # the leader's snapshot has overtaken it
+            return False
+        self._write_before_large()
+        try:
+            self._buffer.write(BufferWrite(states={message.channel: message.new}))
+        except StaleStorage:
+            return False
+        return True
 
     def _make_safe(self) -> int:
         self._write()

@@ -40,6 +40,7 @@ DEFAULT_MAP_BYTES: Final = 1 << 30
 META: Final = "meta"  # the database with the format and the owner
 CLOSE_PATIENCE: Final = 3.0  # seconds
 FULL_BYTES: Final = 256 << 10  # if a write fails with less free space than this, we treat the disk as full
+RESERVE_SHARE: Final = 8  # the reserve is at most 1/8 of the file system
 HARMLESS: Final = frozenset({"lock.mdb"})  # names that a new environment may find in its directory
 
 READ_ONLY: Final = {"readonly": True, "lock": False, "create": False}  # arguments of `lmdb.open`
@@ -151,6 +152,7 @@ class LmdbEnvironment:
         self._released = False
         self._full_since = 0.0  # when writes began to fail because the disk was full, 0.0 if the latest write succeeded
         self._survives_full_disk = False
+        self.reserve = 0  # `Config.disk_reserve`
         self._gate = threading.Condition()  # LMDB's map can grow only while nobody reads
         self._readers = 0
         self._growing = False  # True makes new readers wait until the map has grown
@@ -305,6 +307,10 @@ class LmdbEnvironment:
             self._failure = self.failure("writing failed", reason)
             raise self._failure from error
 
+    def empty(self, name: str) -> None:
+        """Delete all records of a database. Raises the same as `write`."""
+        self.write(lambda transaction: transaction.drop(self._databases[name], delete=False))
+
     def sync(self) -> None:
         """Make all commits durable. Only needed if the layout has no metasync."""
         try:
@@ -385,6 +391,22 @@ class LmdbEnvironment:
         used = sum(table[kind] for table in tables for kind in ("branch_pages", "leaf_pages", "overflow_pages"))
         behind = (self.path / DATA_FILE).stat().st_blocks * 512 - pages * page_bytes
         return max(0, pages - used) * page_bytes + max(0, behind)
+
+    def require_room(self, size: int, what: str) -> None:
+        """Raise DiskFull if writing `size` more bytes would use the disk's reserve."""
+        room = above_reserve(self.path, self.reserve)
+        if room < size:
+            room = max(0, room) + self.reusable()
+        if room < size:
+            raise DiskFull(
+                f"{self._name}: no room for {what}: it needs {size / 2**20:.1f} MiB more, and disk_reserve leaves {room / 2**20:.1f} MiB; "
+                "free space on that file system, or enlarge it"
+            )
+
+    def size_of(self, transaction: Transaction, name: str) -> int:
+        """Return the bytes of the pages that a database uses."""
+        table = transaction.stat(self._databases[name])
+        return (table["branch_pages"] + table["leaf_pages"] + table["overflow_pages"]) * table["psize"]
 
     def _release_space(self) -> None:
         """Free the space that a failed write has allocated after the last page.
@@ -573,6 +595,12 @@ class LmdbStore(abc.ABC):
 
     def close(self) -> None:
         self._environment.close()
+
+
+def above_reserve(path: Path, reserve: int) -> int:
+    """Return the free bytes of a file system beyond its reserve. May be negative."""
+    system = os.statvfs(path)
+    return system.f_frsize * system.f_bavail - min(reserve, system.f_frsize * system.f_blocks // RESERVE_SHARE)
 
 
 def unpack_format(body: bytes) -> tuple[str, int]:

@@ -1,0 +1,241 @@
+"""The rows of the shared state in the buffer's LMDB environment.
+
+Two tables take turns. A record in `meta` names the one that belongs to the stored state. The other one is empty, is being filled, or has
+replaced rows that are still open. So a small transaction can replace any number of rows.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final, TypeVar
+
+import lmdb
+
+from coterie.actors.buffer.contract import NewState, StaleStorage
+from coterie.actors.buffer.format import KEY_ROWS, ROW_TABLES, RowsHead, pack_rows_head, unpack_rows_head
+from coterie.actors.buffer.storage import Row, first_rows
+from coterie.actors.disk.lmdb_env import META, LmdbEnvironment, seal, unseal
+from coterie.actors.errors import DiskFull, Overloaded, StorageError
+from coterie.proto.record_batch import TABLES
+
+if TYPE_CHECKING:
+    from coterie.actors.disk.lmdb_env import Transaction
+
+T = TypeVar("T")
+
+FILL_BYTES: Final = 2 << 20  # of one transaction of `fill`
+ROW_OVERHEAD: Final = 100  # bytes that a row counts besides its key and value, for its Python objects
+
+
+class RowTables:
+    """Decides which table is current, and empties a table that nobody needs."""
+
+    def __init__(self, environment: LmdbEnvironment) -> None:
+        self._environment = environment
+        self._lock = threading.RLock()  # held while a table changes its role, and during a commit
+        self.current: str | None = None
+        self._index = 0  # the last command of the stored state
+        self._open: set[LmdbStorage] = set()
+        self._used: dict[str, LmdbStorage | None] = {}  # the tables that may have rows, each with the storage that opened it last
+
+    def load(self, transaction: Transaction, index: int) -> None:
+        """Read the roles of the tables. `index` is that of the stored state."""
+        head = self.head(transaction)
+        self.current = head.table if head is not None else None
+        self._index = index
+        if not self._environment.read_only:
+            self._used = {table: None for table in ROW_TABLES if self._count(transaction, table)}
+
+    def head(self, transaction: Transaction) -> RowsHead | None:
+        value = transaction.get(KEY_ROWS, db=self._environment.database(META))
+        return None if value is None else self._environment.unpack("the head of the shared state's rows", KEY_ROWS, value, unpack_rows_head)
+
+    def rows(self, transaction: Transaction, table: str) -> Iterator[Row]:
+        """Yield all rows of a table."""
+        for key, value in transaction.cursor(db=self._environment.database(table)):
+            yield key, _body(self._environment, key, value)
+
+    def open(self, index: int) -> LmdbStorage | None:
+        with self._lock:
+            return self._opened(self.current) if self.current is not None and index == self._index else None
+
+    def new(self) -> LmdbStorage:
+        with self._lock:
+            if any(not storage.current for storage in self._open.copy()):
+                raise Overloaded("a second copy of the shared state is still in use; try again")
+            self._empty_unused()
+            return self._opened(next(table for table in ROW_TABLES if table != self.current))
+
+    def _opened(self, table: str) -> LmdbStorage:
+        storage = LmdbStorage(self._environment, self, table)
+        self._open.add(storage)
+        self._used[table] = storage
+        return storage
+
+    def closed(self, storage: LmdbStorage) -> None:
+        self._open.discard(storage)
+        if self._unused():
+            threading.Thread(target=self._sweep_quietly, name="delete replaced rows", daemon=True).start()
+
+    @contextmanager
+    def committing(self, new: NewState) -> Iterator[None]:
+        """Enclose the transaction that calls `put`. Raises StaleStorage."""
+        storage = new.storage
+        assert storage is None or isinstance(storage, LmdbStorage)
+        with self._lock:
+            # An actor that stops may close its storage before the writer gets to its last state.
+            if storage is not None and storage not in self._open and self._used.get(storage.table) is not storage:
+                raise StaleStorage(f"state={new.head}: its storage is closed")
+            yield
+            self.current = storage.table if storage is not None else None
+            self._index = new.head.index
+
+    def put(self, transaction: Transaction, new: NewState) -> None:
+        """Write the changed rows of a state, and name their table as the current one."""
+        meta = self._environment.database(META)
+        if not isinstance(new.storage, LmdbStorage):
+            transaction.delete(KEY_ROWS, db=meta)
+            return
+        table = new.storage.table
+        database = self._environment.database(table)
+        for key, value in new.changes:
+            if value is None:
+                transaction.delete(key, db=database)
+        transaction.cursor(db=database).putmulti((key, seal(key, value)) for key, value in new.changes if value is not None)
+        transaction.put(KEY_ROWS, seal(KEY_ROWS, pack_rows_head(RowsHead(table, self._count(transaction, table)))), db=meta)
+        self._environment.raise_format(transaction, TABLES)
+
+    def sweep(self) -> None:
+        """Delete the rows that are neither current nor open, unless the disk is full."""
+        if self._unused():
+            with self._lock, suppress(DiskFull):
+                self._empty_unused()
+
+    def _sweep_quietly(self) -> None:
+        with suppress(StorageError):  # the buffer is closed, or its next write reports the failure
+            self.sweep()
+
+    def _unused(self) -> set[str]:
+        return set(self._used) - {self.current, *(storage.table for storage in self._open.copy())}
+
+    def _empty_unused(self) -> None:
+        for table in self._unused():
+            self._environment.empty(table)
+            del self._used[table]
+
+    def _count(self, transaction: Transaction, table: str) -> int:
+        return transaction.stat(self._environment.database(table))["entries"]
+
+
+class _Read:
+    """A read transaction that another thread can end between two uses.
+
+    Each has its own lock. So a thread that waits to begin the next one doesn't block the writer that ends this one.
+    """
+
+    def __init__(self, environment: LmdbEnvironment) -> None:
+        self.lock = threading.Lock()
+        self._context = ExitStack()
+        with self.lock:
+            self.transaction: Transaction | None = self._context.enter_context(environment.read(self.end))
+
+    def end(self) -> None:
+        with self.lock:
+            self.transaction = None
+            self._context.close()
+
+
+class LmdbStorage:
+    """A `Storage` in one of the two tables."""
+
+    def __init__(self, environment: LmdbEnvironment, tables: RowTables, table: str) -> None:
+        self._environment = environment
+        self._tables = tables
+        self.table = table
+        self._database = environment.database(table)
+        self._read: _Read | None = None
+        self._closed = False
+
+    @property
+    def current(self) -> bool:
+        return self._tables.current == self.table
+
+    def get(self, key: bytes) -> bytes | None:
+        value = self._reading(lambda transaction: transaction.get(key, None, self._database))
+        return None if value is None else _body(self._environment, key, value)
+
+    def range(self, low: bytes, high: bytes, most: int, reverse: bool = False) -> list[Row]:
+        return self._reading(lambda transaction: first_rows(self._between(transaction, low, high, reverse), most)) if low < high else []
+
+    def _between(self, transaction: Transaction, low: bytes, high: bytes, reverse: bool) -> Iterator[Row]:
+        cursor = transaction.cursor(self._database)
+        found = cursor.set_range(high if reverse else low)
+        if reverse:
+            found = cursor.prev() if found else cursor.last()
+        if not found:
+            return
+        for key, value in cursor.iterprev() if reverse else cursor.iternext():
+            if not low <= key < high:
+                return
+            yield key, _body(self._environment, key, value)
+
+    def _reading(self, work: Callable[[Transaction], T]) -> T:
+        while True:
+            read = self._read
+            if read is not None:
+                with read.lock:
+                    if read.transaction is not None:
+                        try:
+                            return work(read.transaction)
+                        except lmdb.Error as error:
+                            raise self._environment.failure("reading failed", error) from error
+            self._check_open()
+            self._read = _Read(self._environment)
+
+    def release(self) -> None:
+        if self._read is not None:
+            self._read.end()
+            self._read = None
+
+    def fill(self, rows: Iterable[Row]) -> None:
+        self.release()
+        step: list[Row] = []
+        size = 0
+        for key, value in rows:
+            step.append((key, seal(key, value)))
+            size += len(key) + len(value) + ROW_OVERHEAD
+            if size >= FILL_BYTES:
+                self._append(step, size)
+                step = []
+                size = 0
+        if step:
+            self._append(step, size)
+
+    def _append(self, sealed: list[Row], size: int) -> None:
+        self._environment.require_room(size, "another copy of the shared state")
+        self._environment.write(partial(self._put, sealed))
+
+    def _put(self, sealed: list[Row], transaction: Transaction) -> None:
+        self._check_open()  # under the write lock, since the table of a closed storage may have a new owner
+        _, added = transaction.cursor(self._database).putmulti(sealed, append=True)
+        if added != len(sealed):
+            raise ValueError("the keys of the rows don't rise")
+
+    def close(self) -> None:
+        self._closed = True
+        self.release()
+        self._tables.closed(self)
+
+    def _check_open(self) -> None:
+        if self._closed:
+            raise StorageError("the storage of the shared state is closed")
+
+
+def _body(environment: LmdbEnvironment, key: bytes, value: bytes) -> bytes:
+    body = unseal(key, value)
+    if body is None:
+        raise environment.damaged("a row of the shared state (its checksum does not match)")
+    return body
