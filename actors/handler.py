@@ -22,6 +22,7 @@ from typing import IO, Any, Final, Protocol
 import attrs
 from opentelemetry.trace import Span, SpanContext, SpanKind
 
+from coterie.actors.disk.reserve import require_spare
 from coterie.actors.errors import MAX_ERROR_TEXT, HandlerFailed, InvalidRequest, describe
 from coterie.actors.messages import DeadLetter, Each, RegisterHandler, StartAt
 from coterie.actors.runtime import Actor, LightFuture, Ref
@@ -710,6 +711,7 @@ class StateFile(Iterable[bytes]):
         create: Any = partial(tempfile.NamedTemporaryFile, prefix=NAMED, delete=False) if named else tempfile.TemporaryFile
         self._file: IO[bytes] = create(dir=directory)
         self._path = self._file.name if named else None  # to delete
+        self._directory = directory
         self.blocks = self.size = 0
         self._close_if_dropped()
         try:
@@ -724,6 +726,7 @@ class StateFile(Iterable[bytes]):
         weakref.finalize(self, _close_quietly, self._file).atexit = False
 
     def append(self, block: bytes) -> None:
+        require_spare(self._directory, self.size, len(block))
         self._file.write(self._LENGTH.pack(len(block)) + block)
         self.blocks += 1
         self.size += len(block)

@@ -13,6 +13,7 @@ A snapshot contains the replicated state up to a log entry, as a sequence of fra
     9 ids     [9, generation, since, until, rows]                the recent message ids since format 2, oldest first; replaces kind 4
     10 rules  [10, document]                                     the retention rules; only after the first topic command (`topic_command`)
     11, 12    as 7 and 8                                         the shared state, if there is one
+    13 rows   [13, block]                                        its rows (`state_rows`), after the topics and kind 11, before the batches
 
 Read all frames before you use any of them, because only the last frame proves that the snapshot is complete.
 """
@@ -28,7 +29,7 @@ from coterie.proto.frames import FileFormat, Frame, ReadAhead, Source
 from coterie.proto.packing import pack
 
 MAGIC: Final = b"coterie snapshot\x01\n"
-HEAD, TOPIC, BATCH, IDS, ROSTER, END, STATE, BLOCK, ID_BLOCK, RETENTION, SHARED_STATE, SHARED_BLOCK = range(1, 13)
+HEAD, TOPIC, BATCH, IDS, ROSTER, END, STATE, BLOCK, ID_BLOCK, RETENTION, SHARED_STATE, SHARED_BLOCK, SHARED_ROWS = range(1, 14)
 MAX_IDS: Final = 1024  # message ids in one frame
 
 _FORMAT: Final = FileFormat(
@@ -49,6 +50,7 @@ _FORMAT: Final = FileFormat(
         RETENTION: (bytes,),
         SHARED_STATE: (int, int, int, int),
         SHARED_BLOCK: (bytes,),
+        SHARED_ROWS: (bytes,),
     },
 )
 read = _FORMAT.read

@@ -21,7 +21,7 @@ from coterie.transport.stream import dial
 from coterie.transport.tls import Tls
 from coterie.transport.tls_stream import check_node
 
-CHUNK: Final = 256 << 10
+CHUNK: Final = 4 << 20  # large, since each call waits for the interpreter beside busy threads
 READ_BYTES: Final = 64 << 10
 STORED: Final = 4 << 20  # bytes per second that we expect even of the slowest disk
 
@@ -60,8 +60,9 @@ def send_snapshot(
             check_node(secured.getpeercert(True) or b"", tls, node_id)
         began = time.monotonic()
         sock.sendall(encode_request(request))
-        while chunk := content.read(CHUNK):
-            sock.sendall(chunk)
+        while chunk := memoryview(content.read(CHUNK)):
+            while chunk:  # `sendall` would apply the timeout to the whole chunk
+                chunk = chunk[sock.send(chunk) :]
         return _answer(sock, timeout + (time.monotonic() - began) + request.size / STORED)
     except TimeoutError as error:
         raise DialError(f"{where} accepted no data, or did not answer, for {timeout:g} s during a snapshot") from error

@@ -328,6 +328,10 @@ class ReplicationBuffer(Protocol):
         """
         ...
 
+    def require_room(self, size: int) -> None:
+        """Raise DiskFull if a state of `size` bytes would use the disk's reserve."""
+        ...
+
     def results(self) -> list[tuple[int, bytes]]:
         """Return the session rows of the application's commands, ordered by index."""
         ...

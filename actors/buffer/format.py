@@ -26,7 +26,7 @@ _ORDER = struct.Struct(">Q")  # position of a message id, in the order in which 
 _REMEMBERED = struct.Struct(">BIQQ")  # version, topic id, seq, Raft index; then the message id
 _ID_BLOCK = struct.Struct(">BQQQ")  # version, generation, since, until; then the rows
 _STATE = struct.Struct(">BQQIQ")  # version, index of the last command, Raft index, blocks, bytes
-_ROWS = struct.Struct(">BBQ")  # version, position in `ROW_TABLES`, rows
+_ROWS = struct.Struct(">BQ")  # follows `_STATE` if the state has rows: position in `ROW_TABLES`, rows
 _BLOCK_KEY = struct.Struct(">QI")  # index of the last command, number
 _APPLIED = struct.Struct(">BQQ")  # version, index, term
 _REACHED = struct.Struct(">QB")  # next seq, length of the topic's name; then the name
@@ -41,7 +41,6 @@ KEY_MARK: Final = b"installed"
 KEY_STATE: Final = b"state"
 KEY_SHARED: Final = b"shared state"
 KEY_REACHED: Final = b"reached"
-KEY_ROWS: Final = b"shared rows"
 
 ROW_TABLES: Final = ("rows 0", "rows 1")
 
@@ -150,7 +149,7 @@ def pack_state(head: StateHead) -> bytes:
 
 
 def unpack_state(body: bytes) -> StateHead:
-    version, *values = _STATE.unpack(body)
+    version, *values = _STATE.unpack(body[: _STATE.size] if len(body) == _STATE.size + _ROWS.size else body)
     _check(version)
     return StateHead(*values)
 
@@ -162,13 +161,15 @@ class RowsHead(NamedTuple):
     rows: int
 
 
-def pack_rows_head(head: RowsHead) -> bytes:
-    return _ROWS.pack(_VERSION, ROW_TABLES.index(head.table), head.rows)
+def pack_state_with_rows(head: StateHead, rows: RowsHead) -> bytes:
+    return pack_state(head) + _ROWS.pack(ROW_TABLES.index(rows.table), rows.rows)
 
 
-def unpack_rows_head(body: bytes) -> RowsHead:
-    version, table, rows = _ROWS.unpack(body)
-    _check(version)
+def unpack_rows_head(body: bytes) -> RowsHead | None:
+    """Return what the head of a state says about its rows. None if it has no storage."""
+    if len(body) == _STATE.size:
+        return None
+    table, rows = _ROWS.unpack(body[_STATE.size :])
     if table >= len(ROW_TABLES):
         raise ValueError(f"table {table} is not known")
     return RowsHead(ROW_TABLES[table], rows)

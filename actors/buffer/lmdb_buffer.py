@@ -251,7 +251,7 @@ class LmdbBuffer(LmdbStore):
         head = self._rows.head(transaction)
         if head is None:
             return None
-        rows = Anew(lambda: self._unhurried(self._rows.rows(transaction, head.table)))
+        rows = Anew(lambda: self._unhurried(self._rows.rows(transaction, head)))
         return FrozenRows(head.rows, self._environment.size_of(transaction, head.table), rows)
 
     def _unhurried(self, items: Iterator[T]) -> Iterator[T]:
@@ -271,6 +271,8 @@ class LmdbBuffer(LmdbStore):
         try:
             write(partial(self._use_blocks, channel, stored))  # a crash may have left others
             while some := list(islice(blocks, STEP_BLOCKS)):
+                if new.storage is None:
+                    self._environment.require_room(sum(map(len, some)), head.size)
                 write(partial(self._put_blocks, channel, head.index, count, some))
                 count += len(some)
             if count != head.blocks:
@@ -330,6 +332,13 @@ class LmdbBuffer(LmdbStore):
 
     def new_storage(self) -> Storage:
         return self._rows.new()
+
+    def require_room(self, size: int) -> None:
+        self._environment.require_room(size)
+
+    def delete_unused_rows(self) -> None:
+        """Delete an unfinished or replaced copy of the rows. Each write does this too."""
+        self._rows.sweep()
 
     def results(self) -> list[tuple[int, bytes]]:
         with self._environment.read() as transaction:

@@ -1,6 +1,6 @@
 """The rows of the shared state in the buffer's LMDB environment.
 
-Two tables take turns. A record in `meta` names the one that belongs to the stored state. The other one is empty, is being filled, or has
+Two tables take turns. The head of the stored state names the one that belongs to it. The other one is empty, is being filled, or has
 replaced rows that are still open. So a small transaction can replace any number of rows.
 """
 
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import lmdb
 
 from coterie.actors.buffer.contract import NewState, StaleStorage
-from coterie.actors.buffer.format import KEY_ROWS, ROW_TABLES, RowsHead, pack_rows_head, unpack_rows_head
+from coterie.actors.buffer.format import KEY_SHARED, ROW_TABLES, RowsHead, pack_state_with_rows, unpack_rows_head
 from coterie.actors.buffer.storage import Row, first_rows
 from coterie.actors.disk.lmdb_env import META, LmdbEnvironment, seal, unseal
 from coterie.actors.errors import DiskFull, Overloaded, StorageError
@@ -47,16 +47,22 @@ class RowTables:
         self.current = head.table if head is not None else None
         self._index = index
         if not self._environment.read_only:
+            if head is not None and head.rows != self._count(transaction, head.table):
+                raise self._environment.damaged("the table with the rows of the shared state")
             self._used = {table: None for table in ROW_TABLES if self._count(transaction, table)}
 
     def head(self, transaction: Transaction) -> RowsHead | None:
-        value = transaction.get(KEY_ROWS, db=self._environment.database(META))
-        return None if value is None else self._environment.unpack("the head of the shared state's rows", KEY_ROWS, value, unpack_rows_head)
+        value = transaction.get(KEY_SHARED, db=self._environment.database(META))
+        return None if value is None else self._environment.unpack("the head of the shared state", KEY_SHARED, value, unpack_rows_head)
 
-    def rows(self, transaction: Transaction, table: str) -> Iterator[Row]:
-        """Yield all rows of a table."""
-        for key, value in transaction.cursor(db=self._environment.database(table)):
+    def rows(self, transaction: Transaction, head: RowsHead) -> Iterator[Row]:
+        """Yield all rows of a state."""
+        count = 0
+        for key, value in transaction.cursor(db=self._environment.database(head.table)):
+            count += 1
             yield key, _body(self._environment, key, value)
+        if count != head.rows:
+            raise self._environment.damaged(f"the shared state has {count} of {head.rows} rows, so it")
 
     def open(self, index: int) -> LmdbStorage | None:
         with self._lock:
@@ -94,10 +100,9 @@ class RowTables:
             self._index = new.head.index
 
     def put(self, transaction: Transaction, new: NewState) -> None:
-        """Write the changed rows of a state, and name their table as the current one."""
+        """Write the changed rows of a state, and name their table in its head."""
         meta = self._environment.database(META)
         if not isinstance(new.storage, LmdbStorage):
-            transaction.delete(KEY_ROWS, db=meta)
             return
         table = new.storage.table
         database = self._environment.database(table)
@@ -105,7 +110,8 @@ class RowTables:
             if value is None:
                 transaction.delete(key, db=database)
         transaction.cursor(db=database).putmulti((key, seal(key, value)) for key, value in new.changes if value is not None)
-        transaction.put(KEY_ROWS, seal(KEY_ROWS, pack_rows_head(RowsHead(table, self._count(transaction, table)))), db=meta)
+        head = pack_state_with_rows(new.head, RowsHead(table, self._count(transaction, table)))
+        transaction.put(KEY_SHARED, seal(KEY_SHARED, head), db=meta)
         self._environment.raise_format(transaction, TABLES)
 
     def sweep(self) -> None:
@@ -157,6 +163,7 @@ class LmdbStorage:
         self.table = table
         self._database = environment.database(table)
         self._read: _Read | None = None
+        self._filled = 0  # bytes
         self._closed = False
 
     @property
@@ -215,7 +222,8 @@ class LmdbStorage:
             self._append(step, size)
 
     def _append(self, sealed: list[Row], size: int) -> None:
-        self._environment.require_room(size, "another copy of the shared state")
+        self._environment.require_room(size, self._filled)
+        self._filled += size
         self._environment.write(partial(self._put, sealed))
 
     def _put(self, sealed: list[Row], transaction: Transaction) -> None:

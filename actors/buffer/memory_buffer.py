@@ -153,6 +153,9 @@ class MemoryBuffer:
     def new_storage(self) -> Storage:
         return MemoryStorage()
 
+    def require_room(self, size: int) -> None:
+        """Nothing to do."""
+
     def read(self, topic: str, seq: int, max_bytes: int, max_batches: int) -> list[StoredBatch]:
         with self._lock:
             state = self._topics.get(topic)

@@ -53,6 +53,7 @@ class Restore:
 
     Raises:
         InvalidRequest: The snapshot is invalid. The buffer is unchanged, unless `content` is not seekable (see `restore_arriving`).
+        DiskFull, Overloaded: A second copy of the state is not possible now. The node keeps its old state.
         StorageError: The disk failed, or the snapshot contradicts the records in the buffer.
     """
 

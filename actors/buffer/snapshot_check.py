@@ -32,10 +32,12 @@ from coterie.proto.snapshot import (
     RETENTION,
     ROSTER,
     SHARED_BLOCK,
+    SHARED_ROWS,
     SHARED_STATE,
     STATE,
     TOPIC,
 )
+from coterie.proto.state_rows import RowsDecoder
 from coterie.proto.topic_command import decode_rules
 
 _DOCUMENTS: Final[dict[int, Callable[[bytes], object]]] = {ROSTER: decode_document, RETENTION: decode_rules}
@@ -57,6 +59,8 @@ class Content(NamedTuple):
     states: Mapping[str, StateHead] = MappingProxyType({})  # by command channel
     id_blocks: Sequence[IdBlock] = ()
     retention: bytes | None = None
+    rows: int | None = None  # of the shared state. None if it has no storage
+    batch_bytes: int = 0
 
     @property
     def message_ids(self) -> int:
@@ -94,6 +98,8 @@ class SnapshotCheck:
         self._id_blocks: list[IdBlock] = []
         self._documents: dict[int, bytes] = {}
         self._states = {channel: _StateCheck() for channel in CHANNELS}
+        self._rows = RowsDecoder()
+        self._batch_bytes = 0
 
     def take(self, kind: int, values: tuple[Any, ...]) -> None:
         if kind == HEAD:
@@ -108,8 +114,11 @@ class SnapshotCheck:
         elif kind == BATCH:
             run = BatchRun(*values)
             _check_run(run, self._reached, self.applied[0])
+            self._batch_bytes += sum(map(len, run.data))
             if self._overlap is not None:
                 self._overlap.run(run)
+        elif kind == SHARED_ROWS:
+            self._rows.take(values[0])
         elif kind == IDS:
             self._ids += [_remembered(values_of_one) for values_of_one in values[0]]
         elif kind == ID_BLOCK:
@@ -121,6 +130,8 @@ class SnapshotCheck:
             self._states[CHANNEL_OF[kind]].take(kind in (STATE, SHARED_STATE), values)
 
     def end(self) -> Content:
+        shared = self._states[STATE_TOPIC].head
+        self._rows.end(shared.index if shared is not None else None)
         for channel, state in self._states.items():
             state.end(self.applied[0], self.topics.get(channel, (1, 1))[0])
         for topic, (next_seq, _) in self.topics.items():
@@ -140,6 +151,8 @@ class SnapshotCheck:
             {channel: state.head for channel, state in self._states.items() if state.head is not None},
             self._id_blocks,
             self._documents.get(RETENTION),
+            self._rows.head.rows if self._rows.head is not None else None,
+            self._batch_bytes,
         )
 
 

@@ -11,8 +11,10 @@ import errno
 import io
 import tempfile
 import threading
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing, contextmanager, suppress
+from enum import StrEnum
 from functools import partial
 from itertools import chain, repeat
 from pathlib import Path
@@ -20,6 +22,7 @@ from typing import IO, Any, Final, cast
 
 import attrs
 
+from coterie.actors.buffer.arriving_rows import ArrivingRows
 from coterie.actors.buffer.contract import (
     Anew,
     BufferState,
@@ -30,13 +33,17 @@ from coterie.actors.buffer.contract import (
     KnownMessageId,
     NewState,
     ReplicationBuffer,
+    StateHead,
     StoredBatch,
     TopicState,
 )
+from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.buffer.recovery import next_seq_at, reached
 from coterie.actors.buffer.snapshot_check import CHANNEL_OF, STATE_FRAMES, BatchRun, Content, SnapshotCheck
-from coterie.actors.disk.data_dir import room_in
-from coterie.actors.disk.lmdb_env import Damaged
+from coterie.actors.buffer.snapshot_process import NoChild, write_in_child
+from coterie.actors.buffer.storage import Storage
+from coterie.actors.disk.lmdb_env import DATA_FILE, Damaged
+from coterie.actors.disk.reserve import is_small, spare
 from coterie.actors.errors import CoterieError, Overloaded, StorageError
 from coterie.actors.raft.messages import RaftSnapshot
 from coterie.actors.runtime import LightFuture
@@ -54,23 +61,40 @@ from coterie.proto.snapshot import (
     MAX_IDS,
     RETENTION,
     ROSTER,
+    SHARED_BLOCK,
+    SHARED_ROWS,
     SHARED_STATE,
     STATE,
     TOPIC,
 )
+from coterie.proto.state_rows import Announced, encode_rows
+from coterie.transport.logs import Log
 
 LOOK_BYTES: Final = 8 << 20  # the free disk space is checked after so many bytes of a streamed snapshot
 # `restore_arriving` leaves out a larger handler state, since it would have to keep the state in memory.
 STATE_BYTES: Final = 64 << 20
 STEP_BYTES: Final = 4 << 20  # bytes of batches in one transaction while a snapshot arrives
+AT_ONCE_BYTES: Final = 16 << 20  # `restore` takes steps for more bytes of batches, since LMDB keeps a transaction in memory
+CHILD_BYTES: Final = 4 << 20  # a child process writes a larger snapshot
+FILE_SHARE: Final = 0.75  # of the space above the reserve that a snapshot's file may take. The rest is for the writes meanwhile
+STREAM_PATIENCE: Final = 60.0  # seconds for the receiver of a streamed snapshot, and one more for each `STREAM_RATE` bytes
+STREAM_RATE: Final = 1 << 20
+WATCH_EVERY: Final = 0.1  # seconds between two checks of a streamed snapshot
 
 
-def dump(buffer: ReplicationBuffer, out: IO[bytes], room: int | None = None, backup: bool = False) -> tuple[int, int]:
+class Extent(StrEnum):
+    """The content of a snapshot."""
+
+    WHOLE = "whole"
+    BACKUP = "backup"  # without the commands that the stored shared state contains. They have the data of deleted tasks and keys
+    SHARED = "shared"  # only the shared state
+
+
+def dump(buffer: ReplicationBuffer, out: IO[bytes], room: int | None = None, extent: Extent = Extent.WHOLE) -> tuple[int, int]:
     """Write a snapshot of `buffer` to `out`. Any thread may call this.
 
     Args:
         room: The maximum size of the snapshot in bytes, since the log needs the disk too. None: no limit.
-        backup: Whether to leave out the commands that the stored shared state contains. They have the data of deleted tasks and keys.
 
     Returns:
         The (index, term) of the last entry that the snapshot contains.
@@ -80,15 +104,38 @@ def dump(buffer: ReplicationBuffer, out: IO[bytes], room: int | None = None, bac
         Overloaded: The buffer must grow, or has newer records than the log.
         StorageError: The buffer is closed.
     """
-    first = _first_needed(buffer) if backup else 0
-    with buffer.frozen() as frozen:
-        state = frozen.state
-        size = sum(stored.size for stored in state.topics.values()) + sum(head.size for head in state.states.values())
-        if room is not None and size > room:
-            raise OSError(errno.ENOSPC, f"a snapshot needs {size} bytes, but only {room} are available for it")
-        for piece in _pieces(_from_command(frozen, first)):
-            out.write(piece)
-        return state.applied
+    with _view(buffer, extent) as frozen:
+        _size_within(frozen, room)
+        out.writelines(_pieces(frozen))
+        return frozen.state.applied
+
+
+def _dump_in_child(buffer: LmdbBuffer, out: IO[bytes], begun: Callable[[], object], arguments: list[Any]) -> None:
+    with _view(buffer, Extent(arguments[0])) as frozen:
+        begun()
+        out.writelines(_pieces(frozen))
+
+
+def _size_within(frozen: Frozen, room: int | None) -> int:
+    """Estimate the bytes of a snapshot. Raises OSError if they exceed `room`."""
+    state = frozen.state
+    size = sum(stored.size for stored in state.topics.values()) + sum(head.size for head in state.states.values())
+    size += frozen.rows.size if frozen.rows is not None else 0
+    if room is not None and size > room:
+        raise OSError(errno.ENOSPC, f"a snapshot needs {size} bytes, but only {room} are available for it")
+    return size
+
+
+@contextmanager
+def _view(buffer: ReplicationBuffer, extent: Extent, end: Callable[[], object] | None = None) -> Iterator[Frozen]:
+    """Like `buffer.frozen`, with only this extent."""
+    first = _first_needed(buffer) if extent is Extent.BACKUP else 0
+    with buffer.frozen(end) as frozen:
+        if extent is Extent.SHARED:
+            state = BufferState({}, frozen.state.applied, (), states={STATE_TOPIC: frozen.state.states[STATE_TOPIC]})
+            yield frozen._replace(state=state, batches=())
+        else:
+            yield _from_command(frozen, first)
 
 
 def _first_needed(buffer: ReplicationBuffer) -> int:
@@ -118,7 +165,7 @@ class Streamed(io.RawIOBase):
 
     Args:
         lacks_room: Returns whether the free space on the buffer's disk is below the reserve.
-        backup: See `dump`.
+        check: Raises Overloaded if the snapshot must end. See `watch`.
 
     Attributes:
         applied: The (index, term) of the last entry that it contains.
@@ -129,18 +176,24 @@ class Streamed(io.RawIOBase):
         StorageError: The buffer is closed.
     """
 
-    def __init__(self, buffer: ReplicationBuffer, lacks_room: Callable[[], bool] = lambda: False, backup: bool = False) -> None:
+    def __init__(
+        self,
+        buffer: ReplicationBuffer,
+        lacks_room: Callable[[], bool] = lambda: False,
+        extent: Extent = Extent.WHOLE,
+        check: Callable[[], object] = lambda: None,
+    ) -> None:
         super().__init__()
-        first = _first_needed(buffer) if backup else 0
         self._lacks_room, self._lacked_room = lacks_room, lacks_room()
+        self._check = check
         self._lock = threading.RLock()
         self._reading = ExitStack()
         self._refusal: CoterieError | None = None
         with self._lock:
             try:
-                frozen = _from_command(self._reading.enter_context(buffer.frozen(self._end)), first)
+                frozen = self._reading.enter_context(_view(buffer, extent, self._end))
                 self.applied = frozen.state.applied
-                self.size = sum(map(len, _pieces(frozen)))  # the receiver needs the size before the content
+                self.size = sum(map(len, _checked(_pieces(frozen), check)))  # the receiver needs the size before the content
             except BaseException:
                 self._reading.close()
                 raise
@@ -178,8 +231,23 @@ class Streamed(io.RawIOBase):
             self._reading.close()
             super().close()
 
+    def watch(self) -> None:
+        """Wait until the snapshot is closed. End it if it keeps its pages for too long."""
+        deadline = time.monotonic() + STREAM_PATIENCE + self.size / STREAM_RATE
+        try:
+            while not self.closed:
+                self._check()
+                if time.monotonic() > deadline:
+                    raise Overloaded(
+                        "the snapshot ended early: its receiver is slow, and the disk has no room for a file; free space on it"
+                    )
+                time.sleep(WATCH_EVERY)
+        except CoterieError as error:
+            self._refusal = error
+            self._end()
+
     def _end(self) -> None:
-        """Stop reading, because the buffer waits for its readers."""
+        """Stop reading, and release the pages."""
         with self._lock:
             self._refusal = self._refusal or Overloaded("the snapshot ended early, because the buffer must grow or close; try again")
             self._reading.close()
@@ -209,7 +277,8 @@ def _pieces(frozen: Frozen) -> Iterator[bytes]:
     batches = frozen.batches
     if state.deleting:
         batches = (batch for batch in batches if batch.first_seq >= state.deleting.get(batch.topic, 0))
-    for piece, frames in chain(zip(_first_frames(state), repeat(1)), encode_frames(BATCH, batches), zip(_last_frames(frozen), repeat(1))):
+    first = chain(_first_frames(state), _row_frames(frozen))
+    for piece, frames in chain(zip(first, repeat(1)), encode_frames(BATCH, batches), zip(_last_frames(frozen), repeat(1))):
         yield piece
         count += frames
     yield encode_frame(END, count)
@@ -226,6 +295,14 @@ def _first_frames(state: BufferState) -> Iterator[bytes]:
             yield encode_frame(TOPIC, topic, stored.next_seq, max(stored.first_seq, state.deleting.get(topic, 0)))
 
 
+def _row_frames(frozen: Frozen) -> Iterator[bytes]:
+    if frozen.rows is not None:
+        head = frozen.state.states[STATE_TOPIC]
+        yield encode_frame(SHARED_STATE, *head)
+        for block in encode_rows(Announced(head.index, frozen.rows.number, frozen.rows.size), frozen.rows.rows):
+            yield encode_frame(SHARED_ROWS, block)
+
+
 def _last_frames(frozen: Frozen) -> Iterator[bytes]:
     state = frozen.state
     for at in range(0, len(state.dedupe), MAX_IDS):
@@ -238,7 +315,8 @@ def _last_frames(frozen: Frozen) -> Iterator[bytes]:
         yield encode_frame(RETENTION, state.retention)
     for channel, head in state.states.items():
         kind_of_head, kind_of_block = STATE_FRAMES[channel]
-        yield encode_frame(kind_of_head, *head)
+        if channel != STATE_TOPIC or frozen.rows is None:  # otherwise the head has preceded the rows
+            yield encode_frame(kind_of_head, *head)
         for block in frozen.blocks[channel]:
             yield encode_frame(kind_of_block, block)
 
@@ -281,13 +359,15 @@ def restore(buffer: ReplicationBuffer, stream: IO[bytes], content: Content, mark
     """Replace the content of `buffer` with a checked snapshot, in one transaction.
 
     Before that, other transactions remove the records that the snapshot does not retain and the handler has already handled, since their
-    topic may have been deleted.
+    topic may have been deleted. They also store its rows in a new storage, and many batches as `restore_arriving` does.
 
     Args:
         mark: Stored with the snapshot for the Raft log. If the node crashes before the log is reset, the restart uses `mark` to finish the
             installation.
 
     Raises:
+        DiskFull: The disk has no room for a second copy of the shared state.
+        Overloaded: Such a copy is still in use.
         StorageError: The disk failed.
     """
     state = buffer.load()
@@ -301,7 +381,36 @@ def restore(buffer: ReplicationBuffer, stream: IO[bytes], content: Content, mark
         pass
     frames = _Frames(stream)
     blocks = {channel: Anew(partial(frames.blocks, kind)) for channel, (_, kind) in STATE_FRAMES.items()}
-    buffer.write(_last_write(state, content, mark, blocks, Anew(partial(frames.batches, known)), restart))
+    batches: Iterable[StoredBatch] = Anew(partial(frames.batches, known))
+    with closing(_newer_rows(buffer)) as rows:
+        if content.rows is not None:
+            for block in frames.blocks(SHARED_ROWS):
+                rows.take(block)
+        if content.batch_bytes > AT_ONCE_BYTES:
+            buffer.write(BufferWrite(reached=reached(buffer, buffer.load())))
+            _make_way(buffer, state, {topic: content.topics[topic] for topic in restart})
+            restart = {}
+            batches = _write_steps(buffer, batches)
+        buffer.write(_last_write(state, content, mark, blocks, rows.storage, batches, restart))
+
+
+def _newer_rows(buffer: ReplicationBuffer) -> ArrivingRows:
+    stored = buffer.state_head(STATE_TOPIC)
+    return ArrivingRows(buffer, stored.index if stored is not None else 0)
+
+
+def _write_steps(buffer: ReplicationBuffer, batches: Iterable[StoredBatch]) -> list[StoredBatch]:
+    """Write batches in transactions of `STEP_BYTES`. Returns those that are left."""
+    step: list[StoredBatch] = []
+    size = 0
+    for batch in batches:
+        step.append(batch)
+        size += len(batch.data)
+        if size >= STEP_BYTES:
+            buffer.write(BufferWrite(batches=step))
+            step = []
+            size = 0
+    return step
 
 
 def restore_arriving(
@@ -322,7 +431,15 @@ def restore_arriving(
         WireError: The snapshot is not valid or not complete.
         OSError: The snapshot ended early, or the disk is full.
         StorageError: The disk failed, or the snapshot contradicts the records in `buffer`.
+        DiskFull, Overloaded: See `restore`. The rows of the shared state always need a second copy.
     """
+    with closing(_newer_rows(buffer)) as rows:
+        return _restore_arriving(buffer, stream, applied, mark, has_room, rows)
+
+
+def _restore_arriving(
+    buffer: ReplicationBuffer, stream: IO[bytes], applied: tuple[int, int], mark: bytes, has_room: Callable[[], bool], rows: ArrivingRows
+) -> Content:
     state, checked = buffer.load(), SnapshotCheck(buffer)
     new_topics: dict[str, tuple[int, int]] = {}
     known: dict[str, int] = {}
@@ -338,9 +455,18 @@ def restore_arriving(
         elif kind == TOPIC:
             new_topics[values[0]] = checked.topics[values[0]]
             continue
+        elif kind == SHARED_ROWS:
+            # Other topics may free the room for the rows. The old states need their commands if the rows don't fit.
+            if others := {topic: new_topics.pop(topic) for topic in list(new_topics) if topic not in CHANNELS}:
+                known |= _make_way(buffer, state, others)
+                _find_room(buffer, others, has_room)
+            blocks.setdefault(STATE_TOPIC, [])
+            rows.take(values[0])
+            continue
         elif kind in (STATE, SHARED_STATE):
             if values[3] <= STATE_BYTES:
                 blocks[CHANNEL_OF[kind]] = []
+            continue
         elif kind in CHANNEL_OF and CHANNEL_OF[kind] in blocks:
             blocks[CHANNEL_OF[kind]].append(values[0])
         if new_topics:
@@ -357,7 +483,7 @@ def restore_arriving(
     content = checked.end()
     _find_room(buffer, content.topics, has_room)
     content = content._replace(states={channel: content.states[channel] for channel in blocks})
-    buffer.write(_last_write(state, content, mark, blocks))
+    buffer.write(_last_write(state, content, mark, blocks, rows.storage))
     return content
 
 
@@ -414,6 +540,7 @@ def _last_write(
     content: Content,
     mark: bytes,
     blocks: Mapping[str, Iterable[bytes]],
+    storage: Storage | None,
     batches: Iterable[StoredBatch] = (),
     restart: Mapping[str, int] | None = None,
 ) -> BufferWrite:
@@ -431,7 +558,7 @@ def _last_write(
         roster=content.roster,
         retention=content.retention,
         mark=mark,
-        states={channel: NewState(head, blocks[channel]) for channel, head in newer.items()},
+        states={channel: NewState(head, blocks[channel], storage if channel == STATE_TOPIC else None) for channel, head in newer.items()},
     )
 
 
@@ -503,30 +630,109 @@ class StateTransfer:
 
     def __init__(self, node: str, buffer: ReplicationBuffer, directory: Path | None, lacks_room: Callable[[], bool]) -> None:
         self._node, self._buffer, self._directory, self._lacks_room = node, buffer, directory, lacks_room
+        self._log = Log(f"coterie.{node}.buffer", node, "buffer")
 
-    def take(self, foreign: bool, reply: LightFuture, backup: bool = False) -> None:
+    def take(self, foreign: bool, reply: LightFuture, extent: Extent = Extent.WHOLE) -> None:
         """Answer with a `RaftSnapshot`. Any thread may call this.
 
-        A `foreign` node gets only the roster. See `dump` for `backup`.
+        A `foreign` node gets only the roster.
         """
-        work = partial(reply.settle, partial(self._taken, foreign, backup))
+        work = partial(reply.settle, self._roster if foreign else partial(self._taken, extent))
         threading.Thread(target=work, name=f"{self._node}/snapshot", daemon=True).start()
 
-    def _taken(self, foreign: bool, backup: bool) -> RaftSnapshot:
+    def shared_state(self) -> tuple[StateHead, Iterator[bytes]]:
+        """Copy the stored shared state. Returns its head, and its blocks with the rows."""
+        parts = self._shared_parts()
+        return next(parts), parts
+
+    def _shared_parts(self) -> Iterator[Any]:
+        with self._taken(Extent.SHARED).content as content:
+            for kind, values in snapshot.read(content):
+                if kind == SHARED_STATE:
+                    yield StateHead(*values)
+                elif kind in (SHARED_ROWS, SHARED_BLOCK):
+                    yield values[0]
+
+    def _roster(self) -> RaftSnapshot:
+        content = io.BytesIO()
+        index, term = document(self._buffer, content)
+        content.seek(0)
+        return RaftSnapshot(index, term, content, len(content.getvalue()), True)
+
+    def _taken(self, extent: Extent) -> RaftSnapshot:
         """Create a snapshot file, so that a slow receiver does not pin old buffer pages.
 
         If the disk has no room for the file, the receiver reads from the buffer directly.
         """
-        content = tempfile.TemporaryFile(dir=self._directory, prefix="snapshot-")  # noqa: SIM115 - the receiver closes it
+        if isinstance(self._buffer, LmdbBuffer):
+            self._buffer.make_headroom()
         try:
-            index, term = document(self._buffer, content) if foreign else dump(self._buffer, content, room_in(self._directory), backup)
-            size = content.tell()
-            content.seek(0)
-        except BaseException as error:
-            content.close()
-            if foreign or not isinstance(error, OSError) or error.errno != errno.ENOSPC:
+            with ExitStack() as undo:
+                content = undo.enter_context(tempfile.TemporaryFile(dir=self._directory, prefix="snapshot-"))
+                self._write(content, extent)
+                size = content.seek(0, io.SEEK_END)
+                content.seek(0)
+                index, term = next(snapshot.read(content)).values
+                content.seek(0)
+                undo.pop_all()  # the receiver closes it
+                return RaftSnapshot(index, term, content, size, False)
+        except OSError as error:
+            if error.errno != errno.ENOSPC:
                 raise
-        else:
-            return RaftSnapshot(index, term, content, size, foreign)
-        streamed = Streamed(self._buffer, self._lacks_room, backup)
-        return RaftSnapshot(*streamed.applied, cast(IO[bytes], streamed), streamed.size, foreign)
+        streamed = Streamed(self._buffer, self._lacks_room, extent, _GrowthCheck(self._buffer))
+        threading.Thread(target=streamed.watch, name=f"{self._node}/snapshot", daemon=True).start()
+        return RaftSnapshot(*streamed.applied, cast(IO[bytes], streamed), streamed.size, False)
+
+    def _write(self, out: IO[bytes], extent: Extent) -> None:
+        """Write a snapshot. Raises OSError if the file would use the disk's reserve."""
+        buffer = self._buffer
+        directory = self._directory or Path(tempfile.gettempdir())
+        check_growth = _GrowthCheck(buffer)
+
+        def check_room() -> None:
+            if spare(directory) < 0:
+                raise OSError(errno.ENOSPC, "the snapshot's file has reached the disk's reserve")
+            check_growth()
+
+        with _view(buffer, extent) as frozen:
+            size = _size_within(frozen, int(FILE_SHARE * spare(directory)))
+        if size > CHILD_BYTES and isinstance(buffer, LmdbBuffer):
+            try:
+                write_in_child(buffer, out, _dump_in_child, [extent], check_room)
+            except NoChild as error:
+                self._log.info("writing a snapshot without a child process: %s", error)
+                out.truncate(0)
+                out.seek(0, io.SEEK_END)  # the child has moved the position, which `out` doesn't know
+            else:
+                return
+        with _view(buffer, extent) as frozen:
+            for piece in _checked(_pieces(frozen), check_room):
+                out.write(piece)
+
+
+def _checked(pieces: Iterable[bytes], check: Callable[[], object]) -> Iterator[bytes]:
+    """Yield the pieces, and call `check` after each `LOOK_BYTES`."""
+    size = 0
+    for piece in pieces:
+        yield piece
+        size += len(piece)
+        if size >= LOOK_BYTES:
+            size = 0
+            check()
+
+
+class _GrowthCheck:
+    """Raises Overloaded when a long read makes the buffer's file grow into the reserve.
+
+    `disk_watch` can't see that, because it counts the pages that the read keeps as free.
+    """
+
+    def __init__(self, buffer: ReplicationBuffer) -> None:
+        self._path = buffer.path if isinstance(buffer, LmdbBuffer) else None
+        self._before = (self._path / DATA_FILE).stat().st_size if self._path is not None else 0
+
+    def __call__(self) -> None:
+        path = self._path
+        with suppress(FileNotFoundError):  # the supervisor reports that
+            if path is not None and spare(path) < 0 and not is_small(path, (path / DATA_FILE).stat().st_size - self._before):
+                raise Overloaded("the snapshot ended early, because the disk was filling up; free space on it")

@@ -7,11 +7,14 @@ tries again. Any other disk error stops the node.
 
 from __future__ import annotations
 
+import errno
 import math
 import shutil
+import threading
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, ClassVar, Final
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import IO, Any, ClassVar, Final, cast
 
 import attrs
 
@@ -48,7 +51,7 @@ from coterie.actors.buffer.recovery import reached
 from coterie.actors.buffer.snapshot_check import Content
 from coterie.actors.buffer.snapshots import check, restore, restore_arriving, restore_roster
 from coterie.actors.disk.data_dir import least_free
-from coterie.actors.errors import DiskFull, InvalidRequest
+from coterie.actors.errors import DiskFull, InvalidRequest, Overloaded
 from coterie.actors.messages import Retention
 from coterie.actors.runtime import Actor, Crash
 from coterie.proto.command import CHANNELS, STATE_TOPIC
@@ -84,6 +87,22 @@ class _Other:
 
     until: float = 0.0
     cursors: dict[str, int] = attrs.field(factory=dict)
+
+
+@attrs.define
+class _UntilStop:
+    """A snapshot whose reads fail once the node stops, since a large one takes minutes."""
+
+    stream: IO[bytes]
+    stopping: threading.Event
+
+    def read(self, size: int) -> bytes:
+        if self.stopping.is_set():
+            raise ConnectionAbortedError("this node is stopping")
+        return self.stream.read(size)
+
+    def seek(self, position: int) -> int:
+        return self.stream.seek(position)
 
 
 class BufferWriter(Actor[BufferWriterMessage]):
@@ -142,6 +161,7 @@ class BufferWriter(Actor[BufferWriterMessage]):
         self._lacks_room, self._short = lacks_room, False
         self._look_at_room: float | None = None  # when to check the disk again. None: nothing is kept beyond the limits
         self._dropped = Repeats(FAILURES_EVERY)
+        self.cancelled = threading.Event()  # any thread may set it, to end the installation of snapshots
         self._streams = streams
         self._gaps = 0  # for which the present changes were collected
         self._arrived = 0  # the batches that had arrived before the last of these gaps
@@ -255,6 +275,8 @@ class BufferWriter(Actor[BufferWriterMessage]):
         if stored is not None and stored.index > message.new.head.index:  # the leader's snapshot has overtaken it
             return False
         self._write_before_large()
+        if message.new.storage is None:  # changes of rows are bounded, and must go on so that a backlog can drain
+            self._buffer.require_room(message.new.head.size)
         try:
             self._buffer.write(BufferWrite(states={message.channel: message.new}))
         except StaleStorage:
@@ -268,29 +290,37 @@ class BufferWriter(Actor[BufferWriterMessage]):
 
     def _restore(self, message: Restore) -> Content:
         """Install a snapshot, after the changes that arrived before it."""
+        stream = cast(IO[bytes], _UntilStop(message.content, self.cancelled))
         if not message.content.seekable():
-            return self._restore_arriving(message)
+            with self._installing():
+                content = restore_arriving(self._buffer, stream, message.applied, message.mark, self._has_room)
+            return self._became(content)
         try:
-            content = check(message.content, self._buffer)
+            content = check(stream, self._buffer)
         except (WireError, OSError) as error:
             raise InvalidRequest(f"the snapshot is not valid: {error}") from error
         if content.applied != message.applied:
             raise InvalidRequest(f"the snapshot ends at {content.applied}, but {message.applied} was announced")
-        self._write_before_snapshot()
-        restore(self._buffer, message.content, content, message.mark)
+        with self._installing():
+            restore(self._buffer, stream, content, message.mark)
         return self._became(content)
 
-    def _restore_arriving(self, message: Restore) -> Content:
+    @contextmanager
+    def _installing(self) -> Iterator[None]:
+        """Enclose an installation, which may fail between two of its transactions."""
         self._write_before_snapshot()
         before = {topic: stored.next_seq for topic, stored in self._buffer.load().topics.items()}
         try:
-            return self._became(restore_arriving(self._buffer, message.content, message.applied, message.mark, self._has_room))
-        except (WireError, OSError, DiskFull) as error:
+            yield
+        except (WireError, OSError, DiskFull, Overloaded) as error:
             # Some topics may have new records. The state machine is behind these records, as it is behind streamed ones.
             topics = {topic: stored for topic, stored in self._buffer.load().topics.items() if stored.next_seq > before.get(topic, 0)}
             self._behind |= {topic: stored.next_seq for topic, stored in topics.items()}
             self._tell_stored(topics)
-            raise InvalidRequest(f"only a part of the snapshot was installed: {error}") from error
+            if isinstance(error, (DiskFull, Overloaded)):
+                raise
+            kind = DiskFull if isinstance(error, OSError) and error.errno == errno.ENOSPC else InvalidRequest
+            raise kind(f"only a part of the snapshot was installed: {error}") from error
 
     def _has_room(self) -> bool:
         """Return whether the disk has room for the next part of a snapshot."""

@@ -29,6 +29,7 @@ from coterie.actors.disk.lmdb_env import Identity, sync_directory
 from coterie.actors.disk.node_id import HARMLESS
 from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.disk.platform_files import names_in, paths_below
+from coterie.actors.disk.reserve import reserve_of
 from coterie.actors.errors import StorageError
 from coterie.actors.runtime.forks import reset_after_fork
 from coterie.transport.logs import Log
@@ -42,7 +43,7 @@ POSITIONS_FILE: Final = "positions.jsonl"
 HANDLERS_FILE: Final = "handlers.jsonl"
 DAMAGE_FILE: Final = "damaged.json"
 CACHE_FILE: Final = "saved-cache"
-RESERVE: Final = 64 << 20  # bytes of the disk that snapshots leave free
+RESERVE: Final = 64 << 20  # bytes of the disk that temporary files leave free, even with a smaller `disk_reserve`
 
 _open_directories: weakref.WeakSet[DataDir] = weakref.WeakSet()
 
@@ -322,7 +323,7 @@ def _own_as(model: Path, *paths: Path) -> None:
 def room_in(directory: Path | None) -> int:
     """Return how many bytes a temporary file there may have. Raises OSError.
 
-    In a data directory the limit is half of the free space above `RESERVE`, because the content of the file becomes part of the node's
+    In a data directory the limit is half of the free space above the reserve, because the content of the file becomes part of the node's
     state. A full disk would stop the node.
 
     Args:
@@ -330,7 +331,7 @@ def room_in(directory: Path | None) -> int:
     """
     if directory is None:
         return shutil.disk_usage(tempfile.gettempdir()).free
-    return max(0, (shutil.disk_usage(directory).free - RESERVE) // 2)
+    return max(0, (shutil.disk_usage(directory).free - max(RESERVE, reserve_of(directory))) // 2)
 
 
 def least_free(directory: Path) -> int:

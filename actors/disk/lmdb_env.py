@@ -10,7 +10,9 @@ import abc
 import contextlib
 import errno
 import os
+import resource
 import struct
+import sys
 import tempfile
 import threading
 import time
@@ -26,6 +28,7 @@ import lmdb
 from coterie.actors.disk import lmdb_meta
 from coterie.actors.disk.flush import flush, flush_drive
 from coterie.actors.disk.platform_files import names_in
+from coterie.actors.disk.reserve import is_small, spare
 from coterie.actors.errors import DiskFull, Overloaded, StorageError
 from coterie.proto.errors import WireError
 
@@ -36,11 +39,12 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 DATA_FILE: Final = "data.mdb"
+COPY_FILE: Final = "data.mdb.compact"  # exists while `coterie compact` runs
 DEFAULT_MAP_BYTES: Final = 1 << 30
 META: Final = "meta"  # the database with the format and the owner
 CLOSE_PATIENCE: Final = 3.0  # seconds
 FULL_BYTES: Final = 256 << 10  # if a write fails with less free space than this, we treat the disk as full
-RESERVE_SHARE: Final = 8  # the reserve is at most 1/8 of the file system
+HEADROOM: Final = 4  # before a long read, the map has at least this many times the size of the data
 HARMLESS: Final = frozenset({"lock.mdb"})  # names that a new environment may find in its directory
 
 READ_ONLY: Final = {"readonly": True, "lock": False, "create": False}  # arguments of `lmdb.open`
@@ -139,6 +143,8 @@ def unpack_sealed(key: bytes, value: bytes, unpack: Callable[[bytes], T]) -> T:
 class LmdbEnvironment:
     """An open environment. Every error of LMDB is raised as a StorageError."""
 
+    identity: Identity
+
     def __init__(self, path: Path, layout: Layout, environment: lmdb.Environment, map_bytes: int, read_only: bool = False) -> None:
         self.path, self.layout, self._file = path, layout, path / DATA_FILE
         self._name = f"{layout.kind} in {path}"  # used in error messages
@@ -152,7 +158,6 @@ class LmdbEnvironment:
         self._released = False
         self._full_since = 0.0  # when writes began to fail because the disk was full, 0.0 if the latest write succeeded
         self._survives_full_disk = False
-        self.reserve = 0  # `Config.disk_reserve`
         self._gate = threading.Condition()  # LMDB's map can grow only while nobody reads
         self._readers = 0
         self._growing = False  # True makes new readers wait until the map has grown
@@ -338,6 +343,41 @@ class LmdbEnvironment:
             finally:
                 self._busy_since = 0.0
 
+    @contextlib.contextmanager
+    def paused(self) -> Iterator[None]:
+        """Make writes wait, so that another process can open the file for reading."""
+        with self._writing:
+            self._check_open()
+            if missing := missing_bytes(self._file, self._environment):  # see `open`
+                os.truncate(self._file, self._file.stat().st_size + missing)
+            yield
+
+    def make_headroom(self) -> None:
+        """Grow the map now, so that it need not grow during a long read.
+
+        That takes only addresses, and no memory or disk space.
+        """
+        if sys.maxsize < 1 << 32 or resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY:
+            return
+        wanted = HEADROOM * self.usage().used_bytes
+        if self._map_bytes >= wanted:
+            return
+        with self._writing:
+            self._check_open()
+            try:
+                while self._map_bytes < HEADROOM * wanted:  # far more, or the next long read would end this one
+                    self._grow()
+            except lmdb.Error as error:
+                self._failure = self.failure("its map cannot grow", error)
+                raise self._failure from error
+
+    def copy_to(self, descriptor: int) -> None:
+        """Write a copy without the free pages to an open file."""
+        try:
+            self._environment.copyfd(descriptor, compact=True)
+        except lmdb.Error as error:
+            raise self.failure("copying failed", error) from error
+
     def _grow(self) -> None:
         with self._gate:
             self._growing = True
@@ -392,15 +432,19 @@ class LmdbEnvironment:
         behind = (self.path / DATA_FILE).stat().st_blocks * 512 - pages * page_bytes
         return max(0, pages - used) * page_bytes + max(0, behind)
 
-    def require_room(self, size: int, what: str) -> None:
-        """Raise DiskFull if writing `size` more bytes would use the disk's reserve."""
-        room = above_reserve(self.path, self.reserve)
-        if room < size:
+    def require_room(self, size: int, written: int = 0) -> None:
+        """Raise DiskFull if `size` more bytes of a state would use the disk's reserve."""
+        try:
+            room = spare(self.path)
+            if room >= size or is_small(self.path, written + size):
+                return
             room = max(0, room) + self.reusable()
+        except OSError:  # the directory is gone, which the supervisor reports
+            return
         if room < size:
             raise DiskFull(
-                f"{self._name}: no room for {what}: it needs {size / 2**20:.1f} MiB more, and disk_reserve leaves {room / 2**20:.1f} MiB; "
-                "free space on that file system, or enlarge it"
+                f"{self._name}: no room for a second copy of the state: it needs {size / 2**20:.1f} MiB more, "
+                f"and disk_reserve leaves {room / 2**20:.1f} MiB; free space on that file system, or enlarge it"
             )
 
     def size_of(self, transaction: Transaction, name: str) -> int:
@@ -486,6 +530,7 @@ class LmdbEnvironment:
 
     def identify(self, identity: Identity) -> None:
         """Check format and owner and open the databases, or set up an empty environment."""
+        self.identity = identity
         if self._environment.stat()["entries"] == 0:
             self._create(identity)
             return
@@ -581,6 +626,23 @@ class LmdbStore(abc.ABC):
     def released(self) -> bool:
         return self._environment.released
 
+    @property
+    def identity(self) -> Identity:
+        return self._environment.identity
+
+    def paused(self) -> contextlib.AbstractContextManager[None]:
+        return self._environment.paused()
+
+    def pinned(self, end: Callable[[], object]) -> contextlib.AbstractContextManager[object]:
+        """Keep writes from reusing the present pages. Leave the context soon after `end`."""
+        return self._environment.read(end)
+
+    def make_headroom(self) -> None:
+        self._environment.make_headroom()
+
+    def copy_to(self, descriptor: int) -> None:
+        self._environment.copy_to(descriptor)
+
     def usage(self) -> Usage:
         return self._environment.usage()
 
@@ -595,12 +657,6 @@ class LmdbStore(abc.ABC):
 
     def close(self) -> None:
         self._environment.close()
-
-
-def above_reserve(path: Path, reserve: int) -> int:
-    """Return the free bytes of a file system beyond its reserve. May be negative."""
-    system = os.statvfs(path)
-    return system.f_frsize * system.f_bavail - min(reserve, system.f_frsize * system.f_blocks // RESERVE_SHARE)
 
 
 def unpack_format(body: bytes) -> tuple[str, int]:
@@ -628,6 +684,7 @@ def _prepare(path: Path, layout: Layout) -> bool:
     """
     try:
         path.mkdir(mode=0o700, exist_ok=True)
+        (path / COPY_FILE).unlink(missing_ok=True)  # a crash may have left it
         present = names_in(path)
     except OSError as error:
         raise StorageError(f"{layout.kind} in {path}: {error.strerror}. Name a directory that this user can create and write") from error

@@ -58,7 +58,7 @@ def take(directory: Path, buffer_path: Path | None, out: IO[bytes], tell: Tell) 
     """
     with stopped_node(directory, buffer_path) as node, ExitStack() as stack:
         _refuse_unproven(node)
-        content = stack.enter_context(snapshots.Streamed(node.buffer, backup=True))
+        content = stack.enter_context(snapshots.Streamed(node.buffer, extent=snapshots.Extent.BACKUP))
         cursors = {topic: state.cursor for topic, state in node.buffer.load().topics.items() if state.cursor}
         header = backup.BackupHeader(
             node.identity.node_id,

@@ -20,6 +20,7 @@ from coterie.actors.buffer.format import (
     KEY_REACHED,
     KEY_RETENTION,
     KEY_ROSTER,
+    KEY_SHARED,
     order_of,
     unpack_applied,
     unpack_batch,
@@ -30,15 +31,16 @@ from coterie.actors.buffer.format import (
     unpack_id_block,
     unpack_reached,
     unpack_remembered,
+    unpack_rows_head,
     unpack_state,
     unpack_topic,
 )
 from coterie.actors.buffer.lmdb_buffer import STATES
-from coterie.actors.disk.lmdb_env import META
+from coterie.actors.disk.lmdb_env import META, unseal
 from coterie.actors.disk.lmdb_view import LmdbView
 from coterie.actors.maintenance.findings import Reporter
 from coterie.actors.replication.message_ids import DEDUPE_WINDOW
-from coterie.proto.command import COMMANDS_TOPIC
+from coterie.proto.command import COMMANDS_TOPIC, STATE_TOPIC
 from coterie.proto.command_state import CHUNKS, ROWS, decode_block, unpack_row
 from coterie.proto.errors import WireError
 from coterie.proto.record_batch import decode_batch
@@ -46,6 +48,7 @@ from coterie.proto.roster import decode_document
 from coterie.proto.topic_command import decode_rules
 
 STEP: Final = 1024  # batches between two reports of progress
+ROWS_STEP: Final = 1 << 16  # the same for rows
 
 T = TypeVar("T")
 
@@ -59,6 +62,7 @@ class BufferSummary:
         members: The number of rows in the roster. None if there is no roster.
         states: The heads of the handlers' states, by command channel.
         results: The number of rows with the results of commands.
+        rows, row_bytes: The number and size of the rows of the shared state.
     """
 
     applied: tuple[int, int] = (0, 0)
@@ -70,6 +74,8 @@ class BufferSummary:
     members: int | None = None
     states: dict[str, StateHead] = attrs.field(factory=dict)
     results: int = 0
+    rows: int = 0
+    row_bytes: int = 0
 
 
 @attrs.define
@@ -100,6 +106,7 @@ class BufferCheck:
         self._check_message_ids()
         for channel in STATES:
             self._check_blocks(channel)
+        self._check_rows()
         self._check_results()
         return self._buffer
 
@@ -286,6 +293,29 @@ class BufferCheck:
                 "state",
                 f"{the_state} has {count} blocks of {size} bytes, but its head says {head.blocks} blocks of {head.size} bytes",
             )
+
+    def _check_rows(self) -> None:
+        """Check the rows of the shared state. The node deletes those of the other table."""
+        buffer = self._buffer
+        head = self._meta("the head of the shared state", KEY_SHARED, unpack_rows_head) if STATE_TOPIC in buffer.states else None
+        if head is None:
+            return
+        last = b""
+        for key, value in self._view.rows(head.table):
+            buffer.rows += 1
+            if buffer.rows % ROWS_STEP == 0:
+                self._report.progress(buffer.rows, head.rows)
+            body = unseal(key, value)
+            if body is None:
+                self._report.damage("row", f"row {buffer.rows} of the shared state is damaged: its checksum does not match")
+                continue
+            if key <= last:
+                self._report.damage("row", f"row {buffer.rows} of the shared state is out of order")
+            last = key
+            buffer.row_bytes += len(key) + len(body)
+        self._report.progress(head.rows, head.rows)
+        if buffer.rows != head.rows:
+            self._report.damage("row", f"the shared state has {buffer.rows} rows, but its head says {head.rows}")
 
     def _check_results(self) -> None:
         for key, value in self._view.rows("results"):

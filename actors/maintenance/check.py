@@ -362,6 +362,8 @@ def _buffer_document(buffer: BufferSummary) -> Document:
         "roster": buffer.members,
         "state": states.get(COMMANDS_TOPIC),
         "shared_state": states.get(STATE_TOPIC),
+        "rows": buffer.rows,
+        "row_bytes": buffer.row_bytes,
         "results": buffer.results,
     }
 

@@ -123,7 +123,7 @@ def _open_buffer(directory: DataDir, path: Path, noted: bool, notes: Log) -> tup
         if not noted:
             return buffer, False
         with contextlib.closing(buffer), buffer.frozen() as frozen:
-            _read_all(chain(frozen.batches, frozen.blocks))
+            _read_all(chain(frozen.batches, *frozen.blocks.values(), frozen.rows.rows if frozen.rows is not None else ()))
         return LmdbBuffer.open(path, directory.identity), False
     except Damaged as error:
         cursors = _read_cursors(path)

@@ -340,10 +340,11 @@ class _Node:
             return
         (index, log_index, count, size), blocks = found
         yield node.HandlerStatePart(index=index, log_index=log_index, blocks=count, size=size, topic=request.topic).SerializeToString()
-        for block in blocks:
-            if call.over:
-                return
-            yield node.HandlerStatePart(block=block, topic=request.topic).SerializeToString()
+        with refuse_errors():
+            for block in blocks:
+                if call.over:
+                    return
+                yield node.HandlerStatePart(block=block, topic=request.topic).SerializeToString()
 
     def state(self, body: bytes, call: Call) -> Iterator[bytes]:
         with refuse_errors():

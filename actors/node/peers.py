@@ -11,10 +11,11 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
+from coterie.actors.buffer.arriving_rows import ArrivingRows
 from coterie.actors.buffer.contract import ReplicationBuffer, StateHead, StoredBatch
 from coterie.actors.delivery.positions import KeptPositions, RemotePositions
 from coterie.actors.disk.data_dir import POSITIONS_FILE
-from coterie.actors.errors import CoterieError, InvalidRequest, NotLeader
+from coterie.actors.errors import CoterieError, DiskFull, InvalidRequest, NotLeader
 from coterie.actors.handler import StateFile
 from coterie.actors.management.client import AckStream, ForwardLink, NodeClient
 from coterie.actors.management.direct import DirectClient, DirectService, Questions
@@ -35,6 +36,7 @@ from coterie.proto.command import STATE_TOPIC
 from coterie.proto.command_state import decode_block
 from coterie.proto.errors import WireError
 from coterie.proto.raft_codec import encode_configuration
+from coterie.proto.state_rows import is_of_rows
 from coterie.transport.logs import Log
 from coterie.transport.tls import Tls
 
@@ -78,7 +80,7 @@ class Peers:
 
     # -- from this node to others ---------------------------------------------------------------------------------------------
 
-    def links(self) -> PeerLinks:
+    def links(self, buffer: ReplicationBuffer) -> PeerLinks:
         return PeerLinks(
             leader=self,
             send_acks=self._send_acks,
@@ -88,7 +90,7 @@ class Peers:
             read_index=self._read_index,
             renew=self._renew,
             positions=RemotePositions(self._node_id, self._client, lambda: self.topology),
-            fetch_state=StateFetch(self._node_id, self._client, lambda: self.topology, self._directory),
+            fetch_state=StateFetch(self._node_id, self._client, lambda: self.topology, self._directory, buffer),
         )
 
     def connect(self, member: str, opener: Callable[[NodeClient, str], T]) -> T | None:
@@ -330,7 +332,10 @@ class StateFetch:
         directory: Directory for the file with the snapshot. None: the system's temporary directory.
     """
 
-    def __init__(self, node: str, client: NodeClient, topology: Callable[[], Topology], directory: Path | None) -> None:
+    def __init__(
+        self, node: str, client: NodeClient, topology: Callable[[], Topology], directory: Path | None, buffer: ReplicationBuffer
+    ) -> None:
+        self._buffer = buffer
         self._node, self._client, self._topology, self._directory = node, client, topology, directory
         self._log = Log(f"coterie.{node}.commands", node, "commands")
 
@@ -338,7 +343,8 @@ class StateFetch:
         """Fetch a snapshot that includes command `at_least`.
 
         Returns:
-            A future with (StateHead, StateFile), or with None if no node has such a snapshot.
+            A future with (StateHead, StateFile), or with None if no node has such a snapshot. For the shared state, a third value is
+                the filled `Storage` or None. The caller closes both. The future fails with DiskFull if the rows don't fit.
         """
         topology = self._topology()
         names = sorted(topology.grpc_addr.keys() - {self._node}, key=lambda name: (name != topology.leader_id, name))
@@ -353,7 +359,7 @@ class StateFetch:
             return
         address, *rest = addresses
         try:
-            download = _Download(StateFile(self._directory))
+            download = _Download(StateFile(self._directory), ArrivingRows(self._buffer) if channel == STATE_TOPIC else None)
         except OSError as error:
             self._log.error("could not create a file for a snapshot of the handler's state: %s", error)
             fetched.set(None)
@@ -361,16 +367,27 @@ class StateFetch:
 
         def ended(error: Exception | None) -> None:
             if error is None and download.complete(at_least):
-                fetched.set((download.head, download.file))
+                storage = () if download.rows is None else (download.rows.storage,)
+                fetched.set((download.head, download.file, *storage))
                 return
-            download.file.close()
+            download.close()
             reason = download.error or error
             if reason is not None:
                 self._log.warning("got no snapshot of the handler's state from %s: %s", address, reason)
-            self._ask(rest, at_least, channel, fetched)
+            if isinstance(download.error, DiskFull):
+                fetched.fail(download.error)
+            else:
+                self._ask(rest, at_least, channel, fetched)
+
+        def take(head: tuple[int, int, int, int], block: bytes) -> None:
+            download.take(head, block)
+            if download.error is not None and download.stream is not None:  # gigabytes may follow
+                download.stream.close()  # it doesn't call `ended`
+                download.stream = None
+                ended(None)
 
         try:
-            download.stream = self._client.handler_state(address, at_least, channel, download.take, ended)
+            download.stream = self._client.handler_state(address, at_least, channel, take, ended)
         except CoterieError as error:
             ended(error)
 
@@ -378,7 +395,8 @@ class StateFetch:
 class _Download:
     """A snapshot of the handler's state that another node is sending."""
 
-    def __init__(self, file: StateFile) -> None:
+    def __init__(self, file: StateFile, rows: ArrivingRows | None) -> None:
+        self.rows = rows
         self.file = file
         self.head: StateHead | None = None
         self.stream: Any = None  # keeps the stream alive
@@ -392,10 +410,20 @@ class _Download:
             if self.head is None:
                 self.head = StateHead(*head)
                 return
+            if self.rows is not None and not self.file.blocks and is_of_rows(block):
+                self.rows.take(block)
+                return
+            if self.rows is not None:
+                self.rows.decoder.end(self.head.index)  # the rows precede the other blocks
             decode_block(block)
             self.file.append(block)
-        except (WireError, OSError) as error:
+        except (WireError, OSError, CoterieError) as error:
             self.error = error
+
+    def close(self) -> None:
+        if self.rows is not None:
+            self.rows.close()
+        self.file.close()
 
     def complete(self, at_least: int) -> bool:
         """Return whether the whole snapshot has arrived, and includes command `at_least`."""

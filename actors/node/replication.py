@@ -14,7 +14,7 @@ import pykka
 
 from coterie.actors.buffer.contract import BufferState, ReplicationBuffer, RetentionPolicy, StateHead, TopicLimits
 from coterie.actors.buffer.messages import Stored
-from coterie.actors.buffer.snapshots import StateTransfer
+from coterie.actors.buffer.snapshots import Extent, StateTransfer
 from coterie.actors.buffer.writer import BufferWriter, BufferWriterMessage
 from coterie.actors.commands.reads import read_from
 from coterie.actors.config import Config
@@ -47,6 +47,7 @@ from coterie.actors.replication.subscriber import Subscribers
 from coterie.actors.runtime import Crash, LightFuture, Ref
 from coterie.actors.state.actor import Neighbours, StateActor, StateMessage, StateSettings
 from coterie.actors.state.commands import skip_command
+from coterie.actors.state.limits import SetLimits
 from coterie.actors.tracing import Traced
 from coterie.proto.command import COMMANDS_TOPIC, STATE_TOPIC
 
@@ -64,6 +65,7 @@ class ReplicationSettings:
     delivery: DeliverySettings = attrs.field(factory=DeliverySettings)
     retention: RetentionPolicy = attrs.field(factory=RetentionPolicy)
     write_pause: float = 0.02
+    limits: SetLimits = attrs.field(factory=SetLimits)
 
     @classmethod
     def of(cls, config: Config, directory: Path | None) -> ReplicationSettings:
@@ -89,6 +91,7 @@ class ReplicationSettings:
                 config.retention_rules(),
                 config.retain_total_bytes,
             ),
+            limits=SetLimits(backlog_bytes=config.backlog_size),
         )
 
 
@@ -283,6 +286,7 @@ class Replication:
             snapshot_every=delivery.snapshot_every,
             snapshot_bytes=delivery.snapshot_bytes,
             report_every=max(1, delivery.limits.window // 4),
+            limits=self._settings.limits,
         )
         others = Neighbours(
             buffer=self._buffer,
@@ -360,10 +364,13 @@ class Replication:
         """Return the stored snapshot of a handler's state.
 
         Returns None unless the snapshot includes command `at_least`. The iterator ends early if a newer snapshot replaces this one.
+        The shared state is replaced too often for that, so this method waits for a copy of it.
         """
         head = self._buffer.state_head(channel)
         if head is None or head.index < at_least:
             return None
+        if channel == STATE_TOPIC:
+            return self._transfer.shared_state()
         blocks = (self._buffer.block(head.index, number, channel) for number in range(head.blocks))
         return head, takewhile(lambda block: block is not None, blocks)  # type: ignore[arg-type]
 
@@ -373,7 +380,7 @@ class Replication:
 
     def snapshot_for_backup(self) -> LightFuture:
         """Return the future of a RaftSnapshot without outdated commands."""
-        self._transfer.take(False, snapshot := LightFuture(), backup=True)
+        self._transfer.take(False, snapshot := LightFuture(), Extent.BACKUP)
         return snapshot
 
     def maps_bytes(self) -> int:
@@ -399,6 +406,9 @@ class Replication:
         """
         self.hub.stop()
         self.subscriptions.stop()
+        writer: Any = self.writer.actor if self._actors else None
+        if writer is not None:
+            writer.cancelled.set()
         late = []
         for name, ref in self._actors.items():
             try:

@@ -27,6 +27,7 @@ from coterie.actors.delivery.commands import CommandsMessage
 from coterie.actors.disk.data_dir import DataDir, refuse_shared
 from coterie.actors.disk.disk_watch import Reserve
 from coterie.actors.disk.lmdb_env import Damaged
+from coterie.actors.disk.reserve import keep_free
 from coterie.actors.errors import BindFailed, CoterieError, NoQuorum, StorageError, UnknownMember, Unreachable
 from coterie.actors.event_bus import Callbacks, Emit, EventBus, GetMissed
 from coterie.actors.handler import SetHandler, start_handlers
@@ -203,6 +204,9 @@ class Components:
         self.stores |= {"raft": stores.log, "buffer": stores.buffer}
         for store in stores:
             store.survive_full_disk()
+        for path in (directory.path, buffer_path):
+            keep_free(path, config.disk_reserve)
+            self._closing.append(partial(keep_free, path, 0))
         self._saved_cache = SavedCache(directory, stores.log, self._log)
         return stores.log, stores.buffer
 
@@ -305,7 +309,7 @@ class Components:
         self.replication = Replication(
             config.node_id,
             buffer,
-            self.peers.links(),
+            self.peers.links(buffer),
             lambda event: self.events.send(Emit(event)),
             ReplicationSettings.of(config, self.data_path),
             past=lambda last: read_entries(log, log.first_index, last),

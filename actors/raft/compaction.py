@@ -71,6 +71,10 @@ class Compaction:
         """Allow removing entries up to `durable`, which the state machine has on disk."""
         self.until = min(durable, self._keep_from(applied) - 1)
 
+    def keeps(self, index: int, applied: int) -> bool:
+        """Return whether this entry is within the limits."""
+        return index >= self._keep_from(applied)
+
     def step(self) -> int | None:
         """Return the index up to which to compact now, or None if there is nothing to do."""
         if self.until < self._first:

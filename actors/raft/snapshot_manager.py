@@ -2,12 +2,13 @@
 
 The Raft actor calls `SnapshotManager` between the steps of its core. The state machine installs a snapshot before the core learns of it
 (see "snapshots" in `follower`). While a follower receives a snapshot, the log is not compacted, because the follower needs the entries
-after the snapshot (hashicorp/consul issue 9609).
+after the snapshot (hashicorp/consul issue 9609). Afterwards the log keeps those entries until the follower has caught up.
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -23,10 +24,10 @@ from coterie.actors.raft.log_format import pack_mark
 from coterie.actors.raft.messages import InstallRoster, InstallSnapshot, MakeDurable, SnapshotArrived, SnapshotSent, StateMachineMessage
 from coterie.actors.raft.ready import Ready
 from coterie.actors.raft.settings import Settings
-from coterie.actors.raft.snapshot_transfer import Incoming, Outgoing
+from coterie.actors.raft.snapshot_transfer import FREE_SPACE, Incoming, Outgoing
 from coterie.actors.runtime import LightFuture, WhenDone
 from coterie.proto.raft_codec import decode_configuration
-from coterie.proto.raft_messages import GO_SNAPSHOT, OTHER_FORM, Header
+from coterie.proto.raft_messages import GO_SNAPSHOT, OTHER_FORM, Header, SnapshotResponse
 from coterie.transport.limits import Complaints, Counters
 from coterie.transport.logs import Log
 from coterie.transport.raft_server import ReplyHandle
@@ -37,7 +38,9 @@ SQUEEZE_PAUSE: Final = 0.5  # seconds between two checks while the disk lacks sp
 STEP_PAUSE: Final = 0.05  # seconds between two steps of a compaction, so that it does not delay appends
 LOOK_ENTRIES: Final = 64  # check whether to compact when the log has grown by this many entries, or by LOOK_BYTES
 LOOK_BYTES: Final = 1 << 20
+CATCH_UP_PATIENCE: Final = 600.0  # seconds after its snapshot for which the log keeps the entries that a follower lacks
 
+NO_ROOM: Final = "this node keeps its old state, because the leader's snapshot does not fit on its disk"
 REFUSED: Final = "snapshots of hashicorp/raft refused"  # they came from a program other than go-cluster, or had the wrong form
 
 
@@ -123,6 +126,8 @@ class SnapshotManager:
         self._asking = False
         self._looked_at = (0, 0)  # last index and bytes at the latest check
         self._step_at: float | None = None
+        self._catching_up: dict[str, float] = {}  # {follower that got a snapshot: until when the log waits for it}
+        self._no_room = (0, "")  # the last entry of a snapshot that did not fit on the disk, and the warning
 
     def close(self) -> None:
         self._incoming.close()
@@ -131,7 +136,8 @@ class SnapshotManager:
     @property
     def waits_for(self) -> str:
         """See `RaftView`."""
-        return self._foreign.waits_for
+        index, warning = self._no_room
+        return warning if self.core.commit < index else self._foreign.waits_for
 
     def counters(self) -> dict[str, int]:
         return self._counts.snapshot()
@@ -143,6 +149,8 @@ class SnapshotManager:
         handle, request, content, problem = message
         now = time.monotonic()
         if content is None:
+            if problem.endswith(FREE_SPACE):
+                self._no_room = (request.last_index, f"{NO_ROOM}: {problem}")
             self.core.not_installed(handle, problem, now)
             return
         configuration = decode_configuration(request.configuration)
@@ -174,8 +182,11 @@ class SnapshotManager:
     def _installed(self, handle: ReplyHandle, mark: SnapshotMark, error: BaseException | None) -> None:
         now = time.monotonic()
         if error is None:
+            self._no_room = (0, "")
             self.core.installed(handle, mark, now)
             return
+        if isinstance(error, DiskFull):
+            self._no_room = (mark.index, f"{NO_ROOM}: {error}")
         self._notes.error("could not install a snapshot up to entry %d: %s", mark.index, error)
         self.core.not_installed(handle, str(error) if isinstance(error, CoterieError) else "the state machine failed to install it", now)
 
@@ -191,9 +202,15 @@ class SnapshotManager:
             where: Returns the current address of a peer, which may have moved.
         """
         for request in ready.snapshots:
+            self._catching_up[request.peer] = math.inf
             self._outgoing.send(request._replace(address=where(request.peer) or request.address), header)
 
     def sent(self, message: SnapshotSent) -> None:
+        peer, _, _, answer = message
+        if isinstance(answer, SnapshotResponse) and answer.success:
+            self._catching_up[peer] = time.monotonic() + CATCH_UP_PATIENCE
+        else:
+            self._catching_up.pop(peer, None)
         self.core.snapshot_sent(*message, time.monotonic())
 
     # -- compaction --------------------------------------------------------------------------------------------------------------
@@ -209,6 +226,7 @@ class SnapshotManager:
             return
         self._looked_at, self._look_at = (last, size), now + pause
         self._compaction.appended(last, size, now)
+        self._forget_caught_up()
         if self._asking or not self._compaction.wanted(self.core.commit):
             return
         asked = self._ask(MakeDurable())
@@ -236,13 +254,25 @@ class SnapshotManager:
         index = self._compaction.step()
         if index is None:
             self._step_at = None
-        elif self._outgoing.under_way:
+        elif self._outgoing.under_way or self._is_awaited(index):
             self._step_at = now + 1.0
         else:
             with contextlib.suppress(DiskFull):
                 self._remove_up_to(index)
             self._step_at = now + STEP_PAUSE
         return self._step_at
+
+    def _is_awaited(self, index: int) -> bool:
+        """Return whether a follower needs this entry to catch up after its snapshot."""
+        self._forget_caught_up()
+        return any(self.core.followers[peer].match < index for peer in self._catching_up)
+
+    def _forget_caught_up(self) -> None:
+        for peer, until in list(self._catching_up.items()):
+            progress = self.core.followers.get(peer)
+            gives_up = self._compaction.squeezed or until < time.monotonic()
+            if gives_up or progress is None or not progress.connected or self._compaction.keeps(progress.match + 1, self.core.commit):
+                del self._catching_up[peer]
 
     def make_room(self, serves_followers: bool) -> None:
         """Remove all unneeded entries, because a write found the disk full.

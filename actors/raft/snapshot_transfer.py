@@ -37,6 +37,7 @@ from coterie.transport.raft_snapshot import send_snapshot
 from coterie.transport.stream import hang_up
 from coterie.transport.tls import Tls
 
+FREE_SPACE: Final = "free space on the disk"
 MOST_INCOMING: Final = 2  # snapshots at the same time; there is a limit because any Raft server can send one
 SILENCE: Final = 10.0  # seconds without data after which another snapshot may replace this one
 DECISION_PATIENCE: Final = 10.0  # seconds to wait for the actor's decision
@@ -244,7 +245,7 @@ class Incoming:
             and size < shutil.disk_usage(self._directory or tempfile.gettempdir()).total
         )
         if size > room and not streams:
-            self._refuse(handle, transfer, f"it has {size} bytes, but the disk has space for {room}; free space on the disk")
+            self._refuse(handle, transfer, f"it has {size} bytes, but the disk has space for {room}; {FREE_SPACE}")
             return False
         self._evict_silent()
         with self._lock:
@@ -367,7 +368,7 @@ class Outgoing:
         asked = self._take(TakeSnapshot(request.peer, other_form))
         if asked is None:
             return 0, None
-        self._notes.info("creating a snapshot for %s", request.peer)  # on a busy leader, this takes longer than the transfer
+        self._notes.info("creating a snapshot for %s", request.peer)
         taken: RaftSnapshot = asked.get(timeout=TAKE_PATIENCE)
         with taken.content:
             at, configuration = self._log.configuration_before(taken.index + 1)

@@ -15,7 +15,7 @@ SECTIONS: Final = {
     "Look": ("status", "members", "topics", "tasks", "jobs", "locks", "cache", "events", "raft", "ui", "probe", "version"),
     "Use": ("publish", "subscribe", "map", "lock", "write", "read", "apply"),
     "Operate": ("secret", "run", "worker", "restart", "join", "leave", "transfer", "backup", "tls", "token", "completion"),
-    "Repair": ("dead-letters", "check", "restore", "recover"),
+    "Repair": ("dead-letters", "check", "compact", "restore", "recover"),
 }
 
 

@@ -1,4 +1,4 @@
-"""The commands for data directories: check, backup, restore and recover.
+"""The commands for data directories: check, compact, backup, restore and recover.
 
 `backup` writes, syncs and verifies a temporary file before it renames the file. So a backup with its final name is always complete.
 """
@@ -52,14 +52,14 @@ BUFFER_DIR: Final = flag(
 @contextlib.contextmanager
 def _as_command_errors() -> Iterator[None]:
     """Convert exceptions of the maintenance code to CommandError."""
-    from coterie.actors.errors import InvalidRequest, StorageError
+    from coterie.actors.errors import DiskFull, InvalidRequest, StorageError
     from coterie.proto.errors import WireError
 
     try:
         yield
     except InvalidRequest as error:
         raise CommandError(str(error)) from None
-    except (StorageError, WireError) as error:
+    except (DiskFull, StorageError, WireError) as error:
         raise CommandError(str(error), REFUSED) from None
 
 
@@ -132,6 +132,35 @@ def _backup_document(file: Path, content: IO[bytes], verified: Verified) -> Docu
         },
         "configuration": {"index": header.configuration_index, "servers": peers_document(header.configuration)},
     }
+
+
+# -- compact ----------------------------------------------------------------------------------------------------------------------
+
+
+@command("compact", "/var/lib/n1", "/var/lib/n1 --output json | jq .freed")
+@click.argument("data_dir", type=PATH, metavar="DATA_DIR")
+@BUFFER_DIR
+@OUTPUT
+def compact(data_dir: Path, repl_buffer_dir: Path | None, output: str | None) -> None:
+    """Give the unused space of a stopped node back to the file system.
+
+    A node reuses the space of deleted data, but its files never shrink. This command needs room for a copy of the remaining data.
+    You can interrupt it at any time.
+    """
+    from coterie.actors.maintenance.compact import compact
+
+    for finding in _check_directory(data_dir, repl_buffer_dir)["findings"]:
+        if finding["damage"]:
+            what = f"{finding['where']}: {finding['what']}"
+            raise CommandError(f"{data_dir} is damaged, and nothing was changed: {what}. Run coterie check for details", REFUSED)
+    with _as_command_errors():
+        files = compact(data_dir, repl_buffer_dir)
+    if as_table(output):
+        for file in files:
+            print_line(f"{file.path}: from {file.before / 2**20:.1f} to {file.after / 2**20:.1f} MiB")
+    else:
+        freed = sum(file.before - file.after for file in files)
+        print_json({"path": str(data_dir), "freed": freed, "files": [file._asdict() for file in files]})
 
 
 # -- backup -----------------------------------------------------------------------------------------------------------------------
@@ -473,4 +502,4 @@ def _only_server(data_dir: Path, buffer_dir: Path | None) -> Configuration:
     return _single_server(server.id, server.address)
 
 
-COMMANDS: Final = (check, backup, restore, recover)
+COMMANDS: Final = (check, compact, backup, restore, recover)

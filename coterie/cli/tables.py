@@ -536,6 +536,8 @@ def _buffer_facts(buffer: Document | None) -> list[tuple[str, object]]:
     for name, key in (("state", "state"), ("maps, locks, jobs", "shared_state")):
         if state := buffer.get(key):
             rows.append((name, f"up to command {state['command']}, {state['blocks']} blocks, {_size(state['bytes'])}"))
+    if buffer.get("rows"):
+        rows.append(("tables", f"{buffer['rows']} rows, {_size(buffer['row_bytes'])}"))
     if buffer["results"]:
         rows.append(("sessions", f"{buffer['results']} rows"))
     return rows

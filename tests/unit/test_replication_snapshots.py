@@ -140,7 +140,7 @@ def test_restored_buffer_accepts_writes_and_can_be_reopened(tmp_path: Path) -> N
 def test_dump_is_not_affected_by_concurrent_writes(tmp_path: Path) -> None:
     buffer = LmdbBuffer.open(tmp_path / "b", ME)
     full(buffer)
-    with buffer.frozen() as (state, batches, _):
+    with buffer.frozen() as (state, batches, *_):
         reading = iter(batches)
         first = next(reading)
         buffer.write(BufferWrite([batch("a", 13, 3, 11)], {}, {}, (11, 3), (), (), None, [("a", 13)]))
@@ -157,7 +157,7 @@ def test_dump_aborts_when_the_buffer_must_grow_or_close(tmp_path: Path) -> None:
     reading, given_way = threading.Event(), []
 
     def read(until: threading.Event) -> None:
-        with buffer.frozen() as (_, batches, _blocks):
+        with buffer.frozen() as (_, batches, _blocks, _rows):
             reading.set()
             until.wait(10)
             try:
