@@ -27,15 +27,16 @@ from coterie.actors.runtime.durations import Duration, seconds
 from coterie.actors.service.link import Link
 from coterie.actors.service.payloads import decoder, encoder
 from coterie.actors.state import commands
+from coterie.actors.state.limits import UNLIMITED
 from coterie.actors.state.messages import StateRead, request
-from coterie.actors.state.stores.commands import MAX_STORED, AddPart, DeleteStored, ExpectParts, PutStored
+from coterie.actors.state.stores.commands import AddPart, DeleteStored, ExpectParts, PutStored
 from coterie.proto.packing import pack
 
 __all__ = ["Group", "OpenGroup", "Store", "StoreWatch"]
 
 T = TypeVar("T")
 
-MAX_BUDGET: Final = MAX_STORED // 2  # values and open groups may each take the budget
+MAX_BUDGET: Final = UNLIMITED // 2  # values and open groups may each take the budget
 KEYS_AT_ONCE: Final = 200  # in one request, so that one new value costs the same however many keys a caller waits for
 LONGEST_WAIT: Final = 5.0  # seconds that the node holds one request
 LEADER_PATIENCE: Final = 2.0  # seconds that a read may take besides

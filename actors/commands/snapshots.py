@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from coterie.actors.buffer.contract import NewState, ReplicationBuffer, StateHead
 from coterie.actors.buffer.messages import KeepState
+from coterie.actors.buffer.storage import Storage
 from coterie.actors.commands.sessions import Row, Sessions, StateSessions
 from coterie.actors.errors import DiskFull, StorageError, describe
 from coterie.actors.handler import StateFile
@@ -71,8 +72,13 @@ class Snapshots:
             every = min(max(every, self._head.size // COMMAND_BYTES), LONGEST_WAIT * every)
         if self.storing or commands <= 0 or (commands < every and self._bytes < self._most_bytes):
             return False
-        self._tried, self._bytes = position, 0
+        self.begun(position)
         return True
+
+    def begun(self, position: int) -> None:
+        """Count the commands for the next snapshot from `position` on."""
+        self._tried = position
+        self._bytes = 0
 
     def saves_commands(self, position: int) -> bool:
         """Return whether restoring is cheaper than applying commands after `position`."""
@@ -86,11 +92,13 @@ class Snapshots:
         self.error = f"{method} fails, so all commands after number {self.index} are kept: {describe(error)}"
         return self.error
 
-    def store(self, writer: Ref[KeepState], head: StateHead, file: StateFile) -> LightFuture:
-        """Replace the snapshot, and close the file. Pass the outcome to `stored`."""
+    def store(self, writer: Ref[KeepState], head: StateHead, file: StateFile, storage: Storage | None = None) -> LightFuture:
+        """Replace the snapshot, and close its parts. Pass the outcome to `stored`."""
         self.storing = True
-        stored: LightFuture = writer.ask(KeepState(NewState(head, file), self._channel), block=False)
+        stored: LightFuture = writer.ask(KeepState(NewState(head, file, storage), self._channel), block=False)
         stored.on_done(file.close)
+        if storage is not None:
+            stored.on_done(storage.close)
         return stored
 
     def stored(self, error: BaseException | None) -> None:

@@ -161,6 +161,8 @@ class Config:
         trailing_bytes: Bytes of applied entries that the Raft log keeps. The log drops entries when any of the limits is exceeded.
         trailing_age: Age above which the Raft log drops applied entries, counted from when this process received them. 0: no limit.
         cache_size: Bytes that all caches together may use in the leader's memory. Above that, the least recently used keys go.
+        backlog_size: Bytes that all tasks and messages that wait or run may have on each node's disk. Above that, new ones are refused.
+            The leader's value applies.
         metric_topics: Number of topics with their own metric series. The metrics show all others together as `(other topics)`.
         take_over_from_go: If publishes wait because a go-cluster node leads, start an election, at most every 5 s. Off: publishes wait
             until a coterie node is elected.
@@ -261,6 +263,7 @@ class Config:
     trailing_age: float = attrs.field(default=0.0, converter=fields.duration)
 
     cache_size: int = attrs.field(default=128 << 20, validator=fields.size(2 << 20, 1 << 40), converter=fields.to_size)
+    backlog_size: int = attrs.field(default=2 << 30, validator=fields.size(1 << 20, 1 << 50), converter=fields.to_size)
     metric_topics: int = attrs.field(default=256, validator=fields.integer(1, 1 << 20), converter=fields.to_integer)
 
     take_over_from_go: bool = attrs.field(default=True, validator=fields.flag, converter=fields.to_flag)

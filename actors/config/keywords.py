@@ -88,6 +88,7 @@ class ConfigKeywords(TypedDict, total=False):
     trailing_bytes: object
     trailing_age: object
     cache_size: object
+    backlog_size: object
     metric_topics: object
     take_over_from_go: object
     heartbeat_timeout: object

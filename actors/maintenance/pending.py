@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from coterie.actors.buffer.contract import ReplicationBuffer
 from coterie.actors.buffer.reader import Reader, refuse_gap
-from coterie.actors.commands.snapshots import Snapshots
+from coterie.actors.state.commits import stored_state
 from coterie.actors.state.jobs import schedules
 from coterie.actors.state.jobs.table import RUNNING, JobRecord
 from coterie.actors.state.state import SharedState
@@ -50,9 +50,10 @@ def pending_work(buffer: ReplicationBuffer, entries: Iterable[LogEntry], now: in
         now: Milliseconds since the epoch.
     """
     try:
-        state = _replayed(buffer, entries)
+        state = replayed(buffer, entries)
     except Exception as error:  # noqa: BLE001 - the list is only advice, and must never prevent a restore
         return Pending([], {}, str(error))
+    state.tables.close()
     runs = [run for _, job in sorted(state.jobs.items()) for run in _pending_runs(job, now)]
     counts = {name: {each: queue.counts[each] for each in ("running", "waiting", "delayed")} for name, queue in state.tasks.queues.items()}
     return Pending(runs, {name: counts[name] for name in sorted(counts) if any(counts[name].values())})
@@ -66,9 +67,9 @@ def _pending_runs(job: JobRecord, now: int) -> Iterator[PendingRun]:
         yield PendingRun(job.name, datetime.fromtimestamp(missed / 1000, UTC), "missed")
 
 
-def _replayed(buffer: ReplicationBuffer, entries: Iterable[LogEntry]) -> SharedState:
-    applied, sessions, chunks = Snapshots(buffer, STATE_TOPIC, 0, 0).read()
-    state = SharedState.restored(chunks)
+def replayed(buffer: ReplicationBuffer, entries: Iterable[LogEntry]) -> SharedState:
+    """Return the state after these entries. The caller must close its tables."""
+    applied, state, sessions = stored_state(buffer)
     for index, record in enumerate(_commands(buffer, applied + 1, entries), applied + 1):
         try:
             command = decode_command(record)

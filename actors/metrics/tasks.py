@@ -14,7 +14,6 @@ from prometheus_client.registry import Collector
 
 from coterie.actors.messages import TaskQueueStatus
 from coterie.actors.metrics.views import counter_family, gauge_family
-from coterie.actors.state.tasks.commands import MAX_OPEN_BYTES
 from coterie.actors.state.tasks.reports import TaskReport
 
 MOST_NAMES: Final = 256  # names of tasks that have their own series
@@ -51,7 +50,7 @@ class TaskMetrics(Collector):
         yield from _counters({label: sum((Counter(report.totals[each.name]) for each in groups[label]), Counter()) for label in groups})
         yield from _queues(report)
         yield GaugeMetricFamily("coterie_tasks_bytes", "Size of the tasks that wait or run, as their limit counts it", report.open_bytes)
-        yield GaugeMetricFamily("coterie_tasks_limit_bytes", "Limit for all tasks that wait or run", MAX_OPEN_BYTES)
+        yield GaugeMetricFamily("coterie_tasks_limit_bytes", "Limit for all tasks that wait or run", report.limit_bytes)
         yield GaugeMetricFamily("coterie_lock_oldest_seconds", "Longest time for which a lock has had its holder", report.oldest_lock)
 
 

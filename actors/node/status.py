@@ -29,8 +29,8 @@ from coterie.actors.raft.messages import GetRaftView, RaftView, ServerView
 from coterie.actors.replication.messages import GetReplicationView, ReplicationView
 from coterie.actors.replication.publish_queue import check_timeout
 from coterie.actors.runtime import LightFuture, WhenDone, gather
-from coterie.actors.state.commands import MAX_TOTAL
 from coterie.actors.state.jobs.reports import job_warnings
+from coterie.actors.state.limits import SetLimits
 from coterie.actors.state.messages import GetJobs, GetTasks
 from coterie.actors.state.tasks.reports import TaskReport
 from coterie.actors.tracing import TRACING
@@ -404,12 +404,13 @@ class StatusReporter:
     def _check_maps(self) -> None:
         """Measure the maps. All nodes have the same, so only the leader warns."""
         size = self._components.replication.maps_bytes()
-        self._components.metrics.maps(size, MAX_TOTAL)
+        limit = SetLimits().map_bytes
+        self._components.metrics.maps(size, limit)
         text = (
-            f"the maps are {100 * size // MAX_TOTAL} % full: they have {size:,} of {MAX_TOTAL:,} bytes, and writes beyond that are refused; "
+            f"the maps are {100 * size // limit} % full: they have {size:,} of {limit:,} bytes, and writes beyond that are refused; "
             "delete keys, give them a ttl, or store large values elsewhere"
         )
-        self.problems.set("maps_nearly_full", text if self._observed.topology.leads and size >= MAPS_NEARLY_FULL * MAX_TOTAL else "")
+        self.problems.set("maps_nearly_full", text if self._observed.topology.leads and size >= MAPS_NEARLY_FULL * limit else "")
 
     def _own_warnings(self) -> tuple[str, ...]:
         now = time.monotonic()

@@ -1,7 +1,7 @@
 """The actor of the shared state: feeds a `StateCore`, and keeps its snapshots.
 
 New commands come from the publisher. Older ones come from the buffer, or from a snapshot if the buffer no longer has them.
-Other threads write and load snapshots, so that leases never wait for them.
+Other threads write and load snapshots and commits, so that leases never wait for them.
 """
 
 from __future__ import annotations
@@ -21,20 +21,22 @@ import attrs
 from coterie.actors.buffer.contract import Gap, ReplicationBuffer, StateHead
 from coterie.actors.buffer.messages import CommandsDone, KeepState, NewBatch, Stored
 from coterie.actors.buffer.reader import Reader, refuse_gap
-from coterie.actors.commands.sessions import Sessions
+from coterie.actors.buffer.storage import Storage
 from coterie.actors.commands.snapshots import FETCH_PAUSE, FetchState, Replaced, Snapshots
 from coterie.actors.errors import CoterieError, StorageError, describe
 from coterie.actors.handler import AwaitCommands, StateFile
 from coterie.actors.replication.messages import NewBatches, ProposeCommands, Restored
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref, clock, presence, run_in_thread
 from coterie.actors.runtime.futures import succeeded
+from coterie.actors.state.commits import COMMIT_WEIGHT, PAUSE_WEIGHT, REFUSE_WEIGHT, RETRY_SHARE, Commit, stored_state
 from coterie.actors.state.core import StateCore, StateCoreMessage
+from coterie.actors.state.limits import SetLimits
 from coterie.actors.state.messages import ProcessEnded, RenewLease, StoreState
 from coterie.actors.state.ports import Ports
-from coterie.actors.state.state import SharedState
 from coterie.actors.tracing import Traced
 from coterie.proto.command import ORIGIN_BYTES, STATE_TOPIC, UnknownCommand
 from coterie.proto.command_state import chunk_blocks
+from coterie.proto.record_batch import TABLES
 
 MAX_COMMANDS: Final = 512  # to apply before the actor handles its inbox again
 FEW: Final = 16  # commands that the publisher's thread may apply itself, since a thread switch takes longer
@@ -63,6 +65,7 @@ class StateSettings:
     snapshot_every: int
     snapshot_bytes: int
     report_every: int
+    limits: SetLimits = attrs.field(factory=SetLimits)
 
 
 @attrs.frozen(kw_only=True)
@@ -115,8 +118,9 @@ class StateActor(Actor[StateMessage]):
             can_store=others.can_store,
             has_ended=partial(presence.has_ended, settings.directory),
             has_begun=partial(presence.has_begun, settings.directory),
+            may_block=lambda: self.may_block,
         )
-        self.core = StateCore(node, os.urandom(ORIGIN_BYTES), settings.timeout, ports)
+        self.core = StateCore(node, os.urandom(ORIGIN_BYTES), settings.timeout, ports, settings.limits)
         self._progress = self.core.progress
         self._progress.stored = stored
         self._snapshots = Snapshots(others.buffer, STATE_TOPIC, settings.snapshot_every, settings.snapshot_bytes)
@@ -125,6 +129,8 @@ class StateActor(Actor[StateMessage]):
         self._log_index = 0  # the Raft index of the last applied command
         self._unstored = False  # whether the next command is neither in memory nor in the buffer yet
         self._busy = False  # loading or fetching a snapshot
+        self._committing = False
+        self._commit_after = -math.inf  # the end of the pause after a failed one
         self._missing = 0  # the last command that the buffer has removed too early
         self._awaited: list[tuple[int, LightFuture]] = []  # (command, reply) of each `AwaitCommands`
         self._to_store: list[tuple[int, LightFuture]] = []  # the same of each `StoreState`
@@ -147,6 +153,7 @@ class StateActor(Actor[StateMessage]):
         self.core.stop()
         self._answer_awaited()
         self._report()
+        self.core.state.tables.release()
 
     def on_receive(self, message: StateMessage) -> object:
         if isinstance(message, NewBatches):
@@ -196,6 +203,9 @@ class StateActor(Actor[StateMessage]):
         if self._can_apply:
             self._apply_next()
         self.core.flush(self.may_block)
+        self.core.state.tables.release()
+        if (commit_at := self._commit_at) < self._report_at:
+            self._report_at = commit_at
         if self._awaited:
             self._answer_awaited()
         if self._can_apply and not self.may_block:
@@ -230,6 +240,10 @@ class StateActor(Actor[StateMessage]):
     @property
     def _can_apply(self) -> bool:
         progress = self._progress
+        tables = self.core.state.tables
+        # The first commit takes long, and so may one after a failure. Leases must not wait for those.
+        if self._committing and tables.weight > PAUSE_WEIGHT and tables.storage is not None and not self._snapshots.error:
+            return False
         return progress.applied < progress.stored and not (self._busy or self._unstored or self._missing) and progress.error is None
 
     def _apply_next(self) -> None:
@@ -243,10 +257,12 @@ class StateActor(Actor[StateMessage]):
             elif batches and batches[0].first_seq <= progress.applied + 1:
                 batch = batches[0]
                 skip = progress.applied + 1 - batch.first_seq
-                self._snapshots.applied(0 if skip else batch.size)
-                self._log_index = batch.index
                 self.core.apply(batch.records[skip : skip + MAX_COMMANDS])
                 self._report_soon()
+                if progress.applied < batch.first_seq + skip:  # the next command needs the actor's own thread, or an upgrade
+                    break
+                self._snapshots.applied(0 if skip else batch.size)
+                self._log_index = batch.index
             elif self.may_block:
                 self._read_buffer()
             else:
@@ -292,13 +308,52 @@ class StateActor(Actor[StateMessage]):
         if kept != self._kept and not self._busy:
             self._kept = kept
             self._others.writer.send(CommandsDone(STATE_TOPIC, applied + 1, kept[1], {}, False))
-        warnings = tuple(filter(None, (str(progress.error or ""), self._snapshots.error)))
+        warnings = tuple(filter(None, (*self.core.warnings(), self._snapshots.error)))
         self._others.report(applied, applied if progress.error is None else progress.stored, warnings, dict(self.core.counters))
         able = progress.error is None and not self.actor_stopped.happened
         self._answer_to_store(failed=not able or bool(self._missing))
         wanted = not self._snapshots.storing and any(command <= applied for command, _ in self._to_store)
-        if not self._busy and able and (self._snapshots.due(applied) or wanted):
-            self._take_snapshot()
+        if self._busy or not able or self._committing:
+            return
+        if self.core.state.format < TABLES:
+            if self._snapshots.due(applied) or wanted:
+                self._take_snapshot()
+        elif wanted or self._commit_at <= clock.now() or (self._commit_after <= clock.now() and self._snapshots.due(applied)):
+            self._begin_commit()
+
+    # -- commits, from format 8 on ----------------------------------------------------------------------------------------------
+
+    @property
+    def _commit_at(self) -> float:
+        """When the tables need a commit. Many commands and a backup cause one too."""
+        state = self.core.state
+        if state.format < TABLES or self._committing or self._busy or self._snapshots.storing or self._progress.error is not None:
+            return math.inf
+        storage = state.tables.storage
+        if storage is not None and storage.current and state.tables.weight < COMMIT_WEIGHT and not self._snapshots.error:
+            return math.inf
+        return self._commit_after
+
+    def _begin_commit(self) -> None:
+        commit = Commit(self.core, self._log_index)
+        self._committing = True
+        self._snapshots.begun(self._progress.applied)
+        written = run_in_thread(f"{self.node}/state-bulk", partial(commit.write, self._others.buffer, self._others.writer))
+        self.when_done(written, partial(self._committed, clock.now()))
+
+    def _committed(self, began: float, written: LightFuture) -> None:
+        state = self.core.state
+        self._committing = False
+        state.end_commit(written.get() if written.error is None else None)
+        if written.error is None:
+            self._snapshots.error = ""
+        else:
+            self._commit_after = clock.now() + max(1.0, RETRY_SHARE * (clock.now() - began))
+            if not self._snapshots.error:
+                self.log.error("storing tasks and stores fails, so their changes stay in memory: %s", describe(written.error))
+            self._snapshots.failed("storing tasks and stores", written.error)
+        self.core.uncommitted = self._snapshots.error if state.tables.weight > REFUSE_WEIGHT else ""
+        self._after_storing(failed=written.error is not None)
 
     # -- snapshots --------------------------------------------------------------------------------------------------------------
 
@@ -326,36 +381,42 @@ class StateActor(Actor[StateMessage]):
         self._answer_to_store(failed=True)
         self._report_soon()
 
-    def _store(self, head: StateHead, file: StateFile) -> None:
-        self.when_done(self._snapshots.store(self._others.writer, head, file), self._snapshot_stored)
+    def _store(self, head: StateHead, file: StateFile, storage: Storage | None = None) -> None:
+        self.when_done(self._snapshots.store(self._others.writer, head, file, storage), self._snapshot_stored)
 
     def _snapshot_stored(self, stored: LightFuture) -> None:
         self._snapshots.stored(stored.error)
+        self._after_storing(failed=stored.error is not None)
+
+    def _after_storing(self, failed: bool) -> None:
         self._snapshots.refresh()
-        self._answer_to_store(failed=stored.error is not None)
+        self._answer_to_store(failed)
         self._use_snapshot()
         self._report_soon()
 
     def _use_snapshot(self) -> None:
         """Load the stored snapshot if it replaces missing commands, or many that wait."""
         snapshots = self._snapshots
-        if not self._busy and (0 < self._missing <= snapshots.index or snapshots.saves_commands(self._progress.applied)):
+        if self._busy or self._committing:
+            return
+        replaces_tables = self.core.state.format >= TABLES and snapshots.index > self._progress.applied  # no commit could follow it
+        if replaces_tables or 0 < self._missing <= snapshots.index or snapshots.saves_commands(self._progress.applied):
             self._load()
 
     def _load(self) -> None:
         self._busy = True
-        self.when_done(run_in_thread(f"{self.node}/state-bulk", self._read_snapshot), self._loaded)
-
-    def _read_snapshot(self) -> tuple[int, SharedState, Sessions]:
-        index, sessions, chunks = self._snapshots.read()
-        return index, SharedState.restored(chunks), sessions
+        self.when_done(run_in_thread(f"{self.node}/state-bulk", partial(stored_state, self._others.buffer)), self._loaded)
 
     def _loaded(self, loaded: LightFuture) -> None:
         self._busy = False
         self._report_soon()
         if loaded.error is None:
             self._missing, self._fetch_at, self._unstored = 0, math.inf, False
+            replaced = self.core.state
             self.core.restore(*loaded.get())
+            replaced.tables.close()
+            self._snapshots.refresh()
+            self._use_snapshot()  # another one may have arrived meanwhile
         elif isinstance(loaded.error, Replaced):
             self._snapshots.refresh()
             self._load()
@@ -369,12 +430,12 @@ class StateActor(Actor[StateMessage]):
         self._missing = last
         self._snapshots.refresh()
         self._use_snapshot()
-        if not self._busy:
+        if not self._busy and self._snapshots.index < last:
             fetch = self._others.fetch_state
             self.when_done(fetch(last) if fetch is not None else succeeded(), self._fetched)
 
     def _fetched(self, fetched: LightFuture) -> None:
-        found: tuple[StateHead, StateFile] | None = fetched.get() if fetched.error is None else None
+        found: tuple[StateHead, StateFile, Storage | None] | None = fetched.get() if fetched.error is None else None
         if found is not None:
             self._store(*found)
         if not self._missing:

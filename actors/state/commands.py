@@ -22,7 +22,8 @@ from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime.durations import LONGEST
 from coterie.actors.state.earlier.format5 import FIELDS_IN_5, needs_upgrade
 from coterie.actors.state.jobs.commands import CHANGES, JOB_OPS, JobCommand
-from coterie.actors.state.stores.commands import MAX_CONTENT, MAX_PARTS, MAX_STORED, STORE_OPS, StoreCommand
+from coterie.actors.state.limits import UNLIMITED, SetLimits
+from coterie.actors.state.stores.commands import MAX_CONTENT, MAX_PARTS, STORE_OPS, StoreCommand
 from coterie.actors.state.tasks.commands import (
     ACTIONS,
     CAUSES,
@@ -52,11 +53,7 @@ VERSIONS: Final = {5: FORMAT, 6: 2, 7: 3}  # {the format of the log that a comma
 # These limits are part of the protocol, since nodes with other limits would give other results.
 MAX_KEY: Final = 1024  # bytes of a key in UTF-8
 MAX_VALUE: Final = 1 << 20  # bytes of a value
-MAX_TOTAL: Final = 64 << 20  # bytes in all maps; each key also counts `KEY_OVERHEAD`
-KEY_OVERHEAD: Final = 128
-MAX_LOCKS: Final = 10_000  # locks that have a holder
-MAX_PLACES: Final = 100_000  # processes that hold a lock or wait for one
-MAX_JOBS: Final = 1000
+KEY_OVERHEAD: Final = 128  # bytes that each key counts besides its name and value
 MAX_TEXT: Final = 1000  # characters of the text about a run
 REVISION_GAP: Final = 1_000_000_000  # revisions that `SkipRevisions` skips
 
@@ -335,6 +332,7 @@ Command = (
     | ExpireLeases
     | SkipRevisions
     | SkipTo
+    | SetLimits
     | TaskCommand
     | JobCommand
     | StoreCommand
@@ -357,6 +355,7 @@ OPS: Final[dict[str, type[Any]]] = {
     "expire_leases": ExpireLeases,
     "skip_revisions": SkipRevisions,
     "skip_to": SkipTo,
+    "set_limits": SetLimits,
     **TASK_OPS,
     **JOB_OPS,
     **STORE_OPS,
@@ -366,9 +365,9 @@ GATED: Final = frozenset({*TASK_OPS, *(op for op, kind in OPS.items() if kind in
 _NAMES: Final = {kind: op for op, kind in OPS.items()}
 _APPENDED: Final = {kind: tuple(kind._field_defaults[name] for name in kind._fields[first:]) for kind, first in FIELDS_IN_5.items()}
 ACQUIRING: Final = frozenset({"acquire", "register_job", "claim", "work"})  # a node that can't apply the log refuses these
-_ADDING: Final = frozenset({"put", "enqueue", "put_stored", "expect_parts", "add_part"})
-GROWING: Final = ACQUIRING | _ADDING  # all other commands free or maintain, and get into the log despite full queues and disks
-WINDOWED: Final = _ADDING | {"delete", "delete_stored"}  # these stay in order, and wait if many are under way
+ADDING: Final = frozenset({"put", "enqueue", "put_stored", "expect_parts", "add_part"})
+GROWING: Final = ACQUIRING | ADDING  # all other commands free or maintain, and get into the log despite full queues and disks
+WINDOWED: Final = ADDING | {"delete", "delete_stored"}  # these stay in order, and wait if many are under way
 
 
 class _Result(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -504,7 +503,7 @@ def decode(op: str, data: bytes, form: int = 7) -> Command:
             if isinstance(version, int) and version > newest:
                 raise UnknownCommand(f"shared state: format {version} of {op!r}; this version knows {newest}")
             raise ValueError(f"it has the format {version!r:.40}")
-        if version > VERSIONS[form]:
+        if version > VERSIONS.get(form, newest):
             raise ValueError(f"it needs format {version + 4} of the log, which has not begun")
         command: Command = of_row(kind, values[: FIELDS_IN_5.get(kind)] if form == 5 else values)
     except (ValueError, TypeError, msgpack.UnpackException) as error:
@@ -615,8 +614,8 @@ def _check_content(name: str, value: Any) -> None:
 def _check_for_store(name: str, value: Any) -> None:
     if name == "content" and len(value) > MAX_CONTENT:
         raise InvalidRequest(f"the value has {len(value)} bytes; a store takes up to {MAX_CONTENT} bytes per key or part")
-    if name == "budget" and not 0 < value <= MAX_STORED:
-        raise InvalidRequest(f"budget must be from 1 to {MAX_STORED} bytes, got {value}")
+    if name == "budget" and not 0 < value <= UNLIMITED:
+        raise InvalidRequest(f"budget must be from 1 to {UNLIMITED} bytes, got {value}")
     if name == "parts" and not 0 <= value <= MAX_PARTS:
         raise InvalidRequest(f"parts must be from 0 to {MAX_PARTS}, got {value}")
     if name == "reason" and len(utf8(name, value)) > MAX_KEY:

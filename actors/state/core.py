@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from functools import partial
 from typing import Final
 
@@ -30,18 +30,21 @@ from coterie.actors.errors import (
     InvalidRequest,
     NoQuorum,
     Overloaded,
+    StorageError,
     describe,
 )
 from coterie.actors.replication.messages import Topology
 from coterie.actors.replication.publish_queue import check_command, check_data, check_timeout
 from coterie.actors.runtime import LightFuture
+from coterie.actors.runtime.futures import succeeded
 from coterie.actors.state import queries
 from coterie.actors.state.clients import Clients
-from coterie.actors.state.commands import ACQUIRING, GATED, GROWING, WINDOWED, Command, decode, encode, format_needed
+from coterie.actors.state.commands import ACQUIRING, ADDING, GATED, GROWING, WINDOWED, Command, decode, encode, format_needed
 from coterie.actors.state.formats import TaskFormat
 from coterie.actors.state.jobs import reports as job_reports
 from coterie.actors.state.jobs.commands import JOB_OPS
 from coterie.actors.state.leading import DELAY, Leading
+from coterie.actors.state.limits import SetLimits
 from coterie.actors.state.locks import LockGranted
 from coterie.actors.state.messages import (
     AppliedBatch,
@@ -66,6 +69,7 @@ from coterie.actors.state.ports import Ports
 from coterie.actors.state.processes import Processes
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.stores import node as store_node
+from coterie.actors.state.stores.commands import STORE_OPS
 from coterie.actors.state.tasks import reports as task_reports
 from coterie.actors.state.tasks.commands import LEAVING, TASK_OPS, Work
 from coterie.actors.state.tasks.node import TaskNode
@@ -77,6 +81,8 @@ from coterie.proto.record_batch import RULES, Record
 PROPOSAL_TIMEOUT: Final = 5.0  # seconds for the node's own commands; it proposes them again if they have had no effect
 MAX_BULK_READS: Final = 1024  # reads of whole maps that may wait for the thread that answers them
 NEWER_OPS: Final = frozenset({*TASK_OPS, *JOB_OPS})  # of format 5
+TABLE_OPS: Final = frozenset({*TASK_OPS, *STORE_OPS, "end_process", "expire_leases"})  # the commands that may read the disk
+TABLE_READS: Final = queries.OF_TABLES.union(store_node.QUERIES)
 CONSISTENCIES: Final = ("linearizable", "lease", "local")  # a read for `lease` gets the stronger guarantee
 CHANNEL: Final = Channel(
     topic=STATE_TOPIC,
@@ -99,14 +105,16 @@ class StateCore:
     Args:
         origin: Random bytes that mark the commands of this start of the node.
         timeout: Seconds for requests that set none.
+        limits: Those that this node sets when it leads. None: the defaults.
     """
 
-    def __init__(self, node: str, origin: bytes, timeout: float, ports: Ports) -> None:
+    def __init__(self, node: str, origin: bytes, timeout: float, ports: Ports, limits: SetLimits | None = None) -> None:
         self._node, self._origin, self._timeout, self._ports = node, origin, timeout, ports
         self.state = SharedState()
         self.sessions: Sessions = StateSessions()
         self.progress = CommandProgress(ports.now())
         self.counters = {"commands_failed": 0, "commands_repeated": 0, "commands_expired": 0, "commands_malformed": 0}
+        self.uncommitted = ""  # why too many changes wait for a commit. Until it succeeds, the node refuses new work
         self._has_leader = self._leads = False
         self._reads = CurrentReads(CHANNEL, ports, self.progress)
         self._proposals = Proposals(origin, timeout, ports.propose, self._reads, lambda: self.sessions)
@@ -115,7 +123,7 @@ class StateCore:
         self._leading = Leading(self.state, ports, self._propose)
         self._watches = StateWatches(node, self.state, ports, self.progress)
         self._tasks = TaskNode(node, self.state, ports, self._propose, self._processes.is_attached)
-        self._format = TaskFormat(node, self.state, ports, self._propose, self._admit)
+        self._format = TaskFormat(node, self.state, ports, self._propose, self._admit, limits or SetLimits())
         self._stores = store_node.StoreNode(self.state, ports)
         self._bulk_reads: deque[tuple[StateRead, LightFuture]] = deque()  # the first one is being answered
 
@@ -180,7 +188,7 @@ class StateCore:
     @property
     def wake_at(self) -> float:
         parts = self._proposals, self._reads, self._processes, self._clients, self._leading, self._watches, self._tasks, self._format
-        return min(self._stores.wake_at, *[part.wake_at for part in parts])
+        return min(self._stores.wake_at, self._tasks.list_at, *[part.wake_at for part in parts])
 
     def wake(self) -> None:
         """Do the timed work. Call `flush` next."""
@@ -193,12 +201,18 @@ class StateCore:
             self._format.check(now)
         if now >= self._tasks.wake_at:
             self._tasks.check(now)
+        if now >= self._tasks.list_at:
+            self._tasks.continue_listing()
         if now >= self._stores.wake_at:
             self._stores.check(now)
         if now >= self._processes.wake_at:
             self._processes.check(now, not self._processes.settled and self.progress.replaying(now))
         if now >= self._clients.wake_at:
             self._clients.check(now)
+
+    def warnings(self) -> tuple[str, ...]:
+        """Return the warnings about this node alone."""
+        return tuple(filter(None, (str(self.progress.error or ""), self._format.warning())))
 
     def stop(self) -> None:
         self._proposals.fail_all(Indeterminate("the node stopped before the outcome was known"))
@@ -232,6 +246,8 @@ class StateCore:
                 raise HandlerFailed(f"{message.op}: the change was not applied, because {self.progress.error}")
             if not request.ops.isdisjoint(ACQUIRING):
                 self._check_able_to_own()
+            if self.uncommitted and not request.ops.isdisjoint(ADDING):
+                raise Overloaded(f"{self._node} takes no new work, and nothing was changed: {self.uncommitted}")
         self._proposals.add(request)
 
     def _check_able_to_own(self) -> None:
@@ -259,15 +275,23 @@ class StateCore:
     def apply(self, records: Iterable[Record]) -> None:
         """Apply the committed records that follow `progress.applied`.
 
-        Stops before a record that needs a later version, and sets `progress.error`.
+        Stops before a record that needs a later version, and sets `progress.error`. In a thread that may not block, it also stops
+        before a record that may read the disk.
+
+        Raises:
+            StorageError: The state is no longer valid.
         """
         state, index, version = self.state, self.progress.applied, self.state.ownership.version
+        postponed = () if self._may_read else TABLE_OPS
         try:
             for record in records:
-                self._apply(index + 1, record if record.__class__ is bytes else record[0])
+                if not self._apply(index + 1, record if record.__class__ is bytes else record[0], postponed):
+                    break
                 index += 1
         except UnknownCommand as error:
             self.fail(f"command {index + 1} needs a later version of coterie ({error}); upgrade this node")
+        if postponed and index == self.progress.applied:
+            return
         now = self._ports.now()
         self.progress.advance(index, now)
         self._leading.applied(state.changes, now)
@@ -282,14 +306,22 @@ class StateCore:
             if self._clients:
                 self._clients.wake_at = min(self._clients.wake_at, now + DELAY)
 
-    def _apply(self, index: int, record: bytes) -> None:
+    @property
+    def _may_read(self) -> bool:
+        """Whether the current thread may read tables."""
+        return self.state.tables.storage is None or self._ports.may_block()
+
+    def _apply(self, index: int, record: bytes, postponed: Container[str]) -> bool:
+        """Apply a record. Returns False instead if its `op` is `postponed`."""
         try:
             command = decode_command(record)
         except UnknownCommand:
             raise
         except WireError:
             self.counters["commands_malformed"] += 1
-            return
+            return True
+        if command.op in postponed:
+            return False
         own, row = command.origin == self._origin, None
         if command.session is not None:
             verdict = self.sessions.decide(index, command.session, command.number)
@@ -298,7 +330,7 @@ class StateCore:
                 self.counters["commands_repeated" if verdict.again else "commands_expired"] += 1
                 if own:
                     self._proposals.applied(command.ticket, outcome_again(command, row))
-                return
+                return True
         changes = self.state.changes
         before, result = len(changes), self._result(index, command.op, command.data)
         if row is not None:
@@ -309,11 +341,12 @@ class StateCore:
             waits = self._proposals.applied(command.ticket, outcome_of(index, result))
             if waits and command.op == "acquire" and len(changes) > before and isinstance(changes[-1], LockGranted):
                 changes.pop()  # the answer has the grant
+        return True
 
     def _result(self, index: int, op: str, data: bytes) -> Result:
         try:
             return True, self.state.apply(index, op, data)
-        except UnknownCommand:
+        except (UnknownCommand, StorageError):  # other nodes have applied it
             raise
         except Exception as error:
             self._ports.log.exception("command %d (%s) failed on every node; please report this", index, op)
@@ -325,6 +358,7 @@ class StateCore:
         """Continue with a snapshot as of the command `index`."""
         self.state = self._processes.state = self._clients.state = self._format.state = state
         self.sessions, self.progress.error = sessions, None
+        self.uncommitted = ""
         self.progress.advance(index, self._ports.now())
         self._processes.wake_at = -math.inf
         self._leading.restored(state)
@@ -356,8 +390,12 @@ class StateCore:
         return queries.answer(queries.Sources(self.state, self._processes, self._tasks, age, self._clients), message.op, message.data)
 
     def _answer(self, message: StateRead, reply: LightFuture) -> None:
-        if message.op == "await_task":
+        if message.op in TABLE_READS and not self._may_read:
+            self._ports.when_done(succeeded(), lambda _: self._answer(message, reply))  # in the actor's own thread
+        elif message.op == "await_task":
             self._await_task(message.data, reply)
+        elif message.op == "tasks":
+            self._tasks.list_tasks(message.data, reply)
         elif message.op in store_node.QUERIES:
             self._stores.read(message.op, message.data, reply)
         elif not queries.is_bulk(self.state, message.op, message.data):

@@ -6,6 +6,7 @@ No wall clock is involved. Time in which no node runs does not count, so a key m
 
 from __future__ import annotations
 
+import abc
 import heapq
 import math
 from bisect import bisect_right
@@ -60,38 +61,24 @@ class Elapsed:
         return (self.marks[-1][1] - self.marks[at][1]) / 1000 if at < len(self.marks) else None
 
 
-class KeyTimers:
-    """Decides on the leader when keys expire, and when to record the time.
-
-    Create one when the leader has applied the `BeginTerm` of its term. Pass it all later changes, call `check` at `wake_at`, and propose
-    the commands that it returns. You can ignore the outcome.
+class Timers(abc.ABC):
+    """Knows the age of what a leader has inherited, and when to record the time.
 
     Args:
         marked_at: When this node applied the last mark of `elapsed`.
     """
 
-    def __init__(self, maps: MapTable, elapsed: Elapsed, marked_at: float, now: float) -> None:
-        self._maps, self._began = maps, now
-        self._ends: dict[tuple[str, str], float] = {}  # {(map, key): when it expires}
-        self._heap: list[tuple[float, str, str]] = []
-        self._armed: dict[tuple[str, str], float] = {}  # {(map, key): its earliest time in the heap}
-        self._proposed: list[Expire] = []  # and not yet applied
-        self._proposed_at = self._pause_until = -math.inf
+    def __init__(self, elapsed: Elapsed, marked_at: float, now: float) -> None:
+        self._elapsed = Elapsed(elapsed.marks)
+        self._marked_at = marked_at
+        self._began = now
         self._shortest = math.inf  # time to live, since no key had one
         self._record_at = math.inf
-        self._elapsed, self._marked_at = Elapsed(elapsed.marks), marked_at
-        copies = [(name, entries.copy()) for name, entries in maps.items()] if maps.expiring else []
-        self._earlier = ((name, *each) for name, entries in copies for each in entries.items())
-        self._examining = True
-        self._examine(now)
-
-    def __len__(self) -> int:
-        return len(self._heap)
 
     @property
-    def wake_at(self) -> float:
-        due = -math.inf if self._examining or self._proposed else self._heap[0][0] if self._heap else math.inf
-        return max(due, self._pause_until)
+    @abc.abstractmethod
+    def _expiring(self) -> bool:
+        """Whether any key has a time to live."""
 
     @property
     def record_at(self) -> float:
@@ -102,11 +89,58 @@ class KeyTimers:
         """Return whether the leader must record the elapsed time now."""
         if now < self._record_at:
             return False
-        if not self._maps.expiring:
+        if not self._expiring:
             self._shortest = self._record_at = math.inf
             return False
         self._record_at = now + self._interval(now)
         return True
+
+    def _interval(self, now: float) -> float:
+        # Short at first, so that the time also advances in a cluster that restarts every few seconds.
+        return max(FIRST_INTERVAL, min(self._shortest / RECORDS_PER_TTL, (now - self._began) / 4, LAST_INTERVAL))
+
+    def _note_ttl(self, ttl: float, now: float) -> None:
+        if ttl < self._shortest:
+            self._shortest = ttl
+            self._record_at = min(self._record_at, now + self._interval(now))
+
+    def _written_at(self, revision: int) -> float:
+        """Return the latest time at which an inherited revision can have been written."""
+        age = self._elapsed.age(revision)
+        return self._began if age is None else self._marked_at - age
+
+
+class KeyTimers(Timers):
+    """Decides on the leader when the keys of maps expire.
+
+    Create one when the leader has applied the `BeginTerm` of its term. Pass it all later changes, call `check` at `wake_at`, and propose
+    the commands that it returns. You can ignore the outcome.
+    """
+
+    def __init__(self, maps: MapTable, elapsed: Elapsed, marked_at: float, now: float) -> None:
+        super().__init__(elapsed, marked_at, now)
+        self._maps = maps
+        self._ends: dict[tuple[str, str], float] = {}  # {(map, key): when it expires}
+        self._heap: list[tuple[float, str, str]] = []
+        self._armed: dict[tuple[str, str], float] = {}  # {(map, key): its earliest time in the heap}
+        self._proposed: list[Expire] = []  # and not yet applied
+        self._proposed_at = self._pause_until = -math.inf
+        copies = [(name, entries.copy()) for name, entries in maps.items()] if maps.expiring else []
+        self._earlier = ((name, *each) for name, entries in copies for each in entries.items())
+        self._examining = True
+        self._examine(now)
+
+    def __len__(self) -> int:
+        return len(self._heap)
+
+    @property
+    def _expiring(self) -> bool:
+        return bool(self._maps.expiring)
+
+    @property
+    def wake_at(self) -> float:
+        due = -math.inf if self._examining or self._proposed else self._heap[0][0] if self._heap else math.inf
+        return max(due, self._pause_until)
 
     def changed(self, change: KeyChanged, now: float) -> None:
         if change.ttl is not None:
@@ -145,21 +179,14 @@ class KeyTimers:
         self._examining = len(some) == SLICE
         for name, key, entry in some:
             if entry.ttl is not None and self._maps.entry(name, key) is entry:
-                age = self._elapsed.age(entry.revision)
-                self._set(name, key, entry.ttl, self._began if age is None else self._marked_at - age, now)
+                self._set(name, key, entry.ttl, self._written_at(entry.revision), now)
 
     def _revision(self, name: str, key: str) -> int:
         entry = self._maps.entry(name, key)
         return entry.revision if entry is not None else 0
 
-    def _interval(self, now: float) -> float:
-        # Short at first, so that the time also advances in a cluster that restarts every few seconds.
-        return max(FIRST_INTERVAL, min(self._shortest / RECORDS_PER_TTL, (now - self._began) / 4, LAST_INTERVAL))
-
     def _set(self, name: str, key: str, ttl: float, since: float, now: float) -> None:
-        if ttl < self._shortest:
-            self._shortest = ttl
-            self._record_at = min(self._record_at, now + self._interval(now))
+        self._note_ttl(ttl, now)
         end = self._ends[name, key] = since + ttl
         if end < self._armed.get((name, key), math.inf):
             self._arm(name, key, end)

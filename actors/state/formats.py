@@ -1,7 +1,7 @@
 """Begins new formats of the log, and keeps back the commands that need them.
 
 All nodes must apply each command by the same rules. So new rules begin at one command, which the leader proposes when they are wanted
-and no member runs an earlier version: `UpgradeTasks` for format 6, and `SetTaskPolicy` for format 7.
+and no member runs an earlier version: `UpgradeTasks` for format 6, `SetTaskPolicy` for 7, and `SetLimits` for 8.
 """
 
 from __future__ import annotations
@@ -16,11 +16,13 @@ import attrs
 from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, NoQuorum
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
+from coterie.actors.state.limits import SetLimits
 from coterie.actors.state.messages import StateCommand
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.processes import Propose
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.tasks.commands import AdvanceTasks, SetTaskPolicy, UpgradeTasks
+from coterie.proto.record_batch import RULES, TABLES
 
 PAUSE: Final = 0.5  # seconds between two attempts to begin the format
 PATIENCE: Final = 2.0  # seconds for which the first commands of a cluster wait for the format, although they don't need it
@@ -46,9 +48,16 @@ class TaskFormat:
     """
 
     def __init__(
-        self, node: str, state: SharedState, ports: Ports, propose: Propose, admit: Callable[[StateCommand, LightFuture], None]
+        self,
+        node: str,
+        state: SharedState,
+        ports: Ports,
+        propose: Propose,
+        admit: Callable[[StateCommand, LightFuture], None],
+        limits: SetLimits,
     ) -> None:
         self._node, self.state, self._ports, self._propose, self._admit = node, state, ports, propose, admit
+        self._limits = limits  # from the settings of this node
         self._topology = Topology()
         self._held: list[_Held] = []
         self._ask_at = self._upgrade_at = -math.inf
@@ -71,17 +80,31 @@ class TaskFormat:
         return unknown if self.state.tasks.used else unknown - topology.silent
 
     @property
-    def _upgrade(self) -> UpgradeTasks | SetTaskPolicy | None:
+    def _upgrade(self) -> UpgradeTasks | SetTaskPolicy | SetLimits | None:
         """The command that this node should propose now."""
         tasks = self.state.tasks
         topology = self._topology
-        if self.state.format == 7:
-            return POLICY if topology.leads and tasks.policy != POLICY else None
-        if not topology.leads or not (tasks.used or tasks.wanted) or topology.behind or self._unknown:
+        if not topology.leads:
+            return None
+        if self.state.format >= RULES and tasks.policy != POLICY:
+            return POLICY
+        if self.state.format >= TABLES:
+            return self._limits if self.state.limits != self._limits else None
+        if not (tasks.used or tasks.wanted) or topology.behind or self._unknown:
             return None
         if topology.outdated:
             return UpgradeTasks() if self.state.format == 5 else None
-        return POLICY
+        if topology.without_tables:
+            return POLICY if self.state.format < RULES else None
+        return self._limits
+
+    def warning(self) -> str:
+        """Return a text if the leader's settings differ from those of this node, or ""."""
+        ours = self._limits.backlog_bytes
+        used = self.state.limits.backlog_bytes
+        if self.state.format < TABLES or self._topology.leader_id in ("", self._node) or ours == used:
+            return ""
+        return f"the task queue has the leader's backlog_size of {used:,} bytes, but {self._node} has {ours:,}; set the same on all nodes"
 
     def hold(self, message: StateCommand, reply: LightFuture, needs: int, timeout: float) -> bool:
         """Keep a request for tasks back until the format has begun, if that is right.

@@ -19,6 +19,7 @@ from coterie.actors.state.ports import Ports
 from coterie.actors.state.processes import Propose
 from coterie.actors.state.state import Change, SharedState
 from coterie.actors.state.stores.commands import ExpireStored
+from coterie.actors.state.stores.expiry import StoreTimers
 from coterie.actors.state.stores.table import StoreChanged
 from coterie.actors.state.tasks.commands import AdvanceTasks
 from coterie.actors.state.tasks.times import SKEW
@@ -40,8 +41,9 @@ class Leading:
         self._topology = Topology()
         self._leases: LeaderLeases | None = None  # of the last term in which this node led
         self._keys: KeyTimers | None = None
-        self._stored: KeyTimers | None = None  # of the stores; it counts only while `_keys` exists
+        self._stored: StoreTimers | None = None  # it counts only while `_keys` exists
         self._mark = 0, ports.now()  # the revision of the last recorded time, and when this node applied it
+        self._expiring: LightFuture | None = None
         self._advancing: LightFuture | None = None
         self._untimed_since: float | None = None  # since when periods of tasks have waited for this leader's time
         self.wake_at = math.inf
@@ -93,14 +95,22 @@ class Leading:
             return
         if self._keys is None or self._stored is None:
             self._keys = KeyTimers(state.maps, state.elapsed, self._mark[1], now)
-            self._stored = KeyTimers(state.stores.entries, state.elapsed, self._mark[1], now)
+            self._stored = StoreTimers(state.stores, state.revision, state.elapsed, self._mark[1], now)
         self._expire(self._keys.check(now))
-        if expired := self._stored.check(now):
-            self._propose(ExpireStored(list(expired)), None)
+        stored_at = self._expire_stored(self._stored, now)
         if self._keys.records_time(now) | self._stored.records_time(now):  # both must be asked
             since, marked_at = self._mark
             self._propose(BeginTerm(leases.term, since, int((now - marked_at) * 1000)), None)
-        self.wake_at = min(self.wake_at, self._keys.wake_at, self._keys.record_at, self._stored.wake_at, self._stored.record_at)
+        self.wake_at = min(self.wake_at, self._keys.wake_at, self._keys.record_at, stored_at, self._stored.record_at)
+
+    def _expire_stored(self, timers: StoreTimers, now: float) -> float:
+        """Remove expired entries and closed groups, in steps. Returns when to check again."""
+        if self._expiring is None or self._expiring.done:
+            keys = timers.due(now)
+            if not keys and not self._state.stores.parts.closed:
+                return timers.wake_at
+            self._expiring = self._propose(ExpireStored(keys), None)
+        return now + RETRY  # or sooner, when the command is applied
 
     def _advance_tasks(self, now: float) -> float:
         """Let due tasks start, and forget old results. Returns when to check again."""

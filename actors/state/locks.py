@@ -7,8 +7,6 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from coterie.actors.state.commands import (
-    MAX_LOCKS,
-    MAX_PLACES,
     NOTHING,
     Acquire,
     Done,
@@ -20,6 +18,7 @@ from coterie.actors.state.commands import (
     Result,
     Taken,
 )
+from coterie.actors.state.limits import BEFORE_FORMAT_8
 from coterie.actors.state.ownership import Owned, Ownership
 
 
@@ -65,6 +64,7 @@ class LockTable(dict[str, OrderedDict[Owner, LockRequest]]):
     def __init__(self, ownership: Ownership, changed: Callable[[LockGranted], object]) -> None:
         super().__init__()
         self._ownership, self._changed = ownership, changed
+        self.limits = BEFORE_FORMAT_8
         self._places = 0
 
     def request(self, lock: str, owner: Owner) -> LockRequest | None:
@@ -81,10 +81,10 @@ class LockTable(dict[str, OrderedDict[Owner, LockRequest]]):
             return Granted(token) if (token := places[owner].token) else Queued()
         if places and not wait:
             return Taken(next(iter(places)).node)
-        if self._places >= MAX_PLACES:
-            return Refused(f"{MAX_PLACES} requests already hold locks or wait for them; try again later")
-        if not places and len(self) >= MAX_LOCKS:
-            return Refused(f"{MAX_LOCKS} locks have a holder; release some, or use fewer names")
+        if self._places >= self.limits.places:
+            return Refused(f"{self.limits.places} requests already hold locks or wait for them; try again later")
+        if not places and len(self) >= self.limits.locks:
+            return Refused(f"{self.limits.locks} locks have a holder; release some, or use fewer names")
         self._places += 1
         self.setdefault(name, places)[owner] = LockRequest(node, process, number, ttl, index)
         self._ownership.add(node, Owned("lock", name, process, number), ttl, index)

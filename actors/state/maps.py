@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from heapq import merge
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
 from coterie.actors.state.commands import (
     KEY_OVERHEAD,
-    MAX_TOTAL,
     NOTHING,
     Conflict,
     Delete,
@@ -21,8 +19,8 @@ from coterie.actors.state.commands import (
     Refused,
     Result,
 )
-
-SORTED: Final = 10_000  # keys to sort in one call, during which no other thread can run
+from coterie.actors.state.limits import BEFORE_FORMAT_8
+from coterie.actors.state.tables import sorted_in_parts
 
 
 class StoredValue(NamedTuple):
@@ -53,7 +51,7 @@ class MapTable(dict[str, dict[str, StoredValue]]):
     """{map: {key: value}}. A map exists while it has keys.
 
     Attributes:
-        size: Bytes in all maps, as `MAX_TOTAL` limits them.
+        size: Bytes in all maps, as `limits` count them.
         expiring: The number of keys with a time to live.
         has_positions: Whether this copy has applied a `MovePositions`, which shows that the log has format 5.
     """
@@ -61,8 +59,10 @@ class MapTable(dict[str, dict[str, StoredValue]]):
     def __init__(self, changed: Callable[[KeyChanged], object]) -> None:
         super().__init__()
         self._changed = changed
+        self.limits = BEFORE_FORMAT_8
         self.size = self.expiring = 0
         self.has_positions = False
+        self.unsaved: set[tuple[str, str]] | None = None  # the keys that have changed since the last commit. None: there was none
 
     def entry(self, name: str, key: str) -> StoredValue | None:
         entries = self.get(name)
@@ -74,12 +74,14 @@ class MapTable(dict[str, dict[str, StoredValue]]):
         if if_revision is not None and if_revision != (before.revision if before is not None else 0):
             return Conflict(before.revision if before is not None else 0)
         grows = len(value) - len(before.value) if before is not None else _size(name, key, value)
-        if limited and grows > 0 and self.size + grows > MAX_TOTAL:
-            text = f"the maps have {self.size} bytes, and the limit for all maps together is {MAX_TOTAL}; delete keys, or store large values elsewhere"
-            return Refused(text)
+        if limited and grows > 0 and self.size + grows > self.limits.map_bytes:
+            text = f"the maps have {self.size} bytes, and the limit for all maps together is {self.limits.map_bytes}"
+            return Refused(f"{text}; delete keys, or store large values elsewhere")
         self.size += grows
         self.expiring += (ttl is not None) - (before is not None and before.ttl is not None)
         self.setdefault(name, {})[key] = StoredValue(value, index, ttl)
+        if self.unsaved is not None:
+            self.unsaved.add((name, key))
         self._changed(KeyChanged(name, key, value, index, ttl))
         return Done(index)
 
@@ -111,15 +113,15 @@ class MapTable(dict[str, dict[str, StoredValue]]):
         self.expiring -= entry.ttl is not None
         if not entries:
             del self[name]
+        if self.unsaved is not None:
+            self.unsaved.add((name, key))
         self._changed(KeyChanged(name, key, None, index, expired=expired))
         return Done(index)
 
 
 def sorted_keys(entries: Mapping[str, StoredValue], prefix: str = "") -> list[str]:
     """Return the keys that begin with `prefix`, sorted."""
-    found = [key for key in entries if key.startswith(prefix)]
-    parts = [sorted(found[start : start + SORTED]) for start in range(0, len(found), SORTED)]
-    return parts[0] if len(parts) == 1 else list(merge(*parts))
+    return list(sorted_in_parts(key for key in entries if key.startswith(prefix)))
 
 
 def _size(name: str, key: str, value: bytes) -> int:

@@ -337,7 +337,7 @@ class GetJobs:
 
 @attrs.define(frozen=True)
 class GetTasks:
-    """Return a `task_reports.TaskReport`."""
+    """Return a `tasks.reports.TaskReport`."""
 
 
 @attrs.define(frozen=True)

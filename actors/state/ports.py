@@ -30,6 +30,7 @@ class Ports(ChannelPorts):
         can_store: Returns False while this node's disk is too full for the log.
         has_ended: Returns True if an absent process is proven dead. It reads the disk.
         has_begun(process, id, token): Returns True if a process has left proof that it began this attempt. It reads the disk.
+        may_block: Returns False in a thread that must not wait for the disk, and so reads no tables.
     """
 
     log: Log
@@ -42,3 +43,4 @@ class Ports(ChannelPorts):
     can_store: Callable[[], bool]
     has_ended: Callable[[str], bool]
     has_begun: Callable[[str, str, int], bool] = lambda process, task_id, token: False
+    may_block: Callable[[], bool] = lambda: True

@@ -11,9 +11,9 @@
                             seconds for which a holder can rely on this item; false if it is lost; nil if the node can't say now
     task    [id]            the task's `TaskRecord`, or nil
     await_task [id, seconds]  the same, as soon as the task has ended, or after that time
-    shown_task [id]         the same for operators, see `task_reports.described`
+    shown_task [id]         the same for operators, see `tasks.reports.described`
     tasks   [name, state, after, limit, queue, newest]
-                            [`TaskRecord`, …], see `task_reports.listing`
+                            [`TaskRecord`, …], see `tasks.reports.Listing`
     task_counts []          {name: {state: number of tasks}}
     offered [name, process, now]
                             [whether a task of the name could start by `now`, [[id, token], …] of those that the process has]
@@ -21,7 +21,7 @@
     age     []              seconds since the node's copy was last known to be current
     progress []             [index of the last command, skipped, epoch]; the last two change when the cluster is restored
 
-`store_node` answers the reads of stores.
+`stores.node` answers the reads of stores.
 Data and answers are msgpack. A named tuple, such as `maps.StoredValue` or `locks.LockRequest`, becomes an array of its values.
 """
 
@@ -40,12 +40,14 @@ from coterie.actors.state.maps import sorted_keys
 from coterie.actors.state.ownership import Owned, is_client
 from coterie.actors.state.processes import Processes
 from coterie.actors.state.state import SharedState
+from coterie.actors.state.tasks.base import TaskBase
 from coterie.actors.state.tasks.node import TaskNode
-from coterie.actors.state.tasks.reports import described, listing
+from coterie.actors.state.tasks.reports import described
 from coterie.proto.packing import pack
 
 FEW: Final = 1000  # keys or lock requests; another thread answers a read of more
 FEW_BYTES: Final = 1 << 20
+OF_TABLES: Final = frozenset({"task", "await_task", "shown_task", "tasks", "offered"})  # these may read the disk
 
 
 class Sources(NamedTuple):
@@ -99,7 +101,7 @@ def _held(node: Sources, kind: str, name: str, process: str, number: int, token:
 
 
 def _offered(node: Sources, name: str, process: str, now: int) -> tuple[bool, list[tuple[str, int]]]:
-    table = node.state.tasks
+    table: TaskBase[Any] = node.state.tasks
     if (queue := table.queues.get(name)) is None:
         return False, []
     is_due = (delayed := table.next_delayed(queue)) is not None and delayed.due <= now
@@ -120,7 +122,6 @@ QUERIES: Final[dict[str, Callable[..., Any]]] = {
     },
     "task": lambda node, task_id: msgspec.Raw(msgspec.msgpack.encode(node.state.tasks.records.get(task_id))),
     "shown_task": lambda node, task_id: msgspec.Raw(msgspec.msgpack.encode(described(node.state.tasks, task_id))),
-    "tasks": lambda node, *filters: listing(node.state.tasks, *filters),
     "task_counts": lambda node: {name: dict(+queue.counts) for name, queue in node.state.tasks.queues.items()},
     "offered": _offered,
     "held": _held,
@@ -132,8 +133,6 @@ QUERIES: Final[dict[str, Callable[..., Any]]] = {
 
 def is_bulk(state: SharedState, op: str, data: bytes) -> bool:
     """Return whether the answer to a read takes long."""
-    if op == "tasks":
-        return len(state.tasks.records) > FEW
     if op == "locks":
         return sum(map(len, state.locks.values())) > FEW
     if op not in ("items", "keys"):

@@ -6,6 +6,7 @@ The code uses no clock: the leader times leases and expiries (`leases`, `expiry`
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import chain
@@ -13,7 +14,8 @@ from typing import Any, Final, Self
 
 import msgpack
 
-from coterie.actors.errors import InvalidRequest
+from coterie.actors.buffer.storage import RowChange, Storage
+from coterie.actors.errors import InvalidRequest, StorageError
 from coterie.actors.state import positions
 from coterie.actors.state.commands import (
     NOTHING,
@@ -44,16 +46,21 @@ from coterie.actors.state.commands import (
     encode_result,
     of_row,
 )
-from coterie.actors.state.earlier.migration import migrated
+from coterie.actors.state.earlier.migration import FIRST_POLICY, migrated
 from coterie.actors.state.earlier.table import EarlierTable
 from coterie.actors.state.expiry import Elapsed
 from coterie.actors.state.jobs.commands import ChangeJob, SkipMissedRuns
 from coterie.actors.state.jobs.table import JobChanged, JobRecord, JobTable
+from coterie.actors.state.limits import BEFORE_FORMAT_8, SetLimits
 from coterie.actors.state.locks import LockGranted, LockRequest, LockTable
+from coterie.actors.state.map_rows import MapRows
 from coterie.actors.state.maps import KeyChanged, MapTable, StoredValue, sorted_keys
 from coterie.actors.state.ownership import Lost, Owned, Ownership
 from coterie.actors.state.stores.commands import AddPart, DeleteStored, ExpectParts, ExpireStored, PutStored
-from coterie.actors.state.stores.table import STORE_ROWS, StoreChanged, StoreTable
+from coterie.actors.state.stores.entries import STORE_ROWS
+from coterie.actors.state.stores.table import StoreChanged, StoreTable
+from coterie.actors.state.tables import Tables
+from coterie.actors.state.tasks.base import TaskAssigned, TaskEnded, TaskTrouble
 from coterie.actors.state.tasks.commands import (
     AdvanceTasks,
     ChangeTasks,
@@ -64,14 +71,16 @@ from coterie.actors.state.tasks.commands import (
     UpgradeTasks,
     Work,
 )
-from coterie.actors.state.tasks.store import TaskAssigned, TaskEnded, TaskTrouble
+from coterie.actors.state.tasks.store import TASK_ROWS
 from coterie.actors.state.tasks.table import TaskTable
 from coterie.proto.command import UnknownCommand
 from coterie.proto.command_state import MAX_CHUNK
+from coterie.proto.record_batch import RULES, TABLES
 
 SNAPSHOT: Final = 1  # version of the snapshot's format; a later one may append values to rows that earlier versions can ignore
 CHUNK_BYTES: Final = 1 << 20
 
+Rows = Iterable[tuple[Any, ...]]
 Change = KeyChanged | StoreChanged | LockGranted | Lost | JobChanged | TaskAssigned | TaskEnded | TaskTrouble
 
 
@@ -83,7 +92,8 @@ class SharedState:
         skipped: See `commands.SkipRevisions`.
         epoch: See `commands.SkipTo`.
         term: The term of the leader that times the leases.
-        format: The format of the log that the commands have begun: 5, 6 or 7.
+        format: The format of the log that the commands have begun: 5 to 8.
+        tables: The rows of stores, and of tasks that don't run. From format 8 on, the node commits them to its disk.
         tasks: They follow the rules of `format`. Only this class chooses between those.
         changes: What the commands have changed, in order. The caller must empty the list.
     """
@@ -93,7 +103,10 @@ class SharedState:
         self.changes: list[Change] = []
         self.ownership, self.elapsed = Ownership(), Elapsed()
         self.maps = MapTable(self.changes.append)
-        self.stores = StoreTable(self.changes.append)
+        self._map_rows = MapRows(self.maps)
+        self.tables = Tables()
+        self.limits = BEFORE_FORMAT_8
+        self.stores = StoreTable(self.changes.append, self.tables)
         self.locks = LockTable(self.ownership, self.changes.append)
         self.jobs = JobTable(self.ownership, self.changes.append)
         self._commands: dict[type[Command], Callable[[Any, int], Result]] = {
@@ -123,6 +136,7 @@ class SharedState:
             SkipTo: self._skip_to,
             UpgradeTasks: self._begin_format_6,
             SetTaskPolicy: self._set_task_policy,
+            SetLimits: self._set_limits,
         }
         self._use(EarlierTable(self.ownership, self.changes.append), 5)
 
@@ -146,9 +160,16 @@ class SharedState:
 
     def _set_task_policy(self, command: SetTaskPolicy, index: int) -> Result:
         if isinstance(self.tasks, EarlierTable):
-            self._use(migrated(self.tasks, command, index), 7)
+            self._use(migrated(self.tasks, self.tables, command, index), RULES)
         elif command != self.tasks.policy:
-            self._use(TaskTable.of_store(self.tasks, command), 7)
+            self.tasks.set_policy(command)
+        return Done(index)
+
+    def _set_limits(self, command: SetLimits, index: int) -> Result:
+        if isinstance(self.tasks, EarlierTable):
+            self._set_task_policy(FIRST_POLICY, index)
+        self.format = TABLES
+        self.limits = self.tasks.limits = self.stores.limits = self.maps.limits = self.locks.limits = self.jobs.limits = command
         return Done(index)
 
     def apply(self, index: int, op: str, data: bytes) -> bytes:
@@ -174,8 +195,8 @@ class SharedState:
 
     @property
     def expiring(self) -> bool:
-        """Whether a key of a map or a store has a time to live."""
-        return bool(self.maps.expiring or self.stores.entries.expiring)
+        """Whether the leader must remove keys or parts later."""
+        return bool(self.maps.expiring or self.stores.expiring or self.stores.parts.closed)
 
     def applied(self, index: int) -> None:
         """Note that the command at `index` is applied, or failed on every node."""
@@ -275,35 +296,76 @@ class SharedState:
     # -- snapshots ----------------------------------------------------------------------------------------------------------------
 
     def snapshot(self) -> Iterator[bytes]:
-        """Return the state as of now, in chunks of about `CHUNK_BYTES`.
+        """Return the whole state as of now, in chunks of about `CHUNK_BYTES`.
 
-        The call only copies containers. Any thread may read the chunks, while this state applies more commands.
+        A node stores this until format 8 begins. The call only copies containers, and any thread may read the chunks while this state
+        applies more commands. But once the tables have a storage, read all chunks before the next command.
         """
+        maps = [(name, entries.copy()) for name, entries in self.maps.items()]
+        if self.format >= TABLES:  # a loaded copy has its keys in another order
+            maps = [(name, dict(sorted(entries.items()))) for name, entries in sorted(maps)]
+        keys = (("key", name, key, *entry) for name, entries in maps for key, entry in entries.items())
+        return self._chunks(keys, self.tasks.rows(), self.stores.rows())
+
+    def digest(self) -> str:
+        """Return a text that is the same for equal states. This reads all tables."""
+        digest = hashlib.sha256()
+        for chunk in self.snapshot():
+            digest.update(chunk)
+        return digest.hexdigest()
+
+    def begin_commit(self) -> tuple[Iterator[bytes], Iterator[RowChange]]:
+        """Return the chunks of all that the storage lacks, and the changes of its rows.
+
+        Any thread may read both. Store them together, and then call `end_commit`. It needs format 8.
+        """
+        assert isinstance(self.tasks, TaskTable)
+        counts, changes = self.tables.begin_commit()
+        chunks = self._chunks([("tables", counts)], self.tasks.rows_beside_tables(), [self.stores.row_beside_tables()])
+        return chunks, chain(changes, self._map_rows.begin_commit())
+
+    def end_commit(self, storage: Storage | None) -> None:
+        """Note that `storage` has the changes. None: nothing was stored."""
+        if storage is not None:
+            self.tables.end_commit(storage)
+        else:
+            self.tables.abort_commit()
+            self._map_rows.abort_commit()
+
+    def _chunks(self, maps: Rows, tasks: Rows, stores: Rows) -> Iterator[bytes]:
         head: list[tuple[Any, ...]] = [("state", SNAPSHOT, self.revision, self.term, self.epoch, list(self.elapsed.marks))]
         if self.skipped:
             head.append(("skipped", self.skipped))
-        maps = [(name, entries.copy()) for name, entries in self.maps.items()]
-        keys = (("key", name, key, *entry) for name, entries in maps for key, entry in entries.items())
         locks = [("lock", name, list(requests.values())) for name, requests in self.locks.items()]
         # Version 0.1.0 would ignore a pause in the row of a job, and diverge. It refuses a row of another kind.
         jobs = [("controlled_job" if job.controlled else "job", *job.row()) for job in self.jobs.values()]
-        return _chunks(chain(head, keys, locks, jobs, self.tasks.rows(), self.stores.rows()))
+        limits = [("limits", *self.limits)] if self.format >= TABLES else []
+        return _chunks(chain(head, maps, locks, jobs, tasks, stores, limits))
 
     @classmethod
-    def restored(cls, chunks: Iterable[bytes]) -> Self:
-        """Return the state of a snapshot.
+    def restored(cls, chunks: Iterable[bytes], storage: Storage | None = None) -> Self:
+        """Return the state of a snapshot, or that of a commit with its storage.
 
         Raises:
             UnknownCommand: The snapshot needs a later version.
+            StorageError: The storage is missing or damaged.
         """
         state = cls()
         unpacker = msgpack.Unpacker(max_buffer_size=0)
         for chunk in chunks:
             unpacker.feed(chunk)  # a row may continue in the next chunk
             for kind, *row in unpacker:
-                state._load(kind, row)
+                if kind != "tables":
+                    state._load(kind, row)
+                elif storage is None:
+                    raise StorageError("the shared state lacks its rows; stop this node, and run coterie check on its directory")
+                else:
+                    state.tables.attach(storage, row[0])
+                    state._map_rows.load(storage)
         state.tasks.loaded()
+        state.stores.loaded()
         state.ownership.sort()
+        state.tables.release()
         return state
 
     def _load(self, kind: str, row: list[Any]) -> None:
@@ -324,8 +386,10 @@ class SharedState:
         elif kind in ("job", "controlled_job"):
             self.jobs.load(JobRecord.load(row))
         elif kind == "task_policy":  # the first row of tasks in format 7
-            self._use(TaskTable.of_row(self.ownership, self.changes.append, row), 7)
-        elif kind in ("task_order", "task_format", "task_queue", "tasks"):
+            self._use(TaskTable.of_row(self.ownership, self.changes.append, self.tables, row), RULES)
+        elif kind == "limits":  # after the tasks. Earlier versions refuse it
+            self._set_limits(of_row(SetLimits, row), self.revision)
+        elif kind in TASK_ROWS:
             self.tasks.load(kind, row)
             if kind == "task_format":
                 self.format = 6
@@ -333,7 +397,7 @@ class SharedState:
             raise UnknownCommand(f"shared state: the snapshot contains {kind!r} in a format that this version does not know")
 
 
-def _chunks(rows: Iterable[tuple[Any, ...]]) -> Iterator[bytes]:
+def _chunks(rows: Rows) -> Iterator[bytes]:
     chunk, pack = bytearray(), msgpack.Packer().pack
     for row in rows:
         chunk += pack(row)

@@ -27,7 +27,7 @@ from coterie.actors.state.messages import KeyRow, MapChanges, MapsConfirmed, Own
 from coterie.actors.state.ownership import Lost, Owned, is_client, node_of
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.state import Change, SharedState
-from coterie.actors.state.tasks.store import TaskAssigned
+from coterie.actors.state.tasks.base import TaskAssigned
 from coterie.proto.packing import pack
 
 MAX_WAITING: Final = 10_000  # changes that may wait for a receiver, before it gets the whole content again

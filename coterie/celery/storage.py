@@ -25,7 +25,7 @@ T = TypeVar("T")
 LOG: Final = logging.getLogger("coterie.celery")
 STORE: Final = "celery-results"
 OPTIONS: Final = "result_backend_transport_options"
-BUDGET: Final = 128 << 20
+BUDGET: Final = 512 << 20
 REPEAT_TTL: Final = 86_400  # least seconds for which a chord remembers that it has sent its callback
 
 

@@ -10,6 +10,7 @@ import pytest
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.state.commands import NOTHING, BeginTerm, Counted, EndProcess, ExpireLeases, Refused, encode
 from coterie.actors.state.tasks import endings
+from coterie.actors.state.tasks.base import TaskTrouble
 from coterie.actors.state.tasks.commands import (
     HOOK_PREFIX,
     LEAVING,
@@ -27,7 +28,6 @@ from coterie.actors.state.tasks.commands import (
     Work,
     decode_task,
 )
-from coterie.actors.state.tasks.store import TaskTrouble
 from tests.unit.test_state_tasks import HOUR, NOW, State
 
 POLICY = SetTaskPolicy()

@@ -13,10 +13,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from coterie.actors.state.earlier.store import ALONE_AFTER, EarlierStore
+from coterie.actors.state.earlier.store import ALONE_AFTER, EarlierQueue, EarlierStore
+from coterie.actors.state.tasks.base import TaskAssigned
 from coterie.actors.state.tasks.commands import Assignment, TaskRecord
-from coterie.actors.state.tasks.queue import ProcessKey, TaskQueue, Worker
-from coterie.actors.state.tasks.store import TaskAssigned
+from coterie.actors.state.tasks.queue import ProcessKey, Worker
 
 # Both are bounded, since a suspect may be innocent, and it or its neighbours may need hours.
 DRAIN_TIME: Final = 60_000  # milliseconds for which a suspect waits for a process to become empty. Then it starts beside the rest
@@ -42,7 +42,7 @@ class Scheduler:
                 self._reserve(queue)
         store.stirred = {}
 
-    def _start(self, queue: TaskQueue, task: TaskRecord, worker: Worker, alone: int = 0, reserved: bool = False) -> None:
+    def _start(self, queue: EarlierQueue, task: TaskRecord, worker: Worker, alone: int = 0, reserved: bool = False) -> None:
         node, process = place = worker.node, worker.process
         queue.workers[place] = queue.workers.pop(place)
         started, confirm = max(self._time, task.due), bool(task.deaths and worker.function)
@@ -55,7 +55,7 @@ class Scheduler:
             queue.totals["active_at"] = started
         self._store.changed(TaskAssigned(node, process, task.id))
 
-    def free_slots(self, queue: TaskQueue, worker: Worker) -> int:
+    def free_slots(self, queue: EarlierQueue, worker: Worker) -> int:
         place = worker.node, worker.process
         free = worker.slots - queue.busy.get(place, 0)
         if free > 0 and worker.pool:
@@ -64,7 +64,7 @@ class Scheduler:
 
     # -- free slots -------------------------------------------------------------------------------------------------------------
 
-    def _fill(self, queues: Iterable[TaskQueue]) -> None:
+    def _fill(self, queues: Iterable[EarlierQueue]) -> None:
         """Start tasks while any can.
 
         Among names that share slots, the higher priority wins. Then the name with fewer running tasks does, so that the backlog of one
@@ -88,20 +88,20 @@ class Scheduler:
         for task in skipped:
             heapq.heappush(store.queues[task.name].ready.setdefault(task.priority, []), task)
 
-    def _free_workers(self, queue: TaskQueue) -> list[tuple[int, Worker]]:
+    def _free_workers(self, queue: EarlierQueue) -> list[tuple[int, Worker]]:
         busy, free = queue.busy, []
         for place, worker in queue.workers.items():
             if worker.slots > busy.get(place, 0) and place not in self._closed and (slots := self.free_slots(queue, worker)) > 0:
                 free.append((slots, worker))
         return free
 
-    def _turn(self, queue: TaskQueue) -> tuple[int, int, TaskRecord] | None:
+    def _turn(self, queue: EarlierQueue) -> tuple[int, int, TaskRecord] | None:
         task = self._store.next_ready(queue) if queue.may_start else None
         return None if task is None else (-task.priority, queue.counts["running"], task)
 
     # -- reserves ---------------------------------------------------------------------------------------------------------------
 
-    def _reserve(self, queue: TaskQueue) -> None:
+    def _reserve(self, queue: EarlierQueue) -> None:
         """Give tasks to processes whose slots are all busy, but soon free.
 
         A reserved task begins without a further decision here. So nothing is reserved where a later command could change who is next.
@@ -121,7 +121,7 @@ class Scheduler:
                 if used < -1:
                     heapq.heappush(rooms, (used + 1, worker))
 
-    def _may_reserve(self, queue: TaskQueue, worker: Worker) -> bool:
+    def _may_reserve(self, queue: EarlierQueue, worker: Worker) -> bool:
         if worker.timeout or worker.overdue or (worker.node, worker.process) in self._closed:
             return False
         for each in self._store.pools[worker.node, worker.process, worker.pool].queues.values() if worker.pool else (queue,):
@@ -129,7 +129,7 @@ class Scheduler:
                 return False
         return True
 
-    def _lacks_pool(self, queue: TaskQueue, worker: Worker) -> bool:
+    def _lacks_pool(self, queue: EarlierQueue, worker: Worker) -> bool:
         """Return whether a task of another name waits for a slot of this worker's pool."""
         place = worker.node, worker.process
         return queue.may_start and queue.busy.get(place, 0) < queue.workers[place].slots and self._store.next_ready(queue) is not None
@@ -156,7 +156,7 @@ class Scheduler:
                 if (impatient or not load) and self._has_slot(queue, task, worker):
                     self._start(queue, task, worker, alone=ALONE_TIME * 4 ** min(task.deaths - ALONE_AFTER, 8))
 
-    def _has_slot(self, queue: TaskQueue, task: TaskRecord, worker: Worker) -> bool:
+    def _has_slot(self, queue: EarlierQueue, task: TaskRecord, worker: Worker) -> bool:
         return queue.may_start and choose_worker(task, [(self.free_slots(queue, worker), worker)]) is not None
 
     def _could_run(self, task: TaskRecord, worker: Worker) -> bool:

@@ -22,14 +22,12 @@ from msgspec.structs import replace
 from coterie.actors.state.commands import MAX_TEXT, NOTHING, Counted, Done, Granted, Refused, Result, Taken
 from coterie.actors.state.earlier import times as task_times
 from coterie.actors.state.earlier.scheduler import Scheduler
-from coterie.actors.state.earlier.store import ALONE_AFTER, FROZEN_TIME, MAX_DECLINED, EarlierStore
+from coterie.actors.state.earlier.store import ALONE_AFTER, FROZEN_TIME, MAX_DECLINED, EarlierQueue, EarlierStore
 from coterie.actors.state.ownership import Lost, Owned, Ownership, is_client
+from coterie.actors.state.tasks.base import TaskAssigned, TaskChange, TaskEnded, TaskTrouble
 from coterie.actors.state.tasks.commands import (
     ENDED,
     LEAVING,
-    MAX_ENDED_BYTES,
-    MAX_OPEN_BYTES,
-    MAX_QUEUES,
     MAX_SHORT,
     MAX_STEP,
     AdvanceTasks,
@@ -44,8 +42,7 @@ from coterie.actors.state.tasks.commands import (
     UpgradeTasks,
     Work,
 )
-from coterie.actors.state.tasks.queue import TaskQueue, Worker
-from coterie.actors.state.tasks.store import TaskAssigned, TaskChange, TaskEnded, TaskTrouble
+from coterie.actors.state.tasks.queue import Worker
 
 MAX_DECLINERS: Final = 32  # processes that a task remembers as unable to decode it
 MAX_SUSPECT_PAUSE: Final = 60_000  # milliseconds
@@ -77,15 +74,15 @@ class EarlierTable(EarlierStore):
         task_times.stamp_earlier_results(self)
         return Done(index)
 
-    def _queue(self, name: str) -> TaskQueue | Refused:
+    def _queue(self, name: str) -> EarlierQueue | Refused:
         if name not in self.queues:
-            if len(self.queues) >= MAX_QUEUES:
+            if len(self.queues) >= self.limits.task_names:
                 unused = next((each for each in self.queues.values() if not each.workers and not each.counts.total()), None)
                 if unused is None:
-                    return Refused(f"{MAX_QUEUES} names of tasks are in use, which is the limit; combine some")
+                    return Refused(f"{self.limits.task_names} names of tasks are in use, which is the limit; combine some")
                 del self.queues[unused.name]
                 self.stirred.pop(unused.name, None)
-            self.queues[name] = TaskQueue(name)
+            self.queues[name] = EarlierQueue(name)
         return self.queues[name]
 
     # -- starting ---------------------------------------------------------------------------------------------------------------
@@ -97,10 +94,10 @@ class EarlierTable(EarlierStore):
             return NOTHING if before.name == name else Taken(before.name)
         task = TaskRecord(0, task_id, sys.intern(name), arguments, "delayed", time, due if due > time else time, key, trace=trace)
         task.label, task.headers, task.priority, task.expires, task.timeout, task.queue = command[7:]
-        if self.open_bytes + task.size > MAX_OPEN_BYTES:
+        if self.open_bytes + task.size > self.limits.backlog_bytes:
             count = sum(queue.counts["delayed"] + queue.counts["waiting"] for queue in self.queues.values())
             return Refused(
-                f"{count} tasks of {self.open_bytes} bytes wait, and the limit is {MAX_OPEN_BYTES}; add workers, or cancel tasks"
+                f"{count} tasks of {self.open_bytes} bytes wait, and the limit is {self.limits.backlog_bytes}; add workers, or cancel tasks"
             )
         if isinstance(queue := self._queue(name), Refused):
             return queue
@@ -194,7 +191,7 @@ class EarlierTable(EarlierStore):
         return Done(index)
 
     @staticmethod
-    def _is_older(queue: TaskQueue, run: Assignment) -> bool:
+    def _is_older(queue: EarlierQueue, run: Assignment) -> bool:
         worker = queue.workers.get((run.node, run.process))
         return worker is not None and not worker.function
 
@@ -350,13 +347,13 @@ class EarlierTable(EarlierStore):
                 self._call_hook(hook, ended, time)
         elif not queue.keep:
             self.remove(task.id)
-        if self.result_bytes + self.failed_bytes > MAX_ENDED_BYTES:
+        if self.result_bytes + self.failed_bytes > self.limits.ended_bytes:
             self._evict(time)
 
     def _call_hook(self, hook: str, failed: TaskRecord, time: int) -> None:
         """Enqueue the task of a hook. No limit refuses it: it replaces the failed task."""
         if hook not in self.queues:
-            self.queues[hook] = TaskQueue(hook)
+            self.queues[hook] = EarlierQueue(hook)
         while (task_id := f"on_task_failed-{self.next_order()}") in self.records:
             pass
         arguments = msgspec.msgpack.encode(msgspec.structs.astuple(failed)[:30])  # later fields would change its size
@@ -371,13 +368,13 @@ class EarlierTable(EarlierStore):
         protection of another one's ids.
         """
         queues = self.queues.values()
-        while not self.upgraded and self.ended_bytes > MAX_ENDED_BYTES:  # one budget for both, and the oldest results go first
+        while not self.upgraded and self.ended_bytes > self.limits.ended_bytes:  # one budget for both, and the oldest results go first
             lists = [queue.results for queue in queues if queue.results] or [queue.failed for queue in queues if queue.failed]
             oldest = min(self.records[next(iter(ids))] for ids in lists)
             self._forget(oldest.id, "dropped" if oldest.state == "failed" else "", time)
-        while self.result_bytes > MAX_ENDED_BYTES:
+        while self.result_bytes > self.limits.ended_bytes:
             self._forget(next(iter(max(queues, key=attrgetter("result_bytes")).results)), "evicted", time)
-        while self.failed_bytes > MAX_ENDED_BYTES:
+        while self.failed_bytes > self.limits.ended_bytes:
             self._forget(next(iter(max(queues, key=attrgetter("failed_bytes")).failed)), "dropped", time)
 
     def _forget(self, task_id: str, total: str, time: int) -> None:
@@ -437,10 +434,10 @@ class EarlierTable(EarlierStore):
             self.drop_outdated(queue)
         return Counted(count)
 
-    def _named(self, name: str) -> list[TaskQueue]:
+    def _named(self, name: str) -> list[EarlierQueue]:
         return [queue for queue in self.queues.values() if name in ("", queue.name)]
 
-    def _targets(self, action: str, queues: list[TaskQueue]) -> Iterable[TaskRecord]:
+    def _targets(self, action: str, queues: list[EarlierQueue]) -> Iterable[TaskRecord]:
         """Return the next tasks for an action on whole queues, the same on all nodes."""
         if action in ("retry", "delete"):
             return [self.records[each] for each in islice((each for queue in queues for each in queue.failed), MAX_STEP)]
@@ -450,7 +447,7 @@ class EarlierTable(EarlierStore):
         found = islice((task for task in self.records.values() if task.state in states and task.name in names), MAX_STEP)
         return sorted(found, key=attrgetter("due", "order"))
 
-    def _waiting(self, queues: list[TaskQueue]) -> Iterator[TaskRecord]:
+    def _waiting(self, queues: list[EarlierQueue]) -> Iterator[TaskRecord]:
         """Yield the tasks that have not started. The caller must end each one.
 
         Those behind a key come first. Otherwise each step would let the next task of a key start.

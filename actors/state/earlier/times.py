@@ -15,9 +15,9 @@ from typing import Final
 from msgspec.structs import replace
 
 from coterie.actors.state.earlier.scheduler import DRAIN_TIME
-from coterie.actors.state.earlier.store import EarlierStore
+from coterie.actors.state.earlier.store import EarlierQueue, EarlierStore
 from coterie.actors.state.tasks.commands import TaskRecord
-from coterie.actors.state.tasks.queue import Stamp, TaskQueue
+from coterie.actors.state.tasks.queue import Stamp
 
 CHECK_WITHIN: Final = 1000  # milliseconds after which the leader checks the time of a retry
 SKEW: Final = 5000  # milliseconds by which another clock may differ from the leader's before the leader corrects its times
@@ -48,7 +48,7 @@ def advance_within(store: EarlierStore) -> float:
     return min([*waits, CHECK_WITHIN if store.unchecked else math.inf])
 
 
-def _unstamped(store: EarlierStore, queue: TaskQueue) -> int:
+def _unstamped(store: EarlierStore, queue: EarlierQueue) -> int:
     """Return the order of the latest result if no stamp covers it, or else 0."""
     last = store.records[next(reversed(queue.results))].order if queue.results else 0
     return last if not queue.stamps or queue.stamps[-1].order < last else 0
@@ -85,7 +85,7 @@ def stamp_earlier_results(store: EarlierStore) -> None:
             store.clock = max(store.clock, task.ended)  # if that is in the future, the leader takes it back
 
 
-def delayed_in_order(store: EarlierStore, queues: Iterable[TaskQueue]) -> Iterator[TaskRecord]:
+def delayed_in_order(store: EarlierStore, queues: Iterable[EarlierQueue]) -> Iterator[TaskRecord]:
     """Yield the delayed tasks by due time. The caller must change each one."""
     heads = [(task.due, task) for queue in queues if (task := store.next_delayed(queue)) is not None]
     heapq.heapify(heads)

@@ -13,7 +13,6 @@ import attrs
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.state.commands import (
     FAILED,
-    MAX_JOBS,
     MAX_TEXT,
     NOTHING,
     STOPPED,
@@ -33,6 +32,7 @@ from coterie.actors.state.commands import (
 )
 from coterie.actors.state.jobs import schedules
 from coterie.actors.state.jobs.commands import ChangeJob, SkipMissedRuns
+from coterie.actors.state.limits import BEFORE_FORMAT_8
 from coterie.actors.state.ownership import Owned, Ownership
 
 CLAIM_TIME: Final = 1000  # milliseconds; a claim for a job that always runs is stale if a run ended this soon after it was sent
@@ -290,17 +290,18 @@ class JobTable(dict[str, JobRecord]):
     def __init__(self, ownership: Ownership, changed: Callable[[JobChanged], object]) -> None:
         super().__init__()
         self._ownership, self._changed = ownership, changed
+        self.limits = BEFORE_FORMAT_8
 
     def register_job(self, command: RegisterJob, index: int) -> Result:
         name, node, process, schedule, ttl, repeat, time, function = command
         job = self.get(name)
         if job is None:
-            if len(self) >= MAX_JOBS:
+            if len(self) >= self.limits.jobs:
                 unused = min(
                     (job for job in self.values() if not job.registrations and not job.running), key=attrgetter("revision"), default=None
                 )
                 if unused is None:
-                    return Refused(f"{MAX_JOBS} jobs are registered, which is the limit; combine some")
+                    return Refused(f"{self.limits.jobs} jobs are registered, which is the limit; combine some")
                 del self[unused.name]
             job = self[name] = JobRecord(name)
         self.unregister(job, node, process)

@@ -1,4 +1,4 @@
-"""The commands of stores. `commands` encodes them, and `stores` applies them.
+"""The commands of stores. `commands` encodes them, and `table` applies them.
 
 They belong to format 7 of the log. A `budget` is in bytes, and a `ttl` in seconds.
 """
@@ -10,7 +10,6 @@ from typing import Any, Final, NamedTuple
 # These limits are part of the protocol, since nodes with other limits would give other results.
 MAX_CONTENT: Final = 16 << 20  # bytes of a value or a part
 MAX_PARTS: Final = 1 << 24  # that a group can expect for one reason; no budget holds more
-MAX_STORED: Final = 2 << 30  # bytes in all stores, whatever their budgets are
 
 
 class PutStored(NamedTuple):
@@ -38,7 +37,10 @@ class DeleteStored(NamedTuple):
 
 
 class ExpireStored(NamedTuple):
-    """Like `ExpireMany`, for `StoreTable.entries`. The leader proposes this."""
+    """Like `ExpireMany`, for stores. It also frees some parts of a closed group.
+
+    The leader proposes this. Each name of a store follows `entries.VALUES` or `entries.GROUPS`.
+    """
 
     keys: list[tuple[str, str, int]]
 

@@ -11,7 +11,6 @@
 
 from __future__ import annotations
 
-import heapq
 import math
 from collections import deque
 from collections.abc import Iterable, Iterator
@@ -23,10 +22,10 @@ import msgspec
 
 from coterie.actors.errors import InvalidRequest, NoQuorum, Overloaded
 from coterie.actors.runtime import LightFuture
-from coterie.actors.state.maps import StoredValue
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.state import Change, SharedState
-from coterie.actors.state.stores.table import VALUES, StoreChanged
+from coterie.actors.state.stores.entries import VALUES, Value
+from coterie.actors.state.stores.table import StoreChanged
 from coterie.proto.packing import pack
 
 QUERIES: Final = ("stored", "parts", "groups")
@@ -39,7 +38,7 @@ MAX_REPLACED_BYTES: Final = 16 << 20
 TICK: Final = 0.25  # least seconds between two searches for callers whose time has passed
 WARNING_TIME: Final = 900.0  # seconds for which the status reports dropped values, and between two such lines in the log
 
-Place = tuple[str, str]  # the name of a map in `StoreTable.entries`, and a key
+Place = tuple[str, str]  # `VALUES` with the name of a store, and a key
 
 
 class _Question(NamedTuple):
@@ -65,11 +64,11 @@ class _Replaced:
     """The latest replaced values, so that a watch sees each step of a quick progress."""
 
     def __init__(self) -> None:
-        self._of_key: dict[Place, deque[StoredValue]] = {}
-        self._order: deque[tuple[Place, StoredValue]] = deque()
+        self._of_key: dict[Place, deque[Value]] = {}
+        self._order: deque[tuple[Place, Value]] = deque()
         self._size = 0
 
-    def add(self, place: Place, entry: StoredValue) -> None:
+    def add(self, place: Place, entry: Value) -> None:
         self._of_key.setdefault(place, deque()).append(entry)
         self._order.append((place, entry))
         self._size += len(entry.value)
@@ -85,7 +84,7 @@ class _Replaced:
     def forget(self, place: Place) -> None:
         self._of_key.pop(place, None)
 
-    def after(self, place: Place, revision: int) -> list[StoredValue]:
+    def after(self, place: Place, revision: int) -> list[Value]:
         return [entry for entry in self._of_key.get(place, ()) if entry.revision > revision]
 
 
@@ -134,7 +133,7 @@ class StoreNode:
         """Answer one of `QUERIES`, now or later."""
         try:
             if op == "parts":
-                reply.set(self._parts(*msgspec.msgpack.decode(data, type=tuple[str, str, int])))
+                reply.set(self._parts(*msgspec.msgpack.decode(data, type=tuple[str, str, Annotated[int, msgspec.Meta(ge=0)]])))
             elif op == "groups":
                 reply.set(self._groups(*msgspec.msgpack.decode(data, type=tuple[str])))
             else:
@@ -146,18 +145,17 @@ class StoreNode:
         group = self._state.stores.group(name, key)
         if group is None or group.missing:
             return pack(None)
-        return pack(_page(islice(group.parts.items(), first, None)))
+        return pack(_page(self._state.stores.parts.read(group.id, first)))
 
     def _groups(self, name: str) -> bytes:
-        groups = self._state.stores[name].groups if name in self._state.stores else {}
-        idle = heapq.nsmallest(MAX_LISTED, groups.items(), key=lambda each: each[1].changed)
-        return pack([(key, len(group.parts), group.missing, group.size, group.changed) for key, group in idle])
+        groups = self._state.stores[name].groups if name in self._state.stores else ()
+        idle = sorted(islice(groups, MAX_LISTED), key=lambda group: group.changed)
+        return pack([(group.key, group.parts, group.missing, group.size, group.changed) for group in idle])
 
     def _values(self, question: _Question) -> Iterator[tuple[str, bytes, int]]:
         name = VALUES + question.store
-        entries = self._state.stores.entries.get(name, {})
         for key, revision in question.after.items():
-            entry = entries.get(key)
+            entry = self._state.stores.value(question.store, key)
             if entry is not None and entry.revision > revision:
                 earlier = self._replaced.after((name, key), revision) if question.every else []
                 yield from ((key, each.value, each.revision) for each in (*earlier, entry))

@@ -1,275 +1,151 @@
-"""The stores of the shared state: values within a budget, and groups of parts.
+"""The rules of stores: values within a budget, and groups of parts.
 
 Pure code. A full store drops its oldest values. It never drops an open group, and refuses parts instead.
-The entries are in a `MapTable` of their own, so `expiry` times them like the keys of maps.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from itertools import chain
-from typing import Any, Final, NamedTuple
+from collections.abc import Callable
+from typing import Final, NamedTuple
 
-import attrs
+from coterie.actors.state.commands import NOTHING, Counted, Done, Refused, Result
+from coterie.actors.state.limits import BEFORE_FORMAT_8
+from coterie.actors.state.maps import KeyChanged
+from coterie.actors.state.stores.commands import AddPart, DeleteStored, ExpectParts, ExpireStored, PutStored
+from coterie.actors.state.stores.entries import GROUPS, VALUES, Entries, Entry, Group, Store, Value, kind_of, size_of
+from coterie.actors.state.tables import Tables
 
-from coterie.actors.state.commands import KEY_OVERHEAD, NOTHING, Counted, Delete, Done, PutKey, Refused, Result, of_row
-from coterie.actors.state.maps import KeyChanged, MapTable, StoredValue
-from coterie.actors.state.stores.commands import MAX_STORED, AddPart, DeleteStored, ExpectParts, ExpireStored, PutStored
-
-# Each store has two maps, whose names begin with these. A key is in at most one of them.
-VALUES: Final = "v"  # oldest first
-GROUPS: Final = "g"  # empty values, which have the revision and the time to live of each open group
-STORE_ROWS: Final = frozenset({"store", "stored", "group", "part"})  # of a snapshot
-# A full store frees this part of its budget at once. Finding the first key of a dict takes long after many were removed.
-SPARE: Final = 100
+SPARE: Final = 100  # a full store frees this part of its budget at once, up to `SetLimits.step_bytes`
 
 
 class StoreChanged(NamedTuple):
-    """An entry of a store was set or removed.
-
-    Attributes:
-        replaced: The value that the key had before it was set.
-    """
+    """An entry of a store was set or removed."""
 
     entry: KeyChanged
-    replaced: StoredValue | None = None
+    replaced: Value | None = None  # the value that the key had before it was set
 
 
-@attrs.define
-class Group:
-    """The parts that have arrived, in this order, and how many are needed.
+class StoreTable(Entries):
+    """All stores, with their commands."""
 
-    Attributes:
-        counts: {reason: number of parts}. See `ExpectParts`.
-        needed: Their sum.
-        size: Bytes, as the budget counts them.
-        changed: The `time` of its latest command.
-    """
-
-    parts: dict[str, bytes] = attrs.Factory(dict)
-    counts: dict[str, int] = attrs.Factory(dict)
-    needed: int = 0
-    size: int = 0
-    changed: int = 0
-
-    @property
-    def missing(self) -> int:
-        return max(self.needed - len(self.parts), 0 if "" in self.counts else 1)
-
-
-@attrs.define
-class Store:
-    """All that a store has besides its entries. It exists while it has any.
-
-    Attributes:
-        budget: That of the latest put, or of the first group.
-        dropped: How many values it has dropped for lack of room.
-        value_bytes, group_bytes: The budget applies to each of these.
-        final: The keys whose values no put changes.
-    """
-
-    budget: int = 0
-    dropped: int = 0
-    value_bytes: int = 0
-    group_bytes: int = 0
-    final: set[str] = attrs.Factory(set)
-    groups: dict[str, Group] = attrs.Factory(dict)
-
-
-class StoreTable(dict[str, Store]):
-    """{name: store}
-
-    Attributes:
-        size: Bytes in all stores, as `MAX_STORED` limits them.
-    """
-
-    def __init__(self, changed: Callable[[StoreChanged], object]) -> None:
-        super().__init__()
+    def __init__(self, changed: Callable[[StoreChanged], object], tables: Tables) -> None:
+        super().__init__(tables)
         self._changed = changed
-        self.entries = MapTable(lambda change: None)
-        self.size = 0
-
-    def value(self, name: str, key: str) -> StoredValue | None:
-        return self.entries.entry(VALUES + name, key)
-
-    def group(self, name: str, key: str) -> Group | None:
-        return self[name].groups.get(key) if name in self else None
+        self.limits = BEFORE_FORMAT_8
 
     # -- values -----------------------------------------------------------------------------------------------------------------
 
     def put(self, command: PutStored, index: int) -> Result:
         name, key, content, budget, ttl, final = command
-        if name in self and key in self[name].final:
+        if budget > self.limits.stored_bytes:
+            return self._too_large(budget)
+        before = self.entry(name, key)
+        replaced = before if isinstance(before, Value) else None
+        if replaced is not None and replaced.final:
             return NOTHING
-        size = _size(key, content)
+        size = size_of(key, content)
         if size > budget:
             return Refused(f"the value takes {size} bytes, and the budget of the store {name!r} is {budget}; raise the budget")
-        store = self.get(name) or Store()
+        store = self._store(name)
         grows = min(size, budget - store.value_bytes)
-        if grows > 0 and self.size + grows > MAX_STORED and key not in store.groups:
+        if grows > 0 and self.size + grows > self.limits.stored_bytes and not isinstance(before, Group):
             return self._all_full()
-        replaced = self.value(name, key)
-        self._remove(name, key, index, reported=replaced is None)
-        self[name] = store
+        if replaced is not None:
+            self._remove(store, replaced)
+        elif before is not None:
+            self._delete(store, before, index)
         store.budget = budget
-        self._set(VALUES + name, key, content, ttl, index, replaced)
-        self._count_value(store, key, content, final)
+        self._add(store, Value(key, index, ttl, content, final))
+        self._changed(StoreChanged(KeyChanged(VALUES + name, key, content, index, ttl), replaced))
         if store.value_bytes > budget:
-            self._drop_oldest(name, max(size, budget - budget // SPARE), index)
+            after_step = store.value_bytes - size - self.limits.step_bytes  # so a much lower budget takes several puts
+            self._drop_oldest(store, max(size, budget - budget // SPARE, after_step), index)
         return Done(index)
 
     def delete(self, command: DeleteStored, index: int) -> Result:
-        return Done(index) if self._remove(command.store, command.key, index) else NOTHING
+        if (entry := self.entry(command.store, command.key)) is None:
+            return NOTHING
+        self._delete(self[command.store], entry, index)
+        return Done(index)
 
     def expire(self, command: ExpireStored, index: int) -> Result:
+        if self.parts.closed:
+            self.parts.free(self.parts.closed.pop(), self.limits.step_bytes)
         result = NOTHING
         for name, key, revision in command.keys:
-            entry = self.entries.entry(name, key)
-            if entry is not None and entry.revision == revision:
-                self._remove(name[1:], key, index)
+            entry = self.entry(name[1:], key)
+            if entry is not None and entry.revision == revision and kind_of(entry) == name[0]:
+                self._delete(self[name[1:]], entry, index)
                 result = Done(index)
         return result
 
-    def _drop_oldest(self, name: str, most: int, index: int) -> None:
-        store = self[name]
-        excess = store.value_bytes - most
-        oldest = []
-        for key, entry in self.entries[VALUES + name].items():
-            if excess <= 0:
-                break
-            oldest.append(key)
-            excess -= _size(key, entry.value)
-        for key in oldest:
-            self._remove(name, key, index)
-        store.dropped += len(oldest)
+    def _drop_oldest(self, store: Store, most: int, index: int) -> None:
+        while store.value_bytes > most and (oldest := store.values.first()) is not None:
+            self._delete(store, oldest, index)
+            store.dropped += 1
 
-    def _count_value(self, store: Store, key: str, content: bytes, final: bool) -> None:
-        size = _size(key, content)
-        store.value_bytes += size
-        self.size += size
-        if final:
-            store.final.add(key)
+    def _delete(self, store: Store, entry: Entry, index: int) -> None:
+        self._remove(store, entry)
+        if isinstance(entry, Group):
+            self.parts.free(entry.id, self.limits.step_bytes)
+        self._changed(StoreChanged(KeyChanged(kind_of(entry) + store.name, entry.key, None, index)))
 
     # -- groups -----------------------------------------------------------------------------------------------------------------
 
     def expect(self, command: ExpectParts, index: int) -> Result:
-        if self.value(command.store, command.key) is not None:
-            return NOTHING
-        group = self.group(command.store, command.key)
-        size = 0 if group is not None and command.reason in group.counts else _size(command.reason)
-        opened = self._grow(command, size, index)
-        if isinstance(opened, Refused):
-            return opened
-        opened.needed += command.parts - opened.counts.get(command.reason, 0)
-        opened.counts[command.reason] = command.parts
-        return Counted(opened.missing)
+        if not isinstance(group := self._open(command), Group):
+            return group
+        before = self.parts.expected(group.id, command.reason)
+        changed = group._replace(needed=group.needed + command.parts - (before or 0), announced=group.announced or not command.reason)
+        result = self._renew(command, changed, size_of(command.reason) if before is None else 0, index)
+        if not isinstance(result, Refused):
+            self.parts.expect(group.id, command.reason, command.parts)
+        return result
 
     def add_part(self, command: AddPart, index: int) -> Result:
-        if self.value(command.store, command.key) is not None:
-            return NOTHING
-        group = self.group(command.store, command.key)
-        size = 0 if group is not None and command.part in group.parts else _size(command.part, command.content)
-        opened = self._grow(command, size, index)
-        if isinstance(opened, Refused):
-            return opened
-        opened.parts.setdefault(command.part, command.content)
-        return Counted(opened.missing)
+        if not isinstance(group := self._open(command), Group):
+            return group
+        if self.parts.has(group.id, command.part):
+            return self._renew(command, group, 0, index)
+        result = self._renew(command, group._replace(parts=group.parts + 1), size_of(command.part, command.content), index)
+        if not isinstance(result, Refused):
+            self.parts.add(group.id, group.parts, command.part, command.content)
+        return result
 
-    def _grow(self, command: ExpectParts | AddPart, size: int, index: int) -> Group | Refused:
-        """Open a group if necessary, count `size` more bytes, and renew its expiry."""
-        name, key = command.store, command.key
-        store = self.get(name) or Store()
-        is_new = key not in store.groups
-        if is_new:
-            size += _size(key)
+    def _open(self, command: ExpectParts | AddPart) -> Group | Result:
+        """Return the group of a command, or else its result. A new group has revision 0."""
+        if command.budget > self.limits.stored_bytes:
+            return self._too_large(command.budget)
+        entry = self.entry(command.store, command.key)
+        if entry is None:
+            return Group(command.key, 0, None, self.parts.new_id(command.store, command.key))
+        return entry if isinstance(entry, Group) else NOTHING
+
+    def _renew(self, command: ExpectParts | AddPart, group: Group, size: int, index: int) -> Counted | Refused:
+        """Store a group with `size` more bytes, and renew its expiry."""
+        store = self._store(command.store)
+        if not group.revision:
+            size += size_of(group.key)
         if size and store.group_bytes + size > command.budget:
             return Refused(
-                f"the open groups of the store {name!r} have {store.group_bytes} bytes, and {size} more would exceed its budget of "
+                f"the open groups of the store {store.name!r} have {store.group_bytes} bytes, and {size} more would exceed its budget of "
                 f"{command.budget}; raise the budget, or store smaller parts"
             )
-        if size and self.size + size > MAX_STORED:
+        if size and self.size + size > self.limits.stored_bytes:
             return self._all_full()
-        if is_new:
-            self[name] = store
-            store.groups[key] = Group()
-            store.budget = store.budget or command.budget
-        store.groups[key].changed = command.time
-        self._set(GROUPS + name, key, b"", command.ttl, index)
-        self._count_in_group(store, key, size)
-        return store.groups[key]
+        if group.revision:
+            self._remove(store, group)
+        store.budget = store.budget or command.budget
+        self._add(store, group._replace(revision=index, ttl=command.ttl, size=group.size + size, changed=command.time))
+        self._changed(StoreChanged(KeyChanged(GROUPS + store.name, group.key, b"", index, command.ttl)))
+        return Counted(group.missing)
 
-    def _count_in_group(self, store: Store, key: str, size: int) -> None:
-        store.groups[key].size += size
-        store.group_bytes += size
-        self.size += size
+    # -- limits that only earlier formats reach ---------------------------------------------------------------------------------
 
-    # -- both -------------------------------------------------------------------------------------------------------------------
-
-    def _set(self, name: str, key: str, content: bytes, ttl: float | None, index: int, replaced: StoredValue | None = None) -> None:
-        self.entries.put(PutKey(name, key, content, None, ttl), index, limited=False)
-        self._changed(StoreChanged(KeyChanged(name, key, content, index, ttl), replaced))
-
-    def _remove(self, name: str, key: str, index: int, reported: bool = True) -> bool:
-        """Remove a value or a group. Returns whether there was one."""
-        if (entry := self.value(name, key)) is not None:
-            kind, size = VALUES, _size(key, entry.value)
-            self[name].value_bytes -= size
-            self[name].final.discard(key)
-        elif (group := self.group(name, key)) is not None:
-            kind, size = GROUPS, group.size
-            self[name].group_bytes -= size
-            del self[name].groups[key]
-        else:
-            return False
-        self.size -= size
-        self.entries.delete(Delete(kind + name, key), index)
-        if not self[name].value_bytes and not self[name].groups:
-            del self[name]
-        if reported:
-            self._changed(StoreChanged(KeyChanged(kind + name, key, None, index)))
-        return True
+    def _too_large(self, budget: int) -> Refused:
+        return Refused(f"budget must be from 1 to {self.limits.stored_bytes} bytes, got {budget}; for more, upgrade all nodes first")
 
     def _all_full(self) -> Refused:
-        return Refused(f"the stores have {self.size} bytes, and the limit for all together is {MAX_STORED}; lower their budgets")
-
-    # -- snapshots --------------------------------------------------------------------------------------------------------------
-
-    def rows(self) -> Iterator[tuple[Any, ...]]:
-        """Return the rows of a snapshot. The call only copies containers."""
-        return chain.from_iterable([self._rows_of(name, store) for name, store in self.items()])
-
-    def _rows_of(self, name: str, store: Store) -> Iterator[tuple[Any, ...]]:
-        values = self.entries.get(VALUES + name, {}).copy()
-        final = store.final.copy()
-        heads = self.entries.get(GROUPS + name, {})
-        groups = [("group", name, key, group.counts.copy(), group.changed, *heads[key]) for key, group in store.groups.items()]
-        parts = [(key, group.parts.copy()) for key, group in store.groups.items()]
-        return chain(
-            [("store", name, store.budget, store.dropped)],
-            (("stored", name, key, key in final, *entry) for key, entry in values.items()),
-            groups,
-            (("part", name, key, *part) for key, each in parts for part in each.items()),
+        return Refused(
+            f"the stores have {self.size} bytes, and the limit for all together is {self.limits.stored_bytes}; lower their budgets"
         )
-
-    def load(self, kind: str, row: list[Any]) -> None:
-        """Add a row of a snapshot."""
-        if kind == "store":
-            name, budget, dropped, *_ = row
-            self[name] = Store(budget, dropped)
-        elif kind == "stored":
-            name, key, final, *entry = row
-            self.entries.load(VALUES + name, key, of_row(StoredValue, entry))
-            self._count_value(self[name], key, entry[0], final)
-        elif kind == "group":
-            name, key, counts, changed, *entry = row
-            self.entries.load(GROUPS + name, key, of_row(StoredValue, entry))
-            self[name].groups[key] = Group(counts=counts, needed=sum(counts.values()), changed=changed)
-            self._count_in_group(self[name], key, sum(map(_size, [key, *counts])))
-        else:
-            name, key, part, content, *_ = row
-            self[name].groups[key].parts[part] = content
-            self._count_in_group(self[name], key, _size(part, content))
-
-
-def _size(key: str, content: bytes = b"") -> int:
-    return len(key.encode()) + len(content) + KEY_OVERHEAD

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from coterie.actors.state.commands import MAX_TEXT
 from coterie.actors.state.ownership import Lost, Owned, is_client
+from coterie.actors.state.tasks.base import TaskTrouble
 from coterie.actors.state.tasks.commands import (
     CHILDREN,
     LEAVING,
@@ -27,7 +28,7 @@ from coterie.actors.state.tasks.commands import (
     declined_pause,
 )
 from coterie.actors.state.tasks.endings import end
-from coterie.actors.state.tasks.store import TaskStore, TaskTrouble
+from coterie.actors.state.tasks.store import TaskStore
 
 MAX_DECLINERS: Final = 32  # processes that a task remembers as unable to decode it
 

@@ -17,14 +17,11 @@ MAX_ARGUMENTS: Final = 1 << 20  # bytes of a task's arguments, and of its result
 MAX_MESSAGE: Final = 16 << 20  # bytes of the arguments in an `Enqueue` of format 7
 TASK_OVERHEAD: Final = 400  # bytes that each task counts besides its id, key, arguments and result
 HEADER_OVERHEAD: Final = 150  # bytes that each header counts besides its name and value
-MAX_OPEN_BYTES: Final = 320 << 20  # of all tasks that wait or run
-MAX_ENDED_BYTES: Final = 64 << 20  # of all results, and again of all failed tasks
 MAX_HEADERS: Final = 32  # of one task
 MAX_HEADER_BYTES: Final = 16 << 10  # of their names and values together
 MAX_PRIORITY: Final = 100  # and the lowest is its negative
 MAX_HOOKS: Final = 16  # of one name
 MAX_SHORT: Final = 255  # characters of a label, of the name of a queue or a function, and of the text of a progress
-MAX_QUEUES: Final = 1000  # names of tasks
 MAX_STEP: Final = 2000  # tasks that one `AdvanceTasks` or `ChangeTasks` changes
 MAX_DECLINED: Final = 125  # see `SetTaskPolicy.declines`; it takes ten minutes
 LEAVING: Final = -1  # the slots of a process that stops gracefully
@@ -168,7 +165,7 @@ class NoteAttempt(NamedTuple):
 
 
 class UpgradeTasks(NamedTuple):
-    """Apply the rules of format 6 from here on. From the leader; see `task_format`."""
+    """Apply the rules of format 6 from here on. From the leader; see `formats`."""
 
 
 class SetTaskPolicy(NamedTuple):
@@ -282,7 +279,7 @@ class Assignment(msgspec.Struct, array_like=True, gc=False, frozen=True, omit_de
         return self.confirm and not self.begun
 
 
-# Snapshots contain the fields in this order. Half a million of these must fit into memory, and load within seconds.
+# Tables and snapshots contain the fields in this order.
 class TaskRecord(msgspec.Struct, array_like=True, gc=False, omit_defaults=True, order=True):
     """A task. Never change one in the state, since a snapshot may be reading it."""
 

@@ -7,9 +7,10 @@ from operator import attrgetter
 import msgspec
 from msgspec.structs import replace
 
-from coterie.actors.state.tasks.commands import MAX_ENDED_BYTES, TaskRecord, TaskState
-from coterie.actors.state.tasks.queue import TaskQueue
-from coterie.actors.state.tasks.store import TaskEnded, TaskStore
+from coterie.actors.state.tables import Table
+from coterie.actors.state.tasks.base import TaskEnded
+from coterie.actors.state.tasks.commands import TaskRecord, TaskState
+from coterie.actors.state.tasks.store import TaskStore
 
 
 def end(store: TaskStore, task: TaskRecord, state: TaskState, error: str, time: int) -> TaskRecord:
@@ -19,7 +20,9 @@ def end(store: TaskStore, task: TaskRecord, state: TaskState, error: str, time: 
     if state != "failed":  # only a failed task can run again
         ended.arguments = b""
         ended.headers = None
-    store.put(ended)
+    store.remove(store.records[task.id])
+    if queue.keep or state == "failed":
+        store.add(ended)
     if task.key and task.turn:
         store.leave_line(task)
     queue.totals[state] += 1
@@ -27,31 +30,31 @@ def end(store: TaskStore, task: TaskRecord, state: TaskState, error: str, time: 
     if state == "failed":
         for hook in queue.hooks:
             _call_hook(store, hook, ended, time)
-    elif not queue.keep:
-        store.remove(task.id)
     # The name that uses most of a budget loses its oldest, so one function can't end the protection of another one's ids.
-    while store.result_bytes > MAX_ENDED_BYTES:
+    while store.result_bytes > store.limits.ended_bytes:
         largest = max(store.queues.values(), key=attrgetter("result_bytes"))
-        _forget(store, next(iter(largest.results)), "evicted", time)
-    while store.failed_bytes > MAX_ENDED_BYTES:
+        _forget(store, largest.results, "evicted", time)
+    while store.failed_bytes > store.limits.ended_bytes:
         largest = max(store.queues.values(), key=attrgetter("failed_bytes"))
-        _forget(store, next(iter(largest.failed)), "dropped", time)
+        _forget(store, largest.failed, "dropped", time)
     return ended
 
 
 def _call_hook(store: TaskStore, hook: str, failed: TaskRecord, time: int) -> None:
     """Enqueue the task of a hook. No limit refuses it: it replaces the failed task."""
     if hook not in store.queues:
-        store.queues[hook] = TaskQueue(hook)
+        store.add_queue(hook)
     while (task_id := f"on_task_failed-{store.next_order()}") in store.records:
         pass  # an application has chosen that id
     task = TaskRecord(0, task_id, hook, msgspec.msgpack.encode(failed), "delayed", time, time, trace=failed.trace, headers=failed.headers)
     task.label = failed.label or failed.name
-    store.become_due(task)
+    store.add_due(task)
 
 
-def _forget(store: TaskStore, task_id: str, total: str, time: int) -> None:
-    totals = store.queues[store.records[task_id].name].totals
+def _forget(store: TaskStore, ended: Table[TaskRecord], total: str, time: int) -> None:
+    oldest = ended.first()
+    assert oldest is not None
+    totals = store.queues[oldest.name].totals
     totals[total] += 1
     totals[f"{total}_at"] = time
-    store.remove(task_id)
+    store.remove(oldest)

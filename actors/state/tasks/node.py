@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Final, cast
 
@@ -19,13 +20,16 @@ from coterie.actors.state.commands import RETRY, decode
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.processes import Propose
 from coterie.actors.state.state import Change, SharedState
+from coterie.actors.state.tasks.base import TaskAssigned, TaskEnded, TaskTrouble
 from coterie.actors.state.tasks.commands import ENDED, EndAttempt, NoteAttempt
-from coterie.actors.state.tasks.store import TaskAssigned, TaskEnded, TaskTrouble
+from coterie.actors.state.tasks.reports import Listing
 from coterie.proto.command import UnknownCommand
 
 HUNG_AFTER: Final = 1.0  # seconds after a `timeout`, and a tenth of it for clocks of different speed
 REPORT_TIME: Final = 30.0  # seconds for which a process's report shows that it is not frozen, while the report waits for a quorum
 MAX_WAITERS: Final = 65_536
+MAX_LISTINGS: Final = 1024  # that wait for their next step
+LISTING_PAUSE: Final = 0.005  # seconds between two steps, in which the node applies commands
 TICK: Final = 0.05  # least seconds between two checks
 
 
@@ -48,6 +52,8 @@ class TaskNode:
         self._node, self._state, self._ports, self._propose = node, state, ports, propose
         self._waiters: dict[str, list[tuple[float, LightFuture]]] = {}  # {id of a task: [(deadline, reply)]}
         self._count = 0
+        self._listings: deque[tuple[Listing, LightFuture]] = deque()
+        self.list_at = math.inf  # when to call `continue_listing`
         self._timers: dict[tuple[str, int], _Timer] = {}  # by id and token
         self.knows_from = math.inf  # about attempts with an earlier token, a process may have asked an earlier start of this node
         self.wake_at = math.inf
@@ -95,7 +101,32 @@ class TaskNode:
             for _, reply in self._take(task_id):
                 reply.set(msgspec.msgpack.encode(self._state.tasks.records.get(task_id)))
 
+    def list_tasks(self, data: bytes, reply: LightFuture) -> None:
+        """Answer with a page of tasks. `data` has the arguments of `Listing`."""
+        try:
+            listing = Listing(*msgspec.msgpack.decode(data))
+        except (ValueError, TypeError, msgspec.DecodeError) as error:
+            reply.fail(InvalidRequest(f"tasks: the data is not valid: {error}"))
+            return
+        if len(self._listings) >= MAX_LISTINGS:
+            reply.fail(Overloaded(f"{MAX_LISTINGS} lists of tasks are under way on this node, which is the limit; try again later"))
+            return
+        self._listings.append((listing, reply))
+        if len(self._listings) == 1:
+            self.continue_listing()
+
+    def continue_listing(self) -> None:
+        """Make one step of one list. They take turns, so a long search delays no other."""
+        listing, reply = self._listings.popleft()
+        if (page := listing.step(self._state.tasks)) is None:
+            self._listings.append((listing, reply))
+        else:
+            reply.set(page)
+        self.list_at = self._ports.now() + LISTING_PAUSE if self._listings else math.inf
+
     def stop(self) -> None:
+        for _, reply in self._listings:
+            reply.fail(NoQuorum("the node is stopping; nothing was read"))
         for task_id in tuple(self._waiters):
             for _, reply in self._take(task_id):
                 reply.fail(NoQuorum("the node is stopping; nothing was read"))

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict, deque
+from collections import Counter, deque
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from typing import Final, Generic, NamedTuple, TypeVar
 
 import attrs
 
-from coterie.actors.state.tasks.commands import LEAVING, TaskRecord
+from coterie.actors.state.tasks.commands import LEAVING
 
 FORGET_SLACK: Final = 0.1  # of `keep`, and at least half a second: how late the leader forgets results, so that one command serves many
 
 ProcessKey = tuple[str, str]  # a node and one of its processes
+Q = TypeVar("Q", bound="TaskQueue")
 
 
 class Worker(NamedTuple):
@@ -47,13 +48,13 @@ class Stamp(NamedTuple):
 
 
 @attrs.define(eq=False)
-class Pool:
+class Pool(Generic[Q]):
     """The slots that some names share in one process."""
 
     slots: int = 0
     busy: int = 0  # the tasks that it runs
     reserved: int = 0  # those of them that were assigned without a free slot
-    queues: dict[str, TaskQueue] = attrs.field(factory=dict)  # the names whose workers belong to it
+    queues: dict[str, Q] = attrs.field(factory=dict)  # the names whose workers belong to it
 
     def free(self, place: ProcessKey) -> int:
         if not self.reserved:
@@ -65,7 +66,7 @@ class Pool:
 
 @attrs.define(eq=False)
 class TaskQueue:
-    """The tasks of one name."""
+    """The options, workers and counts of one name. A subclass has its tasks."""
 
     name: str
     limit: int = 0  # `adopt_options` sets this, `retries`, `keep` and `hooks`. See `Work`
@@ -83,20 +84,9 @@ class TaskQueue:
     totals: Counter[str] = attrs.field(factory=Counter)
     counts: Counter[str] = attrs.field(factory=Counter)  # its tasks, by state
     busy: dict[ProcessKey, int] = attrs.field(factory=dict)  # the running tasks of each process
-    # These heaps may also have outdated records. See `TaskStore.is_current`.
-    ready: dict[int, list[TaskRecord]] = attrs.field(factory=dict)  # {priority: the waiting tasks that no key holds back}
-    delayed: list[tuple[int, TaskRecord]] = attrs.field(factory=list)  # by due time
-    # These have ids, oldest first. A plain dict finds its first key slowly after many deletions.
-    held: OrderedDict[str, None] = attrs.field(factory=OrderedDict)  # the tasks that wait behind their key
-    results: OrderedDict[str, None] = attrs.field(factory=OrderedDict)  # succeeded or cancelled
-    failed: OrderedDict[str, None] = attrs.field(factory=OrderedDict)
     result_bytes: int = 0
     failed_bytes: int = 0
     stamps: deque[Stamp] = attrs.field(factory=deque)  # when the results have ended, oldest first. The latest may have none yet
-    # These have the ids of open tasks, in no fixed order.
-    interrupted: dict[str, None] = attrs.field(factory=dict)  # with repeated `deaths`
-    cut_off: dict[str, None] = attrs.field(factory=dict)  # with repeated `stops`
-    declined: dict[str, None] = attrs.field(factory=dict)
 
     @property
     def may_start(self) -> bool:

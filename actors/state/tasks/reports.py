@@ -1,13 +1,11 @@
 """Reports on tasks and locks for operators: the status of each name, and lists.
 
-No function here walks through all tasks in the thread of the state actor. Times are milliseconds since the epoch.
+No call here takes longer with more waiting or ended tasks. Times are milliseconds since the epoch.
 """
 
 from __future__ import annotations
 
-import heapq
-from collections.abc import Callable, Mapping, Sequence
-from itertools import chain
+from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
@@ -15,14 +13,16 @@ from msgspec.structs import replace
 
 from coterie.actors.messages import TaskQueueStatus
 from coterie.actors.state import positions
+from coterie.actors.state.limits import BEFORE_FORMAT_8
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.tasks import warnings as task_warnings
+from coterie.actors.state.tasks.base import ALL_ORDERS
 from coterie.actors.state.tasks.commands import CELERY, CHILDREN, HOOK_PREFIX, TaskRecord
-from coterie.actors.state.tasks.queue import TaskQueue, Worker
-from coterie.actors.state.tasks.store import TaskStore
-from coterie.actors.state.tasks.warnings import DEFAULT_QUEUE, DJANGO, UNNAMED, Finding, Overdue, label_of, options_of
+from coterie.actors.state.tasks.queue import Worker
+from coterie.actors.state.tasks.warnings import DEFAULT_QUEUE, DJANGO, UNNAMED, AnyQueue, AnyTasks, Finding, Overdue, label_of, options_of
 
 MAX_PAGE: Final = 1000  # tasks in one list
+STEP_BYTES: Final = 2 << 20  # of tasks that a list examines before the state actor does other work
 
 
 class TaskReport(NamedTuple):
@@ -35,6 +35,7 @@ class TaskReport(NamedTuple):
     oldest_lock: float = 0.0  # seconds for which the oldest lock has had its holder
     findings: tuple[Finding, ...] = ()
     processes: Mapping[str, int] = {}  # {queue: the number of processes that serve it}
+    limit_bytes: int = BEFORE_FORMAT_8.backlog_bytes  # for `open_bytes`
 
 
 def report(state: SharedState, now: int) -> TaskReport:
@@ -57,14 +58,15 @@ def report(state: SharedState, now: int) -> TaskReport:
         queues=queues,
         totals={queue.name: dict(queue.totals) for queue in used},
         open_bytes=table.open_bytes,
-        warnings=task_warnings.warnings(findings, table.open_bytes),
+        limit_bytes=table.limits.backlog_bytes,
+        warnings=task_warnings.warnings(findings, table.open_bytes, table.limits.backlog_bytes),
         oldest_lock=_age(since, now),
         findings=findings,
         processes={name: len(each) for name, each in places.items()},
     )
 
 
-def _is_shown(queue: TaskQueue) -> bool:
+def _is_shown(queue: AnyQueue) -> bool:
     if queue.name.startswith(HOOK_PREFIX + CELERY):  # each queue of Celery has such a name, which matters only while it has work
         return any(queue.counts[state] for state in ("delayed", "waiting", "running", "failed"))
     return bool(queue.workers or queue.totals or +queue.counts)
@@ -74,7 +76,7 @@ def _age(since: float, now: int) -> float:
     return max(0.0, (now - since) / 1000)  # another host's clock may be ahead
 
 
-def _overdue(queue: TaskQueue, running: Sequence[TaskRecord]) -> list[Overdue]:
+def _overdue(queue: AnyQueue, running: Sequence[TaskRecord]) -> list[Overdue]:
     """Return the calls past their timeout, of running attempts and of ended ones."""
     waited_for = [
         Overdue(run.overdue, task.id, run.node, run.process, run.frozen)
@@ -85,7 +87,7 @@ def _overdue(queue: TaskQueue, running: Sequence[TaskRecord]) -> list[Overdue]:
     return waited_for + left
 
 
-def _status(table: TaskStore, queue: TaskQueue, running: Sequence[TaskRecord], overdue: Sequence[Overdue], now: int) -> TaskQueueStatus:
+def _status(table: AnyTasks, queue: AnyQueue, running: Sequence[TaskRecord], overdue: Sequence[Overdue], now: int) -> TaskQueueStatus:
     counts, workers, following = queue.counts, queue.living, table.next_ready(queue)
     shares = [min(1.0, max(0.0, each.done / each.total)) for task in running if (each := task.progress) and each.total]
     frozen = sum(call.frozen for call in overdue)
@@ -116,11 +118,11 @@ def _status(table: TaskStore, queue: TaskQueue, running: Sequence[TaskRecord], o
     )
 
 
-def _slots(table: TaskStore, worker: Worker) -> int:
+def _slots(table: AnyTasks, worker: Worker) -> int:
     return min(worker.slots, table.pools[worker.node, worker.process, worker.pool].slots) if worker.pool else worker.slots
 
 
-def queue_of(table: TaskStore, queue: TaskQueue) -> str:
+def queue_of(table: AnyTasks, queue: AnyQueue) -> str:
     """Return the queue of a name, by its newest worker or else by one of its tasks."""
     if (name := queue.name.removeprefix(HOOK_PREFIX)).startswith(CELERY):  # with its prefix, since only Celery's workers serve it
         return name
@@ -128,7 +130,7 @@ def queue_of(table: TaskStore, queue: TaskQueue) -> str:
         return queue.name.split(":", 2)[-1]
     if workers := [worker for worker in queue.workers.values() if worker.function]:
         return max(workers, key=lambda worker: worker.since).queue or DEFAULT_QUEUE
-    others = (table.records[each] for each in chain(queue.held, reversed(queue.failed), reversed(queue.results)))
+    others = (task for state in ("waiting", "failed", "succeeded", "cancelled") for task in table.in_order([queue], state, reverse=True))
     task = table.next_ready(queue) or table.next_delayed(queue) or next(others, None)
     return (task.queue if task is not None else "") or DEFAULT_QUEUE
 
@@ -136,14 +138,14 @@ def queue_of(table: TaskStore, queue: TaskQueue) -> str:
 # -- lists ------------------------------------------------------------------------------------------------------------------------
 
 
-def described(table: TaskStore, task_id: str) -> TaskRecord | None:
+def described(table: AnyTasks, task_id: str) -> TaskRecord | None:
     """Return a task with its label and its queue, even if its caller has sent none."""
     task = table.records.get(task_id)
     return task and replace(task, label=label_of(task), queue=queue_of(table, table.queues[task.name]))
 
 
-def listing(table: TaskStore, name: str, state: str, after: int, limit: int, queue: str = "", newest: bool = False) -> Callable[[], bytes]:
-    """Return a function that encodes a page of tasks as of now, for any thread.
+class Listing:
+    """Collects a page of tasks in steps, between which commands may change them.
 
     The page has the records whose `order` follows `after`, without arguments, headers and results. An empty filter matches all.
 
@@ -151,22 +153,33 @@ def listing(table: TaskStore, name: str, state: str, after: int, limit: int, que
         name: A name, or a label.
         newest: Whether to return the last of these records, the newest first.
     """
-    if not isinstance(after, int) or not 0 < limit <= MAX_PAGE + 1:  # one more shows whether another page follows
-        raise ValueError(f"give a whole number as after, and a limit from 1 to {MAX_PAGE}")
-    queues = {each.name: queue_of(table, each) for each in table.queues.values()}
-    by_label = bool(name) and name not in queues
-    if state == "failed" and newest and not by_label:  # the status page asks for these every few seconds
-        lasts = (zip(range(limit), reversed(each.failed), strict=False) for each in table.queues.values() if each.failed)
-        tasks = [table.records[task_id] for _, task_id in chain.from_iterable(lasts)]
-    else:
-        tasks = list((table.running if state == "running" else table.records).values())
 
-    def page() -> bytes:
-        found = (task for task in tasks if task.order > after and state in ("", task.state) and queue in ("", queues[task.name]))
-        named = (task for task in found if name in ("", task.name) or (by_label and label_of(task) == name))
-        chosen = (heapq.nlargest if newest else heapq.nsmallest)(limit, named)
-        return msgspec.msgpack.encode(
-            [replace(task, arguments=b"", result=b"", headers=None, label=label_of(task), queue=queues[task.name]) for task in chosen]
-        )
+    def __init__(self, name: str, state: str, after: int, limit: int, queue: str = "", newest: bool = False) -> None:
+        if not isinstance(after, int) or not 0 < limit <= MAX_PAGE + 1:  # one more shows whether another page follows
+            raise ValueError(f"give a whole number as after, and a limit from 1 to {MAX_PAGE}")
+        if not all(isinstance(each, str) for each in (name, state, queue)):
+            raise TypeError("the name, the state and the queue must be strings")
+        self._name = name
+        self._state = state
+        self._limit = limit
+        self._queue = queue
+        self._newest = bool(newest)
+        self._orders = ALL_ORDERS[max(0, after + 1) :]  # that remain to be examined
+        self._page: dict[str, TaskRecord] = {}  # by id, since a task that changes between two steps may come again
 
-    return page
+    def step(self, table: AnyTasks) -> bytes | None:
+        """Return the encoded page, or None if another step must follow."""
+        label = "" if self._name in table.queues else self._name
+        shown = {each.name: queue_of(table, each) for each in table.queues.values() if self._name in (label, each.name)}
+        queues = [table.queues[name] for name, queue in shown.items() if self._queue in ("", queue)]
+        room = STEP_BYTES
+        for task in table.in_order(queues, self._state, self._orders, self._newest):
+            if self._state in ("", task.state) and label in ("", label_of(task)):
+                self._page[task.id] = replace(task, arguments=b"", result=b"", headers=None, label=label_of(task), queue=shown[task.name])
+            if len(self._page) >= self._limit:
+                break
+            room -= task.size
+            if room <= 0:
+                self._orders = range(self._orders.start, task.order) if self._newest else range(task.order + 1, self._orders.stop)
+                return None
+        return msgspec.msgpack.encode(sorted(self._page.values(), reverse=self._newest))

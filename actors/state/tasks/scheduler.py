@@ -12,9 +12,11 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
+from coterie.actors.state.tasks.base import TaskAssigned
 from coterie.actors.state.tasks.commands import Assignment, TaskRecord
-from coterie.actors.state.tasks.queue import ProcessKey, TaskQueue, Worker
-from coterie.actors.state.tasks.store import TaskAssigned, TaskStore
+from coterie.actors.state.tasks.queue import ProcessKey, Worker
+from coterie.actors.state.tasks.records import StoredQueue
+from coterie.actors.state.tasks.store import TaskStore
 
 
 class Scheduler:
@@ -31,13 +33,13 @@ class Scheduler:
             self._give_head_starts()
         if store.awaiting:
             self._start_awaited()
-        if queues := [each for each in store.stirred.values() if each.ready]:
+        if queues := [each for each in store.stirred.values() if each.ready and each.workers]:
             self._fill(queues)
             for queue in sorted(queues, key=attrgetter("name")):
                 self._reserve(queue)
         store.stirred = {}
 
-    def _start(self, queue: TaskQueue, task: TaskRecord, worker: Worker, reserved: bool = False) -> None:
+    def _start(self, queue: StoredQueue, task: TaskRecord, worker: Worker, reserved: bool = False) -> None:
         key = worker.node, worker.process
         queue.workers[key] = queue.workers.pop(key)  # in a tie, the next task goes to another process
         queue.turn = self._index
@@ -49,7 +51,8 @@ class Scheduler:
         if task.attempt or task.expires:
             records_starts = bool(worker.function)  # see `Work.function`
             run = replace(run, confirm=records_starts, begun=not records_starts, head_start=self._head_start(task))
-        self._store.put(replace(task, state="running", attempt=task.attempt + 1, run=run, progress=None))
+        self._store.remove(task)
+        self._store.add(replace(task, state="running", attempt=task.attempt + 1, run=run, progress=None))
         queue.totals["started"] += 1
         queue.totals["waited"] += started - task.due
         queue.totals["active_at"] = started
@@ -109,53 +112,49 @@ class Scheduler:
         free = self._free_slots(queue, worker, worker.slots + worker.lent)
         if choose_worker(task, [(free, worker)]) is not None:
             self._start(queue, task, worker)
-            self._store.drop_outdated(queue)  # its record stays in the heap, behind the backlog
 
     # -- free slots -------------------------------------------------------------------------------------------------------------
 
-    def _fill(self, queues: Iterable[TaskQueue]) -> None:
+    def _fill(self, queues: Iterable[StoredQueue]) -> None:
         """Start tasks while any can.
 
         Among names that share slots, the higher priority wins. Then the name with fewer running tasks does, so that the backlog of one
         function doesn't hold up the others. Then the names take turns, which has that effect with a single slot. Then the older task wins.
         """
         store = self._store
-        skipped = []
-        turns = [turn for queue in queues if (turn := self._turn(queue)) is not None]
+        skipped: set[str] = set()  # the ids of tasks that suit none of the free workers
+        turns = [turn for queue in queues if (turn := self._turn(queue, skipped)) is not None]
         heapq.heapify(turns)
         while turns:
             task = heapq.heappop(turns)[-1]
             queue = store.queues[task.name]
             if not (free := self._free_workers(queue)):
                 continue
-            heapq.heappop(queue.ready[task.priority])
             if (worker := choose_worker(task, free)) is not None:
                 self._start(queue, task, worker)
             else:
-                skipped.append(task)
-            if (turn := self._turn(queue)) is not None:
+                skipped.add(task.id)
+            if (turn := self._turn(queue, skipped)) is not None:
                 heapq.heappush(turns, turn)
-        for task in skipped:
-            heapq.heappush(store.queues[task.name].ready.setdefault(task.priority, []), task)
 
-    def _free_workers(self, queue: TaskQueue) -> list[tuple[int, Worker]]:
+    def _free_workers(self, queue: StoredQueue) -> list[tuple[int, Worker]]:
         """Return the workers that have free slots, after the number of those."""
         return [(free, worker) for worker in queue.workers.values() if (free := self._free_slots(queue, worker, worker.slots)) > 0]
 
-    def _free_slots(self, queue: TaskQueue, worker: Worker, slots: int) -> int:
+    def _free_slots(self, queue: StoredQueue, worker: Worker, slots: int) -> int:
         place = worker.node, worker.process
         free = slots - queue.busy.get(place, 0)
         if free > 0 and worker.pool:
             return min(free, self._store.pools[worker.node, worker.process, worker.pool].free(place))
         return free
 
-    def _turn(self, queue: TaskQueue) -> tuple[int, int, int, TaskRecord] | None:
-        task = self._store.next_ready(queue) if queue.may_start else None
+    def _turn(self, queue: StoredQueue, skipped: set[str]) -> tuple[int, int, int, TaskRecord] | None:
+        task = self._store.next_ready(queue, skipped) if queue.may_start else None
         return None if task is None else (-task.priority, queue.counts["running"], queue.turn, task)
 
     # -- reserves ---------------------------------------------------------------------------------------------------------------
 
-    def _reserve(self, queue: TaskQueue) -> None:
+    def _reserve(self, queue: StoredQueue) -> None:
         """Give tasks to processes whose slots are all busy, but soon free.
 
         A reserved task begins without a further decision here. So nothing is reserved where a later command could change who is next.
@@ -171,12 +170,11 @@ class Scheduler:
         while rooms and (task := self._store.next_ready(queue)) is not None and _is_plain(task):
             used, worker = heapq.heappop(rooms)
             if queue.counts["waiting"] > worker.slots:  # without a backlog, it would save nothing
-                heapq.heappop(queue.ready[task.priority])
                 self._start(queue, task, worker, reserved=True)
                 if used < -1:
                     heapq.heappush(rooms, (used + 1, worker))
 
-    def _may_reserve(self, queue: TaskQueue, worker: Worker) -> bool:
+    def _may_reserve(self, queue: StoredQueue, worker: Worker) -> bool:
         """Return whether no other task could have a better claim to the next slots."""
         if worker.timeout or worker.overdue:
             return False
@@ -185,10 +183,10 @@ class Scheduler:
             return False
         return not any(each.ready and each is not queue and self._lacks_pool(each, worker) for each in sharing)
 
-    def _lacks_pool(self, queue: TaskQueue, worker: Worker) -> bool:
+    def _lacks_pool(self, queue: StoredQueue, worker: Worker) -> bool:
         """Return whether a task of another name waits for a slot of this worker's pool."""
         place = worker.node, worker.process
-        return queue.may_start and queue.busy.get(place, 0) < queue.workers[place].slots and self._store.next_ready(queue) is not None
+        return queue.may_start and queue.busy.get(place, 0) < queue.workers[place].slots
 
 
 def choose_worker(task: TaskRecord, free: list[tuple[int, Worker]]) -> Worker | None:

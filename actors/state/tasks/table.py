@@ -2,35 +2,29 @@
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from itertools import islice
-from typing import Any, Self
 
-from msgspec.structs import replace
-
-from coterie.actors.state.commands import NOTHING, Counted, Done, Granted, Refused, Result, Taken, of_row
-from coterie.actors.state.ownership import Ownership
+from coterie.actors.state.commands import NOTHING, Counted, Done, Granted, Refused, Result, Taken
 from coterie.actors.state.tasks import times
 from coterie.actors.state.tasks.attempts import RunningAttempt
+from coterie.actors.state.tasks.base import UNTIMED, TaskAssigned
 from coterie.actors.state.tasks.commands import (
     ENDED,
-    MAX_OPEN_BYTES,
-    MAX_QUEUES,
     MAX_STEP,
     AdvanceTasks,
     ChangeTasks,
     EndAttempt,
     Enqueue,
     NoteAttempt,
-    SetTaskPolicy,
     TaskRecord,
     Work,
 )
 from coterie.actors.state.tasks.endings import end
-from coterie.actors.state.tasks.queue import TaskQueue, Worker
+from coterie.actors.state.tasks.queue import Worker
+from coterie.actors.state.tasks.records import StoredQueue
 from coterie.actors.state.tasks.scheduler import Scheduler
-from coterie.actors.state.tasks.store import UNTIMED, TaskAssigned, TaskChange, TaskStore, snapshot_rows
+from coterie.actors.state.tasks.store import TaskStore
 
 
 class TaskTable(TaskStore):
@@ -38,17 +32,17 @@ class TaskTable(TaskStore):
 
     used = wanted = True  # the format has begun, so every node knows tasks
 
-    def _queue(self, name: str) -> TaskQueue | Refused:
+    def _queue(self, name: str) -> StoredQueue | Refused:
         if name not in self.queues:
-            if len(self.queues) >= MAX_QUEUES:
+            if len(self.queues) >= self.limits.task_names:
                 unused = next((each for each in self.queues.values() if not each.counts.total() and not each.living), None)
                 if unused is None:
-                    return Refused(f"{MAX_QUEUES} names of tasks are in use, which is the limit; combine some")
+                    return Refused(f"{self.limits.task_names} names of tasks are in use, which is the limit; combine some")
                 for place in tuple(unused.workers):  # they have left this name, but may live on for long
                     self.remove_worker(unused, place)
                 del self.queues[unused.name]
                 self.stirred.pop(unused.name, None)
-            self.queues[name] = TaskQueue(name)
+            self.add_queue(name)
         return self.queues[name]
 
     # -- starting ---------------------------------------------------------------------------------------------------------------
@@ -58,22 +52,23 @@ class TaskTable(TaskStore):
         before = self.records.get(task_id)
         if before is not None and before.state != "cancelled":
             return NOTHING if before.name == name else Taken(before.name)
-        task = TaskRecord(0, task_id, sys.intern(name), arguments, "delayed", time, max(due, time), key, trace=trace)
+        task = TaskRecord(0, task_id, name, arguments, "delayed", time, max(due, time), key, trace=trace)
         task.label, task.headers, task.priority, task.expires, task.timeout, task.queue = command[7:]
-        if self.open_bytes + task.size > MAX_OPEN_BYTES:
+        if self.open_bytes + task.size > self.limits.backlog_bytes:
             count = sum(queue.counts["delayed"] + queue.counts["waiting"] for queue in self.queues.values())
-            return Refused(
-                f"{count} tasks of {self.open_bytes} bytes wait, and the limit is {MAX_OPEN_BYTES}; add workers, or cancel tasks"
-            )
+            remedy = "add workers, cancel tasks, or raise backlog_size"
+            return Refused(f"{count} tasks of {self.open_bytes} bytes wait, and the limit is {self.limits.backlog_bytes}; {remedy}")
         if isinstance(queue := self._queue(name), Refused):
             return queue
         if task.priority:
             queue.prioritized = True
+        if before is not None:
+            self.remove(before)
         if due > time:
             task.order = self.next_order()
-            self.put(task)
+            self.add(task)
         else:
-            self.become_due(task)
+            self.add_due(task)
         return Done(index)
 
     def work(self, command: Work, index: int) -> Result:
@@ -117,7 +112,7 @@ class TaskTable(TaskStore):
             return Done(index) if attempt.report(command) else NOTHING
         task = self.records.get(command.id)
         if task is not None and task.awaits and task.awaits == command.token:  # the frozen client has answered
-            self.become_due(replace(task, due=command.time))
+            self.become_due(task, due=command.time)
         return NOTHING
 
     def interrupt(self, task_id: str, died: bool, time: int) -> None:
@@ -143,7 +138,6 @@ class TaskTable(TaskStore):
             task = self.records.get(command.task_id)
             if task is None or not self._change(command, task):
                 return Counted(0)
-            self.drop_outdated(self.queues[task.name])
             return Counted(1, began=command.action == "cancel" and task.attempt > 0)
         queues = [queue for queue in self.queues.values() if command.name in ("", queue.name)]
         if command.action in ("pause", "resume"):
@@ -151,37 +145,34 @@ class TaskTable(TaskStore):
                 queue.paused = command.action == "pause"
                 self.stirred[queue.name] = queue
             return Counted(len(queues))
-        count = sum(self._change(command, task) for task in self._targets(command.action, queues) if self.is_current(task))
-        for queue in queues:
-            self.drop_outdated(queue)
-        return Counted(count)
+        return Counted(sum(self._change(command, task) for task in islice(self._targets(command.action, queues), MAX_STEP)))
 
-    def _targets(self, action: str, queues: list[TaskQueue]) -> Iterable[TaskRecord]:
-        """Return the next tasks for an action on whole queues, the same on all nodes."""
+    def _targets(self, action: str, queues: list[StoredQueue]) -> Iterable[TaskRecord]:
+        """Yield the tasks for an action on whole queues. The caller must change each."""
         if action in ("retry", "delete"):
-            return [self.records[each] for each in islice((each for queue in queues for each in queue.failed), MAX_STEP)]
-        return islice(times.delayed_in_order(self, queues) if action == "hasten" else self._waiting(queues), MAX_STEP)
+            return (task for queue in queues for task in iter(queue.failed.first, None))
+        return times.delayed_in_order(queues) if action == "hasten" else self._waiting(queues)
 
-    def _waiting(self, queues: list[TaskQueue]) -> Iterator[TaskRecord]:
+    def _waiting(self, queues: list[StoredQueue]) -> Iterator[TaskRecord]:
         """Yield the tasks that don't run. The caller must end each one.
 
         Those behind a key come first. Otherwise each step would let the next task of a key start.
         """
         for queue in queues:
             while queue.held:
-                yield self.records[next(reversed(queue.held))]
+                yield queue.held[queue.held.last_key()]
         for queue in queues:
             while (task := self.next_ready(queue) or self.next_delayed(queue)) is not None:
                 yield task
-            yield from sorted(self.spaced[each] for each in queue.interrupted if each in self.spaced)
+            yield from sorted(task for task in self.spaced.values() if task.name == queue.name)
 
     def _change(self, command: ChangeTasks, task: TaskRecord) -> bool:
         """Apply an action to one task. Returns whether it counts as changed."""
         action = command.action
         if action == "retry" and task.state == "failed":
-            self.become_due(replace(task, due=command.time, failures=0, deaths=0, ended=0, stops=0, declined=0))
+            self.become_due(task, due=command.time, failures=0, deaths=0, ended=0, stops=0, declined=0)
         elif action == "hasten" and task.state == "delayed":
-            self.become_due(replace(task, due=command.time))
+            self.become_due(task, due=command.time)
         elif action in ("cancel", "delete") and task.state in ("delayed", "waiting"):
             end(self, task, "cancelled", "", command.time)
         elif action == "cancel" and task.run is not None:
@@ -190,34 +181,6 @@ class TaskTable(TaskStore):
             return False
         elif action != "delete" or task.state not in ENDED:
             return False
-        if action == "delete" and task.id in self.records:
-            self.remove(task.id)
+        if action == "delete" and (ended := self.records.get(task.id)) is not None:
+            self.remove(ended)
         return True
-
-    # -- snapshots, and changes of the policy -----------------------------------------------------------------------------------
-
-    def rows(self) -> Iterator[tuple[Any, ...]]:
-        """Return the rows for a snapshot as of now. Any thread may read them."""
-        head = [("task_policy", self.policy, self.clock, self.pool_rows(), self.settles_at), ("task_order", self.order), *self.queue_rows()]
-        return snapshot_rows(head, list(self.records.values()))
-
-    @classmethod
-    def of_row(cls, ownership: Ownership, changed: Callable[[TaskChange], object], row: list[Any]) -> Self:
-        """Return an empty table for the first row of a snapshot. `load` takes the others."""
-        table = cls(ownership, changed, of_row(SetTaskPolicy, row[0]))
-        table.clock = row[1]
-        table.load_pools(row[2])
-        table.settles_at = row[3]
-        return table
-
-    @classmethod
-    def of_store(cls, store: TaskStore, policy: SetTaskPolicy) -> Self:
-        """Return a table with the content of `store`, indexed for another policy."""
-        table = cls.of_row(store.ownership, store.changed, [policy, store.clock, store.pool_rows(), store.settles_at])
-        table.order = store.order
-        for kind, *row in store.queue_rows():
-            table.load(kind, row)
-        table.records = store.records
-        table.loaded()
-        table.stirred = dict(table.queues)
-        return table

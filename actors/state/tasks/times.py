@@ -15,10 +15,13 @@ from typing import Final
 from msgspec.structs import replace
 
 from coterie.actors.state.ownership import Lost, Owned
+from coterie.actors.state.tables import number_key
+from coterie.actors.state.tasks.base import UNTIMED
 from coterie.actors.state.tasks.commands import MAX_STEP, TaskRecord
 from coterie.actors.state.tasks.endings import end
-from coterie.actors.state.tasks.queue import Stamp, TaskQueue
-from coterie.actors.state.tasks.store import UNTIMED, TaskStore
+from coterie.actors.state.tasks.queue import Stamp
+from coterie.actors.state.tasks.records import StoredQueue
+from coterie.actors.state.tasks.store import TaskStore
 
 CHECK_WITHIN: Final = 1000  # milliseconds after which the leader checks the time of a retry or of a head start
 SKEW: Final = 5000  # milliseconds by which another clock may differ from the leader's before the leader corrects its times
@@ -29,12 +32,12 @@ def advance_at(store: TaskStore) -> float:
     """Return when the leader must propose `AdvanceTasks`, in milliseconds since 1970."""
     times = [store.settles_at if store.settles_at > 0 else math.inf]
     for queue in store.queues.values():
-        if queue.delayed and (task := store.next_delayed(queue)) is not None:
-            times.append(task.due)
+        if queue.counts["delayed"] and (due := queue.due.first()) is not None:
+            times.append(due[0])
         if queue.stamps:
             times.append(queue.stamps[0].time + queue.keep)
-    if (task := store.next_expiring()) is not None:
-        times.append(task.expires)
+    if (expiry := store.expiring.first()) is not None:
+        times.append(expiry[0])
     runs = (store.running[each].run for each in store.head_starts)
     times += (run.head_start_until for run in runs if run is not None and run.head_start_until)
     return min(times)
@@ -42,7 +45,7 @@ def advance_at(store: TaskStore) -> float:
 
 def advance_within(store: TaskStore) -> float:
     """Return the milliseconds for which new periods may wait for the leader's time."""
-    waits = [queue.slack / 2 for queue in store.queues.values() if _unstamped(store, queue)]
+    waits = [queue.slack / 2 for queue in store.queues.values() if _unstamped(queue)]
     return min([*waits, CHECK_WITHIN if store.unchecked or store.settles_at == UNTIMED else math.inf])
 
 
@@ -58,22 +61,19 @@ def advance(store: TaskStore, time: int) -> bool:
 
 def _expire(store: TaskStore, time: int, left: int) -> int:
     """Cancel up to `left` tasks that have expired. Returns the rest of `left`."""
-    queues = {}
-    while left and (task := store.next_expiring()) is not None and task.expires <= time:
-        queue = queues[task.name] = store.queues[task.name]
-        queue.totals["expired"] += 1
+    while left and (expiry := store.expiring.first()) is not None and expiry[0] <= time:
+        task = store.records[expiry[1]]
+        store.queues[task.name].totals["expired"] += 1
         end(store, replace(task, attempt=0), "cancelled", EXPIRED, time)
         if task.run is not None:  # its process must record the start first, which now fails
             store.changed(Lost(task.run.node, Owned("task", task.id, task.run.process)))
         left -= 1
-    for queue in queues.values():
-        store.drop_outdated(queue)
     return left
 
 
-def _unstamped(store: TaskStore, queue: TaskQueue) -> int:
+def _unstamped(queue: StoredQueue) -> int:
     """Return the order of the latest result if no stamp covers it, or else 0."""
-    last = store.records[next(reversed(queue.results))].order if queue.results else 0
+    last = int.from_bytes(queue.results.last_key()) if queue.result_bytes else 0
     return last if not queue.stamps or queue.stamps[-1].order < last else 0
 
 
@@ -82,10 +82,10 @@ def _set_clock(store: TaskStore, time: int) -> None:
     for queue in store.queues.values():
         if time < store.clock:  # the periods that a wrong clock has begun would last too long
             queue.stamps = deque(Stamp(each.order, min(each.time, time), min(each.opened, time)) for each in queue.stamps)
-        if order := _unstamped(store, queue):
+        if order := _unstamped(queue):
             queue.stamp(order, time)
     store.clock = time
-    for task in [store.records[each] for each in store.unchecked]:
+    for task in (store.records[each] for each in tuple(store.unchecked)):
         if task.run is None:
             wrong = abs(task.due - task.pause - time) > SKEW
             store.put(replace(task, due=time + task.pause if wrong else task.due, pause=0))
@@ -108,24 +108,28 @@ def _time_head_starts(store: TaskStore, time: int) -> None:
             store.end_head_start(task.id)
 
 
-def delayed_in_order(store: TaskStore, queues: Iterable[TaskQueue]) -> Iterator[TaskRecord]:
-    """Yield the delayed tasks by due time. The caller must change each one."""
-    heads = [(task.due, task) for queue in queues if (task := store.next_delayed(queue)) is not None]
+def delayed_in_order(queues: Iterable[StoredQueue], until: float = math.inf) -> Iterator[TaskRecord]:
+    """Yield the tasks that are due by `until`, in order. The caller must change each."""
+    heads = [(first, queue) for queue in queues if (first := queue.due.first()) is not None]
     heapq.heapify(heads)
     while heads:
-        _, first = heapq.heappop(heads)
-        yield first
-        if (task := store.next_delayed(store.queues[first.name])) is not None:
-            heapq.heappush(heads, (task.due, task))
+        (due, order), queue = heapq.heappop(heads)
+        if due > until:
+            return
+        yield queue.delayed[number_key(order)]
+        if (first := queue.due.first()) is not None:
+            heapq.heappush(heads, (first, queue))
 
 
 def _release_delayed(store: TaskStore, time: int, left: int) -> int:
     """Let up to `left` due tasks wait for a slot. Returns the rest of `left`."""
-    for task in delayed_in_order(store, store.queues.values()):
-        if not left or task.due > time:
+    room = store.limits.step_bytes  # each task moves to another table, with its arguments
+    for task in delayed_in_order(store.queues.values(), time):
+        if not left or room <= 0:
             break
         store.become_due(task)
         left -= 1
+        room -= len(task.arguments)
     return left
 
 
@@ -133,8 +137,8 @@ def _forget_results(store: TaskStore, time: int, left: int) -> int:
     """Remove up to `left` results whose `keep` is over. Returns the rest of `left`."""
     for queue in store.queues.values():
         while left and queue.stamps and queue.stamps[0].time + queue.keep <= time:
-            oldest = next(iter(queue.results), None)
-            if oldest is not None and store.records[oldest].order <= queue.stamps[0].order:
+            oldest = queue.results.first()
+            if oldest is not None and oldest.order <= queue.stamps[0].order:
                 store.remove(oldest)
                 left -= 1
             else:

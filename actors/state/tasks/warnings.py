@@ -10,17 +10,24 @@ import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import islice
 from operator import attrgetter
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from coterie.actors.messages import TaskQueueStatus
 from coterie.actors.runtime.durations import brief_duration
-from coterie.actors.state.tasks.commands import CELERY, MAX_ENDED_BYTES, MAX_OPEN_BYTES, TaskRecord
-from coterie.actors.state.tasks.queue import TaskQueue, Worker
-from coterie.actors.state.tasks.store import TaskStore
+from coterie.actors.state.earlier.store import EarlierQueue
+from coterie.actors.state.tables import Table
+from coterie.actors.state.tasks.base import TaskBase
+from coterie.actors.state.tasks.commands import CELERY, TaskRecord
+from coterie.actors.state.tasks.queue import Worker
+from coterie.actors.state.tasks.records import StoredQueue
+
+# Reports serve all formats.
+AnyTasks = TaskBase[Any]
+AnyQueue = StoredQueue | EarlierQueue
 
 # The alerts in deploy/prometheus have the same three values.
 LONG_WAIT: Final = 300.0  # seconds
-NEARLY_FULL: Final = 0.8  # of `MAX_OPEN_BYTES`
+NEARLY_FULL: Final = 0.8  # of `backlog_size`
 RECENT_DROP: Final = 900.0  # seconds for which the status warns of dropped tasks and results
 
 DEFAULT_QUEUE: Final = "default"
@@ -72,7 +79,7 @@ def _written(worker: Worker) -> dict[str, object]:
     return {"limit": worker.limit or None, "retries": worker.retries, "keep": f"{worker.keep / 1000:.12g}s", "timeout": timeout}
 
 
-def findings(table: TaskStore, status: TaskQueueStatus, overdue: Sequence[Overdue], served: Collection[str], now: int) -> Iterator[Finding]:
+def findings(table: AnyTasks, status: TaskQueueStatus, overdue: Sequence[Overdue], served: Collection[str], now: int) -> Iterator[Finding]:
     """Yield the troubles of one name. `served` are the queues that have a worker."""
     queue = table.queues[status.name]
     for kind, number, text in (
@@ -109,7 +116,7 @@ def _obstacle(queue: TaskQueueStatus, served: Collection[str]) -> tuple[str, str
     return "busy", "and all slots are busy; add workers, raise concurrency, task_threads or limit, or look for tasks that hang"
 
 
-def _calls(table: TaskStore, overdue: Sequence[Overdue], now: int) -> Iterator[tuple[str, int, str]]:
+def _calls(table: AnyTasks, overdue: Sequence[Overdue], now: int) -> Iterator[tuple[str, int, str]]:
     for frozen, kind, what, remedy in (
         (True, "frozen", "in a process that doesn't answer", "no retry starts for up to 5 min; end that process"),
         (False, "overdue", "and still running in a thread that keeps its slot", "wait for it or restart that process"),
@@ -121,8 +128,8 @@ def _calls(table: TaskStore, overdue: Sequence[Overdue], now: int) -> Iterator[t
             yield kind, len(calls), f"{text}; {remedy}, and give the function process=True so that a timeout can end it"
 
 
-def _repeated(table: TaskStore, queue: TaskQueue) -> Iterator[tuple[str, int, str]]:
-    def found(kind: str, ids: Collection[str], what: str, remedy: str) -> tuple[str, int, str]:
+def _repeated(table: AnyTasks, queue: AnyQueue) -> Iterator[tuple[str, int, str]]:
+    def found(kind: str, ids: Collection[str] | Table[str], what: str, remedy: str) -> tuple[str, int, str]:
         return kind, len(ids), f"{what}: {_some([_task(table, each) for each in islice(ids, MOST_NAMES)], len(ids))}; {remedy}"
 
     if queue.interrupted:
@@ -136,7 +143,7 @@ def _repeated(table: TaskStore, queue: TaskQueue) -> Iterator[tuple[str, int, st
         yield found("undecodable", queue.declined, "handed back, because a worker can't decode them", remedy)
 
 
-def _workers(queue: TaskQueue, status: TaskQueueStatus) -> Iterator[tuple[str, int, str]]:
+def _workers(queue: AnyQueue, status: TaskQueueStatus) -> Iterator[tuple[str, int, str]]:
     workers = sorted(queue.living, key=lambda worker: -worker.since) if status.functions > 1 or status.options > 1 else []
     if status.functions > 1:
         places = {worker.function: worker for worker in workers if worker.function not in UNNAMED}
@@ -154,8 +161,8 @@ def _workers(queue: TaskQueue, status: TaskQueueStatus) -> Iterator[tuple[str, i
         yield "options", len(workers), f"{text}; the first one's limit, retries and keep apply to all, so run the same version everywhere"
 
 
-def _ended(table: TaskStore, queue: TaskQueue, now: int) -> Iterator[tuple[str, int, str]]:
-    totals, room = queue.totals, f"together may have {MAX_ENDED_BYTES >> 20} MiB"
+def _ended(table: AnyTasks, queue: AnyQueue, now: int) -> Iterator[tuple[str, int, str]]:
+    totals, room = queue.totals, f"together may have {table.limits.ended_bytes >> 20} MiB"
     if totals["dropped"] and now - totals["dropped_at"] < 1000 * RECENT_DROP:
         text = f"failed and dropped for lack of space, since all failed tasks {room}"
         yield "dropped", totals["dropped"], f"{text}; retry or delete the others"
@@ -164,12 +171,12 @@ def _ended(table: TaskStore, queue: TaskQueue, now: int) -> Iterator[tuple[str, 
         text = f"results were dropped early, and their ids no longer prevent a second enqueue, since all results {room}"
         yield "evicted", totals["evicted"], f"{text}; lower keep, or return less"
     if queue.failed:
-        labels = sorted({label_of(table.records[each]) for each in islice(reversed(queue.failed), RECENT_FAILURES)} - {""})
+        labels = sorted({label_of(task) for task in islice(table.in_order([queue], "failed", reverse=True), RECENT_FAILURES)} - {""})
         of = f", lately of {_some(labels[:MOST_NAMES], len(labels))}" if labels else ""
         yield "failed", len(queue.failed), f"failed for good{of}; see coterie tasks list --state failed, then retry or delete"
 
 
-def warnings(found: Iterable[Finding], open_bytes: int) -> tuple[str, ...]:
+def warnings(found: Iterable[Finding], open_bytes: int, limit: int) -> tuple[str, ...]:
     """Return the warnings. Many names with one kind of trouble share one."""
     kinds: dict[str, list[Finding]] = {}
     for finding in found:
@@ -183,10 +190,10 @@ def warnings(found: Iterable[Finding], open_bytes: int) -> tuple[str, ...]:
             texts.append(f"tasks of {len(group):,} functions ({names}): {sum(each.number for each in group):,} {group[0].text}")
     if len(texts) > MOST_WARNINGS:
         texts[MOST_WARNINGS - 1 :] = [f"tasks: {len(texts) - MOST_WARNINGS + 1:,} more warnings; see coterie tasks"]
-    if open_bytes >= NEARLY_FULL * MAX_OPEN_BYTES:
+    if open_bytes >= NEARLY_FULL * limit:
         texts.append(
-            f"the task queue is {100 * open_bytes // MAX_OPEN_BYTES} % full: its tasks have {open_bytes:,} of "
-            f"{MAX_OPEN_BYTES:,} bytes, and enqueue is refused beyond that; add workers, or cancel tasks"
+            f"the task queue is {100 * open_bytes // limit} % full: its tasks have {open_bytes:,} of "
+            f"{limit:,} bytes, and enqueue is refused beyond that; add workers, cancel tasks, or raise backlog_size"
         )
     return tuple(texts)
 
@@ -195,7 +202,7 @@ def warning(finding: Finding) -> str:
     return f"task {finding.name!r}: {finding.number:,} {finding.text}"
 
 
-def _task(table: TaskStore, task_id: str) -> str:
+def _task(table: AnyTasks, task_id: str) -> str:
     label = label_of(table.records[task_id]) if task_id in table.records else ""
     return f"{task_id!r} of {label}" if label else repr(task_id)
 

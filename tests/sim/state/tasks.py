@@ -21,8 +21,8 @@ from coterie.actors.state import formats as task_format
 from coterie.actors.state.commands import NOTHING, STOPPED, SUCCEEDED, Counted, Finish
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.tasks import endings
+from coterie.actors.state.tasks.base import TaskEnded
 from coterie.actors.state.tasks.commands import ENDED, AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, TaskRecord
-from coterie.actors.state.tasks.store import TaskEnded
 from tests.sim.state.task_order import TaskOrder
 from tests.sim.state.task_rules import DRIFT, Ended, FiveRules, hands_over
 from tests.sim.state.workers import Function

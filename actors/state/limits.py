@@ -1,0 +1,38 @@
+"""The limits of the shared state. All nodes must use the same, so a command sets them."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+UNLIMITED: Final = 1 << 50  # bytes that no disk holds
+
+
+class SetLimits(NamedTuple):
+    """Set the limits. The first one begins format 8. Returns Done.
+
+    The leader proposes its own whenever the state has others. A lower limit deletes nothing by itself.
+    """
+
+    backlog_bytes: int = 2 << 30  # of all tasks that wait or run
+    ended_bytes: int = 256 << 20  # of all results of tasks, and again of all failed tasks
+    task_names: int = 4000  # a queue of Celery takes two
+    stored_bytes: int = UNLIMITED  # in all stores, whatever their budgets are
+    step_bytes: int = 1 << 20  # that one command moves or frees beyond its own size. Later commands do the rest
+    map_bytes: int = 64 << 20  # in all maps
+    locks: int = 10_000  # that have a holder
+    places: int = 100_000  # processes that hold a lock or wait for one
+    jobs: int = 1000
+
+
+# Earlier versions have these as constants, so they never change.
+BEFORE_FORMAT_8: Final = SetLimits(
+    backlog_bytes=320 << 20,
+    ended_bytes=64 << 20,
+    task_names=1000,
+    stored_bytes=2 << 30,
+    step_bytes=UNLIMITED,
+    map_bytes=64 << 20,
+    locks=10_000,
+    places=100_000,
+    jobs=1000,
+)
