@@ -95,7 +95,7 @@ class MetricsUpdater:
         """Update the metrics. The leader also logs the troubles that have begun."""
         self.metrics.tasks.show(report)
         present = [each for each in report.findings if each.kind in LOGGED] if self._observed.topology.leads else []
-        for text in warnings((each for each in present if (each.kind, each.name) not in self._logged), 0):
+        for text in warnings((each for each in present if (each.kind, each.name) not in self._logged), 0, report.limit_bytes):
             self._log.warning("%s", text)
         self._logged = {(each.kind, each.name) for each in present}
 
