@@ -88,6 +88,7 @@ from coterie.actors.raft.doubt import Outgrown
 from coterie.actors.raft.messages import GetRaftReport, GetRaftView, PeerSeen, RaftView
 from coterie.actors.raft.ready import ElectionStarted
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref, presence, run_in_thread
+from coterie.actors.runtime.futures import then
 from coterie.actors.state.messages import (
     BatchOfFormat7,
     NewTaskBatch,
@@ -135,11 +136,13 @@ class Supervisor(Actor[SupervisorMessage]):
     _metrics: MetricsUpdater
 
     def __init__(self, config: Config) -> None:
-        super().__init__(config.node_id)
+        super().__init__(config.node_id, self._note_crash)
+        self._own_error: BaseException | None = None  # with which this actor has ended
         self._ref = self._actor_ref = ClusterRef(self)
         self.config = config
         self.started = LightFuture()
         self.failed = LightFuture()
+        self._ref.ended = then(self.failed, lambda error: error or self._own_error)
         self.takes_leave = True  # False: stop without notifying the other nodes, as if the process had been killed
         self.returns = False  # True: the node starts again at once, so `leave_on_stop` doesn't apply
         self._components = Components(config, self._ref, self._crashed_elsewhere)
@@ -588,6 +591,10 @@ class Supervisor(Actor[SupervisorMessage]):
 
     # -- crashes --------------------------------------------------------------------------------------------------------------
 
+    def _note_crash(self, crash: Crash) -> None:
+        if crash.fatal:
+            self._own_error = crash.error
+
     def _crashed_elsewhere(self, crash: Crash) -> None:
         """Forward a crash to this actor. Runs in the crashed actor's thread."""
         if crash.fatal:
@@ -608,10 +615,7 @@ class Supervisor(Actor[SupervisorMessage]):
             self._fail_closed(crash)
 
     def _find_ended(self) -> None:
-        """Find actors and threads that ended without a reported crash.
-
-        For example, the application may have called `pykka.ActorRegistry.stop_all()`.
-        """
+        """Find actors and threads that ended without a reported crash."""
         me = self.config.node_id
         for name, error in NodeThread.ended_early(me).items():
             self._go_on_without(name.partition("/")[2], f"the thread {name} ended ({type(error).__name__}: {error})", error)

@@ -26,7 +26,7 @@ from coterie import deprecated
 if sys.platform == "win32":
     raise ImportError("coterie does not run on Windows, because it needs Unix sockets and file locks; use it inside WSL (`wsl --install`)")
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 deprecated.install()
 
 # The public names of each module. __init__.pyi lists the same names for type checkers.
@@ -47,7 +47,7 @@ _NAMES = {
         "Read RegisterHandler ReplicationGap Requeue Retention RosterMember SetRetention Status Subscribe "
         "TaskQueueStatus TopicStatus TransferLeadership Write"
     ),
-    "coterie.actors.service.link.start": "ClusterSupervisor",
+    "coterie.actors.service.supervisor": "ClusterSupervisor SupervisorRef",
     "coterie.aio": "AsyncCluster",
     "coterie.cluster": "Cluster",
     "coterie.actors.service.runners.run": "Run current_run",

@@ -82,9 +82,10 @@ from coterie.actors.messages import TaskQueueStatus as TaskQueueStatus
 from coterie.actors.messages import TopicStatus as TopicStatus
 from coterie.actors.messages import TransferLeadership as TransferLeadership
 from coterie.actors.messages import Write as Write
-from coterie.actors.service.link.start import ClusterSupervisor as ClusterSupervisor
 from coterie.actors.service.runners.run import Run as Run
 from coterie.actors.service.runners.run import current_run as current_run
+from coterie.actors.service.supervisor import ClusterSupervisor as ClusterSupervisor
+from coterie.actors.service.supervisor import SupervisorRef as SupervisorRef
 from coterie.aio import AsyncCluster as AsyncCluster
 from coterie.cluster import Cluster as Cluster
 from coterie.tasks import Task as Task

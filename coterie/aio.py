@@ -50,13 +50,13 @@ from coterie.actors.runtime.durations import Duration
 from coterie.actors.service.base import ClusterBase
 from coterie.actors.service.futures import AsyncStream, resolved
 from coterie.actors.service.link import Link, R
-from coterie.actors.service.link.start import ClusterSupervisor
+from coterie.actors.service.records import all_to_bytes, to_bytes
 from coterie.actors.service.runners.children import role
 from coterie.actors.service.runners.functions import REGISTER_PATIENCE
 from coterie.actors.service.shared.cache_client import CacheClient
+from coterie.actors.service.supervisor import ClusterSupervisor
 from coterie.broadcasts import AsyncListener, Broadcasts
 from coterie.caches import AsyncCache, Caches
-from coterie.cluster import all_to_bytes, to_bytes
 from coterie.deprecated import renamed
 from coterie.locks import AsyncLock, Locks
 from coterie.maps import AsyncMap, Maps
@@ -145,13 +145,15 @@ class AsyncCluster(ClusterBase):
         with self._functions.loop.paused():  # the node delivers waiting records at once, and the functions may use this object
             starting = run_in_thread(f"{self._node_config().node_id}/start", lambda: ClusterSupervisor.start(config))
             try:
-                self._ref = await resolved(starting)
+                node = await resolved(starting)
             except asyncio.CancelledError:
                 run_in_thread(f"{self._node_config().node_id}/start-cancelled", lambda: _stop_after_start(starting))
                 raise
+            node.functions = self._functions
+            self._ref = node
             self.__maps.close()  # they may still refer to a previous node that failed
             self.__locks.close()
-        self._functions.begin(self._node_config().node_id, self._ref)
+        self._functions.begin(self._node_config().node_id, node)
         if self._functions.registering:
             try:
                 await self._registered()

@@ -5,15 +5,12 @@ Each method sends one message to the node.
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from fnmatch import fnmatchcase
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack, overload
 
 from coterie.actors.config import Config
 from coterie.actors.config.development import apart_from_tests
 from coterie.actors.config.keywords import ConfigKeywords
-from coterie.actors.errors import InvalidRequest
 from coterie.actors.messages import (
     Acks,
     Applied,
@@ -48,9 +45,9 @@ from coterie.actors.runtime.forks import ProcessLock
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.base import ClusterBase
 from coterie.actors.service.link import Link
-from coterie.actors.service.link.start import ClusterSupervisor
-from coterie.actors.service.runners.functions import Functions
+from coterie.actors.service.records import all_to_bytes, to_bytes
 from coterie.actors.service.shared.first_connection import FirstConnection
+from coterie.actors.service.supervisor import ClusterSupervisor
 from coterie.deprecated import renamed
 
 if TYPE_CHECKING:
@@ -136,6 +133,7 @@ class Cluster(ClusterBase):
                     self._ref = stopped  # only the first start is implicit
                     raise
                 self._close_maps_and_locks()  # they may still refer to a previous node that failed
+                node.functions = self._functions
                 self._ref = node  # only now, because other threads use it at once
             elif not self._functions.forked or getattr(self._ref, "started_before_fork", False):
                 return self
@@ -574,43 +572,3 @@ class Cluster(ClusterBase):
 
     def __exit__(self, *_: object) -> None:
         self.stop()
-
-
-def to_bytes(value: Any, topic: str, functions: Functions) -> bytes:
-    """Return the content of a record: bytes unchanged, everything else as JSON.
-
-    Raises InvalidRequest.
-    """
-    if value.__class__ is bytes:
-        content: bytes = value
-        return content
-    try:
-        return _encoder()(value)
-    except InvalidRequest:
-        if not (readers := [each.takes for each in tuple(functions.topics.values()) if fnmatchcase(str(topic), each.handler_topics)]):
-            raise
-    from coterie.actors.service.payloads import encode_for
-
-    return encode_for(value, readers)
-
-
-@functools.cache
-def _encoder() -> Callable[[Any], bytes]:
-    with IMPORTING:
-        from coterie.actors.service.payloads import encode
-    return encode
-
-
-def all_to_bytes(values: Any, topic: str, functions: Functions) -> list[bytes]:
-    """Return the contents of several records.
-
-    Raises:
-        InvalidRequest: A value can't be encoded, or `values` is a single value, whose parts would otherwise become records.
-    """
-    one = isinstance(values, (bytes, bytearray, memoryview, str, Mapping)) or not isinstance(values, Iterable)
-    if one or hasattr(values, "model_dump_json"):  # a pydantic model, which iterates over its fields
-        raise InvalidRequest(f"data={values!r:.80}: give a list of records, or use publish for a single one")
-    records = list(values)
-    if {bytes}.issuperset(map(type, records)):  # then msgspec is never imported
-        return records
-    return [to_bytes(record, topic, functions) for record in records]

@@ -25,6 +25,7 @@ NAMES: Final = {
     "coterie.actors.event_stream.EventStream": "coterie.EventStream",
     "coterie.actors.process.reference.SharedRef": "coterie.actors.service.link.reference.SharedRef",
     "coterie.actors.service.isolation.ClusterSupervisor": "coterie.ClusterSupervisor",
+    "coterie.actors.service.link.start.ClusterSupervisor": "coterie.ClusterSupervisor",
     "coterie.actors.service.reference.SharedRef": "coterie.actors.service.link.reference.SharedRef",
     "coterie.actors.supervisor.ClusterSupervisor": "coterie.ClusterSupervisor",
     "coterie.cli_tables.members_view": "coterie.cli.tables.members_view",

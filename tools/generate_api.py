@@ -38,7 +38,7 @@ class Section(NamedTuple):
 
 MESSAGES = "Messages and replies"  # also gets each public name that no other section has
 SECTIONS = (
-    Section("The node", "Cluster AsyncCluster ClusterSupervisor Config"),
+    Section("The node", "Cluster AsyncCluster ClusterSupervisor SupervisorRef Config"),
     Section("Tasks and jobs", "Task TaskResult Run current_run"),
     Section("Maps", "maps.Map maps.View maps.Watch maps.Snapshot maps.Put maps.Deleted maps.Expired maps.Entry maps.AsyncMap"),
     Section("Stores", "stores.Store stores.StoreWatch stores.Group stores.OpenGroup"),
@@ -59,6 +59,7 @@ SECTIONS = (
 # Classes whose other members are internal, or have a page of their own.
 ONLY = {
     "Config": "from_env",
+    "SupervisorRef": "ask tell stop is_alive addresses failure",
     "maps.View": "age revision copy",
     "maps.Watch": "get close closed on_change",
     "EventStream": "get close missed closed",
@@ -66,7 +67,7 @@ ONLY = {
 }
 # coterie creates the objects of these classes, so their constructors are internal.
 CREATED = re.compile(
-    r"maps\.(Map|View|Watch|AsyncMap)|locks\..*|queues\..*|Task|TaskResult|Run|EventStream|ClusterSupervisor|testing\.LocalNode"
+    r"maps\.(Map|View|Watch|AsyncMap)|locks\..*|queues\..*|Task|TaskResult|Run|EventStream|ClusterSupervisor|SupervisorRef|testing\.LocalNode"
 )
 DIFFERENT = "ref start view watch lock"  # for asyncio, these members need a text of their own
 LISTS = {"Args": "Arguments", "Attributes": "Attributes", "Raises": "Raises"}

@@ -26,6 +26,17 @@ def as_listed(data: Any) -> Any:
     return list(data) if isinstance(data, Iterable) and not isinstance(data, (bytes, bytearray, memoryview, str)) else data
 
 
+def is_one_record(data: object) -> bool:
+    """Return whether `data` is a single value, whose parts must not become records."""
+    if isinstance(data, (bytes, bytearray, memoryview, str, Mapping)) or not isinstance(data, Iterable):
+        return True
+    return hasattr(data, "model_dump_json")  # a pydantic model iterates over its fields
+
+
+def as_records(data: Any) -> Any:
+    return data if is_one_record(data) else list(data)
+
+
 if TYPE_CHECKING:  # type checkers don't follow a generic converter
 
     def as_text(value: str) -> str: ...
@@ -36,7 +47,7 @@ if TYPE_CHECKING:  # type checkers don't follow a generic converter
 
     def as_consistency(value: Consistency | None) -> Consistency | None: ...
 
-    def as_each(value: Each | None) -> Each | None: ...
+    def as_each(value: Each | Literal["cluster"] | None) -> Each | Literal["cluster"] | None: ...
 
     def as_start_at(value: StartAt | None) -> StartAt | None: ...
 else:

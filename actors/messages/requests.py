@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, TypeVar
 
 import attrs
 
@@ -19,9 +19,9 @@ from coterie.actors.messages.fields import (
     as_each,
     as_headers,
     as_id,
-    as_listed,
     as_name,
     as_names,
+    as_records,
     as_start_at,
     as_switch,
     as_text,
@@ -58,7 +58,7 @@ class Publish(Request["Published"]):
 
     Attributes:
         topic: 1 to 255 bytes of UTF-8.
-        data: Up to `Config.max_payload` bytes.
+        data: Up to `Config.max_payload` bytes. Bytes are sent as they are, and everything else as JSON, as in `Cluster.publish`.
         acks: When to answer. "quorum": a quorum has the record on disk. "leader": the leader has the record on disk. If the leader fails
             right after that, the record can be lost. "all": a quorum has the record on disk, and every live member has acknowledged it.
             A member that fails or joins in the meantime doesn't delay the answer. Don't publish with "all" in a handler, because the
@@ -74,7 +74,7 @@ class Publish(Request["Published"]):
     """
 
     topic: str
-    data: bytes
+    data: Any
     acks: Acks = "quorum"
     message_id: str | None = None
     headers: dict[str, str] | None = None
@@ -83,7 +83,7 @@ class Publish(Request["Published"]):
     def __init__(
         self,
         topic: str,
-        data: bytes,
+        data: object,
         acks: Acks = "quorum",
         message_id: str | UUID | None = None,
         headers: Mapping[str, str] | None = None,
@@ -156,7 +156,7 @@ class PublishMany(Request["PublishedMany"]):
 
     Attributes:
         data: 1 to 65,536 records of up to `Config.max_payload` bytes each. All records together may have 1 MiB, or `max_payload` bytes
-            if that is more.
+            if that is more. Each is a value as for `Publish`.
         topic, acks, timeout: See `Publish`.
         trace: Trace headers, which the node sets.
 
@@ -166,7 +166,7 @@ class PublishMany(Request["PublishedMany"]):
     """
 
     topic: str = attrs.field(converter=as_text)
-    data: Sequence[bytes] = attrs.field(converter=as_listed)
+    data: Sequence[Any] = attrs.field(converter=as_records)
     acks: Acks = attrs.field(default="quorum", converter=as_acks)
     timeout: float | None = attrs.field(default=None, converter=to_seconds)
     trace: dict[str, str] | None = None
@@ -287,10 +287,16 @@ class Subscribe:
 
 @attrs.define(frozen=True)
 class RegisterHandler(Request[bool]):
-    """Deliver to the running `HandlerActor` `ref`. Returns True.
+    """Deliver to the running actor `ref`. Returns True.
 
     The handler replaces an earlier one with the same name. If `name`, `each`, `start_at` or `topics` is None, the handler's attribute
     `handler_name`, `each`, `start_at` or `handler_topics` applies. See `HandlerActor`.
+
+    Any other pykka actor needs `topics`, and gets each record in `on_receive`. So does a `HandlerActor` with `type`. The rules are those of
+    `Cluster.on`, including `each="cluster"`. The default name is that of the actor's class, with the topics.
+
+    Attributes:
+        type: The type of these messages, such as a dataclass. None: bytes.
 
     Raises:
         InvalidRequest: `ref` is not a running handler, or a value is not valid.
@@ -298,9 +304,10 @@ class RegisterHandler(Request[bool]):
 
     ref: Any
     name: str | None = attrs.field(default=None, converter=as_name)
-    each: Each | None = attrs.field(default=None, converter=as_each)
+    each: Each | Literal["cluster"] | None = attrs.field(default=None, converter=as_each)
     start_at: StartAt | None = attrs.field(default=None, converter=as_start_at)
     topics: str | None = attrs.field(default=None, converter=as_name)
+    type: Any = attrs.field(default=None, kw_only=True)
     # The library sets this for a handler that continues: {topic: next record}.
     seen: dict[str, int] | None = attrs.field(default=None, kw_only=True)
     # The library sets this if the node gets the registration late: when it was made, in seconds since the epoch.

@@ -47,6 +47,7 @@ class ClusterRef(Ref[SupervisorMessage]):
     live: Ref[LiveActorMessage] | None = None
     refused_connections: Counter
     metrics: Metrics
+    ended: LightFuture[BaseException | None]
     patience: float = 10.0
     node: str = ""
     process: str = ""  # the name of this process as an owner of locks and runs

@@ -266,7 +266,7 @@ def _connect(choice: Choice) -> Any:
     from coterie.actors.config import Config
     from coterie.actors.messages import Status
     from coterie.actors.service.link.reference import SharedRef
-    from coterie.actors.service.link.start import ClusterSupervisor
+    from coterie.actors.service.supervisor import ClusterSupervisor
 
     if local := choice.local_node():
         node = ask_node(local[0], Status(local=True, timeout=LOCAL_TIMEOUT)).answered_by

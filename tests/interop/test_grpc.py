@@ -77,7 +77,7 @@ class Ours:
 
         Only an internal attribute has this.
         """
-        replication = self.cluster.ref._actor_weakref()._components.replication
+        replication = self.cluster.ref.actor._components.replication
         known = replication.subscriptions._known.get(subscriber)
         return known.acked.get(topic, 0) if known is not None else 0
 

@@ -130,7 +130,7 @@ def restart(settings, leader):
 
 
 def stored(cluster):
-    supervisor = cluster.ref._actor_weakref()
+    supervisor = cluster.ref.actor
     buffer = supervisor._components.replication._buffer
 
     def all_there():  # the buffer is written shortly after the delivery

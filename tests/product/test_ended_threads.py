@@ -67,7 +67,7 @@ class Node:
         other = cluster("n2", seeds_csv=self.cluster.ref.addresses()["gossip"])
         self.cluster.join("n2", other.ref.addresses()["raft"])
         self.addresses = self.cluster.ref.addresses()
-        self._components = self.cluster.ref._actor_weakref()._components
+        self._components = self.cluster.ref.actor._components
         self._ask_go_node()
         context = ssl.create_default_context(cafile=files["ca"])
         context.load_cert_chain(files["client"]["cert"], files["client"]["key"])
@@ -93,9 +93,9 @@ class Node:
             (loop,) = (one for one in gc.get_objects() if isinstance(one, asyncio.BaseEventLoop) and one._thread_id == thread.ident)
             loop.call_soon_threadsafe(sys.exit)
             return
-        for ref in pykka.ActorRegistry.get_all():
-            if getattr(ref._actor_weakref(), "_thread", None) is thread:
-                ref.stop(block=False)
+        for actor in gc.get_objects():
+            if pykka.Actor in type(actor).__mro__ and getattr(actor, "_thread", None) is thread:
+                actor.actor_ref.stop(block=False)
                 return
         assert thread.ident is not None
         assert ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread.ident), ctypes.py_object(SystemExit)) == 1

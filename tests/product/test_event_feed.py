@@ -287,7 +287,7 @@ def test_the_events_command_reports_that_the_node_is_stopping() -> None:
     with Cluster(Config(node_id="n1", bootstrap=True, **FREE)) as node:
         addr = node.ref.addresses()["mgmt"]
         program = Program(*CTL, "events", "--addr", addr)
-        actor = node.ref._actor_weakref()
+        actor = node.ref.actor
         eventually(lambda: actor._components.events._actor_weakref()._streams, within=10)
     assert program.process.wait(20) == 2
     program.kill()

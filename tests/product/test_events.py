@@ -161,7 +161,7 @@ def test_a_slow_listener_gets_the_number_of_missed_events_and_the_current_state(
     with node.events(capacity=1, replay=True) as slow:
         while slow.get(0) is not None:
             pass
-        bus = node.ref._actor_weakref()._components.events  # type: ignore[union-attr]
+        bus = node.ref.actor._components.events  # type: ignore[union-attr]
         for number in range(5):
             bus.tell(Emit(ElectionStart(0.0, number)))
         assert node.status(local=True).dropped[f"events: {MISSED}"] == 4

@@ -59,7 +59,7 @@ def test_a_publish_during_the_start_of_a_node_succeeds():
     """The management API is already open, but callers do not know the publisher yet."""
     with LocalCluster(1) as cluster:
         ref = cluster["n1"].ref
-        ref.publisher = None
+        ref.link.publisher = None
         assert ref.ask(Publish("t", b"1")).seq == 1
         assert ref.ask(PublishMany("t", [b"2", b"3"])).last_seq == 3
 

@@ -55,7 +55,7 @@ def test_every_node_reads_each_command_that_was_acknowledged_before(cluster):
 
 def test_concurrent_linearizable_reads_share_rounds(cluster):
     def counters(node):
-        return node.ref._actor_weakref()._components.replication.read_counters()
+        return node.ref.actor._components.replication.read_counters()
 
     for node in cluster.nodes.values():
         before = counters(node)

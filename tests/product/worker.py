@@ -198,7 +198,7 @@ class Worker:
 
     def do_crash(self) -> Any:
         """Send the events actor a message that it does not accept."""
-        self.cluster._actor_weakref()._components.events.tell("nonsense")  # type: ignore[union-attr]
+        self.cluster.actor._components.events.tell("nonsense")  # type: ignore[union-attr]
         return True
 
     def do_ignore_events(self) -> Any:
@@ -208,7 +208,7 @@ class Worker:
 
     def do_fill_map(self, share: float) -> Any:
         """Publish until the file of the Raft log has used this share of its map."""
-        store = self.cluster._actor_weakref()._components.stores["raft"]  # type: ignore[union-attr]
+        store = self.cluster.actor._components.stores["raft"]  # type: ignore[union-attr]
         while (usage := store.usage()).used_bytes < share * usage.map_bytes:
             self.cluster.ask(Publish("filling", bytes(20_000)))
         return usage.used_bytes / usage.map_bytes
@@ -232,7 +232,7 @@ class Worker:
         """Return the current counters of the Raft actor. A node in a process of its own shows only those above zero."""
         if not self.config.runs_in_thread:
             return {name.removeprefix("raft: "): count for name, count in self.cluster.ask(Status(local=True)).dropped.items()}
-        components = self.cluster._actor_weakref()._components  # type: ignore[union-attr]
+        components = self.cluster.actor._components  # type: ignore[union-attr]
         return components.raft.ask(GetRaftView(), timeout=10).counters
 
     def do_hold(self, seconds: float) -> Any:

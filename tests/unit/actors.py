@@ -7,4 +7,4 @@ from typing import Any
 
 def actor_of(ref: Any) -> Any:
     """Return the actor behind a reference. pykka has no public way."""
-    return ref._actor_weakref()
+    return getattr(ref, "link", ref)._actor_weakref()

@@ -393,7 +393,7 @@ def test_without_a_tracer_no_span_is_created(later: Traces, node: TracedNode, mo
 
     monkeypatch.setattr(trace.NoOpTracer, "start_span", refuse)
     monkeypatch.setattr(type(TRACING), "start", refuse)
-    assert isinstance(node.cluster.ref, ClusterRef)
+    assert isinstance(node.cluster.ref.link, ClusterRef)
     assert type(node.cluster.ref.publisher).__name__ == "Ref"
     node.cluster.publish("t", b"x")
     node.cluster.write("op", b"")

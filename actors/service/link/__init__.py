@@ -22,6 +22,7 @@ class Link(Protocol):
     """Sends requests to a node. Any thread may use it."""
 
     node: str
+    ended: LightFuture[BaseException | None]  # the error once it has failed for good, or None once it has stopped
 
     @property
     def process(self) -> str:
@@ -59,4 +60,9 @@ class Link(Protocol):
 
 def in_thread(link: object) -> bool:
     """Return whether a link leads to a node in a thread of this process."""
-    return isinstance(link, Ref)
+    return isinstance(innermost(link), Ref)
+
+
+def innermost(link: object) -> object:
+    """Return the link that a `SupervisorRef` wraps, and any other link unchanged."""
+    return getattr(link, "link", link)

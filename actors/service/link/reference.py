@@ -60,6 +60,7 @@ class SharedRef(pykka.ActorRef[Session]):
 
     def _open(self, node: Ref[SessionMessage]) -> None:
         self._node, self._forked = node, False
+        self.ended: LightFuture[BaseException | None] = node.actor.ended
         super().__init__(node.actor)
 
     def _open_in_child(self) -> None:

@@ -38,7 +38,7 @@ from coterie.actors.process.messages import (
     Hello,
     Leaving,
 )
-from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, clock, gather, presence
+from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref, clock, gather, presence
 from coterie.actors.service.link.receivers import HandlerEnded, Handlers, Listeners, Positions, Watches
 from coterie.actors.service.link.requests import AGE_INTERVAL, Requests
 from coterie.actors.state.messages import StopWatch, WatchMap, WatchOwned
@@ -126,7 +126,9 @@ class Session(Actor[SessionMessage]):
         self.process = f"{os.getpid()}-{secrets.token_hex(6)}"
         self.route = route(self)
         self.concern = self.route.concern  # type: ignore[misc]
-        super().__init__(config.node_id)
+        super().__init__(config.node_id, self._note_crash)
+        self._own_error: BaseException | None = None  # with which this actor has ended
+        self.ended = LightFuture[BaseException | None]()  # see `Link`
         self.started = LightFuture()
         self.addresses: dict[str, str] = {}
         self.own_actors: list[Ref[Never]] = []
@@ -155,7 +157,17 @@ class Session(Actor[SessionMessage]):
     def on_restart(self) -> None:
         """Continue with the same connection."""
 
+    def _note_crash(self, crash: Crash) -> None:
+        if crash.fatal:
+            self._own_error = crash.error
+
     def on_stop(self) -> None:
+        try:
+            self._detach()
+        finally:
+            self.ended.set(self._own_error)
+
+    def _detach(self) -> None:
         """Detach from the node, and stop the application's actors."""
         self.requests.close()
         self.listeners.end(Unreachable(f"this process has stopped using the node {self.node}, so no further message comes"))

@@ -6,11 +6,11 @@ import contextlib
 import sys
 import time
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import attrs
-import pykka
 
+from coterie import deprecated
 from coterie.actors.config import Config, development
 from coterie.actors.disk.node_id import with_node_id
 from coterie.actors.disk.os_errors import storage_errors
@@ -18,62 +18,47 @@ from coterie.actors.errors import ConfigError, Unreachable
 from coterie.actors.messages import Status
 from coterie.actors.runtime import forks, frozen_time, green
 from coterie.actors.runtime.imports import IMPORTING
-from coterie.actors.service.link import Link
+from coterie.actors.service.link import Link, innermost
 from coterie.actors.service.runners.children import role
 
 RETRY_PAUSE: Final = 0.1  # seconds
 
 
-class ClusterSupervisor(pykka.ThreadingActor):
-    """The actor of a whole node."""
-
-    @classmethod
-    def start(cls, *args: object, **kwargs: object) -> Link:  # type: ignore[override]
-        """Start a node, or connect to the one that serves the data directory.
-
-        A client (`Config.is_client`) connects to one of `hosts` instead.
-
-        Takes a `Config`, and returns the reference that accepts all requests.
-
-        Raises:
-            ConfigError, StorageError, BindFailed: The node can't start.
-            Unreachable, NoQuorum, AccessDenied, VersionMismatch: A client has found no node.
-        """
-        if len(args) != 1 or not isinstance(args[0], Config) or kwargs:
-            raise TypeError("ClusterSupervisor.start takes one argument, a Config")
-        frozen_time.keep_real_clocks()
-        config = development.apart_from_tests(args[0])
-        in_thread = config.runs_in_thread and not config.is_client
-        if role.is_child() and not config.is_client:
-            return _connect_child(config)
-        if in_thread and (library := green.patcher()):
-            raise ConfigError(
-                "isolation",
-                config.isolation,
-                f"a node can't run in a thread of this process, because {library} has replaced threads with greenlets, and gRPC and the disk "
-                "would block them all; set a data_dir and leave isolation at 'auto', so that the node gets its own process",
-            )
-        guest = not config.node_id and not config.hosts  # it has no settings with which a node could start
-        if guest:
-            config = attrs.evolve(config, node_id=_running_node(config))
-        elif not config.is_client:
-            config = with_node_id(config)
-        if config.hosts or config.development:
-            development.warn_of_copy(config)
-        forks.prepare_uwsgi()
-        if config.switch_interval:
-            sys.setswitchinterval(config.switch_interval)
-        if in_thread:
-            with IMPORTING:
-                from coterie.actors.process.serving import ServingSupervisor
-            ref: Link = development.start_node(config, ServingSupervisor.start)
-        else:
-            with IMPORTING:
-                from coterie.actors.service.link.reference import SharedRef
-            ref = SharedRef(config, guest)
-        if config.development and not config.is_client:
-            development.announce(config, ref.addresses())
-        return ref
+def open_link(config: Config) -> Link:
+    """Start a node or connect to one. See `ClusterSupervisor.start`."""
+    frozen_time.keep_real_clocks()
+    config = development.apart_from_tests(config)
+    in_thread = config.runs_in_thread and not config.is_client
+    if role.is_child() and not config.is_client:
+        return _connect_child(config)
+    if in_thread and (library := green.patcher()):
+        raise ConfigError(
+            "isolation",
+            config.isolation,
+            f"a node can't run in a thread of this process, because {library} has replaced threads with greenlets, and gRPC and the disk "
+            "would block them all; set a data_dir and leave isolation at 'auto', so that the node gets its own process",
+        )
+    guest = not config.node_id and not config.hosts  # it has no settings with which a node could start
+    if guest:
+        config = attrs.evolve(config, node_id=_running_node(config))
+    elif not config.is_client:
+        config = with_node_id(config)
+    if config.hosts or config.development:
+        development.warn_of_copy(config)
+    forks.prepare_uwsgi()
+    if config.switch_interval:
+        sys.setswitchinterval(config.switch_interval)
+    if in_thread:
+        with IMPORTING:
+            from coterie.actors.process.serving import ServingSupervisor
+        ref: Link = development.start_node(config, ServingSupervisor.start)
+    else:
+        with IMPORTING:
+            from coterie.actors.service.link.reference import SharedRef
+        ref = SharedRef(config, guest)
+    if config.development and not config.is_client:
+        development.announce(config, ref.addresses())
+    return ref
 
 
 def _connect_child(config: Config) -> Link:
@@ -98,7 +83,7 @@ def socket_for_children(config: Config, node: object) -> contextlib.AbstractCont
     """Let other processes use a node in a thread. The block gets their `data_dir`."""
     with IMPORTING:
         from coterie.actors.process.serving import private_socket
-    return private_socket(config, node)
+    return private_socket(config, innermost(node))
 
 
 def _running_node(config: Config) -> str:
@@ -107,3 +92,7 @@ def _running_node(config: Config) -> str:
         from coterie.actors.service.link.asking import ask_node
     with storage_errors(Path(config.data_dir)):
         return ask_node(Path(config.data_dir), Status(local=True), config.request_timeout).answered_by
+
+
+if not TYPE_CHECKING:  # type checkers would accept every name
+    __getattr__ = deprecated.names_of(__name__)

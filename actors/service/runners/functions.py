@@ -12,6 +12,7 @@ import inspect
 import os
 import weakref
 from collections.abc import Callable, Iterable, Sequence
+from fnmatch import fnmatchcase
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Never
 
@@ -42,6 +43,7 @@ if TYPE_CHECKING:
     from coterie.actors.service.runners.definitions.job import Job
     from coterie.actors.service.runners.definitions.task import Task
     from coterie.actors.service.runners.hooks import Hooks
+    from coterie.actors.service.runners.topic_actors import ActorFunction
     from coterie.actors.service.runners.topics import TopicFunction
     from coterie.actors.service.shared.keeper import Locks
 
@@ -105,6 +107,58 @@ class Functions:
         self._handlers: list[Ref[Never]] = []  # actors of functions that were registered after the start
         self._turns: dict[str, Ref[Never]] = {}  # those of them with `each="cluster"`, by name
         self._locks: Locks | None = None  # for these
+        # Actors with their handlers, by name. Unlike `topics`, they outlive neither the node nor a fork.
+        self._actors: dict[str, tuple[ActorFunction, Ref[Never]]] = {}
+        self._adding_actor = forks.ProcessLock()  # actors register themselves from their own threads
+
+    def uses(self, ref: Link | None) -> bool:
+        """Return whether the functions run with this node. None: with no node."""
+        return self._ref is ref
+
+    def types_for(self, topic: str) -> list[object]:
+        """Return the types into which this process decodes the records of a topic."""
+        readers = (*self.topics.values(), *(function for function, _ in tuple(self._actors.values())))
+        return [each.takes for each in readers if fnmatchcase(topic, each.handler_topics)]
+
+    def add_actor(self, function: ActorFunction, ref: Link) -> LightFuture[bool]:
+        """Register an actor. The future is resolved once it gets all new records."""
+        from coterie.actors.handler import finish_records
+        from coterie.actors.service.runners.topic_actors import ActorHandler, ActorTurnHandler
+        from coterie.actors.service.runners.turns import await_beginning
+
+        name = function.handler_name
+        if name in self.topics:
+            raise InvalidRequest(f"{function} and {self.topics[name]} have the same name {name!r}; pass another name=…")
+        with self._adding_actor():
+            if self._config is None and self._ref is None:  # no cluster object calls `begin`
+                self._attach("", ref)
+            before, replaced = self._actors.get(name, (None, None))
+            if before is not None and replaced is not None and not before.actor.is_alive():
+                finish_records([replaced], HANDLER_PATIENCE)  # otherwise the new actor would repeat the last batch
+            if function.each == "cluster":
+                handler = self._turns[name] = ActorTurnHandler.start(function, ref, self._locks_of(ref))
+            else:
+                handler = ActorHandler.start(function)
+            function.tie(handler)
+            self._actors[name] = function, handler
+            self._handlers = [*(each for each in self._handlers if each.is_alive()), handler]
+            registered = ref.ask(RegisterHandler(handler), block=False)
+
+        def finish() -> bool:
+            try:
+                registered.get()
+            except Exception:
+                handler.stop(block=False)
+                if before is not None and replaced is not None:
+                    self._actors[name] = before, replaced
+                raise
+            if replaced is not None:
+                replaced.stop(block=False)
+            if function.each == "cluster":
+                await_beginning(ref, [name], REGISTER_PATIENCE)
+            return True
+
+        return run_in_thread("register", finish)
 
     def add_topic(self, function: TopicFunction) -> None:
         forks.notice()
@@ -142,13 +196,18 @@ class Functions:
         """Start the handler of a function with `each="cluster"`."""
         with IMPORTING:
             from coterie.actors.service.runners.turns import TurnHandler
-            from coterie.actors.service.shared.keeper import Locks
 
         ref = self._ref
         assert ref is not None
-        self._locks = self._locks or Locks(lambda: ref, self._node)
-        handler = self._turns[function.handler_name] = TurnHandler.start(function, self._ref, self._locks)
+        handler = self._turns[function.handler_name] = TurnHandler.start(function, ref, self._locks_of(ref))
         return handler
+
+    def _locks_of(self, ref: Link) -> Locks:
+        with IMPORTING:
+            from coterie.actors.service.shared.keeper import Locks
+
+        self._locks = self._locks or Locks(lambda: ref, self._node)
+        return self._locks
 
     def take_turns_in_child(self) -> None:
         """Start the functions with `each="cluster"` after a fork, like the others."""
@@ -318,10 +377,7 @@ class Functions:
         if ref is not self._ref:  # otherwise this is a forked child, whose topic functions already run
             self.end(gracefully=False)  # in case a previous node has failed
             self.close()
-            self._node, self._ref = node or ref.node, ref
-            _begun.add(self)
-            self._last_ref = ref
-            shutdown.watch(self)
+            self._attach(node, ref)
             if in_thread(ref):
                 shutdown.stop_nodes_at_exit()
             self._register_others()
@@ -329,6 +385,12 @@ class Functions:
             self._await_registrations(ref.ask(GetFailure(), block=False))
         self.forked = False
         self._run_jobs_and_tasks()
+
+    def _attach(self, node: str, ref: Link) -> None:
+        self._node = node or ref.node
+        self._ref = self._last_ref = ref
+        _begun.add(self)
+        shutdown.watch(self)
 
     def insist_on_work(self) -> None:
         """Run the functions whatever `Config.worker` says, also if the node has started."""
@@ -383,6 +445,7 @@ class Functions:
             self._ref = None
         self.forked, self._runner, self._drained, self._children = True, None, False, None
         self._handlers, self.registering, self._turns, self._locks = [], [], {}, None
+        self._actors = {}
 
     @property
     def busy(self) -> bool:
@@ -448,6 +511,7 @@ class Functions:
     def close(self) -> None:
         """Stop the handlers. Call this after the node has stopped."""
         handlers, self._handlers = self._handlers, []
+        self._actors = {}
         for handler in handlers:
             handler.stop(block=False)
         locks, self._locks, self._turns = self._locks, None, {}
