@@ -1,18 +1,16 @@
 """`make demo`: three processes form a cluster and survive the loss of their leader.
 
-The demonstration starts examples/three_node_service.py three times. It checks the nodes through the management API and the output of their handlers.
+The demonstration starts examples/demo_host.py three times, and connects to them as a client. It checks each result before it prints it.
 """
 
 from __future__ import annotations
 
 import argparse
-import base64
 import contextlib
-import http.client
-import json
+import logging
 import os
 import random
-import shutil
+import secrets
 import signal
 import socket
 import subprocess
@@ -20,208 +18,206 @@ import sys
 import tempfile
 import threading
 import time
-import urllib.request
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TypeVar
 
 from rich.console import Console
 
-from coterie.cli.output import OK, status_code
-from coterie.cli.tables import show, status_view
+from coterie import Cluster, CoterieError, Publish, Status
+from examples.demo_host import LAST_ORDER, Order, report
 
 TIMEOUT = 60.0  # seconds; starting three processes can take long on a busy machine
+NAMES = ("n1", "n2", "n3")
+PORTS_PER_NODE = 5
 
-console = Console(highlight=False, soft_wrap=True)
+T = TypeVar("T")
+
+console = Console(highlight=False, markup=False, width=80)
 
 
 class Failed(Exception):
     """A step of the demonstration failed."""
 
 
-def free_ports(count: int) -> list[int]:
-    """Return ports that are free for TCP and UDP. The port after each of them is free too, for the second management server.
+def free_addresses(count: int) -> list[str]:
+    """Return addresses that are each the first of a node's free ports.
 
     The ports are below the range that outgoing connections use, so no connection takes the port of a node that is down.
     """
-    found: list[int] = []
-    for port in random.sample(range(10_000, 20_000, 2), 5_000):
-        with contextlib.suppress(OSError), socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp, socket.socket() as above:
-            tcp.bind(("127.0.0.1", port))
-            udp.bind(("127.0.0.1", port))
-            above.bind(("127.0.0.1", port + 1))
-            found.append(port)
+    found: list[str] = []
+    candidates = range(10_000, 20_000, PORTS_PER_NODE)
+    for first in random.sample(candidates, len(candidates)):
+        with contextlib.suppress(OSError):
+            for port in range(first, first + PORTS_PER_NODE):
+                with socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
+                    tcp.bind(("127.0.0.1", port))
+                    udp.bind(("127.0.0.1", port))
+            found.append(f"127.0.0.1:{first}")
         if len(found) == count:
             return found
-    raise Failed(f"fewer than {count} ports between 10000 and 20000 are free on this machine")
+    raise Failed("too few ports between 10000 and 20000 are free on this machine")
 
 
-def wait_until(condition: Callable[[], Any], what: str) -> float:
-    """Wait until the condition is true, and return how many seconds that took."""
-    began = time.monotonic()
-    while not condition():
-        if time.monotonic() - began > TIMEOUT:
+def wait_until(condition: Callable[[], T], what: str) -> T:
+    """Wait until the condition is true, and return its value."""
+    deadline = time.monotonic() + TIMEOUT
+    while not (value := condition()):
+        if time.monotonic() > deadline:
             raise Failed(f"timed out after {TIMEOUT:.0f} s while waiting until {what}")
         time.sleep(0.02)
-    return time.monotonic() - began
+    return value
 
 
-class Node:
-    """A process with a node. ports: for Raft, gossip, management and HTTP, in this order."""
+class Host:
+    """A process that stands in for a machine, and the lines that it has printed."""
 
-    def __init__(self, name: str, directory: Path, ports: list[int], seed: str, isolation: str) -> None:
-        self.name, self.directory, self.ports, self.seed, self.isolation = name, directory, ports, seed, isolation
-        self.received: list[str] = []
-        self.process: subprocess.Popen[str] | None = None
+    def __init__(self, name: str, directory: Path, settings: dict[str, str]) -> None:
+        self.name = name
+        self.data = directory / name
+        self.log = directory / f"{name}.log"
+        # The user's own variables may describe another cluster.
+        inherited = {key: value for key, value in os.environ.items() if not key.startswith("COTERIE_")}
+        self.environment = inherited | settings | {"COTERIE_ID": name, "COTERIE_DATA": str(self.data)}
+        self.lines: list[str] = []
+        self.start()
 
     def start(self) -> None:
-        self.received = []
-        command = [sys.executable, "-m", "examples.three_node_service", self.name, "--data", str(self.directory / self.name)]
-        command += ["--ports", ",".join(map(str, self.ports)), "--seed", self.seed, "--isolation", self.isolation]
-        with (self.directory / f"{self.name}.log").open("a") as log:
-            self.process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, text=True, cwd=Path(__file__).parents[1])
-        threading.Thread(target=self.read_output, args=(self.process,), daemon=True).start()
+        command = [sys.executable, "-m", "examples.demo_host"]
+        root = Path(__file__).parents[1]
+        with self.log.open("a") as log:
+            self.process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, text=True, cwd=root, env=self.environment)
+        threading.Thread(target=self._read_output, daemon=True).start()
+
+    def _read_output(self) -> None:
+        assert self.process.stdout is not None
+        with self.process.stdout as output:
+            for line in output:
+                self.lines.append(line.strip())
+
+    def printed(self, word: str) -> list[str]:
+        """Return the rest of each line that begins with this word."""
+        if self.process.poll() is not None:
+            raise Failed(f"{self.name} exited with {self.process.returncode}")
+        return [line.removeprefix(word).strip() for line in self.lines if line.startswith(word)]
 
     def kill(self) -> None:
         """Kill the process, and the node if it runs in a process of its own."""
-        assert self.process is not None
-        node = int((self.directory / self.name / "LOCK").read_text())
+        node = int((self.data / "LOCK").read_text())
         self.process.kill()
         if node != self.process.pid:
             os.kill(node, signal.SIGKILL)
         self.process.wait()
 
-    def read_output(self, process: subprocess.Popen[str]) -> None:
-        assert process.stdout is not None
-        for line in process.stdout:
-            if line.startswith("SYNC"):
-                self.received.append(line.split("data=", 1)[1].strip())
 
-    def wait_ready(self) -> None:
-        """Wait until the node accepts requests."""
-        wait_until(self.is_ready, f"{self.name} is ready")
-
-    def is_ready(self) -> bool:
-        if self.process is None or self.process.poll() is not None:
-            raise Failed(f"{self.name} exited")
-        with contextlib.suppress(OSError), urllib.request.urlopen(f"http://127.0.0.1:{self.ports[2]}/readyz", timeout=5):
-            return True
-        return False
-
-    def call(self, method: str, path: str, body: dict[str, Any] | None = None) -> dict[str, Any]:
-        connection = http.client.HTTPConnection("127.0.0.1", self.ports[2], timeout=10)
+def stop_all(hosts: list[Host]) -> None:
+    for host in hosts:
+        host.process.terminate()
+    for host in hosts:
         try:
-            connection.request(method, path, json.dumps(body) if body is not None else None, {"Content-Type": "application/json"})
-            answer: dict[str, Any] = json.loads(connection.getresponse().read())
-        finally:
-            connection.close()
-        return answer
-
-    def status(self) -> dict[str, Any]:
-        with contextlib.suppress(OSError, http.client.HTTPException):
-            return self.call("GET", "/status")
-        return {"Healthy": False, "LeaderID": "", "Members": []}
-
-    def publish(self, text: str) -> None:
-        answer = self.call("POST", "/appsync", {"topic": "demo.topic", "data": base64.b64encode(text.encode()).decode()})
-        if answer.get("error"):
-            raise Failed(f"{self.name} could not publish {text!r}: {answer['error']}")
+            host.process.wait(20)
+        except subprocess.TimeoutExpired:
+            host.process.kill()
 
 
 def print_step(text: str) -> None:
-    console.print(f"[bold cyan]›[/] {text}")
+    console.print(f"\n{text}", style="bold cyan")
 
 
-def form_cluster(nodes: list[Node]) -> None:
-    for node in nodes:
-        node.start()
-    for node in nodes:
-        node.wait_ready()
-    first = nodes[0]
-    wait_until(lambda: first.status()["LeaderID"] == "n1", "n1 leads")
-    for node in nodes[1:]:
-        answer = first.call("POST", "/join", {"id": node.name, "raftAddr": f"127.0.0.1:{node.ports[0]}"})
-        if not answer.get("accepted"):
-            raise Failed(f"join of {node.name}: {answer}")
-    wait_until(lambda: all(len(node.status()["Members"]) == 3 and node.status()["Healthy"] for node in nodes), "all three see each other")
+def print_result(text: str) -> None:
+    console.print(f"   {text}")
 
 
-def ends_with(node: Node, expected: list[str]) -> bool:
-    return node.received[-len(expected) :] == expected
+def publish_orders(client: Cluster, first: int, last: int) -> None:
+    for number in range(first, last + 1):
+        # With an id, the client can safely repeat a publish if its node dies.
+        client.ref.ask(Publish("orders.created", Order(number), message_id=str(number)))
 
 
-def publish_and_check(nodes: list[Node], publishers: list[Node], label: str) -> None:
-    expected = []
-    for node in publishers:
-        for number in range(1, 4):
-            expected.append(f"{label}-{number} via {node.name}")
-            node.publish(expected[-1])
-    for node in nodes:
-        wait_until(partial(ends_with, node, expected), f"the handler of {node.name} gets {expected}")
-        console.print(f"    handler of {node.name}: {', '.join(expected)}")
+def check_orders(host: Host, last: int) -> None:
+    """Check that the actor of a host got every order up to `last`, in order."""
+    wait_until(lambda: str(last) in host.printed("ORDER"), f"{host.name} has order {last}")
+    received = [int(number) for number in host.printed("ORDER")]
+    if list(dict.fromkeys(received)) != list(range(1, last + 1)):
+        raise Failed(f"{host.name} should have the orders 1 to {last}, but has {received}")
+    print_result(f"The actor on {host.name} has orders 1 to {last}, in order.")
+    if repeated := len(received) - last:
+        print_result(f"It got {repeated} of them twice, because delivery is at least once.")
 
 
-def run(nodes: list[Node]) -> None:
-    print_step("start three processes: n1 forms a cluster, n2 and n3 join it")
-    form_cluster(nodes)
-    show(status_view(nodes[1].status()))
-    print_step("publish on the leader and on a follower: all handlers get the same records in the same order")
-    publish_and_check(nodes, nodes[:2], "hello")
-    print_step("kill the leader, n1")
-    began = time.monotonic()
-    dead, alive = nodes[0], nodes[1:]
+def run(client: Cluster, hosts: list[Host]) -> None:
+    def leader(other_than: str = "") -> str:
+        return wait_until(lambda: {client.ref.ask(Status(local=True)).leader_id} - {"", other_than}, "a leader is elected").pop()
+
+    print_step("1. Start three hosts, each with a node and a pykka actor.")
+    wait_until(lambda: all(host.printed("READY") for host in hosts), "all hosts are ready")
+    task = client.task(report)
+    wait_until(lambda: client.status().may_fail == 1, "all three nodes vote")
+    print_result(f"They form a cluster, and elect {leader()} as their leader.")
+
+    half = LAST_ORDER // 2
+    print_step(f"2. Publish {half} orders.")
+    publish_orders(client, 1, half)
+    for host in hosts:
+        check_orders(host, half)
+
+    print_step(f"3. Enqueue three tasks, which run until order {LAST_ORDER} arrives.")
+    reports = {name: task.using(id=name).enqueue() for name in ("report-a", "report-b", "report-c")}
+    wait_until(lambda: all(host.printed("STARTED") for host in hosts), "each host runs a task")
+    for host in hosts:
+        print_result(f"{host.name} runs {host.printed('STARTED')[-1]}.")
+
+    dead = hosts[NAMES.index(leader())]
+    survivors = [host for host in hosts if host is not dead]
+    interrupted = dead.printed("STARTED")[-1]
+    print_step(f"4. Kill the leader, {dead.name}, and publish {half} more orders.")
+    killed_at = time.monotonic()
     dead.kill()
-    wait_until(lambda: alive[0].status()["LeaderID"] not in ("", dead.name), "another node leads")
-    alive[0].publish("still here")
-    for node in alive:
-        wait_until(partial(ends_with, node, ["still here"]), f"{node.name} has the publish after the kill")
-    print_step(
-        f"{alive[0].status()['LeaderID']} is the new leader; the next publish succeeded {time.monotonic() - began:.2f} s after the kill"
-    )
-    publish_and_check(alive, alive, "without-n1")
-    print_step("restart n1: it is still a voter, and fetches the missing records")
+    successor = leader(other_than=dead.name)
+    print_result(f"{successor} is the new leader, {time.monotonic() - killed_at:.1f} s after the kill.")
+    publish_orders(client, half + 1, LAST_ORDER)
+    for host in survivors:
+        check_orders(host, LAST_ORDER)
+
+    def finishers() -> list[str]:
+        return [host.name for host in survivors if interrupted in host.printed("FINISHED")]
+
+    print_step(f"5. Wait for {interrupted}, which was running on {dead.name}.")
+    attempts = {name: each.result(timeout=TIMEOUT) for name, each in reports.items()}
+    wait_until(finishers, f"another host has finished {interrupted}")
+    print_result(f"{finishers()[0]} has finished it, in attempt {attempts[interrupted]}.")
+
+    print_step(f"6. Restart {dead.name}, which catches up.")
     dead.start()
-    dead.wait_ready()
-    took = wait_until(lambda: "without-n1-3 via n3" in dead.received, "the handler of n1 gets the missing records")
-    missed = [text for text in dead.received if text == "still here" or text.startswith("without-n1")]
-    console.print(f"    {took:.2f} s after n1 was ready, its handler had them: {', '.join(missed)}")
-    wait_until(lambda: status_code(nodes[2].status()) == OK and len(nodes[2].status()["Members"]) == 3, "the cluster is healthy again")
-    publish_and_check(nodes, nodes, "together")
-    show(status_view(nodes[2].status()))
+    check_orders(dead, LAST_ORDER)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description="Run a cluster of three processes, and kill its leader.")
     parser.add_argument("--isolation", default="thread", choices=("thread", "process"), help="where the nodes run")
     isolation = parser.parse_args().isolation
-    directory = Path(tempfile.mkdtemp(prefix="coterie-demo-"))
-    nodes: list[Node] = []
-    began = time.monotonic()
-    try:
-        ports = free_ports(12)
-        seed = f"127.0.0.1:{ports[1]}"
-        nodes = [Node(f"n{number + 1}", directory, ports[4 * number : 4 * number + 4], seed, isolation) for number in range(3)]
-        run(nodes)
-        print_step(f"done in {time.monotonic() - began:.1f} s; stop all nodes")
-    except Failed as error:
-        console.print(f"[bold red]the demonstration failed:[/] {error}")
-        for node in nodes:
-            log = directory / f"{node.name}.log"
-            if log.exists():
-                console.print(f"--- {node.name}\n{log.read_text()[-2000:]}", markup=False)
-        return 1
-    finally:
-        for node in nodes:
-            if node.process is not None and node.process.poll() is None:
-                node.process.send_signal(signal.SIGTERM)
-        for node in nodes:
-            if node.process is not None:
-                try:
-                    node.process.wait(10)
-                except subprocess.TimeoutExpired:
-                    node.process.kill()
-        shutil.rmtree(directory, ignore_errors=True)
+    hosts: list[Host] = []
+    with tempfile.TemporaryDirectory(prefix="coterie-demo-", ignore_cleanup_errors=True) as temporary:
+        directory = Path(temporary)
+        logging.basicConfig(filename=directory / "client.log")  # the client warns when its node dies
+        try:
+            addresses = ",".join(free_addresses(len(NAMES)))
+            secret = secrets.token_urlsafe(32)
+            settings = {"COTERIE_HOSTS": addresses, "COTERIE_SECRET": secret, "COTERIE_ISOLATION": isolation}
+            hosts.extend(Host(name, directory, settings) for name in NAMES)
+            client = Cluster(hosts=addresses, secret=secret, worker=False, request_timeout=TIMEOUT)
+            try:
+                run(client, hosts)
+            finally:
+                client.stop()
+        except (Failed, CoterieError) as error:
+            console.print(f"The demonstration failed: {error}", style="bold red")
+            for log in sorted(directory.glob("*.log")):
+                console.print(f"--- {log.stem}\n{log.read_text()[-2000:]}")
+            return 1
+        finally:
+            stop_all(hosts)
+    print_step("No order and no task was lost. The hosts' code is in examples/demo_host.py.")
     return 0
 
 

@@ -1,4 +1,4 @@
-"""The example service as three processes, and what Prometheus reads from them."""
+"""Both versions of the example service as three processes, and what Prometheus reads from them."""
 
 from __future__ import annotations
 
@@ -21,14 +21,15 @@ NAMES = ("n1", "n2", "n3")
 
 
 class Services:
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, module: str, directory: Path) -> None:
+        self.module = module
         self.ports = {name: [free_port() for _ in range(4)] for name in NAMES}  # raft, gossip, management, http
         self.directory = directory
         self.running: dict[str, Program] = {}
 
     def start(self, name: str) -> None:
         self.running[name] = ForkedNode(
-            *("examples.three_node_service", name),
+            *(self.module, name),
             *("--data", str(self.directory / name)),
             *("--ports", ",".join(map(str, self.ports[name]))),
             *("--seed", f"127.0.0.1:{self.ports['n1'][1]}"),
@@ -65,9 +66,9 @@ def fetch(port: int, path: str) -> tuple[int, str]:
         connection.close()
 
 
-@pytest.fixture(scope="module")
-def services(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Services]:
-    services = Services(tmp_path_factory.mktemp("example"))
+@pytest.fixture(scope="module", params=["three_node_service", "actor_service"])
+def services(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Services]:
+    services = Services(f"examples.{request.param}", tmp_path_factory.mktemp("example"))
     try:
         for name in NAMES:
             services.start(name)

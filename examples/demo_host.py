@@ -1,0 +1,63 @@
+"""One host of `make demo`: a node, an actor that gets orders, and a task.
+
+examples/demo.py starts this program three times, and reads the lines that it prints.
+"""
+
+from __future__ import annotations
+
+import signal
+import threading
+from dataclasses import dataclass
+
+import pykka
+
+from coterie import Cluster, RegisterHandler, current_run
+from examples.three_node_service import print_line
+
+LAST_ORDER = 200
+
+complete = threading.Event()  # set when this host has the last order
+
+
+@dataclass
+class Order:
+    number: int
+
+
+class Warehouse(pykka.ThreadingActor):
+    """A plain pykka actor, which knows nothing of the cluster."""
+
+    def on_receive(self, message: Order) -> None:
+        print_line(f"ORDER {message.number}")
+        if message.number == LAST_ORDER:
+            complete.set()
+
+
+def report() -> int:
+    """Wait until this host has all orders, and return the attempt's number."""
+    run = current_run()
+    print_line(f"STARTED {run.id}")
+    complete.wait()
+    print_line(f"FINISHED {run.id}")
+    return run.attempt
+
+
+def main() -> None:
+    stopping = threading.Event()
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, lambda *_: stopping.set())
+    cluster = Cluster.from_env()
+    cluster.task(concurrency=1, ttl="5s")(report)  # one at a time, so that three reports occupy all three hosts
+    warehouse = Warehouse.start()
+    try:
+        with cluster:
+            cluster.ref.ask(RegisterHandler(warehouse, name="warehouse", topics="orders.*", type=Order, start_at="oldest"))
+            print_line("READY")
+            stopping.wait()
+            complete.set()  # an interrupted demonstration must not wait for its reports
+    finally:
+        warehouse.stop()
+
+
+if __name__ == "__main__":
+    main()

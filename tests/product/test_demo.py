@@ -1,0 +1,25 @@
+"""`make demo` as a newcomer sees it."""
+
+from __future__ import annotations
+
+import re
+import signal
+import sys
+
+from tests.product.commands import Program
+
+
+def test_the_demo_shows_a_failover_in_80_columns() -> None:
+    demo = Program(sys.executable, "-m", "examples.demo")
+    try:
+        assert demo.process.wait(200) == 0, demo.text
+        ending = demo.wait_line("No order and no task was lost.")
+    finally:
+        demo.stop(signal.SIGINT)  # a kill would leave its hosts running
+    assert max(map(len, demo.lines)) <= 80, demo.text
+    assert all(line.endswith(".") for line in demo.lines if line), "no line is wrapped"
+    assert demo.lines[-1] == ending
+    assert sorted(re.findall(r"actor on (n\d) has orders 1 to 200, in order", demo.text)) == ["n1", "n2", "n3"]
+    (killed,) = re.findall(r"Kill the leader, (n\d)", demo.text)
+    (finisher,) = re.findall(r"(n\d) has finished it", demo.text)
+    assert finisher != killed
