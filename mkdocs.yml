@@ -33,9 +33,10 @@ validation:
   links: {not_found: warn, anchors: warn, absolute_links: warn, unrecognized_links: warn}
 nav:
   - Home: index.md
-  - The first ten pages:
+  - Start here:
       - Tutorial: tutorial.md
       - Concepts: concepts.md
+      - Actors: actors.md
       - Tasks: tasks.md
       - Jobs: jobs.md
       - Topics: topics.md
@@ -70,7 +71,7 @@ nav:
   - Go deeper:
       - Values: values.md
       - Dead letters: dead-letters.md
-      - Actors, handlers and events: actors.md
+      - Handlers: handlers.md
       - Replicated commands and reads: replicated-commands.md
   - Operate:
       - Status page: status-page.md

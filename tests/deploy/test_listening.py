@@ -81,8 +81,8 @@ def check_secured(machines: Machines, ca: Path) -> None:
 
 @pytest.mark.parametrize("by_hand", [False, True])
 @pytest.mark.parametrize("machine", ["n1"], indirect=True)
-def test_the_first_example_listens_only_on_the_loopback_interface(machine: Machines, tmp_path: Path, by_hand: bool) -> None:
-    example = next(block for block in blocks(ROOT / "README.md") if block.kind == "python" and not block.title)
+def test_the_readmes_shop_listens_only_on_the_loopback_interface(machine: Machines, tmp_path: Path, by_hand: bool) -> None:
+    example = next(block for block in blocks(ROOT / "README.md") if "Cluster.from_env()" in block.text)
     script = tmp_path / "example.py"
     text = example.text.replace("Cluster.from_env()", 'Cluster(node_id="n1", data_dir="n1", bootstrap=True)') if by_hand else example.text
     script.write_text(f"{text}    print('published', flush=True)\n    __import__('threading').Event().wait()\n")
