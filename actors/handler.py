@@ -17,15 +17,18 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from typing import IO, Any, Final, Protocol
+from typing import IO, TYPE_CHECKING, Any, Final, Protocol
 
 import attrs
+import pykka
 from opentelemetry.trace import Span, SpanContext, SpanKind
 
 from coterie.actors.errors import MAX_ERROR_TEXT, HandlerFailed, InvalidRequest, describe
 from coterie.actors.messages import DeadLetter, Each, RegisterHandler, StartAt
 from coterie.actors.runtime import Actor, LightFuture, Ref
 from coterie.actors.runtime.databases import FreshConnections
+from coterie.actors.runtime.overrides import calls_inherited, needs_no_arguments
+from coterie.actors.runtime.registry import InternalEntry
 from coterie.actors.tracing import TRACING, attributes_of, context_of
 from coterie.proto import record_batch
 from coterie.proto.command_state import chunk_blocks
@@ -50,6 +53,7 @@ FOR_HANDLER: Final = "dead-letter-handler"
 OF_PROCESS: Final = "\0"  # separates the name of a per-process handler from its process, if several processes share the node
 NAMED: Final = "handler-state-"  # prefix of the files in which a handler's state passes to another process
 _UNTRACED: Final = contextlib.nullcontext()
+_warned_of_flush: Final[weakref.WeakSet[type]] = weakref.WeakSet()
 
 
 @attrs.define(slots=True)
@@ -88,6 +92,7 @@ class HandlerActor(Actor[Any]):
             records were removed, it gets a `ReplicationGap`. For the main handler, see `Config.deliver_from`.
         handler_topics: The topics of a named or per-process handler, as a pattern with the wildcards `*`, `?` and `[…]` of a shell. Other
             topics don't wait for this handler.
+        flush_after_batch: Whether the actor calls the handler's own `flush()` after each batch of messages. None: it does, and warns once.
     """
 
     concern = "handler"
@@ -96,6 +101,14 @@ class HandlerActor(Actor[Any]):
     each: Each = "node"
     start_at: StartAt = "now"
     handler_topics: str = ALL_TOPICS
+    flush_after_batch: bool | None = None
+
+    if TYPE_CHECKING:  # a subclass may use these names for values of any type
+        log: Any
+        node: Any
+        ref: Any
+        reply_to: Any
+        flush: Any
 
     def __init__(self) -> None:
         super().__init__()
@@ -109,6 +122,9 @@ class HandlerActor(Actor[Any]):
         )
         self.__applied: dict[str, int] = {}  # {node id: the last command of this node that the handler has applied since it started}
         self.__finishes = False
+        # An `on_receive` that calls ours may surround the node's calls, for example with a lock. Other overrides never see them.
+        self.__passes_on = calls_inherited(type(self), HandlerActor, "on_receive")
+        self.__dispatched = False  # whether the current message has reached our `on_receive`
         self.__returned_at_once = 0  # batches that a stopping handler returns without another pause
         self.__methods: dict[type, Callable[[Any], Any]] = {
             BeginRecords: lambda _: True,
@@ -192,7 +208,7 @@ class HandlerActor(Actor[Any]):
 
     def on_message(self, message: Any) -> Any:
         """Handle a message that the application has sent to this actor."""
-        self.log.warning("unexpected message: a %s", type(message).__name__)
+        self._actor_log.warning("unexpected message: a %s", type(message).__name__)
         return None
 
     # -- inbox ----------------------------------------------------------------------------------------------------------------
@@ -204,10 +220,54 @@ class HandlerActor(Actor[Any]):
             until: Wait for the current record until this monotonic time. None: don't wait.
         """
         self.__finishes = True
-        if until is not None and not self.in_own_thread and self._actor_turn.acquire(timeout=max(0.0, until - time.monotonic())):
+        if until is not None and not self._actor_in_own_thread and self._actor_turn.acquire(timeout=max(0.0, until - time.monotonic())):
             self._actor_turn.release()
 
+    @property
+    def _actor_concern(self) -> str:
+        concern: object = inspect.getattr_static(self, "concern")
+        return concern if isinstance(concern, str) else HandlerActor.concern
+
+    def _actor_registry_entry(self) -> pykka.ActorRef[Any]:
+        runs_function = "handler_function" in vars(self)  # coterie has started it for a topic function
+        return InternalEntry(self) if runs_function or isinstance(self, ObjectHandler) else self._actor_ref
+
+    def _actor_flush(self) -> None:
+        if self.flush_after_batch is None:
+            if not (self.__overrides("flush") and needs_no_arguments(self.flush)):
+                return
+            if type(self) not in _warned_of_flush:
+                _warned_of_flush.add(type(self))
+                self._actor_log.warning(
+                    "coterie calls %s.flush() after each batch of messages; "
+                    "set flush_after_batch = True in the class to keep that, or False if only your code should call it",
+                    type(self).__name__,
+                )
+        elif not self.flush_after_batch:
+            return
+        self.flush()
+
+    def _actor_receiver(self) -> Callable[[object], object]:
+        return self.__route
+
+    def __route(self, message: object) -> object:
+        """Handle a call of the node, whatever an override of `on_receive` does."""
+        if message.__class__ not in self.__methods:
+            return self.on_receive(message)
+        if self.__passes_on:
+            self.__dispatched = False
+            try:
+                answer = self.on_receive(message)
+                if self.__dispatched or isinstance(answer, Delivered):
+                    return answer
+            except (AttributeError, LookupError, TypeError):  # it may expect only its own messages, as in `message["command"]`
+                if self.__dispatched:
+                    raise
+        return HandlerActor.on_receive(self, message)
+
     def on_receive(self, message: Any) -> Any:
+        """Handle a message of the application, as in pykka. Calls `on_message`."""
+        self.__dispatched = True
         try:
             with FreshConnections():  # once for a batch of records, which ends at the first error
                 return self.__methods.get(message.__class__, self.on_message)(message)
@@ -391,13 +451,13 @@ def complete(registration: RegisterHandler) -> RegisterHandler:
             raise InvalidRequest(f"{field}={value!r}: {remedy}")
         # A main handler may be older than these attributes, and use their names for something else.
         values[field] = getattr(HandlerActor, attribute)
-        ref.actor.log.warning("ignored the handler's attribute %s=%.80r; if it is meant for coterie, %s", attribute, value, remedy)
+        ref.actor._actor_log.warning("ignored the handler's attribute %s=%.80r; if it is meant for coterie, %s", attribute, value, remedy)
     if values["each"] == "process" and not values["name"]:
         values["name"] = f"{ref.actor_class.__module__}.{ref.actor_class.__qualname__}"  # the main handler is one for each node
     if values["topics"] != ALL_TOPICS and not values["name"]:
         raise InvalidRequest(f"topics={values['topics']!r}: the main handler gets all topics; give this handler a name")
     if registration.name is None and values["name"] and (unused := _only_for_main(ref.actor)):
-        ref.actor.log.warning(
+        ref.actor._actor_log.warning(
             "%s of the handler %r never runs: only the main handler gets such calls, and it has no handler_name", unused, values["name"]
         )
     function = getattr(ref.actor, "handler_function", None)

@@ -33,9 +33,10 @@ import pykka
 from coterie.actors.config import Config
 from coterie.actors.config.environment import DEVELOPMENT_ID
 from coterie.actors.config.keywords import ConfigKeywords
-from coterie.actors.errors import CoterieError
+from coterie.actors.errors import CoterieError, InvalidRequest
 from coterie.actors.handler import HandlerActor, ObjectHandler
 from coterie.actors.messages import Applied, Published, PublishedMany
+from coterie.actors.runtime import Ref
 from coterie.actors.service.runners.decorators import Decorators
 from coterie.actors.service.runners.definitions import deferred, eager_mode
 from coterie.actors.service.runners.definitions.eager import EagerTasks
@@ -118,6 +119,9 @@ class LocalNode(Cluster):
             self.handler = _recording(handler, self._record_delivery).start()
             return self.handler
         self.handler = handler() if handler is not None else None
+        if isinstance(self.handler, pykka.ActorRef):
+            _record(_unused_handler(self.handler), self._record_delivery)
+            return self.handler
         return _recording(ObjectHandler, self._record_delivery).start(self.handler)
 
     def _record_delivery(self, topic: str, data: bytes) -> None:
@@ -159,8 +163,8 @@ class LocalCluster(Decorators):
 
     Args:
         nodes: The number of nodes.
-        handler: A `HandlerActor` class, or a function that returns an object with some methods of a `HandlerActor`.
-            Each node has its own handler.
+        handler: A `HandlerActor` class, or a function that returns a started handler or an object with some methods of one.
+            Each node has its own handler, and stops it.
         directory: The directory for the state of the nodes, which then survives a restart.
             None means that the nodes keep their state in memory.
         config: Other fields of `Config`, for all nodes.
@@ -563,14 +567,28 @@ def _recording(kind: type[HandlerActor], record_delivery: Callable[[str, bytes],
     class Recording(kind):  # type: ignore[valid-type,misc]
         def __init__(self, *arguments: Any) -> None:
             super().__init__(*arguments)
-            instance: Any = self
-            handle_sync = instance.handle_sync
-
-            def recorded(topic: str, data: bytes, **metadata: Any) -> None:
-                handle_sync(topic, data, **metadata)
-                record_delivery(topic, data)
-
-            instance.handle_sync = recorded
+            _record(self, record_delivery)
 
     Recording.__name__ = Recording.__qualname__ = kind.__name__
     return Recording
+
+
+def _record(handler: HandlerActor, record_delivery: Callable[[str, bytes], None]) -> None:
+    """Let a handler report each processed record."""
+    handle_sync = handler.handle_sync
+
+    def recorded(topic: str, data: bytes, **metadata: Any) -> None:
+        handle_sync(topic, data, **metadata)
+        record_delivery(topic, data)
+
+    vars(handler).update(handle_sync=recorded, _actor_recorded=True)
+
+
+def _unused_handler(ref: pykka.ActorRef[Any]) -> HandlerActor:
+    """Return the actor that a `handler` function has started. Raises InvalidRequest."""
+    actor = ref.actor if isinstance(ref, Ref) and ref.is_alive() else None
+    if not isinstance(actor, HandlerActor):
+        raise InvalidRequest(f"{ref} is not a running HandlerActor; let the handler function start one in each call")
+    if "_actor_recorded" in vars(actor):  # both nodes would report the records of either
+        raise InvalidRequest(f"{ref} is the handler of another node; let the handler function start one in each call")
+    return actor

@@ -1,11 +1,12 @@
 """The base class of all actors, and references to them.
 
-It builds on pykka. Our actors are faster than pykka's, handle messages in batches, have a timer, and restart after errors (see `Actor`). We
-don't use `pykka.ActorRegistry` to find or stop actors, because the application may use pykka too.
+It builds on pykka. Our actors are faster than pykka's, handle messages in batches, have a timer, and restart after errors (see `Actor`).
+`pykka.ActorRegistry` belongs to the application: its `stop_all` stops our actors, and its broadcasts don't reach them.
 """
 
 from __future__ import annotations
 
+import logging
 import queue
 import threading
 import time
@@ -18,7 +19,10 @@ from pykka import messages as pykka_messages
 
 from coterie.actors.errors import CoterieError, StorageError
 from coterie.actors.runtime import forks, green
+from coterie.actors.runtime.alias import Alias
 from coterie.actors.runtime.futures import LightFuture
+from coterie.actors.runtime.patches import patching, replace
+from coterie.actors.runtime.registry import InternalEntry
 from coterie.transport.logs import Log
 
 Message = TypeVar("Message", contravariant=True)  # the messages that an actor accepts
@@ -32,7 +36,11 @@ _WAKE: Final = (None, None)  # an item for the inbox that only makes the actor c
 
 
 def _after_fork() -> None:
-    pykka.ActorRegistry._actor_refs_lock = threading.RLock()  # another thread of the parent may have held it to start an actor
+    registry = pykka.ActorRegistry
+    with patching("pykka.ActorRegistry", "a forked child may hang when it starts an actor"):
+        replace(registry, "_actor_refs_lock", threading.RLock())  # another thread of the parent may have held it to start an actor
+        # Our actors stay in the parent, so their references would make the child's `broadcast` and `stop_all` fail.
+        registry._actor_refs[:] = [ref for ref in registry._actor_refs if not issubclass(ref.actor_class, Actor)]
 
 
 forks.reset_after_fork(_after_fork)
@@ -58,7 +66,7 @@ class Ref(pykka.ActorRef[Any], Generic[Message]):
 
     def __init__(self, actor: Actor[Any]) -> None:
         super().__init__(actor)
-        self._message_numbers = actor.message_numbers
+        self._message_numbers = actor._actor_message_numbers
         forks.notice()
         self._forks = forks.count  # threads do not survive a fork, so the reference is valid only in this process
 
@@ -145,7 +153,7 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
     - An actor handles all messages that are in its inbox, and then calls `flush` once. So one transaction or one network send can serve
       many messages.
     - If handling a message raises an error, the caller of `ask` gets it. If no caller waits, the actor restarts with the same inbox and
-      reference, and the supervisor gets a `Crash`.
+      reference, and the supervisor gets a `Crash`. If it can't restart, it calls `on_stop` and then `on_failure`.
     - An `ask` always gets a reply, even if the actor stops at the same moment.
     - `Ref.run` lets an idle actor handle a message in the sender's thread, which saves a thread switch.
 
@@ -157,40 +165,63 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
     use_daemon_thread: ClassVar[bool] = True
     concern: ClassVar[str] = "actor"
 
+    # The application's handlers inherit from this class, and may use these names for something else.
+    # So the runtime relies only on pykka's names, the `on_…` hooks, and names that begin with `_actor_`.
+    ref: Alias[Ref[Message]] = Alias("_actor_ref")
+    node: Alias[str] = Alias("_actor_node")
+    log: Alias[Log] = Alias("_actor_log")
+    reply_to: Alias[LightFuture | None] = Alias("_actor_reply_to")
+    may_block: Alias[bool] = Alias("_actor_may_block")
+    in_own_thread: Alias[bool] = Alias("_actor_in_own_thread")
+    _thread: Alias[threading.Thread] = Alias("_actor_thread")
+
     def __init__(self, node: str = "", on_crash: Callable[[Crash], None] | None = None) -> None:
         super().__init__()
         self.actor_stopped: StopEvent = StopEvent()
-        self.message_numbers = count(1)  # numbers the messages in the order in which they were sent
-        self._actor_ref = Ref(self)
-        self.node = node
-        self.log = Log(f"coterie.{node}.{self.concern}" if node else f"coterie.{self.concern}", node, self.concern)
-        self.reply_to: LightFuture | None = None
-        # The application's handlers inherit these attributes. The prefix keeps them apart from a handler's own, such as `_started`.
+        self._actor_message_numbers = count(1)  # numbers the messages in the order in which they were sent
+        self._actor_ref: Ref[Message] = Ref(self)
+        self._actor_node = node
+        self._actor_log = Log(
+            f"coterie.{node}.{self._actor_concern}" if node else f"coterie.{self._actor_concern}", node, self._actor_concern
+        )
+        self._actor_reply_to: LightFuture | None = None
         self._actor_started = False
-        self._on_crash = on_crash
-        self._wake_time: float | None = None
+        self._actor_on_crash = on_crash
+        self._actor_wake_time: float | None = None
         self._actor_turn = threading.Lock()  # held by the thread that handles messages, which is usually the actor's own
-        self.may_block = True
+        self._actor_may_block = True
         self._actor_unfinished = False  # the actor's own thread must call `flush` before it handles other messages
         self._actor_handled = 0
         self._actor_asleep_until: float | None = None  # None: until the next message
-        self._restarts: list[float] = []
+        self._actor_restarts: list[float] = []
 
     @classmethod
     def start(cls, *args: Any, **kwargs: Any) -> Ref[Message]:
         """Start the actor and return its reference."""
-        return super().start(*args, **kwargs)  # type: ignore[return-value]
+        actor = cls(*args, **kwargs)
+        if not hasattr(actor, "_actor_ref"):
+            raise AttributeError(f"{cls.__name__} has no actor_ref; call super().__init__() in its __init__")
+        if (entry := actor._actor_registry_entry()) is not None:
+            pykka.ActorRegistry.register(entry)
+        logging.getLogger("pykka").debug("Starting %s", actor._actor_ref)
+        actor._start_actor_loop()
+        return actor._actor_ref
+
+    def _actor_registry_entry(self) -> pykka.ActorRef[Any] | None:
+        """Return the reference for pykka's registry, if the actor belongs there."""
+        # A supervisor stops its actors in the right order. It would take their end in `stop_all` for a failure.
+        return InternalEntry(self) if self._actor_on_crash is None else None
 
     # -- for subclasses -------------------------------------------------------------------------------------------------------
 
     @property
-    def ref(self) -> Ref[Message]:
-        return self._actor_ref  # type: ignore[return-value]
+    def _actor_concern(self) -> str:
+        return self.concern
 
     @property
-    def in_own_thread(self) -> bool:
+    def _actor_in_own_thread(self) -> bool:
         """Whether the current thread is the actor's own."""
-        return threading.get_ident() == self._thread.ident
+        return threading.get_ident() == self._actor_thread.ident
 
     if TYPE_CHECKING:  # so that mypy compares the messages of each override with those of the reference
 
@@ -213,7 +244,7 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
 
     def wake_at(self, when: float | None) -> None:
         """Set or replace the monotonic time of the next `on_wake`. None cancels it."""
-        self._wake_time = when
+        self._actor_wake_time = when
 
     def finish_later(self) -> None:
         """Let the actor's own thread call `flush` again, before any other message."""
@@ -221,7 +252,7 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
 
     def refuse_waiting(self) -> None:
         """Fail the requests in the inbox now. Call this first in a slow `on_stop`."""
-        _drain(self.actor_inbox, str(self.ref))
+        _drain(self.actor_inbox, str(self._actor_ref))
 
     def when_done(self, future: LightFuture, then: Callable[[LightFuture], object], *, at_once: bool = False) -> None:
         """Call `then(future)` as part of this actor when `future` is resolved.
@@ -231,7 +262,7 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
         Args:
             at_once: If the actor is idle, the thread that resolves the future makes the call, which saves a thread switch.
         """
-        tell: Callable[[Any], bool] = self.ref.run if at_once else self.ref.send
+        tell: Callable[[Any], bool] = self._actor_ref.run if at_once else self._actor_ref.send
         future.on_done(lambda: tell(_Done(future, then)))
 
     # -- the loop -------------------------------------------------------------------------------------------------------------
@@ -244,18 +275,25 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
     def _create_future() -> LightFuture:
         return LightFuture()
 
+    def _actor_receiver(self) -> Callable[[Message], object]:
+        """Return the method that handles messages."""
+        return self.on_receive
+
+    def _actor_flush(self) -> None:
+        self.flush()
+
     def _start_actor_loop(self) -> None:
-        name = f"{self.node}/{self.concern}" if self.node else self.concern
-        self._thread = forks.own_thread(name, self._actor_loop, self.use_daemon_thread)
-        self._thread.start()
+        name = f"{self._actor_node}/{self._actor_concern}" if self._actor_node else self._actor_concern
+        self._actor_thread = forks.own_thread(name, self._actor_loop, self.use_daemon_thread)
+        self._actor_thread.start()
 
     def _actor_loop(self) -> None:
         inbox: queue.SimpleQueue[tuple[Any, LightFuture | None]] = self.actor_inbox  # type: ignore[assignment]
-        ref = self.ref
+        ref = self._actor_ref
         try:
             with self._actor_turn:
-                self._actor_started = self._guarded(self.on_start, fatal=True)
-                when = self._actor_asleep_until = self._wake_time
+                self._actor_started = self._actor_guarded(self.on_start, fatal=True)
+                when = self._actor_asleep_until = self._actor_wake_time
             while not self.actor_stopped.happened and ref._forks == forks.count:  # a green thread survives a fork
                 item = None
                 try:
@@ -269,31 +307,31 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
                 with self._actor_turn:
                     if self._actor_unfinished and not self.actor_stopped.happened:
                         self._actor_unfinished = False
-                        self._guarded(self.flush)
+                        self._actor_guarded(self._actor_flush)
                     if self.actor_stopped.happened:  # the actor crashed, perhaps while another thread handled a message
                         inbox.put(item or _WAKE)  # type: ignore[unreachable]
                     elif item is not _WAKE:
-                        self._guarded(self._burst, item, inbox.qsize())
-                    when = self._actor_asleep_until = self._wake_time
+                        self._actor_guarded(self._actor_burst, item, inbox.qsize())
+                    when = self._actor_asleep_until = self._actor_wake_time
         finally:  # even if reporting a crash has failed, so that an actor without a thread never seems to be running
             if ref._forks == forks.count:
                 self.actor_stopped.set()
                 _drain(self.actor_inbox, str(self))
 
-    def _burst(self, item: tuple[Any, LightFuture | None] | None, waiting: int) -> None:
+    def _actor_burst(self, item: tuple[Any, LightFuture | None] | None, waiting: int) -> None:
         """Handle `item` and `waiting` more messages, then a due timer, then flush."""
         started, stopped, following = time.monotonic(), self.actor_stopped, self.actor_inbox.get_nowait  # type: ignore[attr-defined]
         while item is not None:
-            self._handle(item)
+            self._actor_handle(item)
             if stopped.happened:
                 return
             item = following() if waiting > 0 else None
             waiting -= 1
         # Under load, the inbox is never empty. All messages from before `started` are handled, so the timer may fire if it was due by then.
-        if self._wake_time is not None and self._wake_time <= started and self.may_block:
-            self._wake_time = None
+        if self._actor_wake_time is not None and self._actor_wake_time <= started and self._actor_may_block:
+            self._actor_wake_time = None
             self.on_wake(time.monotonic())
-        self.flush()
+        self._actor_flush()
 
     def run_if_idle(self, message: Message, reply: LightFuture | None = None, may_block: bool = True) -> bool:
         """Handle a message in the calling thread, if the actor is idle.
@@ -306,29 +344,29 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
         try:
             if self._actor_unfinished:
                 return False
-            if self._actor_handled + 1 != next(self.message_numbers) or self.actor_stopped.happened:
+            if self._actor_handled + 1 != next(self._actor_message_numbers) or self.actor_stopped.happened:
                 self._actor_handled += 1  # account for the number taken by next()
                 return False
-            self.may_block = may_block
-            self._guarded(self._burst, (message, reply), 0)
+            self._actor_may_block = may_block
+            self._actor_guarded(self._actor_burst, (message, reply), 0)
             wake = self._actor_unfinished or self.actor_stopped.happened
         finally:
-            self.may_block = True
+            self._actor_may_block = True
             self._actor_turn.release()
         asleep_until = self._actor_asleep_until
-        if wake or (self._wake_time is not None and (asleep_until is None or self._wake_time < asleep_until)):
+        if wake or (self._actor_wake_time is not None and (asleep_until is None or self._actor_wake_time < asleep_until)):
             self.actor_inbox.put(_WAKE)  # type: ignore[arg-type]
         return True
 
-    def _handle(self, item: tuple[Any, LightFuture | None]) -> None:
+    def _actor_handle(self, item: tuple[Any, LightFuture | None]) -> None:
         message, reply = item
-        receive: Callable[[Any], Any] = self.on_receive
+        receive: Callable[[Any], Any] = self._actor_receiver()
         if message.__class__ in _INTERNAL:
             if item is _WAKE:
                 return
-            receive = self._handle_internal
+            receive = self._actor_handle_internal
         self._actor_handled += 1
-        self.reply_to = reply
+        self._actor_reply_to = reply
         if reply is None:
             receive(message)
             return
@@ -339,17 +377,19 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
         except StorageError as error:
             reply.fail(error)
             raise
-        except Exception as error:
+        except Exception as error:  # noqa: BLE001 - the caller gets it
             if not isinstance(error, CoterieError):
-                self.log.warning("%s failed, and the caller gets the error", type(message).__name__, exc_info=True)
+                self._actor_log.warning("%s failed, and the caller gets the error", type(message).__name__, exc_info=True)
             if not reply.done:
                 reply.fail(error.with_traceback(None))  # the frames in the traceback would keep the message in memory
         except BaseException as error:
             if not reply.done:
-                reply.fail(CoterieError(f"{self.concern} ended with {type(error).__name__} while it handled a {type(message).__name__}"))
+                reply.fail(
+                    CoterieError(f"{self._actor_concern} ended with {type(error).__name__} while it handled a {type(message).__name__}")
+                )
             raise
 
-    def _handle_internal(self, message: Any) -> Any:
+    def _actor_handle_internal(self, message: Any) -> Any:
         if message.__class__ is _STOP:
             return self._stop()
         if message.__class__ is _Done:
@@ -358,54 +398,59 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
 
     # -- failure --------------------------------------------------------------------------------------------------------------
 
-    def _guarded(self, step: Callable[..., None], *args: Any, fatal: bool = False) -> bool:
+    def _actor_guarded(self, step: Callable[..., None], *args: Any, fatal: bool = False) -> bool:
         try:
             step(*args)
         except BaseException as error:  # noqa: BLE001 - a SystemExit in one actor must not stop the others
-            self._crashed(error, fatal or isinstance(error, StorageError))
+            self._actor_crashed(error, fatal or isinstance(error, StorageError))
             return False
         return True
 
-    def _crashed(self, error: BaseException, fatal: bool) -> None:
-        if self.ref.started_before_fork:  # the actor continues in the parent, and only its green thread ends here
+    def _actor_crashed(self, error: BaseException, fatal: bool) -> None:
+        if self._actor_ref.started_before_fork:  # the actor continues in the parent, and only its green thread ends here
             raise error
         now = time.monotonic()
-        self._restarts = [t for t in self._restarts if now - t < RESTART_WINDOW] + [now]
-        fatal = fatal or len(self._restarts) > MAX_RESTARTS
+        self._actor_restarts = [t for t in self._actor_restarts if now - t < RESTART_WINDOW] + [now]
+        fatal = fatal or len(self._actor_restarts) > MAX_RESTARTS
         if self._actor_started or not isinstance(
             error, CoterieError
         ):  # the code that started the actor reports a CoterieError from `on_start`
-            self.log.error(
+            self._actor_log.error(
                 "%s crashed and %s: %r",
-                self.concern,
+                self._actor_concern,
                 "has stopped" if fatal else "restarts",
                 error,
                 exc_info=(type(error), error, error.__traceback__),
                 extra={"fatal": fatal},
             )
         if not fatal:
-            time.sleep(0.01 * 2 ** len(self._restarts))
+            time.sleep(0.01 * 2 ** len(self._actor_restarts))
             try:
                 self.on_restart()
-            except BaseException as second:
-                self.log.error("%s could not restart: %r", self.concern, second, exc_info=True)
+            except BaseException as second:  # noqa: BLE001 - it is logged
+                self._actor_log.error("%s could not restart: %r", self._actor_concern, second, exc_info=True)
                 error, fatal = second, True
         if fatal:
             pykka.ActorRegistry.unregister(self.actor_ref)
             self.actor_stopped.set()
         # Report the crash before `on_stop`, which can take long on a failing disk. In the meantime, other actors may fail because this
         # actor has stopped.
-        if self._on_crash is not None:
-            self._on_crash(Crash(self.concern, error, fatal))
+        if self._actor_on_crash is not None:
+            self._actor_on_crash(Crash(self._actor_concern, error, fatal))
         if fatal:
             try:
                 self.on_stop()
-            except Exception:
-                self.log.exception("%s could not release its resources", self.concern)
+            except Exception:  # noqa: BLE001 - it is logged
+                self._actor_log.exception("%s could not release its resources", self._actor_concern)
+            _drain(self.actor_inbox, str(self._actor_ref))  # `on_failure` may wait for a sender
+            try:
+                self.on_failure(type(error), error, error.__traceback__)
+            except Exception:  # noqa: BLE001 - it is logged
+                self._actor_log.exception("on_failure of %s failed", self._actor_concern)
 
     def _handle_failure(self, exception_type: Any, exception_value: Any, traceback: Any) -> None:
         """Log an error that `on_stop` has raised. pykka calls this method."""
-        self.log.error("%s failed while stopping", self.concern, exc_info=(exception_type, exception_value, traceback))
+        self._actor_log.error("%s failed while stopping", self._actor_concern, exc_info=(exception_type, exception_value, traceback))
 
 
 class Crash:

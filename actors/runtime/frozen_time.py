@@ -19,9 +19,7 @@ from typing import Any, Final
 
 from coterie.actors.runtime import frames
 from coterie.actors.runtime.imports import IMPORTING
-from coterie.transport.logs import Log
-
-LOG: Final = Log("coterie.process")
+from coterie.actors.runtime.patches import patching
 
 # These keep deadlines for us. gRPC compares its own with the clock of its C library.
 _HELPERS: Final = ("asyncio.", "concurrent.futures.", "grpc.", "pykka.", "uvicorn.")
@@ -37,10 +35,7 @@ def keep_real_clocks() -> None:
         with IMPORTING, contextlib.suppress(ImportError):
             if name not in _adapted:
                 _adapted.add(name)
-                try:
-                    adapt(importlib.import_module(name))
-                except AttributeError as error:
-                    LOG.warning("this version of %s also changes coterie's clocks, so tests may hang (%s); use an earlier one", name, error)
+                adapt(importlib.import_module(name))
 
 
 def shift() -> float:
@@ -70,6 +65,7 @@ def _is_ours(library: str) -> bool:
     return module.startswith(_HELPERS) and (module.startswith("grpc.") or threading.current_thread() is not threading.main_thread())
 
 
+@patching("freezegun", "it also changes coterie's clocks, and tests may hang")
 def _adapt_freezegun(freezegun: Any) -> None:
     api = freezegun.api
     own_rule = api._should_use_real_time
@@ -80,6 +76,7 @@ def _adapt_freezegun(freezegun: Any) -> None:
     api._should_use_real_time = should_use_real_time
 
 
+@patching("time_machine", "it also changes coterie's clocks, and tests may hang")
 def _adapt_time_machine(time_machine: Any) -> None:
     traveller = getattr(time_machine, "Traveller", None) or time_machine.Coordinates  # the name before version 3
     own_time_ns: Callable[[Any], int] = traveller.time_ns

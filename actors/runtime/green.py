@@ -14,6 +14,8 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
+from coterie.actors.runtime.patches import patching
+
 
 def patcher() -> str:
     """Return "gevent" or "eventlet" if it has patched threads, and otherwise ""."""
@@ -82,7 +84,8 @@ def may_end(thread: threading.Thread) -> None:
 
     Both can leave it out of the table of threads, and its end would print a KeyError.
     """
-    threading._active.setdefault(threading.get_ident(), thread)  # type: ignore[attr-defined]
+    with patching("threading._active", "a thread may print a KeyError when it ends"):
+        threading._active.setdefault(threading.get_ident(), thread)  # type: ignore[attr-defined]
 
 
 def new_queue() -> queue.SimpleQueue[Any]:

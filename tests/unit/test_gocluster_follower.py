@@ -229,7 +229,7 @@ def test_exception_without_a_text_is_handled_like_others(setup: Setup) -> None:
     finally:
         handler.stop()
     actor: Any = actor_of(setup.follower)
-    assert not actor._restarts
+    assert not actor._actor_restarts
 
 
 def test_failed_acknowledgement_is_sent_again(setup: Setup) -> None:

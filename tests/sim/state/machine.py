@@ -220,4 +220,4 @@ class Mailbox:
     def _flush(self) -> float | None:
         self.actor.flush()
         self._check()
-        return self.actor._wake_time
+        return self.actor._actor_wake_time
