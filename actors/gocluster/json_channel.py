@@ -12,6 +12,7 @@ from grpclib.config import Configuration
 from grpclib.encoding.base import CodecBase
 from grpclib.exceptions import GRPCError, StreamTerminatedError
 
+from coterie.actors.runtime.patches import patching
 from coterie.transport.addresses import Address
 from coterie.transport.grpc_server import MAX_MESSAGE
 from coterie.transport.tls import Tls
@@ -47,6 +48,7 @@ def dial(where: Address, tls: Tls | None, node_id: str = "") -> Channel:
     return Channel(where.host, where.port, codec=BytesCodec(), ssl=tls.client_of_grpc(), config=name)
 
 
+@patching("grpclib.Stream.recv_data", "a go-cluster node can send messages of up to 4 GiB")
 def limit(stream: Any) -> None:
     """Refuse messages above `MAX_MESSAGE` on a stream whose request has been sent.
 

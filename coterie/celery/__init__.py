@@ -12,13 +12,20 @@ from __future__ import annotations
 from typing import Any
 
 from celery import signals
-from celery.app.backends import BACKEND_ALIASES
-from kombu.transport import TRANSPORT_ALIASES
 
-TRANSPORT_ALIASES["coterie"] = "coterie.celery.transport:Transport"  # kombu has no entry point for transports
-BACKEND_ALIASES["coterie"] = "coterie.celery.backend:Backend"
-if str(BACKEND_ALIASES.get("rpc")).startswith("celery."):  # an application may have registered its own
-    BACKEND_ALIASES["rpc"] = "coterie.celery.rpc:for_rpc"
+from coterie.actors.runtime.patches import patching
+
+with patching("kombu.TRANSPORT_ALIASES", "Celery doesn't know the broker coterie://"):
+    from kombu.transport import TRANSPORT_ALIASES
+
+    TRANSPORT_ALIASES["coterie"] = "coterie.celery.transport:Transport"  # kombu has no entry point for transports
+
+with patching("celery.BACKEND_ALIASES", "Celery doesn't know the result backend coterie://"):
+    from celery.app.backends import BACKEND_ALIASES
+
+    BACKEND_ALIASES["coterie"] = "coterie.celery.backend:Backend"
+    if str(BACKEND_ALIASES.get("rpc")).startswith("celery."):  # an application may have registered its own
+        BACKEND_ALIASES["rpc"] = "coterie.celery.rpc:for_rpc"
 
 
 def _beat_starts(sender: Any, **_: Any) -> None:

@@ -16,6 +16,7 @@ from celery import beat
 
 from coterie.actors.errors import CoterieError, LockLost, LockTimeout
 from coterie.actors.runtime import arguments
+from coterie.actors.runtime.patches import patching
 from coterie.celery.process import cluster, namespace
 from coterie.locks import Held
 from coterie.maps import Map
@@ -130,7 +131,12 @@ class SingleActive:
 def run_one(service: beat.Service, setting: object) -> None:
     """Replace the scheduler if `setting` is True, or the name of a schedule."""
     setting = arguments.if_valid(arguments.switch, setting)
-    if setting is not False and not isinstance(service.scheduler, SingleActive):
+    if setting is False:
+        return
+    scheduler = None
+    with patching("celery.Service.scheduler", "every beat sends the tasks, and you must run only one"):
+        scheduler = service.scheduler
+    if scheduler is not None and not isinstance(scheduler, SingleActive):
         broker = service.app.connection_for_write()  # it doesn't connect
         name = namespace(broker.virtual_host, broker.transport_options) + "celery-beat"
         service.scheduler = SingleActive(service, name if setting is True else f"{name}/{setting}")

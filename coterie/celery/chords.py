@@ -13,7 +13,7 @@ import weakref
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 
-from celery import signals, states
+from celery import VERSION, signals, states
 from celery.canvas import maybe_signature
 from celery.exceptions import ChordError
 from celery.result import ResultSet, allow_join_result
@@ -21,6 +21,7 @@ from celery.utils.functional import _regen
 from kombu.exceptions import EncodeError
 
 from coterie.actors.errors import InvalidRequest, LockLost
+from coterie.actors.runtime.patches import patching
 from coterie.actors.state.messages import random_id
 from coterie.celery.process import UNAVAILABLE
 from coterie.celery.resending import sent_once
@@ -152,12 +153,13 @@ class Chord:
             return app.AsyncResult(shape, backend=self._backend).get(timeout=app.conf.result_chord_join_timeout)
 
 
+@patching("celery.Request._success_was_stored", "a chord may not finish if a child dies just after its task")
 def _cover_lost_child(request: Any, **_: Any) -> None:
     """Let a worker report to a chord for a child that died after its success.
 
     Celery 5.7 acknowledges such a task, although the child may not have reached the chord. It has no hook for that moment.
     """
-    if not (request.chord and hasattr(request, "_success_was_stored") and isinstance(backend := request.task.backend, Storage)):
+    if not (request.chord and VERSION[:2] >= (5, 7) and isinstance(backend := request.task.backend, Storage)):
         return
     was_stored = type(request)._success_was_stored
     request = weakref.proxy(request)  # a cycle would keep the task's arguments in memory

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
+from coterie.actors.runtime.patches import patching
 from coterie.celery.envelope import Incoming
 
 LOG: Final = logging.getLogger("coterie.celery")
@@ -24,8 +25,9 @@ WAITING_POOLS: Final = ("celery.concurrency.thread", "celery.concurrency.gevent"
 
 def guard(sender: Any, **_: Any) -> None:
     """Wrap the pool of a worker. `sender` is its consumer."""
-    if not isinstance(sender.pool.on_apply, _Guard):
-        sender.pool.on_apply = _Guard(sender)
+    with patching("celery.BasePool.on_apply", "a prefetched task may run twice after a pause or a partition"):
+        if not isinstance(sender.pool.on_apply, _Guard):
+            sender.pool.on_apply = _Guard(sender)
 
 
 class _Guard:

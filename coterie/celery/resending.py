@@ -14,15 +14,18 @@ from typing import Final
 
 from celery import canvas
 
+from coterie.actors.runtime.patches import patching, replace
+
 _occasion: Final[contextvars.ContextVar[tuple[str, Counter[str]] | None]] = contextvars.ContextVar("occasion", default=None)
-_random_id: Final = canvas.uuid
+_random_id: Final = getattr(canvas, "uuid", uuid.uuid4)
 
 
 @contextlib.contextmanager
 def sent_once(occasion: str) -> Iterator[None]:
     """Give the block's messages the same ids whenever it runs for `occasion`."""
     # Celery invents ids while it sends a canvas, and has no hook for that. With new ones, a nested chord would get half of its parts.
-    canvas.uuid = _canvas_id
+    with patching("celery.canvas.uuid", "a nested chord may not finish if a worker dies while it sends it"):
+        replace(canvas, "uuid", _canvas_id)
     token = _occasion.set((occasion, Counter()))
     try:
         yield

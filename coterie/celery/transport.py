@@ -17,6 +17,7 @@ from typing import Any, Final
 from kombu.transport import virtual
 
 import coterie
+from coterie.actors.runtime.patches import patching, replace
 from coterie.celery import process
 from coterie.celery.channel import Channel
 from coterie.celery.options import Options
@@ -136,7 +137,8 @@ class Transport(virtual.Transport):
                 self.bell.ring()
             return promise
 
-        loop.call_soon = call_soon
+        with patching("kombu.Hub.call_soon", "a pool of threads may acknowledge its tasks late"):
+            replace(loop, "call_soon", call_soon)
 
     def _on_readable(self) -> None:
         self.bell.wait(0)

@@ -11,9 +11,10 @@ import unittest
 from collections.abc import Callable, Generator
 from typing import Any
 
-from django.test.runner import ParallelTestSuite
+from django.test import runner
 
 from coterie.actors.runtime.frames import pytest_config
+from coterie.actors.runtime.patches import patching
 
 
 def around_each_test(reset: Callable[[], None]) -> None:
@@ -21,8 +22,10 @@ def around_each_test(reset: Callable[[], None]) -> None:
     if (config := pytest_config()) is not None:  # it also runs the tests of unittest, after their fixtures
         config.pluginmanager.register(_pytest_plugin(reset), "coterie.django")
     else:
-        _surround(unittest.TestCase, reset)
-        _surround(ParallelTestSuite, reset)  # it forks, and a node in a thread doesn't survive that
+        with patching("unittest.TestCase.run", "tests share the data of one cluster"):
+            _surround(unittest.TestCase, reset)
+        with patching("ParallelTestSuite.run", "parallel tests may inherit a node that doesn't run"):
+            _surround(runner.ParallelTestSuite, reset)  # it forks, and a node in a thread doesn't survive that
 
 
 def _surround(owner: Any, reset: Callable[[], None]) -> None:

@@ -27,6 +27,7 @@ from django.core.signals import request_started
 
 from coterie.actors.errors import CoterieError, describe
 from coterie.actors.runtime import LightFuture, forks
+from coterie.actors.runtime.patches import patching
 from coterie.actors.service.futures import resolved
 from coterie.actors.service.link import ending
 from coterie.django import surroundings
@@ -36,6 +37,7 @@ LOG: Final = logging.getLogger("coterie.django")
 LONGEST_PAUSE: Final = 30.0  # seconds between two attempts to start
 # A WebSocket's handshake needs the channel layer, and daphne allows it less time than a node may need to start.
 START_PATIENCE: Final = 20.0  # seconds for which a server with the channel layer waits; gunicorn kills a worker after 30
+_LATE_START: Final = "tasks and jobs start only with the first request"
 
 # Resolved after the first attempt to start. By process id, since the next worker may be a fork of this process.
 _serving: Final[dict[int, LightFuture[None]]] = {}
@@ -51,13 +53,17 @@ def watch() -> None:
     if surroundings.in_server():
         ending.prepare(cluster.config)  # invalid settings fail the deploy here, and not each request
     request_started.connect(_on_request)
-    _serve_before(runserver.Command, "on_bind")
+    with patching("runserver.Command.on_bind", _LATE_START):
+        _serve_before(runserver.Command, "on_bind")
     if (gunicorn := sys.modules.get("gunicorn.workers.base")) is not None:
-        _watch_gunicorn(gunicorn.Worker)
+        with patching("gunicorn.Worker.run", _LATE_START):
+            _watch_gunicorn(gunicorn.Worker)
     if (uvicorn := sys.modules.get("uvicorn.server")) is not None:
-        _watch_uvicorn(uvicorn.Server)
+        with patching("uvicorn.Server.startup", _LATE_START):
+            _watch_uvicorn(uvicorn.Server)
     if (daphne := sys.modules.get("daphne.server")) is not None:
-        _watch_daphne(daphne.Server)
+        with patching("daphne.Server.run", _LATE_START):
+            _watch_daphne(daphne.Server)
     if surroundings.uwsgi_worker() is not None:
         _watch_uwsgi(sys.modules["uwsgi"])
 
@@ -105,7 +111,8 @@ def _on_request(sender: object, **_: object) -> None:
 
 
 def _serve_before(owner: Any, name: str) -> None:
-    if (method := vars(owner).get(name)) is None:
+    method = getattr(owner, name)
+    if name not in vars(owner):  # the class inherits the wrapper
         return
 
     @functools.wraps(method)

@@ -18,6 +18,7 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from coterie.actors.errors import BatchFailed, Indeterminate, describe
+from coterie.actors.runtime.patches import patching
 from coterie.actors.service.runners.definitions import deferred
 from coterie.actors.service.runners.definitions.deferred import Deferred
 from coterie.django.project import ON_COMMIT, switch
@@ -49,7 +50,8 @@ def install() -> None:
     """Let tasks wait for the transactions of Django."""
     if deferred.TRANSACTIONS.begin is not _begin:
         deferred.TRANSACTIONS.begin, deferred.TRANSACTIONS.in_thread = _begin, _in_thread
-        BaseDatabaseWrapper.run_and_clear_commit_hooks = _sending_all(BaseDatabaseWrapper.run_and_clear_commit_hooks)
+        with patching("BaseDatabaseWrapper.run_and_clear_commit_hooks", "an on_commit callback that raises drops the tasks after it"):
+            BaseDatabaseWrapper.run_and_clear_commit_hooks = _sending_all(BaseDatabaseWrapper.run_and_clear_commit_hooks)
 
 
 def checked(name: str, on_commit: object) -> bool:

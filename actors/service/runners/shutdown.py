@@ -20,6 +20,7 @@ from functools import partial
 from typing import Any, Final, Protocol
 
 from coterie.actors.runtime import forks, run_in_thread
+from coterie.actors.runtime.patches import patching
 from coterie.actors.service.link import ending, masters
 
 JOIN_PATIENCE: Final = 5.0  # seconds that the hand-over waits for the threads that Python joins, which may work for a function
@@ -72,11 +73,13 @@ def has_ended() -> bool:
 
 @functools.cache
 def _install() -> None:
-    _threading._shutdown = partial(_shut_down, _threading._shutdown)
+    with patching("threading._shutdown", "functions can't use thread pools in their grace period"):
+        _threading._shutdown = partial(_shut_down, _threading._shutdown)
     atexit.register(_at_exit)
 
 
 @functools.cache
+@patching("threading._register_atexit", "a program must stop its cluster before it ends")
 def stop_nodes_at_exit() -> None:
     """Stop the nodes in threads before Python waits for their threads of gRPC."""
     with contextlib.suppress(RuntimeError):  # Python is past that point
@@ -166,9 +169,11 @@ def _postpone_pools() -> Callable[[], None]:
     """Keep Python from closing the pools. Returns a function that closes them."""
     for name in POOL_MODULES:  # a later import would fail
         importlib.import_module(name)
-    postponed = [call for call in _threading._threading_atexits if _module_of(call) in POOL_MODULES]
-    for call in postponed:
-        _threading._threading_atexits.remove(call)
+    postponed: list[Callable[[], object]] = []
+    with patching("threading._threading_atexits", "functions can't use thread pools after the main thread has ended"):
+        postponed = [call for call in _threading._threading_atexits if _module_of(call) in POOL_MODULES]
+        for call in postponed:
+            _threading._threading_atexits.remove(call)
 
     def close() -> None:
         for call in reversed(postponed):
@@ -198,7 +203,7 @@ def _allow_threads() -> None:
     """
     if not REFUSES_THREADS:
         return
-    with contextlib.suppress(ImportError, AttributeError):  # a build without ctypes: starting a thread then raises a clear error
+    with patching("PyInterpreterState.finalizing", "no thread can start after the main thread has ended"):
         import ctypes
 
         class State(ctypes.Structure):  # the beginning of `struct _is`
@@ -227,6 +232,7 @@ def watch_server() -> None:
 
 
 @functools.cache
+@patching("uvicorn.Server.shutdown", "functions get no grace period when uvicorn stops")
 def _watch_uvicorn(server: Any) -> None:
     """Stop the functions while uvicorn's event loop runs.
 

@@ -11,13 +11,16 @@ import os
 from collections.abc import Callable, Collection
 from logging.handlers import BaseRotatingHandler
 
+from coterie.actors.runtime.patches import patching
 from coterie.transport.logs import Log
 
 
 def rotating() -> dict[str, BaseRotatingHandler]:
     """Return this process's rotating handlers, by the paths of their files."""
+    handlers: list[object] = []
     # This list also has the handlers that belong to no logger, such as those of a `QueueListener`.
-    handlers = [reference() for reference in tuple(logging._handlerList)]  # type: ignore[attr-defined]
+    with patching("logging._handlerList", "child processes may lose lines of log files that rotate"):
+        handlers = [reference() for reference in tuple(logging._handlerList)]  # type: ignore[attr-defined]
     return {each.baseFilename: each for each in handlers if isinstance(each, BaseRotatingHandler)}
 
 
@@ -34,6 +37,7 @@ def write(path: str, record: logging.LogRecord) -> None:
         handler.release()
 
 
+@patching("BaseRotatingHandler.emit", "child processes may lose lines of log files that rotate")
 def leave_to_worker(paths: Collection[str], forward: Callable[[logging.LogRecord, str], object], log: Log) -> None:
     """Let the rotating handlers of this child pass their records to `forward`.
 
