@@ -286,7 +286,7 @@ class SupervisorRef(pykka.ActorRef[S]):
             return refused(pykka.ActorDeadError(f"the node {self.node} is stopped"))
         try:
             return self.functions.add_actor(ActorFunction(message, self.functions.loop), self)
-        except InvalidRequest as error:
+        except (InvalidRequest, pykka.ActorDeadError) as error:
             return refused(error)
 
     def _log_failure(self, message: object, error: BaseException | None) -> None:
@@ -319,7 +319,7 @@ def _is_for_node(message: object) -> bool:
     if isinstance(message, Request | Subscribe):
         return True
     kind = type(message)
-    return kind.__module__.startswith("coterie.actors.") and kind.__name__ not in coterie.__all__
+    return kind.__module__.startswith("coterie.actors.") and getattr(coterie, kind.__name__, None) is not kind
 
 
 def _names_plain_actor(message: object) -> bool:

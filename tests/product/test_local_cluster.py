@@ -170,7 +170,7 @@ def test_a_node_keeps_its_quorum_if_the_two_others_leave_it_at_the_same_moment()
 def test_a_request_that_arrives_just_behind_the_stop_does_not_wait_for_the_end_of_the_stop() -> None:
     """Otherwise, two nodes that ask each other to leave would both give up."""
     with LocalCluster() as cluster:
-        node, answered = cluster.leader.ref, []
+        node, answered = cluster.leader.ref.link, []  # where the requests of other nodes arrive
         stopped = node.ask(_ActorStop(), block=False)
         asked = node.ask(Leave("n2"), block=False)
         stopped.on_done(lambda: answered.append(asked.done))

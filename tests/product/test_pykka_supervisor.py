@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import queue
 import threading
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -79,6 +80,11 @@ class Watched(ClusterSupervisor):
         return function()
 
 
+def client_of(cluster: LocalCluster) -> Config:
+    host, _, port = cluster.leader.ref.addresses()["client"].rpartition(":")
+    return Config(hosts=f"{host}:{int(port) - 4}", secret=SECRET)
+
+
 def single(**more: Any) -> Config:
     return Config(node_id="n1", bootstrap=True, raft_addr=ANY, mem_bind=ANY, mgmt_addr=ANY, **RETRIES, **more)
 
@@ -87,8 +93,7 @@ def single(**more: Any) -> Config:
 def config(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Config]:
     if request.param == "client":
         with LocalCluster(1, client_addr=ANY, secret=SECRET, **RETRIES) as cluster:
-            host, _, port = cluster.leader.ref.addresses()["client"].rpartition(":")
-            yield Config(hosts=f"{host}:{int(port) - 4}", secret=SECRET)
+            yield client_of(cluster)
     else:
         yield single(data_dir=tmp_path_factory.mktemp("n1")) if request.param == "process" else single()
 
@@ -102,7 +107,7 @@ def node(config: Config) -> Iterator[SupervisorRef]:
 
 
 @pytest.fixture(autouse=True)
-def own_registry(node: SupervisorRef, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def own_registry(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Keep `broadcast` and `stop_all` away from the actors of other tests."""
     monkeypatch.setattr(pykka.ActorRegistry, "_actor_refs", [])
     yield
@@ -110,6 +115,7 @@ def own_registry(node: SupervisorRef, monkeypatch: pytest.MonkeyPatch) -> Iterat
         ref.stop()
 
 
+@pytest.mark.usefixtures("node")
 def test_a_subclass_lives_like_any_actor(config: Config) -> None:
     calls, free = queue.Queue[Any](), threading.Event()
     ref = Watched.start(config, calls)
@@ -246,3 +252,27 @@ def test_mistakes_get_a_remedy(node: SupervisorRef) -> None:
         answer = node.ask(message, block=False)
         with pytest.raises(InvalidRequest, match=text):
             answer.get(timeout=TIMEOUT)
+
+
+@pytest.mark.parametrize("stop", ["the actor", "all"])
+def test_another_node_continues_after_a_stop_without_a_repeat(stop: str) -> None:
+    seen, orders = list[Any](), [Order(number) for number in range(1, 61)]
+
+    class Slow(Billing):
+        def on_receive(self, message: Any) -> None:
+            super().on_receive(message)
+            time.sleep(0.01)  # the work
+
+    with LocalCluster(1, client_addr=ANY, secret=SECRET) as cluster, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(pykka.ActorRegistry, "_actor_refs", [])
+        client, first = ClusterSupervisor.start(client_of(cluster)), Slow.start(seen)
+        client.ask(RegisterHandler(first, "billing", "cluster", topics="orders", type=Order))
+        client.ask(PublishMany("orders", orders))
+        eventually(lambda: seen)
+        first.stop() if stop == "the actor" else pykka.ActorRegistry.stop_all()
+        second = Slow.start(seen)
+        cluster.leader.ref.ask(RegisterHandler(second, "billing", "cluster", topics="orders", type=Order))
+        eventually(lambda: orders[-1] in seen)
+        second.stop()
+        client.stop()
+    assert seen == orders

@@ -61,8 +61,8 @@ async def main(cluster: AsyncCluster) -> None:
 WRONG = {number for number, line in enumerate(PROGRAM.splitlines(), 1) if line.endswith("# wrong")}
 
 
-def check(tool: str, directory: Path, *flags: str) -> str:
-    (program := directory / "program.py").write_text(PROGRAM)
+def check(tool: str, directory: Path, *flags: str, text: str = PROGRAM) -> str:
+    (program := directory / "program.py").write_text(text)
     command = [sys.executable, "-m", tool, *flags, str(program)]
     return subprocess.run(command, cwd=public_surface.ROOT, capture_output=True, text=True, timeout=200, check=False).stdout
 
@@ -79,3 +79,35 @@ def test_pyright_finds_wrong_settings_keys_and_messages(tmp_path: Path) -> None:
         pytest.skip("pyright needs Node.js")
     report = json.loads(check("pyright", tmp_path, "--outputjson", "--pythonpath", sys.executable))
     assert {found["range"]["start"]["line"] + 1 for found in report["generalDiagnostics"] if found["severity"] == "error"} == WRONG, report
+
+
+ACTORS = """
+from dataclasses import dataclass
+from typing import assert_type
+
+import pykka
+
+from coterie import ClusterStatus, ClusterSupervisor, Config, Publish, Published, RegisterHandler, Status, SupervisorRef
+
+@dataclass
+class Order:
+    number: int
+
+class Billing(pykka.ThreadingActor):
+    def on_receive(self, message: Order) -> None: ...
+
+node = ClusterSupervisor.start(Config.from_env())
+node.ask(RegisterHandler(Billing.start(), name="billing", topics="orders.*", type=Order, each="cluster"))
+assert_type(node.ask(Publish("orders.created", Order(42), acks="all")), Published)
+print(node.ask(Status()).leader_id)
+
+assert_type(node.ask(Status(), block=False).get(), ClusterStatus)
+exported: SupervisorRef = node
+plain: pykka.ActorRef[ClusterSupervisor] = node
+"""
+
+
+@pytest.mark.long
+def test_a_program_with_actors_passes_strict_mypy(tmp_path: Path) -> None:
+    report = check("mypy", tmp_path, "--strict", "--follow-imports=silent", text=ACTORS)
+    assert report.startswith("Success"), report

@@ -136,6 +136,7 @@ class Functions:
             if before is not None and replaced is not None and not before.actor.is_alive():
                 finish_records([replaced], HANDLER_PATIENCE)  # otherwise the new actor would repeat the last batch
             if function.each == "cluster":
+                self._locks_of(ref).open()  # first, so that `stop_all` ends the lock only after the current batch
                 handler = self._turns[name] = ActorTurnHandler.start(function, ref, self._locks_of(ref))
             else:
                 handler = ActorHandler.start(function)

@@ -96,12 +96,8 @@ class Locks:
         self._keeper: Ref[KeeperMessage] | None = None
         self._starting = ProcessLock()
 
-    def request(self, name: str, wait: float | None, ttl: float, task: object) -> TaskLock:
-        """Create the request for a lock.
-
-        Raises:
-            RuntimeError: The task already holds the lock, and would wait for itself.
-        """
+    def open(self) -> Ref[KeeperMessage]:
+        """Return the keeper of this process, and start it if necessary."""
         with self._starting():
             keeper = self._keeper
             if keeper is None or keeper.started_before_fork or not keeper.is_alive():
@@ -112,7 +108,16 @@ class Locks:
                     if keeper is None or not keeper.is_alive():
                         keeper = _keepers[id(node), self._process] = Keeper.start(node, self._node_id or node.node, self._process)
                 self._keeper = keeper
-            item = TaskLock(name, self._process, next(_numbers), wait, ttl, clock.now)
+            return keeper
+
+    def request(self, name: str, wait: float | None, ttl: float, task: object) -> TaskLock:
+        """Create the request for a lock.
+
+        Raises:
+            RuntimeError: The task already holds the lock, and would wait for itself.
+        """
+        keeper = self.open()
+        item = TaskLock(name, self._process, next(_numbers), wait, ttl, clock.now)
         item.keeper, item.task = keeper, task
         taken = tuple(other for other in taken_here.get() if not other.over and not other.lost.is_set())
         if any((other.keeper, other.name, other.task) == (keeper, name, task) for other in taken):
