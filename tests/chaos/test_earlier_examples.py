@@ -23,7 +23,7 @@ from tests.waiting import eventually
 
 pytestmark = pytest.mark.long
 
-RELEASES = ("45ca5a3", "b4580e9", "3150772", "0cf8f4b3")
+RELEASES = ("45ca5a3", "b4580e9", "3150772", "0cf8f4b3", "d521e642")
 TIMEOUT = 120.0
 
 
