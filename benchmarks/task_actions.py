@@ -12,8 +12,9 @@ import time
 from collections.abc import Callable
 
 from coterie.actors.state.commands import Command, Counted, decode_result, encode
+from coterie.actors.state.limits import SetLimits
 from coterie.actors.state.state import SharedState
-from coterie.actors.state.tasks.commands import MAX_STEP, AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, UpgradeTasks, Work
+from coterie.actors.state.tasks.commands import MAX_STEP, AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, Work
 
 NOW = 1_800_000_000_000
 # The first half of each backlog belongs to another name, and stays.
@@ -35,7 +36,7 @@ def apply(state: SharedState, command: Command) -> object:
 
 def backlog(shape: str, size: int, failed: bool) -> SharedState:
     state = SharedState()
-    apply(state, UpgradeTasks())
+    apply(state, SetLimits())
     if failed:
         apply(state, Work("target", "n1", "p", 1, 10.0))
     for number in range(2 * size):
@@ -54,7 +55,7 @@ def measure(shape: str, action: str, size: int) -> str:
         start = time.process_time()
         result = apply(state, command)
         steps.append(time.process_time() - start)
-        more = state.tasks.next_expiring() is not None if action == "expire" else result == Counted(MAX_STEP)
+        more = state.tasks.open_bytes > 0 if action == "expire" else result == Counted(MAX_STEP)
     return f"{1e6 * sum(steps) / size / (1 + (action == 'expire')):6.1f} µs {1000 * max(steps):5.0f} ms"
 
 

@@ -20,7 +20,11 @@ import msgpack
 
 from coterie.actors.state.commands import BeginTerm, Claim, EndProcess, ExpireLeases, RegisterJob, encode
 from coterie.actors.state.state import SharedState
-from coterie.actors.state.tasks.commands import AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, NoteAttempt, UpgradeTasks, Work
+
+try:
+    from coterie.actors.state.tasks.commands import AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, NoteAttempt, UpgradeTasks, Work
+except ImportError:  # up to version 0.4.0
+    from coterie.actors.state.task_commands import AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, NoteAttempt, UpgradeTasks, Work
 
 HERE = Path(__file__).resolve().parent.parent / "tests" / "data" / "earlier_rules.json"
 SEEDS = range(48)

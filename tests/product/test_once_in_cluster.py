@@ -11,6 +11,7 @@ from coterie import AsyncCluster, Cluster, HandlerActor, InvalidRequest, Record,
 from coterie.actors.service.runners import turns
 from coterie.actors.state import maps
 from coterie.actors.state.commands import BreakLock, Taken, decode_result
+from coterie.actors.state.limits import SetLimits
 from coterie.actors.state.messages import request
 from coterie.actors.state.positions import move_request
 from coterie.testing import FREE_PORT, LocalCluster
@@ -92,7 +93,8 @@ def test_failures_count_once_and_a_requeued_record_is_handled_once(cluster):
 
 def test_full_maps_neither_stop_nor_repeat_it(cluster, monkeypatch):
     seen = []
-    monkeypatch.setattr(maps, "MAX_TOTAL", 0)
+    no_room = property(lambda _: SetLimits(map_bytes=0), lambda *_: None)  # it hides the limits of each node
+    monkeypatch.setattr(maps.MapTable, "limits", no_room, raising=False)
     with pytest.raises(Exception, match="limit for all maps"):
         cluster.map("other").put("a", 1)
     cluster.on("full.*", each="cluster", name="full")(lambda data: seen.append(int(data)))

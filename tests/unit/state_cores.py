@@ -51,10 +51,11 @@ class Driven:
         dead: The processes whose death is proven.
     """
 
-    def __init__(self, leader="n2", clock=None, directory=None):
+    def __init__(self, leader="n2", clock=None, directory=None, limits=None):
         self.time, self.commits, self.ahead, self.can_store, self.all_read = 100.0, True, 0, True, True
         self.held, self.proposed, self.renewals, self.dead, self.bulk = [], [], [], set(), []
         self._later, self._lock, self.now = [], threading.RLock(), clock or (lambda: self.time)
+        self.may_block = True
         ports = Ports(
             log=Log("coterie.test"),
             now=self.now,
@@ -69,8 +70,9 @@ class Driven:
             can_store=lambda: self.can_store,
             has_ended=self.dead.__contains__,
             has_begun=partial(presence.has_begun, directory),
+            may_block=lambda: self.may_block,
         )
-        self.core = StateCore("n1", b"origin-1", 10.0, ports)
+        self.core = StateCore("n1", b"origin-1", 10.0, ports, limits)
         self.ask(Topology(term=1, leader_id=leader, leads=leader == "n1"))
 
     @property

@@ -13,10 +13,7 @@ from coterie.actors.errors import InvalidRequest
 from coterie.actors.state import commands
 from coterie.actors.state.commands import (
     FAILED,
-    MAX_JOBS,
     MAX_KEY,
-    MAX_LOCKS,
-    MAX_TOTAL,
     MAX_VALUE,
     STOPPED,
     SUCCEEDED,
@@ -47,6 +44,7 @@ from coterie.actors.state.commands import (
 from coterie.actors.state.jobs import schedules
 from coterie.actors.state.jobs.reports import jobs_status
 from coterie.actors.state.jobs.table import ABANDONED, INTERRUPTED, MAX_RANGES, RECENT_RUNS, SKIPPED, DueTimes, JobChanged, JobRecord
+from coterie.actors.state.limits import BEFORE_FORMAT_8
 from coterie.actors.state.locks import LockGranted
 from coterie.actors.state.maps import KeyChanged, sorted_keys
 from coterie.actors.state.ownership import Lost, Owned
@@ -148,7 +146,7 @@ def test_commands_without_effect_cause_no_changes(state: Numbered) -> None:
 
 
 def test_a_full_map_refuses_to_grow_but_can_be_emptied(state: Numbered) -> None:
-    keys = [f"key {number}" for number in range(MAX_TOTAL // MAX_VALUE)]
+    keys = [f"key {number}" for number in range(BEFORE_FORMAT_8.map_bytes // MAX_VALUE)]
     results = [state.do(PutKey("files", key, bytes(MAX_VALUE))) for key in keys]
     assert isinstance(results.pop(), Refused)
     assert all(isinstance(result, Done) for result in results)
@@ -156,7 +154,7 @@ def test_a_full_map_refuses_to_grow_but_can_be_emptied(state: Numbered) -> None:
         pass
     refused = state.do(PutKey("other", "small", bytes(100_000)))
     assert isinstance(refused, Refused)
-    assert str(MAX_TOTAL) in refused.text
+    assert str(BEFORE_FORMAT_8.map_bytes) in refused.text
     assert isinstance(state.do(PutKey("files", keys[0], bytes(MAX_VALUE))), Done)  # as large as before
     assert isinstance(state.do(PutKey("files", keys[0], b"")), Done)
     for key, _ in state.items("files"):
@@ -376,14 +374,14 @@ def test_an_operator_breaks_a_lock(state: Numbered) -> None:
     assert state.do(BreakLock("billing")) == Done(0)
 
 
-def test_locks_are_limited(state: Numbered, monkeypatch: pytest.MonkeyPatch) -> None:
-    for number in range(MAX_LOCKS):
+def test_locks_are_limited(state: Numbered) -> None:
+    for number in range(BEFORE_FORMAT_8.locks):
         state.acquire(N1, f"lock {number}")
     assert isinstance(state.acquire(N1, "one more"), Refused)
     assert state.acquire(N2, "lock 0") == Queued()
     state.do(Release("lock 1", *N1))
     assert isinstance(state.acquire(N1, "one more"), Granted)
-    monkeypatch.setattr("coterie.actors.state.locks.MAX_PLACES", MAX_LOCKS + 1)
+    state.do(BEFORE_FORMAT_8._replace(places=BEFORE_FORMAT_8.locks + 1))
     assert isinstance(state.acquire(N3, "lock 0"), Refused)
 
 
@@ -633,14 +631,14 @@ def test_a_schedule_of_a_later_version_is_never_due_here(state: Numbered) -> Non
 
 
 def test_old_jobs_make_room_for_new_ones(state: Numbered) -> None:
-    for number in range(MAX_JOBS):
+    for number in range(BEFORE_FORMAT_8.jobs):
         state.register(N1, job=f"job {number}")
     assert isinstance(state.register(N1, job="one more"), Refused)
     state.do(UnregisterJob("job 7", "n1", "p"))
     state.do(UnregisterJob("job 3", "n1", "p"))
     assert isinstance(state.register(N1, job="one more"), Registered)
     assert "job 7" not in state.jobs
-    assert len(state.jobs) == MAX_JOBS
+    assert len(state.jobs) == BEFORE_FORMAT_8.jobs
 
 
 def test_a_daily_job_runs_daily_though_everything_restarts_every_hour(state: Numbered) -> None:

@@ -7,9 +7,9 @@ import pytest
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.state.commands import NOTHING, Counted, Done, Refused, encode
+from coterie.actors.state.limits import SetLimits
 from coterie.actors.state.messages import GetTasks, StateRead
 from coterie.actors.state.state import SharedState
-from coterie.actors.state.stores import table as stores
 from coterie.actors.state.stores.commands import MAX_CONTENT, AddPart, DeleteStored, ExpectParts, PutStored
 from coterie.proto.packing import pack
 from tests.unit.state_cores import Driven
@@ -65,8 +65,8 @@ def test_a_value_that_exceeds_the_budget_is_refused_and_drops_nothing(node):
     assert present(node, "a", "b") == ["b"]
 
 
-def test_all_stores_together_have_a_limit_under_which_a_full_one_continues(node, monkeypatch):
-    monkeypatch.setattr(stores, "MAX_STORED", 2000)
+def test_all_stores_together_have_a_limit_under_which_a_full_one_continues():
+    node = Driven(leader="n1", limits=SetLimits(stored_bytes=2000))
     for key in ("k1", "k2", "k3", "k4"):
         assert isinstance(node.do(PutStored("s", key, KILO, 2000)), Done)
     assert "all together" in node.do(PutStored("other", "k1", KILO, 2000)).text
@@ -92,7 +92,7 @@ def test_values_and_idle_groups_expire_and_leave_nothing(node):
     assert present(node, "a") == []
     assert parts(node) == {"p": b"1"}
     node.run(9)
-    assert (node.state.stores, node.state.stores.size, node.state.stores.entries) == ({}, 0, {})
+    assert (node.state.stores, node.state.stores.size, node.state.tables.begin_commit()[0]) == ({}, 0, [])
 
 
 def test_a_group_counts_each_part_and_each_reason_once(node):
@@ -186,5 +186,6 @@ def test_a_copy_from_a_snapshot_continues_like_the_original(node):
             ]
         )
         assert copy.apply(index, *encode(command)) == original.apply(index, *encode(command))
-        assert (copy.stores, copy.stores.size, copy.stores.entries) == (original.stores, original.stores.size, original.stores.entries)
+        assert (list(copy.stores.rows()), copy.stores.size) == (list(original.stores.rows()), original.stores.size)
+        assert copy.stores.row_beside_tables() == original.stores.row_beside_tables()
     assert original.stores["s"].dropped and original.stores["s"].groups

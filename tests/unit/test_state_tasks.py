@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import random
-import sys
 
 import pytest
 
 from coterie.actors.state.commands import NOTHING, BeginTerm, Counted, Done, EndProcess, ExpireLeases, Refused, Taken, decode_result, encode
-from coterie.actors.state.earlier import table
+from coterie.actors.state.limits import SetLimits
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.tasks.commands import LEAVING, TASK_OVERHEAD, AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, SetTaskPolicy, Work
 
@@ -18,6 +17,10 @@ NOW, HOUR = 1_800_000_000_000, 3_600_000
 class State(SharedState):
     def do(self, command):
         return decode_result(self.apply(self.revision + 1, *encode(command)))
+
+    def limit(self, **limits):
+        """Change limits of tasks, in any format."""
+        self.tasks.limits = self.tasks.limits._replace(**limits)
 
     def work(self, process="p", slots=1, name="mail", **more):
         return self.do(Work(name, "n1", process, slots, 10.0, time=NOW, **more))
@@ -36,11 +39,13 @@ class State(SharedState):
         return self.tasks.records[task_id].state
 
 
-@pytest.fixture(params=[5, 7], ids="format {}".format)
+@pytest.fixture(params=[5, 7, 8], ids="format {}".format)
 def state(request):
     state = State()
     if request.param == 7:
         state.do(SetTaskPolicy())
+    elif request.param == 8:
+        state.do(SetLimits())
     return state
 
 
@@ -187,16 +192,16 @@ def test_operators_pause_cancel_retry_and_delete(state):
     assert state.do(ChangeTasks("delete")) == Counted(1) and "a" not in state.tasks.records
 
 
-def test_a_full_queue_refuses_new_tasks_and_goes_on(state, monkeypatch):
-    monkeypatch.setattr(sys.modules[type(state.tasks).__module__], "MAX_OPEN_BYTES", 2 * (TASK_OVERHEAD + 10))
+def test_a_full_queue_refuses_new_tasks_and_goes_on(state):
+    state.limit(backlog_bytes=2 * (TASK_OVERHEAD + 10))
     state.work()
     assert isinstance(state.enqueue("a", "b", "c"), Refused)
     state.end("a")
     assert isinstance(state.enqueue("c"), Done)
 
 
-def test_in_format_5_results_go_before_failed_tasks(old, monkeypatch):
-    monkeypatch.setattr(table, "MAX_ENDED_BYTES", 2 * (TASK_OVERHEAD + 10))
+def test_in_format_5_results_go_before_failed_tasks(old):
+    old.limit(ended_bytes=2 * (TASK_OVERHEAD + 10))
     old.work()
     kept = []
     for name, ending in zip("abcde", ("rejected", "succeeded", "succeeded", "rejected", "rejected"), strict=True):

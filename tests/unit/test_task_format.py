@@ -11,6 +11,7 @@ from coterie.actors.runtime import presence
 from coterie.actors.state import commands
 from coterie.actors.state.commands import Granted, decode_result
 from coterie.actors.state.formats import PAUSE
+from coterie.actors.state.limits import SetLimits
 from coterie.actors.state.messages import BatchOfFormat7, NewTaskBatch, ProcessStarted, ReleaseEnded, TaskBatch, request
 from coterie.actors.state.tasks.commands import (
     HOOK_PREFIX,
@@ -79,9 +80,9 @@ def test_tasks_go_on_in_format_5_while_a_server_may_be_old():
     node.run(60)
     with pytest.raises(NoQuorum, match="the version of n3 is unknown"):
         waiting.get(timeout=0)
-    assert {UpgradeTasks, SetTaskPolicy}.isdisjoint(map(type, node.proposed)) and list(node.state.tasks.records) == ["a"]
+    assert {UpgradeTasks, SetTaskPolicy, SetLimits}.isdisjoint(map(type, node.proposed)) and list(node.state.tasks.records) == ["a"]
     set_members(node)
-    assert node.state.format == 7
+    assert node.state.format == 8
 
 
 def test_format_6_lasts_while_a_node_runs_its_version():
@@ -94,7 +95,7 @@ def test_format_6_lasts_while_a_node_runs_its_version():
     set_members(node)
     node.run(PAUSE)
     send(node, large).get(timeout=0)
-    assert (node.state.format, list(node.state.tasks.records)) == (7, ["a", "b"])
+    assert (node.state.format, [task.id for task in sorted(node.state.tasks.records.values())]) == (8, ["a", "b"])
 
 
 def test_a_leader_sets_the_policy_of_its_version():

@@ -9,13 +9,11 @@ import pytest
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.state.commands import NOTHING, BeginTerm, Counted, EndProcess, ExpireLeases, Refused, encode
-from coterie.actors.state.tasks import endings
 from coterie.actors.state.tasks.base import TaskTrouble
 from coterie.actors.state.tasks.commands import (
     HOOK_PREFIX,
     LEAVING,
     MAX_DECLINED,
-    MAX_QUEUES,
     MAX_STEP,
     TASK_OVERHEAD,
     AdvanceTasks,
@@ -528,8 +526,8 @@ def test_keep_recovers_when_the_clock_of_the_leader_is_set_back(state):
     assert not state.tasks.records
 
 
-def test_results_and_failed_tasks_have_their_own_budgets_and_the_largest_user_pays(state, monkeypatch):
-    monkeypatch.setattr(endings, "MAX_ENDED_BYTES", 3 * (TASK_OVERHEAD + 11))
+def test_results_and_failed_tasks_have_their_own_budgets_and_the_largest_user_pays(state):
+    state.limit(ended_bytes=3 * (TASK_OVERHEAD + 11))
     for name, ids, ending in (("upload", "abcd", "rejected"), ("charge", "e", "succeeded"), ("mail", "fgh", "succeeded")):
         state.work(name=name)
         for task_id in ids:
@@ -584,7 +582,7 @@ def test_names_that_share_a_single_slot_take_turns(state):
 
 def test_names_that_a_living_process_has_left_make_room_for_new_ones(state):
     state.work(name="kept")
-    for number in range(MAX_QUEUES):
+    for number in range(state.limits.task_names):
         state.work(name=f"job {number}", slots=LEAVING)
     state.add("a", name="new")
     assert state.task("a").state == "waiting"

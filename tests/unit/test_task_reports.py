@@ -22,8 +22,6 @@ from coterie.actors.state import queries
 from coterie.actors.state.commands import Acquire, EndProcess, Release
 from coterie.actors.state.jobs.reports import job_warnings
 from coterie.actors.state.state import SharedState
-from coterie.actors.state.tasks import endings
-from coterie.actors.state.tasks import warnings as task_warnings
 from coterie.actors.state.tasks.commands import (
     LEAVING,
     AdvanceTasks,
@@ -35,13 +33,20 @@ from coterie.actors.state.tasks.commands import (
     Work,
     decode_tasks,
 )
-from coterie.actors.state.tasks.reports import listing, report
+from coterie.actors.state.tasks.reports import Listing, report
 from coterie.cli import tables
 from coterie.cli.output import OK, for_table, status_code
 from coterie.proto.packing import pack
 from coterie.transport.tokens import Role
 from tests.product.management_world import STATUS
 from tests.unit.test_state_tasks import HOUR, NOW, State
+
+
+def listing(tasks, *question):
+    steps = Listing(*question)
+    while (page := steps.step(tasks)) is None:
+        pass
+    return page
 
 
 def test_the_age_is_that_of_the_oldest_waiting_task_whatever_holds_it_back():
@@ -75,13 +80,13 @@ def test_only_stuck_work_is_a_warning():
     assert "the oldest for 3 h, because it is paused" in report(state, NOW + 3 * HOUR).warnings[0]
 
 
-def test_a_nearly_full_queue_and_dropped_tasks_are_warnings(monkeypatch):
+def test_a_nearly_full_queue_and_dropped_tasks_are_warnings():
     state = State()
     state.do(SetTaskPolicy())
     state.work()
     state.enqueue(*"abcd")
-    monkeypatch.setattr(task_warnings, "MAX_OPEN_BYTES", state.tasks.open_bytes * 5 // 4)
-    monkeypatch.setattr(endings, "MAX_ENDED_BYTES", state.tasks.open_bytes // 4)
+    state.limit(backlog_bytes=state.tasks.open_bytes * 5 // 4)
+    state.limit(ended_bytes=state.tasks.open_bytes // 4)
     assert report(state, NOW).warnings[0].startswith("the task queue is 80 % full")
     for task_id in "abcd":
         state.end(task_id, "rejected")
@@ -114,13 +119,11 @@ def test_the_age_of_a_lock_counts_from_its_current_holder():
     assert report(state, NOW + HOUR + 5000).oldest_lock == 5
 
 
-def test_another_thread_lists_a_long_queue_from_a_copy():
+def test_one_step_lists_the_first_page_of_a_long_queue():
     state = State()
     state.enqueue(*map(str, range(queries.FEW + 1)))
-    assert queries.is_bulk(state, "tasks", pack(("", "", 0, 2)))
-    page = listing(state.tasks, "mail", "waiting", 0, 2)
-    state.do(ChangeTasks("cancel"))
-    assert [(task.id, task.arguments) for task in decode_tasks(page())] == [("0", b""), ("1", b"")]
+    page = Listing("mail", "waiting", 0, 2).step(state.tasks)
+    assert [(task.id, task.arguments) for task in decode_tasks(page)] == [("0", b""), ("1", b"")]
 
 
 def test_the_role_read_sees_no_arguments_results_or_errors():
@@ -128,7 +131,7 @@ def test_the_role_read_sees_no_arguments_results_or_errors():
     state.work()
     state.do(Enqueue("a", "mail", pack({"to": b'"Alice"'}), time=NOW))
     state.do(EndAttempt("a", state.tasks.running["a"].run.token, "rejected", b'"notes"', error="password refused", time=NOW))
-    one, page = queries.answer(queries.Sources(state, None, None, 0.0), "task", pack(("a",))), listing(state.tasks, "", "", 0, 9)()
+    one, page = queries.answer(queries.Sources(state, None, None, 0.0), "task", pack(("a",))), listing(state.tasks, "", "", 0, 9)
     assert task_document(one, Role.OPERATE)["arguments"] == [{"name": "to", "value": "Alice"}]
     assert task_document(one, Role.OPERATE)["result"] == {"value": "notes"}
     assert [task_document(one, Role.READ)[field] for field in ("arguments", "result", "hidden")] == [None, None, True]
@@ -235,8 +238,8 @@ def test_workers_that_stop_or_cannot_name_their_function_cause_no_warning(state)
     assert report(state, NOW).warnings == ()
 
 
-def test_a_result_that_goes_early_is_a_warning_for_a_quarter_of_an_hour(state, monkeypatch):
-    monkeypatch.setattr(endings, "MAX_ENDED_BYTES", 500)
+def test_a_result_that_goes_early_is_a_warning_for_a_quarter_of_an_hour(state):
+    state.limit(ended_bytes=500)
     state.work(function="shop.mail")
     state.enqueue("a", "b")
     state.end("a")
@@ -259,8 +262,8 @@ def test_a_queue_has_a_backlog_and_a_warning_without_any_worker(state):
         1,
     ]
     assert all("no process serves the queue 'ocr'" in text for text in report(state, NOW).warnings) and report(state, NOW).warnings
-    assert [task.id for task in decode_tasks(listing(state.tasks, "", "waiting", 0, 9, "ocr")())] == ["a", "b", "d"]
-    assert decode_tasks(listing(state.tasks, "", "", 0, 9, "default")()) == []
+    assert [task.id for task in decode_tasks(listing(state.tasks, "", "waiting", 0, 9, "ocr"))] == ["a", "b", "d"]
+    assert decode_tasks(listing(state.tasks, "", "", 0, 9, "default")) == []
 
 
 def test_priority_expiry_and_progress_are_shown(state):
@@ -271,7 +274,7 @@ def test_priority_expiry_and_progress_are_shown(state):
     found = series(state)
     assert (found['coterie_task_priority{task="mail"}'], found['coterie_task_progress_ratio{task="mail"}']) == (7, 0.25)
     assert (shown(state, "b")["priority"], shown(state, "b")["expires"]) == (7, (NOW + HOUR) / 1000)
-    page = listing(state.tasks, "", "", 0, 9)()
+    page = listing(state.tasks, "", "", 0, 9)
     assert "3 of 12 SECRET page" in printed(tables.tasks_view, tasks_document(page, 9, Role.OPERATE))
     assert "value = SECRET\\x1b[2J" in printed(tables.task_view, shown(state, "a"))
     assert "SECRET" not in str([tasks_document(page, 9, Role.READ), shown(state, "a", Role.READ)])
@@ -287,7 +290,7 @@ def test_a_task_of_django_is_shown_with_its_function_and_traceback(state, label)
     state.do(Enqueue("a", name, pack({"call": call}), time=NOW, label=label))
     state.do(EndAttempt("a", state.tasks.running["a"].run.token, "rejected", notes, "ValueError", time=NOW))
     assert "1 failed for good, lately of shop.tasks.reindex" in report(state, NOW).warnings[0]
-    (task,) = tasks_document(listing(state.tasks, "shop.tasks.reindex", "failed", 0, 9)(), 9, Role.READ)["tasks"]
+    (task,) = tasks_document(listing(state.tasks, "shop.tasks.reindex", "failed", 0, 9), 9, Role.READ)["tasks"]
     assert (task["name"], task["function"], task["queue"]) == (name, "shop.tasks.reindex", "search")
     lines = [line.split(maxsplit=1)[-1].rstrip() for line in printed(tables.task_view, shown(state, "a")).splitlines()]
     assert lines[-3:] == ["Traceback:", '"tasks.py"', "\\x1b[2Jno"]
