@@ -12,7 +12,7 @@ BY_FILE := --dist loadfile --max-worker-restart 1
 INTEGRATION := tests/chaos/test_upgrade.py tests/chaos/test_upgrade_tasks.py tests/interop tests/chaos/test_earlier_examples.py
 
 .DEFAULT_GOAL := help
-.PHONY: help install test lint types contracts quick rest alone peers integration long sim chaos chaos-tasks chaos-celery chaos-replicas chaos-clients chaos-deploys stress failover calm endurance bench demo wheel package docs reference screenshots proto clean
+.PHONY: help install test lint types contracts quick rest alone peers integration long sim chaos chaos-tasks chaos-celery chaos-full chaos-replicas chaos-clients chaos-deploys stress failover calm endurance bench demo wheel package docs reference screenshots proto clean
 
 help:
 	@echo "make test       linter, type checker, import contracts and the quick tests (creates the environment first)"
@@ -26,6 +26,7 @@ help:
 	@echo "make chaos      faults of processes, disks and the network on real nodes under load (ROUNDS=100)"
 	@echo "make chaos-tasks  20,000 tasks while workers, nodes and hosts are killed and paused"
 	@echo "make chaos-celery  10,000 tasks of Celery while workers and nodes are killed, and a deploy runs"
+	@echo "make chaos-full  three nodes with a million messages lose their leader and a disk; a full node of 0.4.0 is upgraded"
 	@echo "make chaos-replicas  identical replicas found one cluster, and are all replaced under load (needs root)"
 	@echo "make chaos-clients  five clients work while their nodes are killed, paused and cut off (needs root)"
 	@echo "make chaos-deploys  a Django project is deployed as platforms do it, and keeps its tasks and its cache"
@@ -106,6 +107,10 @@ chaos-tasks: install
 
 chaos-celery: install
 	$(BIN)/python -m tests.chaos.celery_tasks
+
+chaos-full: install
+	$(BIN)/python -m tests.chaos.full
+	$(BIN)/python -m tests.chaos.full --upgrade
 
 chaos-clients: install
 	$(BIN)/python -m tests.chaos.remote

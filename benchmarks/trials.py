@@ -45,6 +45,7 @@ TRIALS: Final = (
     System("channels", ("benchmarks.channel_layers",)),
     System("state", ("benchmarks.state",), long=True),
     System("backlog", ("benchmarks.backlog",), seconds=600.0, long=True),
+    System("full", ("benchmarks.full_node",), seconds=600.0, long=True),
     System("isolation", ("benchmarks.isolation",), seconds=600.0, long=True),
     System("workers", ("benchmarks.workers",), long=True),
     System("payload", ("benchmarks.payload",), long=True),

@@ -10,6 +10,7 @@ import pytest
 
 from tests.chaos.campaign import Campaign
 from tests.chaos.cluster import ChaosCluster
+from tests.chaos.full import has_tables
 from tests.chaos.hosts import Host, Worker
 from tests.chaos.task_checks import Outage, check_tasks, read_tasks
 from tests.chaos.tasks import DRAINING, TaskCluster, check_log
@@ -18,7 +19,7 @@ from tests.product.nodes import CommandFailed, Node
 from tests.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
-RELEASES = {"0.2.0": WITH_TASKS, "0.3.0": "0cf8f4b3"}  # their logs have the formats 5 and 6
+RELEASES = {"0.2.0": WITH_TASKS, "0.3.0": "0cf8f4b3", "0.4.0": "d521e642"}  # their logs have the formats 5, 6 and 7
 TASKS = 600  # at least
 STEP = 50  # tasks between two steps
 
@@ -91,11 +92,16 @@ def test_a_rolling_upgrade_loses_no_task_record_or_key_and_keeps_locks_and_jobs(
         replace(third)
         make_leader(cluster, first)
         use_shared_state(cluster)
-        with pytest.raises(CommandFailed, match=r"InvalidRequest: .*\(n1\)"):
-            third.ask("use-store")
+        if release == "0.4.0":
+            assert third.ask("use-store") == "value"
+            replace(third, old)  # going back works until the last node is upgraded
+            replace(third)
+        else:
+            with pytest.raises(CommandFailed, match=r"InvalidRequest: .*\(n1\)"):
+                third.ask("use-store")
         replace(first, guest=old)
         assert not any(runs_from(node, old) for node in cluster.nodes)
-        assert third.ask("use-store") == "value", "format 7 has begun"
+        assert third.ask("use-store") == "value", "stores work"
         replace(second)
         use_shared_state(cluster)
         while cluster.acknowledged() <= TASKS:
@@ -108,6 +114,7 @@ def test_a_rolling_upgrade_loses_no_task_record_or_key_and_keeps_locks_and_jobs(
         results = [node.ask("task-results", wait=DRAINING, ids=[task.id for task in tasks if task.id]) for node in cluster.nodes]
     finally:
         cluster.close()
+    assert all(has_tables(node.data) for node in cluster.nodes), "format 8 has begun"
     assert results[0] == results[1] == results[2], "the nodes have applied the log differently"
     figures = check_tasks(tasks, results[0], outages)
     print(dict(figures), *campaign.figures.lines(), sep="\n")

@@ -1,7 +1,6 @@
-"""Data directories and backups of versions 0.2.0 and 0.3.0 open with their tasks in every state.
+"""Data directories and backups of versions 0.2.0 to 0.4.0 open with their tasks in every state.
 
-`tools/make_data_dir_tasks.py` wrote tests/data/tasks, and `tools/make_data_dir_suspects.py` tests/data/suspects, on a little-endian 64-bit
-machine. Never regenerate them to make a test pass.
+The tools that tests/data/README.md names wrote them, on a little-endian 64-bit machine. Never regenerate them to make a test pass.
 """
 
 from __future__ import annotations
@@ -18,6 +17,7 @@ from coterie import Cluster, TaskCancelled, TaskFailed
 from coterie.testing import wait_for_tasks
 from tests.ports import free_address
 from tests.product.test_stored_shared_state import answer
+from tools import make_data_dir_stores as stores
 from tools import make_data_dir_suspects as suspects
 from tools.make_data_dir_tasks import ANYWHERE, CENTURY, HERE, PARTS, STATES, Order, enqueue, expected, step
 
@@ -25,7 +25,9 @@ pytestmark = pytest.mark.usefixtures("forked_nodes")
 
 
 @pytest.mark.parametrize("source", ["data directory", "backup"])
-@pytest.mark.parametrize(("files", "more"), [(HERE, {}), (suspects.HERE, suspects.STATES)], ids=["0.2.0", "0.3.0"])
+@pytest.mark.parametrize(
+    ("files", "more"), [(HERE, {}), (suspects.HERE, suspects.STATES), (stores.HERE, {})], ids=["0.2.0", "0.3.0", "0.4.0"]
+)
 def test_tasks_of_an_earlier_release_open_whole_and_run(directory: Path, source: str, files: Path, more: dict[str, str]) -> None:
     """The processes of the running tasks have died. In 0.3.0, that would have failed a suspect that ran alone without retries."""
     states = STATES | more
@@ -75,3 +77,16 @@ def test_tasks_of_an_earlier_release_open_whole_and_run(directory: Path, source:
     with cluster:  # from what this version has stored
         for label in calls:
             assert cluster.task_result(label).result(timeout=30) == expected(label)
+        for part in PARTS if files == stores.HERE else ():
+            check_store(cluster.store(part, str))
+
+
+def check_store(store) -> None:
+    assert not store.put("final", "another")
+    assert store.get_many(["plain", "final", "deleted"]) == {"plain": "second", "final": "only"}
+    assert not store.group("closed").add("c", "third")
+    group = store.group("open")
+    assert not group.add("a", "again")
+    assert group.add("c", "third")
+    with group.claim() as parts:
+        assert list(parts.items()) == [("b", "first"), ("a", "second"), ("c", "third")]
