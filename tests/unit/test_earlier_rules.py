@@ -1,6 +1,7 @@
 """The rules for tasks of formats 5 and 6 still do exactly what they did in version 0.3.0, and their tasks go on in format 7.
 
-`tools/make_rule_digests.py` recorded the digests with that version. Never record them again to make this test pass.
+`tools/make_rule_digests.py` recorded the digests with that version. Format 7 must likewise do what it did in version 0.4.0.
+Never record them again to make this test pass.
 """
 
 import json
@@ -10,6 +11,7 @@ import pytest
 from coterie.actors.state.commands import EndProcess, encode
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.tasks.commands import ENDED, AdvanceTasks, ChangeTasks, EndAttempt, SetTaskPolicy, Work
+from tools import make_format_7_digests as format_7
 from tools.make_rule_digests import HERE, LARGE, PLACES, SEEDS, Stream
 
 RECORDED = json.loads(HERE.read_text())
@@ -18,6 +20,11 @@ RECORDED = json.loads(HERE.read_text())
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_stream_of_commands_gives_the_recorded_results_and_snapshots(seed):
     assert Stream(seed).digests() == RECORDED[seed]
+
+
+@pytest.mark.parametrize("seed", format_7.SEEDS)
+def test_a_stream_of_format_7_gives_the_recorded_results_and_snapshots(seed):
+    assert format_7.StreamWithStores(seed).digests() == json.loads(format_7.HERE.read_text())[seed]
 
 
 def apply(state, command):

@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import io
 import threading
+from contextlib import closing
 
 import msgpack
 import pytest
 
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.buffer.memory_buffer import MemoryBuffer
-from coterie.actors.buffer.messages import MakeSafe
+from coterie.actors.buffer.messages import MakeSafe, Restore
 from coterie.actors.buffer.snapshots import check, dump, restore, restore_arriving
 from coterie.actors.disk.data_dir import DataDir
-from coterie.actors.errors import HandlerFailed
+from coterie.actors.errors import DiskFull, HandlerFailed, Overloaded
 from coterie.actors.messages import Publish
-from coterie.actors.replication.messages import Topology
+from coterie.actors.replication.messages import Restored, Topology
 from coterie.actors.runtime import Actor
 from coterie.actors.state.commands import (
     Acquire,
@@ -27,8 +28,11 @@ from coterie.actors.state.commands import (
     decode_result,
     encode,
 )
+from coterie.actors.state.commits import Commit, stored_state
+from coterie.actors.state.limits import SetLimits
 from coterie.actors.state.maps import MapTable
-from coterie.actors.state.messages import ProcessEnded, ProcessStarted, StateCommand, StateRead, WatchMap, WatchOwned
+from coterie.actors.state.messages import ProcessEnded, ProcessStarted, StateCommand, StateRead, StoreState, WatchMap, WatchOwned
+from coterie.actors.state.stores.commands import DeleteStored, PutStored
 from coterie.proto.command import CHANNELS, STATE_TOPIC
 from tests.unit.actors import actor_of
 from tests.unit.replication_support import cluster
@@ -256,3 +260,131 @@ def test_lock_is_released_when_its_process_ends(watcher):
         assert apply(n1, Acquire("l", "n1", "p2", 1, 10.0)) == Queued()
         n1.replication.state.ask(ProcessEnded("p1"), timeout=5)
         assert eventually(lambda: [owned for m in watcher.seen for owned in m.owned if owned[3]]) == [("lock", "l", 1, 4)]
+
+
+# -- commits of the tables ----------------------------------------------------------------------------------------------------------
+
+
+def put(node, key):
+    return apply(node, PutStored("s", key, b"value", 1 << 20))
+
+
+def keys(state):
+    return "".join(value.key for value in state.stores["s"].values)
+
+
+def stored_keys(buffer):
+    _, state, _ = stored_state(buffer)
+    with closing(state.tables):
+        return state.format, keys(state)
+
+
+def store(node):
+    return node.replication.state.ask(StoreState(), timeout=10)
+
+
+def fail_commits(monkeypatch, buffer):
+    """Let the transaction of each commit fail, until the returned event is set."""
+    mended = threading.Event()
+    write = buffer.write
+
+    def failing(change):
+        if change.states and not mended.is_set():
+            raise DiskFull("no space")
+        return write(change)
+
+    monkeypatch.setattr(buffer, "write", failing)
+    return mended
+
+
+def test_a_failed_commit_is_a_warning_until_the_node_has_repeated_it(reopen, monkeypatch):
+    with cluster("n1", buffers={"n1": reopen()}) as (n1, _):
+        led_by_n1(n1)
+        put(n1, "a")
+        assert store(n1)
+        mended = fail_commits(monkeypatch, n1.buffer)
+        put(n1, "b")
+        assert not store(n1)
+        assert "storing tasks and stores fails" in eventually(lambda: n1.view().warnings)[0]
+        put(n1, "c")
+        assert stored_keys(n1.buffer) == (8, "a")
+        mended.set()
+        eventually(lambda: not n1.view().warnings)
+        assert stored_keys(n1.buffer) == (8, "abc")
+
+
+def test_a_full_overlay_refuses_new_work_but_no_leases(monkeypatch):
+    for name in ("PAUSE_WEIGHT", "REFUSE_WEIGHT"):
+        monkeypatch.setattr(f"coterie.actors.state.actor.{name}", 1)
+    with cluster("n1") as (n1, _):
+        led_by_n1(n1)
+        n1.replication.state.ask(ProcessStarted("p"), timeout=10)
+        put(n1, "a")
+        assert store(n1)
+        mended = fail_commits(monkeypatch, n1.buffer)
+        put(n1, "b")
+        assert not store(n1)
+        with pytest.raises(Overloaded, match="takes no new work, and nothing was changed"):
+            put(n1, "c")
+        assert isinstance(apply(n1, Acquire("l", "n1", "p", 1, 10.0)), Granted)
+        assert eventually(lambda: read(n1, "lease", 10.0)) > 0
+        assert apply(n1, DeleteStored("s", "a")).revision
+        mended.set()
+        assert store(n1)
+        put(n1, "d")
+        assert store(n1) and stored_keys(n1.buffer) == (8, "bd")
+
+
+@pytest.mark.parametrize("written", [False, True], ids=["before its transaction", "after it"])
+def test_a_snapshot_that_arrives_during_a_commit_replaces_the_tables(reopen, monkeypatch, written):
+    begun = threading.Event()
+    installed = threading.Event()
+    write = Commit.write
+
+    def slow(*given):
+        storage = write(*given) if written else None
+        begun.set()
+        assert installed.wait(10)
+        return storage if written else write(*given)
+
+    with cluster("n2", "n1", buffers={"n1": reopen()}) as (leader, n1, raft):
+        apply(n1, SetLimits())
+        put(n1, "a")
+        assert store(n1)
+        put(n1, "b")
+        raft.publishers = [leader.publisher]
+        put(leader, "c")
+        put(leader, "d")
+        assert store(leader)
+        leader.replication.writer.ask(MakeSafe(), timeout=10)
+        content = io.BytesIO()
+        applied = dump(leader.buffer, content)
+        content.seek(0)
+        monkeypatch.setattr(Commit, "write", slow)
+        stored = n1.replication.state.ask(StoreState(), block=False)
+        assert begun.wait(10)
+        n1.replication.writer.ask(Restore(content=content, applied=applied, mark=b"mark"), timeout=10)
+        n1.replication.state.ask(Restored({STATE_TOPIC: 6}), timeout=10)
+        assert len(read(n1, "stored", "s", {"a": 0, "b": 0}, 0.0, False)[0]) == 2
+        installed.set()
+        assert stored.get(timeout=10)
+        eventually(lambda: actor_of(n1.replication.state).core.state.tables.storage.current)
+        assert len(read(n1, "stored", "s", dict.fromkeys("abcd", 0), 0.0, False)[0]) == 4
+        assert stored_keys(n1.buffer) == (8, "abcd")
+
+
+def test_a_migration_that_ends_before_its_last_transaction_starts_again(reopen, monkeypatch):
+    with monkeypatch.context() as patched, cluster("n1", buffers={"n1": reopen()}, retain_records=1) as (n1, _):
+        n1.replication.set_topology(Topology(term=1, leader_id="n1", leads=True, in_quorum=True, without_tables=frozenset({"n2"})))
+        put(n1, "a")
+        assert store(n1)
+        fail_commits(patched, n1.buffer)
+        patched.setattr(type(n1.buffer.new_storage()), "close", lambda self: None)  # a killed node leaves its rows behind
+        apply(n1, SetLimits())
+        put(n1, "b")
+        assert not store(n1)
+    buffer = reopen()
+    assert stored_keys(buffer) == (7, "a")
+    with cluster("n1", buffers={"n1": buffer}) as (n1, _):
+        eventually(lambda: actor_of(n1.replication.state).core.state.tables.storage is not None)
+        assert store(n1) and stored_keys(buffer) == (8, "ab")
