@@ -148,7 +148,8 @@ STATE: Final = {
         "hung attempts ended by their node",
         "workers stopped",
     ),
-    "maps": ("keys expired", "ages of stale views checked"),
+    "tables": ("commits", "commits failed", "crashes during a commit", "uncommitted changes lost", "tables loaded", "snapshots with rows"),
+    "maps and stores": ("keys expired", "entries of stores expired", "ages of stale views checked"),
 }
 
 MOVING: Final = {"clients": ("clients moved", "holders moved", "watches resumed", "items released by the leader")}
@@ -182,7 +183,8 @@ TASKS: Final = {
         "stops below the reserve",
         "tasks not decoded",
     ),
-    "surroundings": ("runs with one worker", "clocks stepped", "upgrades from format 5", "upgrades from format 6", "clients moved"),
+    "surroundings": ("runs with one worker", "clocks stepped", "clients moved", "commits", "tables loaded"),
+    "formats": tuple(f"upgrades from format {form}" for form in (5, 6, 7)),
     "slots": (
         "tasks overtaken by a priority",
         "shared limits reached",

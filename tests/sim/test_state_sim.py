@@ -29,10 +29,11 @@ FOUND_BY: dict[str, int] = {
     "ttl_restarts_with_each_leader": 29,
     "late_caller_keeps_its_place": 1,
     "interrupted_task_dropped": 10,
-    "attempt_begins_without_a_lease": 6,
+    "attempt_begins_without_a_lease": 1,
     "retry_loses_its_turn": 8,
-    "overdue_function_frees_its_slot": 8,
+    "overdue_function_frees_its_slot": 6,
     "limit_counts_each_process": 29,
+    "index_stored_apart": 0,
     "leader_overlooks_clients": 0,
     "watch_resumes_without_changes": 0,
 }

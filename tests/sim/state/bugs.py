@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
+from coterie.actors.buffer.messages import KeepState
 from coterie.actors.commands.progress import CommandProgress
 from coterie.actors.runtime import clock
 from coterie.actors.service.holder import HolderLease
@@ -19,6 +21,7 @@ from coterie.actors.service.runners.tasks import TaskRuns
 from coterie.actors.service.shared.lock_requests import LockRequests
 from coterie.actors.service.shared.map_copy import MapCopy
 from coterie.actors.state.commands import NOTHING
+from coterie.actors.state.commits import Commit
 from coterie.actors.state.core import StateCore
 from coterie.actors.state.expiry import Elapsed
 from coterie.actors.state.leases import LeaderLeases, NodeLease
@@ -149,7 +152,7 @@ def retry_loses_its_turn() -> Patch:
     def repeat(self: RunningAttempt, *given: Any) -> Any:
         if self._task.key:
             self._store.leave_line(self._task)
-            self._store.join_line(self._task)
+            self._store._lines.join(self._task)
         return original(self, *given)
 
     return RunningAttempt, "_repeat", repeat
@@ -167,6 +170,23 @@ def overdue_function_frees_its_slot() -> Patch:
 def limit_counts_each_process() -> Patch:
     """`limit` applies to each process, and not to the cluster."""
     return TaskQueue, "may_start", property(lambda self: not 0 < self.limit <= min(self.busy.get(each, 0) for each in self.workers or [0]))
+
+
+def index_stored_apart() -> Patch:
+    """The applied index reaches the disk one transaction after its changes."""
+    original = Commit.write
+    unstored: dict[Any, Any] = {}  # the latest commit of each storage
+
+    def write(self: Commit, buffer: Any, writer: Any) -> Any:
+        def ask(message: KeepState) -> Any:
+            new = message.new
+            earlier = unstored.get(new.storage, new)
+            unstored[new.storage] = new
+            return writer.ask(KeepState(earlier._replace(changes=new.changes), message.channel))
+
+        return original(self, buffer, SimpleNamespace(ask=ask))
+
+    return Commit, "write", write
 
 
 def leader_overlooks_clients() -> Patch:
@@ -200,6 +220,7 @@ PROMISES: dict[Callable[[], Patch], str] = {
     retry_loses_its_turn: "task order",
     overdue_function_frees_its_slot: "task concurrency",
     limit_counts_each_process: "task limit",
+    index_stored_apart: "stored state",
 }
 PROMISES_TO_CLIENTS: dict[Callable[[], Patch], str] = {leader_overlooks_clients: "rule 1", watch_resumes_without_changes: "view"}
 # With these features and faults, a run finds a bug soon. The others need only locks and maps, so no change of tasks affects their seeds.
@@ -218,6 +239,7 @@ FOCUS: dict[Callable[[], Patch], tuple[str, ...]] = {
     retry_loses_its_turn: ("tasks", "kill"),
     overdue_function_frees_its_slot: ("tasks", "isolate"),
     limit_counts_each_process: ("tasks", "transfer"),
+    index_stored_apart: ("tasks", "stores", "restart"),
     watch_resumes_without_changes: ("views",),
 }
 STATE_BUGS = {bug.__name__: bug for bug in PROMISES | PROMISES_TO_CLIENTS}

@@ -12,7 +12,7 @@ from coterie.proto.raft_messages import COMMAND, LogEntry
 from tests.sim.disk import SimDisk
 from tests.sim.faults import FaultInjector
 from tests.sim.oracle import Oracle
-from tests.sim.state.node import Buffer
+from tests.sim.state.buffer import Buffer
 
 
 class StateFaults(FaultInjector):

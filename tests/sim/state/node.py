@@ -9,9 +9,8 @@ from collections.abc import Callable
 from functools import lru_cache, partial
 from typing import Any, NamedTuple
 
-import attrs
-
-from coterie.actors.commands.sessions import Row, StateSessions
+from coterie.actors.buffer.contract import StateHead
+from coterie.actors.buffer.storage import Storage
 from coterie.actors.errors import CoterieError, DiskFull, Indeterminate, NoQuorum, NotLeader
 from coterie.actors.messages import PublishedMany
 from coterie.actors.raft.log import FORCED_TERMS
@@ -22,45 +21,26 @@ from coterie.actors.raft.refusals import Refusal
 from coterie.actors.replication.messages import ProposeCommands, ReadFrom, Topology
 from coterie.actors.runtime import LightFuture, clock
 from coterie.actors.state.commands import skip_command
+from coterie.actors.state.commits import Commit, stored_state
 from coterie.actors.state.core import StateCore
 from coterie.actors.state.messages import ProcessEnded, ProcessStarted, RenewLease
 from coterie.actors.state.ports import Ports
-from coterie.actors.state.state import SharedState
 from coterie.proto.command import ORIGIN_BYTES, STATE_TOPIC
+from coterie.proto.command_state import chunk_blocks
 from coterie.proto.raft_messages import COMMAND, LogEntry, Server
-from coterie.proto.record_batch import decode_timed, encode_batch, encode_entry
+from coterie.proto.record_batch import TABLES, decode_timed, encode_batch, encode_entry
 from coterie.transport.logs import Log
 from tests.sim.application import Application
 from tests.sim.node import SimNode
 from tests.sim.oracle import term_of
 from tests.sim.snapshots import Sending
+from tests.sim.state.buffer import Buffer, Image
 from tests.sim.state.machine import MachineClock, Thread
 
 TIMEOUT = 2.0  # seconds for requests that set none
 SLICE = 8  # commands that the state's core applies in one turn
+COMMITS = 0.15  # the share of those turns that begin a commit of the tables
 LOG = Log("coterie.sim")
-
-
-class Image(NamedTuple):
-    """A snapshot of the shared state after `count` commands."""
-
-    count: int  # type: ignore[assignment]
-    rows: list[Any]
-    chunks: list[bytes]
-
-
-@attrs.define
-class Buffer:
-    """The committed commands of a node. A crash keeps only the synced ones."""
-
-    commands: list[bytes] = attrs.field(factory=list)
-    index: int = 0  # of the last Raft entry
-    synced: tuple[int, int] = (0, 0)  # that index, and the number of commands
-    image: Image | None = None
-
-    def sync(self) -> int:
-        self.synced = self.index, len(self.commands)
-        return self.index
 
 
 class Publish(NamedTuple):
@@ -107,6 +87,9 @@ class StateNode(SimNode):
     def crash(self) -> None:
         super().crash()
         self.run.thread.ended = True
+        tables = self.run.core.state.tables
+        self.world.kernel.seen["crashes during a commit"] += self.run.committing
+        self.world.kernel.seen["uncommitted changes lost"] += tables.storage is not None and tables.weight > 0
         for process in self.processes:
             process.node_ended()
 
@@ -138,7 +121,7 @@ class NodeRun:
             has_ended=node.proven_dead.__contains__,
             has_begun=lambda process, *attempt: node.has_file(process) and (process, *attempt) in self.world.begun,
         )
-        self.core = StateCore(node.id, self.kernel.random.randbytes(ORIGIN_BYTES), TIMEOUT, ports)
+        self.core = StateCore(node.id, self.kernel.random.randbytes(ORIGIN_BYTES), TIMEOUT, ports, self.world.limits)
         self.core.progress.stored = self.stored_at_start = len(self.buffer.commands)
         self.attached: set[str] = set()
         self._noticed: tuple[Any, ...] = ()
@@ -148,6 +131,7 @@ class NodeRun:
         self._forwards = self._skipped_in = 0
         self._counting: list[tuple[int, LightFuture]] = []  # reads that wait for this Raft index
         self._busy = False  # loading a snapshot, or between two slices
+        self.committing = False
         self.feed()
 
     # -- the state's core ---------------------------------------------------------------------------------------------------------
@@ -179,10 +163,13 @@ class NodeRun:
         progress.stored = len(buffer.commands)
         if self._busy or node.lagging or progress.applied >= progress.stored:
             return
-        if buffer.image is not None and buffer.image.count > progress.applied:
-            self._later(0.3, partial(self._load, buffer.image))
+        if buffer.covered > progress.applied and not self.committing:
+            self._later(0.3, partial(self._load, buffer.image, buffer.commands[: buffer.covered]))
             return
         self.core.apply(buffer.commands[progress.applied : progress.applied + SLICE])
+        if self.core.state.format >= TABLES and not self.committing and self.kernel.chance(COMMITS):
+            self.committing = True
+            self.thread.after(self.kernel.between(0.0, 0.4), partial(self._write, Commit(self.core, buffer.index)))
         if progress.applied < progress.stored:
             self._later(0.05, lambda: None)
 
@@ -195,15 +182,30 @@ class NodeRun:
         self._busy = True
         self.thread.after(self.kernel.between(0.0, longest), proceed)
 
-    def _load(self, image: Image) -> None:
+    def _load(self, image: Image, commands: list[bytes]) -> None:
         self.kernel.seen["snapshots of the state loaded"] += 1
-        self.core.restore(image.count, SharedState.restored(image.chunks), StateSessions(map(Row.unpack, image.rows)))
+        index, state, sessions = stored_state(image)
+        if image.storage is not None:
+            self.kernel.seen["tables loaded"] += 1
+            self.world.truth.check_stored(self.node, state, commands)
+        self.core.restore(index, state, sessions)
 
     def take_image(self) -> None:
-        core, image = self.core, self.buffer.image
-        if core.progress.applied > (image.count if image is not None else 0):
-            rows = [row.values() for row in core.sessions.rows()]
-            self.buffer.image = Image(core.progress.applied, rows, list(core.state.snapshot()))
+        core = self.core
+        if core.state.format < TABLES and core.progress.applied > self.buffer.covered:
+            blocks = [*core.sessions.blocks(), *chunk_blocks(core.state.snapshot())]
+            self.buffer.image = Image(StateHead(core.progress.applied, self.buffer.index, len(blocks), sum(map(len, blocks))), blocks)
+
+    def _write(self, commit: Commit) -> None:
+        """Store a commit, or fail. The state learns the outcome later."""
+        storage = None if self.node.full or self.kernel.chance(0.15) else commit.write(self.buffer, self.buffer)
+        self.kernel.seen["commits failed" if storage is None else "commits"] += 1
+        self.kernel.note(self.node.id, "has stored", self.buffer.covered)
+        self.thread.after(self.kernel.between(0.0, 0.2), partial(self._end_commit, storage))
+
+    def _end_commit(self, storage: Storage | None) -> None:
+        self.committing = False
+        self.core.state.end_commit(storage)
 
     def _in_background(self, work: Callable[[], Any]) -> LightFuture:
         done = LightFuture()
@@ -399,11 +401,15 @@ class Commands(Application):
 
     def snapshot(self, node: Any) -> tuple[int, Any]:
         buffer: Buffer = node.state
-        return buffer.synced[0], (buffer.commands[: buffer.synced[1]], buffer.image)
+        return buffer.synced[0], (buffer.commands[: buffer.synced[1]], buffer.image and buffer.image.copy())
 
     def restore(self, node: Any, mark: Any, content: Any) -> None:
         buffer: Buffer = node.state
-        buffer.commands, buffer.image, buffer.index = list(content[0]), content[1], mark.index
+        commands, image = content
+        buffer.commands = list(commands)
+        buffer.image = image and image.copy()
+        buffer.index = mark.index
+        self.world.kernel.seen["snapshots with rows"] += image is not None and image.storage is not None
         buffer.sync()
         node.run.feed()
 

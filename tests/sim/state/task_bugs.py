@@ -18,6 +18,7 @@ from coterie.actors.service.runners.tasks import TaskRuns
 from coterie.actors.state.commands import Counted
 from coterie.actors.state.processes import Processes
 from coterie.actors.state.tasks import attempts, endings, times
+from coterie.actors.state.tasks import store as task_store
 from coterie.actors.state.tasks.attempts import RunningAttempt
 from coterie.actors.state.tasks.commands import Outcome
 from coterie.actors.state.tasks.scheduler import Scheduler
@@ -131,7 +132,7 @@ def cancelled_task_runs_again() -> Patch:
 
 def waiting_task_never_expires() -> Patch:
     """The leader doesn't look at `expires`."""
-    return TaskTable, "next_expiring", lambda self: None
+    return task_store, "_may_expire", lambda task: False
 
 
 # -- other promises ---------------------------------------------------------------------------------------------------------------
@@ -154,7 +155,7 @@ def failures_evict_results() -> Patch:
     def end(store: Any, *given: Any) -> Any:
         ended = endings.end(store, *given)
         for queue in store.queues.values():
-            while queue.results and store.result_bytes + store.failed_bytes > endings.MAX_ENDED_BYTES:
+            while queue.results and store.result_bytes + store.failed_bytes > store.limits.ended_bytes:
                 store.remove(next(iter(queue.results)))
         return ended
 
@@ -195,8 +196,8 @@ def keep_follows_the_worker() -> Patch:
 
     def set_clock(store: Any, time: int) -> None:
         for queue in store.queues.values():
-            if order := times._unstamped(store, queue):
-                queue.stamp(order, min(time, store.records[next(reversed(queue.results))].ended))
+            if order := times._unstamped(queue):
+                queue.stamp(order, min(time, queue.results[queue.results.last_key()].ended))
         original(store, time)
 
     return times, "_set_clock", set_clock
@@ -205,7 +206,7 @@ def keep_follows_the_worker() -> Patch:
 def priority_counts_only_within_a_name() -> Patch:
     """Functions that share slots take turns, whatever the priorities of their tasks."""
     original = Scheduler._turn
-    return Scheduler, "_turn", lambda self, queue: (turn := original(self, queue)) and (0, *turn[1:])
+    return Scheduler, "_turn", lambda self, *given: (turn := original(self, *given)) and (0, *turn[1:])
 
 
 def pool_has_a_thread_too_many() -> Patch:

@@ -56,7 +56,7 @@ class TaskOrder:
         self._open.pop(task_id, None)
         self._delayed = [each for each in self._delayed if each.id != task_id]
 
-    def check(self, state: SharedState, started: Sequence[TaskRecord]) -> None:
+    def check(self, state: SharedState, records: dict[str, TaskRecord], started: Sequence[TaskRecord]) -> None:
         """Check the tasks that a command has started, and those that it has left waiting."""
         kernel, table = self._kernel, state.tasks
         kernel.seen["tasks retried"] += sum(task.id in self._started for task in started)
@@ -66,11 +66,11 @@ class TaskOrder:
             self._check_turn(task, _is_spaced(task) or _is_awaited(table, task))
             if 0 < (limit := table.queues[task.name].limit) < running[task.name]:
                 kernel.fail(f"task limit: {list(table.running)} run, with limit={limit} for {task.name}")
-            if state.format == 7 and _is_spaced(task):
+            if state.format >= 7 and _is_spaced(task):
                 self._begin_head_start(table, task)
         if state.format < 7 and any(map(_is_spaced, table.records.values())):  # the earlier rules keep processes empty
             return
-        for task in self._next(table):
+        for task in self._next(table, records):
             if not 0 < table.queues[task.name].limit <= running[task.name]:
                 self._check_waiting(table, task, started)
 
@@ -110,11 +110,11 @@ class TaskOrder:
             if rival and not earlier.order_key and earlier.id not in self._started:
                 kernel.fail(f"task order: {task.id} starts before {earlier.id}, which was due earlier")
 
-    def _next(self, table: TaskTable) -> list[TaskRecord]:
+    def _next(self, table: TaskTable, records: dict[str, TaskRecord]) -> list[TaskRecord]:
         """Return the waiting tasks that neither a key nor an overdue thread holds back."""
         overdue = {task_id for queue in table.queues.values() for worker in queue.workers.values() for task_id, _ in worker.overdue}
         keys, found = set(), []
-        for task in map(table.records.__getitem__, self._open):
+        for task in map(records.__getitem__, self._open):
             if task.state == "waiting" and task.key not in keys and task.id not in overdue:
                 found.append(task)
             keys.add(task.key or None)

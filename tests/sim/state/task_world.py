@@ -1,6 +1,6 @@
 """The `tasks` world: the `state` world with tasks that misbehave, and workers that differ.
 
-Each run draws some features of `workload`, and may begin in format 5 or 6. Some of its processes are clients.
+Each run draws some features of `workload`, and may begin in format 5, 6 or 7. Some of its processes are clients.
 Some runs never have more than one worker.
 Periods of minutes are shortened to seconds, so that a run reaches their ends.
 """
@@ -13,7 +13,9 @@ from unittest import mock
 
 from coterie.actors.service.runners import slots
 from coterie.actors.state import formats as task_format
-from coterie.actors.state.tasks import endings
+from coterie.actors.state import state
+from coterie.actors.state.limits import BEFORE_FORMAT_8, SetLimits
+from coterie.actors.state.tasks import base
 from coterie.actors.state.tasks.commands import SetTaskPolicy
 from tests.sim.state.clients import ClientWorld
 from tests.sim.state.faults import StateFaults
@@ -21,7 +23,8 @@ from tests.sim.state.node import StateNode
 from tests.sim.state.process import Process
 from tests.sim.state.workload import FEATURES, Plan, Workload
 
-SHORTENED = ((task_format, "POLICY", SetTaskPolicy(head_start=400, frozen=4000)), (slots, "SAMPLE", 3))
+POLICY = SetTaskPolicy(head_start=400, frozen=4000)
+SHORTENED = ((task_format, "POLICY", POLICY), (state, "FIRST_POLICY", POLICY), (slots, "SAMPLE", 3))
 NODE_FAULTS = ("crash", "transfer", "isolate", "restart", "freeze", "lag", "fill_disk", "use_reserve")
 WORKER_FAULTS = ("kill", "pause_process", "stop_worker", "stop_worker", "stop_with_a_full_disk", "step_clock")
 CONDITIONS = {  # with their probabilities
@@ -29,6 +32,7 @@ CONDITIONS = {  # with their probabilities
     "clients": 0.3,
     "format 5": 0.1,
     "format 6": 0.1,
+    "format 7": 0.25,
     "small budgets": 0.25,
     "jobs": 0.3,
     "lasting fault": 0.2,
@@ -90,6 +94,10 @@ class TaskWorld(ClientWorld):
             self.older = {"behind": OLD, "outdated": OLD}
         elif "format 6" in focus:
             self.older = {"outdated": OLD}
+        if self.older or "format 7" in focus:
+            self.older["without_tables"] = OLD
+        self._stores = False
+        self.limits = SetLimits(ended_bytes=SMALL_BUDGET) if "small budgets" in focus else SetLimits()
         self.chaos = TaskFaults(self, [each for each in focus if each in NODE_FAULTS + WORKER_FAULTS])
 
     def _draw_focus(self) -> list[str]:
@@ -103,9 +111,12 @@ class TaskWorld(ClientWorld):
 
     def run(self) -> None:
         with ExitStack() as stack:
-            budget = [(endings, "MAX_ENDED_BYTES", SMALL_BUDGET)] if "small budgets" in self._focus else []
+            budget = (
+                [(base, "BEFORE_FORMAT_8", BEFORE_FORMAT_8._replace(ended_bytes=SMALL_BUDGET))] if "small budgets" in self._focus else []
+            )
             for target, name, value in (*SHORTENED, *budget):
                 stack.enter_context(mock.patch.object(target, name, value))
+            self.truth.state.tasks.limits = base.BEFORE_FORMAT_8  # it is older than the patch
             super().run()
 
     def _begin(self) -> None:
@@ -128,8 +139,12 @@ class TaskWorld(ClientWorld):
                     self.chaos.stop(process)
 
     def _upgrade(self) -> None:
-        self.kernel.seen["upgrades from format 5" if "behind" in self.older else "upgrades from format 6"] += 1
+        form = 5 if "behind" in self.older else 6 if "outdated" in self.older else 7
+        self.kernel.seen[f"upgrades from format {form}"] += 1
         self.older = {}
+        if form < 7 and "format 7" in self._focus:
+            self.older = {"without_tables": OLD}
+            self.kernel.after(self.kernel.between(0.5, 2.0), self._upgrade)
         for node in self.nodes.values():
             node.step()
 

@@ -14,15 +14,16 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
+from functools import lru_cache
 from typing import Any
 
 from coterie.actors.runtime import LightFuture
 from coterie.actors.state import formats as task_format
 from coterie.actors.state.commands import NOTHING, STOPPED, SUCCEEDED, Counted, Finish
 from coterie.actors.state.state import SharedState
-from coterie.actors.state.tasks import endings
 from coterie.actors.state.tasks.base import TaskEnded
 from coterie.actors.state.tasks.commands import ENDED, AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, TaskRecord
+from coterie.actors.state.tasks.records import TASKS
 from tests.sim.state.task_order import TaskOrder
 from tests.sim.state.task_rules import DRIFT, Ended, FiveRules, hands_over
 from tests.sim.state.workers import Function
@@ -30,6 +31,17 @@ from tests.sim.state.workers import Function
 LATE_COMMAND = 2.5  # seconds by which the time in a command may precede its commit
 LASTING = 3.0  # seconds in which a healthy cluster learns of a process's slots, and ends a head start that is over
 POLL = 0.2  # the world asks `unfinished` at least this often while the cluster is healthy
+
+_decode = lru_cache(maxsize=1024)(TASKS.decode)
+
+
+def _records_of(state: SharedState) -> dict[str, TaskRecord]:
+    """Return `dict(state.tasks.records)` of a state without commits, but decode only new rows."""
+    tasks = state.tasks
+    if state.format < 7:
+        return dict(tasks.records)
+    tables = (table for queue in tasks.queues.values() for table in queue.lists())
+    return {task.id: task for table in tables for task in map(_decode, table._rows.values())} | tasks.spaced | tasks.running
 
 
 class TaskChecks:
@@ -71,7 +83,7 @@ class TaskChecks:
 
     def applied(self, state: SharedState, command: Any, result: object) -> list[TaskRecord]:
         """Check the effects of one command. Returns the tasks that it has started."""
-        if state.format == 7 and not self._rules_from:
+        if state.format >= 7 and not self._rules_from:
             self._rules_from = state.revision + 1
         if isinstance(command, Enqueue) and result != NOTHING:
             self._order.enqueued(command)
@@ -87,7 +99,7 @@ class TaskChecks:
         last_records = [change.task for change in state.changes if isinstance(change, TaskEnded)]
         ended = {task.id: task for task in last_records}
         self._kernel.require(len(ended) == len(last_records), "one ending: a command ends a task twice")
-        earlier, self._records, started = self._records, dict(state.tasks.records), []
+        earlier, self._records, started = self._records, _records_of(state), []
         for task in (self._records | ended).values():
             before = earlier.get(task.id)
             if before is task:
@@ -106,7 +118,7 @@ class TaskChecks:
             self._check_kept(state, earlier | ended)
             self._check_options(state)
         self._keeps = {name: queue.keep for name, queue in state.tasks.queues.items()}
-        self._order.check(state, started)
+        self._order.check(state, self._records, started)
         return started
 
     def _run_finished(self, command: Finish) -> None:
@@ -174,8 +186,8 @@ class TaskChecks:
             if not failed and age + LATE_COMMAND >= keep / 1000:
                 continue
             used = {kind: sum(each.size for each in earlier.values() if each.state in kind) for kind in ("failed", "succeeded cancelled")}
-            if used["failed" if failed else "succeeded cancelled"] <= endings.MAX_ENDED_BYTES:
-                promise = "harm" if sum(used.values()) > endings.MAX_ENDED_BYTES else "answer"
+            if used["failed" if failed else "succeeded cancelled"] <= state.tasks.limits.ended_bytes:
+                promise = "harm" if sum(used.values()) > state.tasks.limits.ended_bytes else "answer"
                 self._kernel.fail(f"{promise}: {task.id}, which has {task.state}, is forgotten after {age:.1f} s")
             self._kernel.seen["ended tasks evicted"] += 1
 
@@ -226,9 +238,9 @@ class TaskChecks:
         """Return what must still happen, or ""."""
         if self._strict(state.revision):
             self._check_lasting(state)
-        if waiting := {task.id: task.state for task in state.tasks.records.values() if task.state not in ENDED}:
+        if waiting := {task.id: task.state for task in self._records.values() if task.state not in ENDED}:
             return f"tasks have not ended: {waiting}"
         lost = self.acknowledged - self._ended.keys()
         self._kernel.require(not lost, f"task lost: {sorted(lost)} were acknowledged, and have neither ended nor wait")
-        results = [task.id for task in state.tasks.records.values() if task.state != "failed"]
+        results = [task.id for task in self._records.values() if task.state != "failed"]
         return f"results outlast keep: {results}" if results else ""

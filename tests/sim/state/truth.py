@@ -6,12 +6,13 @@ A belief only fades between steps. So a check after each commit and after each t
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_right
 from collections.abc import Collection, Sequence
 from typing import Any
 
 from coterie.actors.commands.sessions import StateSessions
-from coterie.actors.errors import DiskFull
+from coterie.actors.errors import DiskFull, StorageError
 from coterie.actors.runtime import LightFuture, clock
 from coterie.actors.service.holder import Item
 from coterie.actors.state.commands import ACQUIRING, decode, decode_result
@@ -20,6 +21,7 @@ from coterie.actors.state.maps import KeyChanged
 from coterie.actors.state.messages import StateCommand
 from coterie.actors.state.ownership import Lost
 from coterie.actors.state.state import SharedState
+from coterie.actors.state.stores.table import StoreChanged
 from coterie.proto.command import decode_command
 from tests.sim.state.process import MAP, Process
 from tests.sim.state.tasks import TaskChecks
@@ -57,6 +59,7 @@ class Truth:
         self.state, self._sessions = SharedState(), StateSessions()
         self._inherited, self._entries, self.commands = inherited, 0, 0
         self._protected: set[tuple[str, int]] = set()  # the grants of this cluster that no operator has broken
+        self._stored_until: dict[tuple[str, str], float] = {}  # the earliest expiry of each entry of a store
         self._keys: dict[str, KeyChanged] = {}
         self._revisions, self._times, self._contents = [0], [0.0], [dict[str, bytes]()]  # of each version of the map
 
@@ -89,6 +92,8 @@ class Truth:
         for change in state.changes:
             if isinstance(change, KeyChanged):
                 self._key_changed(change)
+            elif isinstance(change, StoreChanged):
+                self._store_changed(change.entry, command.op == "expire_stored", new)
             elif isinstance(change, LockGranted) and new:
                 self._granted(change.lock, change.token)
             elif isinstance(change, Lost) and new:
@@ -123,6 +128,27 @@ class Truth:
             self._kernel.seen["keys expired"] += 1
             if put.ttl is None or age < put.ttl * self._slowest:
                 self._kernel.fail(f"expiry: {put} expires after {age:.3f} s")
+
+    def _store_changed(self, change: KeyChanged, expired: bool, new: bool) -> None:
+        now = self._kernel.now
+        if change.value is not None:
+            self._stored_until[change.map, change.key] = now + (change.ttl or math.inf) * self._slowest if new else now
+        elif expired:
+            self._kernel.seen["entries of stores expired"] += 1
+            self._kernel.require(now >= self._stored_until[change.map, change.key], f"expiry: {change} is early")
+
+    def check_stored(self, node: Any, stored: SharedState, records: Sequence[bytes]) -> None:
+        """Check that a loaded state is that of the commands up to its index."""
+        state = SharedState()
+        sessions = StateSessions()
+        for index, command in enumerate(map(decode_command, records), 1):
+            if command.session is None or not sessions.decide(index, command.session, command.number).again:
+                state.apply(index, command.op, command.data)
+        problem = f"stored state: that of {node.id} doesn't match its index {len(records)}"
+        try:
+            self._kernel.require(stored.digest() == state.digest(), problem)
+        except StorageError as error:
+            self._kernel.fail(f"{problem}: {error}")
 
     # -- holders ------------------------------------------------------------------------------------------------------------------
 

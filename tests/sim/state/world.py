@@ -1,4 +1,4 @@
-"""A cluster whose processes use maps, locks, jobs and tasks under faults.
+"""A cluster whose processes use maps, stores, locks, jobs and tasks under faults.
 
 A run has three parts: random faults, in some runs one lasting fault in an otherwise healthy cluster, and the checks of liveness.
 The lasting fault has deadlines, which random faults would excuse.
@@ -15,7 +15,9 @@ import attrs
 from coterie.actors.raft.settings import Settings
 from coterie.actors.service.runners.definitions.job import Job
 from coterie.actors.state.commands import Delete, PutKey
+from coterie.actors.state.limits import SetLimits
 from coterie.actors.state.state import SharedState
+from coterie.actors.state.stores.commands import AddPart, DeleteStored, PutStored
 from coterie.actors.state.tasks.commands import CHILDREN
 from coterie.proto.raft_messages import Configuration, Server
 from tests.sim.clocks import Clock
@@ -66,6 +68,8 @@ class StateWorld(RaftWorld):
         self._numbers = itertools.count(1)
         # A run uses only some features. It is then cheaper, and one feature can't hide the bugs of another.
         self._views, self._jobs, self._tasks = kernel.chance(0.4), kernel.chance(0.3), kernel.chance(0.5)
+        self._stores = seed % 3 == 1
+        self.limits = SetLimits(step_bytes=400)  # so that a closed group takes several steps
         choice = kernel.random.choice
         self.ttls = choice(((1.0, 2.0), (1.0, 4.0)))
         self.workload = Workload(self)
@@ -78,9 +82,10 @@ class StateWorld(RaftWorld):
         self._locks = ("a", "b")[: kernel.random.randint(1, 2)]
 
     def aim(self, focus: Collection[str]) -> None:
-        """Use only these features ("views", "jobs", "tasks") and faults, besides locks and maps."""
+        """Use only these features ("views", "jobs", "tasks", "stores") and faults, besides locks and maps."""
         self._views, self._jobs, self._tasks = "views" in focus, "jobs" in focus, "tasks" in focus
-        if faults := [each for each in focus if each not in ("views", "jobs", "tasks")]:
+        self._stores = "stores" in focus
+        if faults := [each for each in focus if each not in ("views", "jobs", "tasks", "stores")]:
             self.chaos.use(faults)
 
     def processes(self) -> list[Process]:
@@ -150,6 +155,8 @@ class StateWorld(RaftWorld):
         if not (processes := self.processes()):
             return
         process = choice(processes)
+        if self._stores:
+            self._store(process, choice("xyz"), choice((None, 0.5, 1.5, 3.0)))
         if self._tasks and (kernel.chance(0.7) or not self._locks):
             self.workload.call(process)
         elif kernel.chance(0.4 if self._views else 0.75):
@@ -161,6 +168,12 @@ class StateWorld(RaftWorld):
 
     def _put(self, process: Process, key: str, ttl: float | None = None) -> None:
         process.command(PutKey(MAP, key, b"%d" % next(self._numbers), None, ttl))
+
+    def _store(self, process: Process, key: str, ttl: float | None) -> None:
+        number = next(self._numbers)
+        part = AddPart("store", key, str(number), b"", 1000, ttl)
+        put = PutStored("store", key, b"%d" % number, 300, ttl)  # two values fit
+        process.command(self.kernel.random.choice((put, put, part, part, DeleteStored("store", key))))
 
     def _heal(self) -> None:
         """End the faults. Pauses end by themselves."""
@@ -249,6 +262,8 @@ class StateWorld(RaftWorld):
             return f"locks have holders: {dict(state.locks)}"
         if state.maps.expiring:
             return f"keys have not expired: {dict(state.maps)}"
+        if state.expiring:
+            return f"stores have entries or parts to remove: {list(state.stores.rows())}"
         if text := self.truth.tasks.unfinished(state):
             return text
         for node, name in state.ownership.latest:
