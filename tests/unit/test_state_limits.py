@@ -19,7 +19,7 @@ from coterie.actors.state.messages import GetTasks, ProcessStarted, StateRead, W
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.stores.commands import AddPart, DeleteStored, ExpectParts, ExpireStored, PutStored
 from coterie.actors.state.tasks import reports
-from coterie.actors.state.tasks.commands import AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, Work, decode_tasks
+from coterie.actors.state.tasks.commands import AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, SetTaskPolicy, Work, decode_tasks
 from coterie.proto.command import encode_command
 from coterie.proto.packing import pack
 from tests.unit.state_cores import Driven, Receiver
@@ -126,6 +126,13 @@ def test_format_7_and_its_limits_last_while_a_node_has_no_tables():
     node.run(PAUSE)
     assert (node.state.format, node.state.limits) == (8, SetLimits())
     assert isinstance(node.do(large), Done)
+
+
+def test_a_full_queue_of_format_7_names_no_setting_since_none_has_an_effect():
+    state = State()
+    state.do(SetTaskPolicy())
+    state.tasks.open_bytes = 320 << 20
+    assert state.enqueue("a").text.endswith("the limit is 335544320; add workers, or cancel tasks")
 
 
 # -- steps --------------------------------------------------------------------------------------------------------------------------

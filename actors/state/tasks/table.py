@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 
 from coterie.actors.state.commands import NOTHING, Counted, Done, Granted, Refused, Result, Taken
+from coterie.actors.state.limits import BEFORE_FORMAT_8
 from coterie.actors.state.tasks import times
 from coterie.actors.state.tasks.attempts import RunningAttempt
 from coterie.actors.state.tasks.base import UNTIMED, TaskAssigned
@@ -56,7 +57,8 @@ class TaskTable(TaskStore):
         task.label, task.headers, task.priority, task.expires, task.timeout, task.queue = command[7:]
         if self.open_bytes + task.size > self.limits.backlog_bytes:
             count = sum(queue.counts["delayed"] + queue.counts["waiting"] for queue in self.queues.values())
-            remedy = "add workers, cancel tasks, or raise backlog_size"
+            is_fixed = self.limits == BEFORE_FORMAT_8
+            remedy = "add workers, or cancel tasks" if is_fixed else "add workers, cancel tasks, or raise backlog_size"
             return Refused(f"{count} tasks of {self.open_bytes} bytes wait, and the limit is {self.limits.backlog_bytes}; {remedy}")
         if isinstance(queue := self._queue(name), Refused):
             return queue
