@@ -371,4 +371,6 @@ class Channel(virtual.Channel):
             self._live.popitem()[1].close()
         for consumer in consumers:
             consumer.close()
+        if "_revokes" in vars(self):  # a cached property
+            self._revokes.close()
         super().close()

@@ -237,6 +237,7 @@ class Watch(Iterator[Change[T]], Generic[T]):
         self._waiting: deque[tuple[Change[T], int]] = deque()  # with the bytes of their values
         self._size = 0
         self._behind = self._closed = False
+        self._begun = False  # the reader has got its first Snapshot
         self._error: BaseException | None = None
         self._wake: Callable[[], object] = lambda: None
         self._follow()
@@ -286,7 +287,18 @@ class Watch(Iterator[Change[T]], Generic[T]):
                 return None
             change, size = self._waiting.popleft()
             self._size -= size
+            self._begun = True
             return change
+
+    @property
+    def _ended(self) -> bool:
+        """Whether it is closed, or belongs to the parent process."""
+        return self._closed or bool(self._copy.started_before_fork)
+
+    def _drain(self) -> Iterator[Change[T]]:
+        """Yield all changes that the copy has. It waits only for a Snapshot."""
+        while (change := self.get(None if self._behind or not self._begun else 0)) is not None:
+            yield change
 
     def offer(self, change: Change[T], size: int = 0) -> bool:
         """Add a change. Returns False if the watch is full or closed.
