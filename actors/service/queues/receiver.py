@@ -107,7 +107,7 @@ class Receiver(Actor[ReceiverMessage]):
         self._names: set[str] = set()  # a name stays for good, since a task of it may still arrive
         self._known: dict[str, Work] = {}  # what the cluster has, or is being sent
         self._steps: dict[Inbox, int] = {}  # the slots of each consumer in `_wanted`
-        self._surplus: dict[Inbox, int] = {}  # consumers with more tasks than slots, and how many they held at the last `_plan`
+        self._surplus: dict[Inbox, int] = {}  # consumers with more tasks than slots, and how many they held at `_update_wanted`
         self._unregistered = False  # whether `_known` may differ from `_wanted`
         self._reports: deque[EndAttempt | NoteAttempt] = deque()  # to send
         self._unanswered = 0
@@ -185,6 +185,7 @@ class Receiver(Actor[ReceiverMessage]):
             self._inboxes.append(inbox)
         has_fewer = bool(inbox.demand.names.keys() - demand.names.keys())
         inbox.demand = demand
+        self._names.update(demand.names)
         self._plan()
         for held in inbox.recall() if has_fewer else ():
             self._settle(held, Outcome.UNSTARTED)
@@ -198,8 +199,12 @@ class Receiver(Actor[ReceiverMessage]):
             self._settle(held, Outcome.STOPPED)
 
     def _plan(self) -> None:
-        """Compute the registrations from the demands."""
+        """Let the next request follow the demands."""
         self._steps = {inbox: _slots(inbox) for inbox in self._inboxes}
+        self._register()
+
+    def _update_wanted(self) -> None:
+        """Compute the registrations. It visits all names, so call it once per request."""
         node = node_of(self._process, self.node)
         wanted = {name: work._replace(slots=LEAVING, pool="", pool_slots=0) for name, work in self._wanted.items()}
         # The cluster counts the tasks of the whole process. Those that one consumer holds beyond its slots must not take another's.
@@ -217,8 +222,6 @@ class Receiver(Actor[ReceiverMessage]):
             work = work._replace(hooks=first.demand.names[name])
             wanted[name] = work._replace(pool=first.pool, pool_slots=slots) if len(takers) == 1 else work
         self._wanted = wanted
-        self._names.update(wanted)
-        self._register()
 
     def _register(self) -> None:
         self._unregistered = True
@@ -322,6 +325,7 @@ class Receiver(Actor[ReceiverMessage]):
         self._send_at = math.inf
         if self._unregistered:
             self._unregistered = False
+            self._update_wanted()
             for name, work in tuple(self._wanted.items()):
                 if self._known.get(name) != work:
                     self._known[name] = work
