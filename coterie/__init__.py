@@ -44,7 +44,7 @@ _NAMES = {
         "Applied Apply BroadcastStatus CacheStatus CacheUsage ClusterStatus DeadLetter DeadLettered DeadLetters DeleteTopics ElectionEnd ElectionStart "
         "Event EventsMissed Failing JobRun JobStatus Join Joined "
         "LeaderChanged LeaderInfo Leave Left LetterPage MemberEvent MemberFailed MemberJoin MemberLeave MemberStatus Publish PublishMany Published PublishedMany "
-        "Read RegisterHandler ReplicationGap Requeue Retention RosterMember SetRetention Status Subscribe "
+        "Read RegisterHandler ReplicationGap Requeue Retention RosterMember SetRetention Status StoreStatus Subscribe "
         "TaskQueueStatus TopicStatus TransferLeadership Write"
     ),
     "coterie.actors.service.supervisor": "ClusterSupervisor SupervisorRef",

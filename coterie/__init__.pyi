@@ -77,6 +77,7 @@ from coterie.actors.messages import Retention as Retention
 from coterie.actors.messages import RosterMember as RosterMember
 from coterie.actors.messages import SetRetention as SetRetention
 from coterie.actors.messages import Status as Status
+from coterie.actors.messages import StoreStatus as StoreStatus
 from coterie.actors.messages import Subscribe as Subscribe
 from coterie.actors.messages import TaskQueueStatus as TaskQueueStatus
 from coterie.actors.messages import TopicStatus as TopicStatus

@@ -60,6 +60,7 @@ from coterie.caches import AsyncCache, Caches
 from coterie.deprecated import renamed
 from coterie.locks import AsyncLock, Locks
 from coterie.maps import AsyncMap, Maps
+from coterie.stores import AsyncStore
 from coterie.transport.logs import Log
 
 LOG = Log("coterie.aio")
@@ -95,7 +96,7 @@ class AsyncEvents(AsyncStream[Event]):
 class AsyncCluster(ClusterBase):
     """A node for asyncio, with the methods of `Cluster` as coroutines.
 
-    It takes the same arguments as `Cluster`, and lacks only `store`, `queue` and `consumer`.
+    It takes the same arguments as `Cluster`, and lacks only `queue` and `consumer`.
 
     ```python
     async with AsyncCluster.from_env() as cluster:
@@ -350,6 +351,19 @@ class AsyncCluster(ClusterBase):
         See `Cluster.map` and `coterie.maps.AsyncMap`.
         """
         return self.__maps.get(name, type)
+
+    @overload
+    def store(self, name: str, *, budget: int | str = ...) -> AsyncStore[Any]: ...
+
+    @overload
+    def store(self, name: str, type: type[T], *, budget: int | str = ...) -> AsyncStore[T]: ...
+
+    def store(self, name: str, type: Any = None, *, budget: int | str = 64 << 20) -> AsyncStore[Any]:  # noqa: A002 - as in `map`
+        """Return a store, for results and other values that are needed for a while.
+
+        See `Cluster.store` and `coterie.stores.AsyncStore`.
+        """
+        return AsyncStore(lambda: self.ref, self.lock, name, type, budget)
 
     @overload
     def cache(self, name: str) -> AsyncCache[Any]: ...

@@ -6,13 +6,14 @@ A caller that waits for keys has requests open, which its node answers as soon a
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import hashlib
 import math
 import queue
 import time
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Final, Generic, NamedTuple, TypeVar
@@ -20,10 +21,20 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 import msgpack
 import pykka
 
-from coterie.actors.errors import Indeterminate, InvalidRequest, NoQuorum, NotLeader, Overloaded, StorageError, Unreachable
+from coterie.actors.errors import (
+    Indeterminate,
+    InvalidRequest,
+    NoQuorum,
+    NotLeader,
+    Overloaded,
+    StorageError,
+    UndecodablePayload,
+    Unreachable,
+)
 from coterie.actors.runtime import LightFuture, arguments, green
 from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.durations import Duration, seconds
+from coterie.actors.service.futures import resolved, waker
 from coterie.actors.service.link import Link
 from coterie.actors.service.payloads import decoder, encoder
 from coterie.actors.state import commands
@@ -32,7 +43,7 @@ from coterie.actors.state.messages import StateRead, request
 from coterie.actors.state.stores.commands import AddPart, DeleteStored, ExpectParts, PutStored
 from coterie.proto.packing import pack
 
-__all__ = ["Group", "OpenGroup", "Store", "StoreWatch"]
+__all__ = ["AsyncGroup", "AsyncStore", "AsyncStoreWatch", "Group", "OpenGroup", "Store", "StoreWatch"]
 
 T = TypeVar("T")
 
@@ -41,6 +52,7 @@ KEYS_AT_ONCE: Final = 200  # in one request, so that one new value costs the sam
 LONGEST_WAIT: Final = 5.0  # seconds that the node holds one request
 LEADER_PATIENCE: Final = 2.0  # seconds that a read may take besides
 PAUSE: Final = 0.1  # seconds before a read that has failed is repeated
+_COMPLETE: Final = commands.Counted(0)  # no part of a group is missing
 # The errors of a request while nodes start, stop, hang or elect a leader.
 _PASSING: Final = (NoQuorum, NotLeader, Indeterminate, Overloaded, Unreachable, StorageError)
 
@@ -62,7 +74,68 @@ class OpenGroup(NamedTuple):
     changed: datetime
 
 
-class Store(Generic[T]):
+class _Requests(Generic[T]):
+    """The base class of `Store` and `AsyncStore`: messages and answers."""
+
+    def __init__(self, node: Callable[[], Link], name: str, kind: Any, budget: int | str) -> None:
+        self.name = plain(name)
+        commands.check(DeleteStored(self.name, "key"))
+        self.budget: int = _parsed("budget", arguments.size, budget)
+        if not 0 < self.budget <= MAX_BUDGET:
+            raise InvalidRequest(f"budget must be from 1 to {MAX_BUDGET} bytes, got {budget!r}")
+        self._node = node
+        self._kind = kind
+        self._encode: Callable[[T], bytes] = encoder(kind)
+        self._decode: Callable[[bytes], T] = decoder(kind)
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self.name!r})"
+
+    def _checked(self, keys: Iterable[str]) -> list[str]:
+        if isinstance(keys, str):
+            raise InvalidRequest(f"keys={keys!r:.80}: give a list of keys")
+        checked = [plain(key) for key in keys]
+        for key in checked:
+            commands.check(DeleteStored(self.name, key))
+        return checked
+
+    def _content(self, value: T) -> bytes:
+        if isinstance(value, (bytes, bytearray, memoryview)) != (self._kind is bytes):
+            remedy = "this store has the type bytes" if self._kind is bytes else "use `cluster.store(name, bytes)` for bytes"
+            raise InvalidRequest(f"store {self.name!r}: got {type(value).__name__}; {remedy}")
+        return self._encode(value)
+
+    def _put(self, key: str, value: T, ttl: Duration | None, final: bool) -> PutStored:
+        return PutStored(self.name, plain(key), self._content(value), self.budget, _ttl(ttl), bool(final))
+
+    def _read(self, op: str, *fields: object) -> StateRead:
+        return StateRead(op, pack((self.name, *fields)))
+
+    def _read_values(self, keys: list[str]) -> StateRead:
+        return self._read("stored", dict.fromkeys(keys, 0), 0.0, False)
+
+    def _take_values(self, answer: bytes, wanted: list[str], found: dict[str, T]) -> list[str]:
+        """Add the values of an answer to `found`. Returns the keys to ask for again."""
+        rows, more = msgpack.unpackb(answer)
+        for key, content, _ in rows:
+            found.update(self._decoded(key, content))
+        answered = {row[0] for row in rows}
+        return [key for key in wanted if key not in answered] if more else []
+
+    def _decoded(self, key: str, content: bytes) -> list[tuple[str, T]]:
+        """Return the key with its value, or nothing for a closed group."""
+        try:
+            return [(key, self._decode(content))]
+        except UndecodablePayload:
+            if content:
+                raise
+            return []
+
+    def _timed_out(self, key: str, timeout: Duration | None) -> TimeoutError:
+        return TimeoutError(f"store {self.name!r}: the key {key!r} had no value within {timeout}; wait longer")
+
+
+class Store(_Requests[T]):
     """Shared values within a budget. Create it with `cluster.store(name)`.
 
     ```python
@@ -80,17 +153,8 @@ class Store(Generic[T]):
     def __init__(
         self, node: Callable[[], Link], lock: Callable[[str], AbstractContextManager[object]], name: str, kind: Any, budget: int | str
     ) -> None:
-        self.name = plain(name)
-        commands.check(DeleteStored(self.name, "key"))
-        self.budget: int = _parsed("budget", arguments.size, budget)
-        if not 0 < self.budget <= MAX_BUDGET:
-            raise InvalidRequest(f"budget must be from 1 to {MAX_BUDGET} bytes, got {budget!r}")
-        self._node, self._lock, self._kind = node, lock, kind
-        self._encode: Callable[[T], bytes] = encoder(kind)
-        self._decode: Callable[[bytes], T] = decoder(kind)
-
-    def __repr__(self) -> str:
-        return f"Store({self.name!r})"
+        super().__init__(node, name, kind, budget)
+        self._lock = lock
 
     def put(self, key: str, value: T, ttl: Duration | None = None, *, final: bool = False) -> bool:
         """Set a key. Returns False, and changes nothing, if the key has a final value.
@@ -102,7 +166,7 @@ class Store(Generic[T]):
             ttl: Remove the key after this time.
             final: Keep this value until it is deleted, expires or is dropped.
         """
-        return self._apply(PutStored(self.name, plain(key), self._content(value), self.budget, _ttl(ttl), bool(final))) != commands.NOTHING
+        return self._apply(self._put(key, value, ttl, final)) != commands.NOTHING
 
     def get(self, key: str) -> T | None:
         """Return the value of a key, or None."""
@@ -111,14 +175,9 @@ class Store(Generic[T]):
     def get_many(self, keys: Iterable[str]) -> dict[str, T]:
         """Return {key: value} for those of the keys that have a value."""
         found: dict[str, T] = {}
-        for some in _slices(self._checked(keys)):
-            wanted = dict.fromkeys(some, 0)
-            more = True
-            while more:
-                rows, more = msgpack.unpackb(self._node().ask(StateRead("stored", pack((self.name, wanted, 0.0, False)))))
-                for key, content, _ in rows:
-                    found[key] = self._decode(content)
-                    del wanted[key]
+        for wanted in _slices(self._checked(keys)):
+            while wanted:
+                wanted = self._take_values(self._node().ask(self._read_values(wanted)), wanted, found)
         return found
 
     def delete(self, key: str) -> bool:
@@ -135,7 +194,7 @@ class Store(Generic[T]):
             return found[-1][1]
         if late := self.get_many([key]):  # a short timeout may end before the first answer
             return late[key]
-        raise TimeoutError(f"store {self.name!r}: the key {key!r} had no value within {timeout}; wait longer")
+        raise self._timed_out(key, timeout)
 
     def watch(self, keys: Iterable[str] = (), *, every: bool = False) -> StoreWatch[T]:
         """Follow the values of some keys. See `StoreWatch`.
@@ -156,28 +215,70 @@ class Store(Generic[T]):
 
     def open_groups(self) -> list[OpenGroup]:
         """Return up to 1,000 open groups, beginning with the one that is idle longest."""
-        rows = msgpack.unpackb(self._node().ask(StateRead("groups", pack((self.name,)))))
-        return [OpenGroup(key, parts, missing, size, datetime.fromtimestamp(at / 1000, UTC)) for key, parts, missing, size, at in rows]
-
-    def _checked(self, keys: Iterable[str]) -> list[str]:
-        if isinstance(keys, str):
-            raise InvalidRequest(f"keys={keys!r:.80}: give a list of keys")
-        checked = [plain(key) for key in keys]
-        for key in checked:
-            commands.check(DeleteStored(self.name, key))
-        return checked
-
-    def _content(self, value: T) -> bytes:
-        if isinstance(value, (bytes, bytearray, memoryview)) != (self._kind is bytes):
-            remedy = "this store has the type bytes" if self._kind is bytes else "use `cluster.store(name, bytes)` for bytes"
-            raise InvalidRequest(f"store {self.name!r}: got {type(value).__name__}; {remedy}")
-        return self._encode(value)
+        return _open_groups(self._node().ask(self._read("groups")))
 
     def _apply(self, command: commands.Command) -> commands.Result:
-        result = commands.decode_result(self._node().ask(request(command)).result)
-        if isinstance(result, commands.Refused):
-            raise InvalidRequest(result.text)
-        return result
+        return _result(self._node().ask(request(command)).result)
+
+
+class AsyncStore(_Requests[T]):
+    """A store for asyncio, with the methods of `Store` as coroutines.
+
+    Create it with `cluster.store(name)`.
+    """
+
+    def __init__(
+        self, node: Callable[[], Link], lock: Callable[[str], AbstractAsyncContextManager[object]], name: str, kind: Any, budget: int | str
+    ) -> None:
+        super().__init__(node, name, kind, budget)
+        self._lock = lock
+
+    async def put(self, key: str, value: T, ttl: Duration | None = None, *, final: bool = False) -> bool:
+        """Set a key, unless it has a final value. See `Store.put`."""
+        return await self._apply(self._put(key, value, ttl, final)) != commands.NOTHING
+
+    async def get(self, key: str) -> T | None:
+        """Return the value of a key, or None."""
+        return (await self.get_many([key])).get(key)
+
+    async def get_many(self, keys: Iterable[str]) -> dict[str, T]:
+        """Return {key: value} for those of the keys that have a value."""
+        found: dict[str, T] = {}
+        for wanted in _slices(self._checked(keys)):
+            while wanted:
+                wanted = self._take_values(await self._ask(self._read_values(wanted)), wanted, found)
+        return found
+
+    async def delete(self, key: str) -> bool:
+        """Delete a value or a group. Returns whether there was one."""
+        return await self._apply(DeleteStored(self.name, plain(key))) != commands.NOTHING
+
+    async def wait(self, key: str, timeout: Duration | None = None) -> T:
+        """Return the value of a key as soon as it has one. See `Store.wait`."""
+        if found := await self.watch([key]).get(timeout):
+            return found[-1][1]
+        if late := await self.get_many([key]):
+            return late[key]
+        raise self._timed_out(key, timeout)
+
+    def watch(self, keys: Iterable[str] = (), *, every: bool = False) -> AsyncStoreWatch[T]:
+        """Follow the values of some keys. See `Store.watch`."""
+        return AsyncStoreWatch(self, keys, every)
+
+    def group(self, key: str, ttl: Duration | None = None, *, closed_ttl: Duration | None = None) -> AsyncGroup[T]:
+        """Return the group that collects parts under a key. See `Store.group`."""
+        return AsyncGroup(self, plain(key), _ttl(ttl), _ttl(ttl if closed_ttl is None else closed_ttl))
+
+    async def open_groups(self) -> list[OpenGroup]:
+        """Return up to 1,000 open groups, beginning with the one that is idle longest."""
+        return _open_groups(await self._ask(self._read("groups")))
+
+    async def _ask(self, read: StateRead) -> bytes:
+        return await resolved(self._node().ask(read, block=False))
+
+    async def _apply(self, command: commands.Command) -> commands.Result:
+        applied = await resolved(self._node().ask(request(command), block=False))
+        return _result(applied.result)
 
 
 class StoreWatch(Generic[T]):
@@ -186,13 +287,14 @@ class StoreWatch(Generic[T]):
     One thread calls `get`, and any thread may call `add` and `discard`. A watch needs no closing.
     """
 
-    def __init__(self, store: Store[T], keys: Iterable[str], every: bool) -> None:
+    def __init__(self, store: _Requests[T], keys: Iterable[str], every: bool) -> None:
         self._store, self._every = store, every
         self._seen: dict[str, int] = {}  # {key: the revision of its last reported value}
         # Each key is in one entry of this queue, or in one open request that becomes an entry. None stands for keys to ask about.
         self._events: queue.SimpleQueue[tuple[list[str], LightFuture | None]] = green.new_queue()
         self._ask_at = -math.inf
         self._unasked: list[str] = []
+        self._wake: Callable[[], object] = lambda: None  # of an event loop that waits for `_events`
         self.add(keys)
 
     def add(self, keys: Iterable[str]) -> None:
@@ -200,7 +302,7 @@ class StoreWatch(Generic[T]):
         checked = self._store._checked(keys)
         new = [key for key in checked if key not in self._seen]
         self._seen.update(dict.fromkeys(new, 0))
-        self._events.put((new, None))
+        self._notify(new, None)
 
     def discard(self, key: str) -> None:
         """Stop following a key."""
@@ -211,22 +313,35 @@ class StoreWatch(Generic[T]):
 
         The first are those that the keys have already. Returns an empty list after `timeout`, also while the cluster doesn't answer.
         """
-        until = math.inf if timeout is None else time.monotonic() + _parsed("timeout", seconds, timeout)
+        until = _deadline(timeout)
         while True:
-            now = time.monotonic()
-            if self._unasked and now >= self._ask_at and self._events.empty():
-                self._ask()
-            wake_at = min(until, self._ask_at if self._unasked else now + LONGEST_WAIT)
-            try:
-                keys, answer = self._events.get(timeout=max(0.0, wake_at - now))
-            except queue.Empty:
-                pass
-            else:
-                self._unasked += keys
-                if answer is not None and (found := self._news(answer)):
-                    return found
-            if time.monotonic() >= until and self._events.empty():
-                return []
+            found = self._take(self._prepare(until))
+            if found or self._is_over(until):
+                return found
+
+    def _notify(self, keys: list[str], answer: LightFuture | None) -> None:
+        self._events.put((keys, answer))
+        self._wake()
+
+    def _prepare(self, until: float) -> float:
+        """Send the requests that are due. Returns the seconds to wait for an event."""
+        now = time.monotonic()
+        if self._unasked and now >= self._ask_at and self._events.empty():
+            self._ask()
+        wake_at = min(until, self._ask_at if self._unasked else now + LONGEST_WAIT)
+        return max(0.0, wake_at - now)
+
+    def _take(self, patience: float) -> list[tuple[str, T]]:
+        """Return the new values of the next event."""
+        try:
+            keys, answer = self._events.get(timeout=patience)
+        except queue.Empty:
+            return []
+        self._unasked += keys
+        return [] if answer is None else self._news(answer)
+
+    def _is_over(self, until: float) -> bool:
+        return time.monotonic() >= until and self._events.empty()
 
     def _ask(self) -> None:
         unasked, self._unasked = self._unasked, []
@@ -234,7 +349,7 @@ class StoreWatch(Generic[T]):
         for keys in _slices(list(wanted)):
             question = pack((self._store.name, {key: wanted[key] for key in keys}, LONGEST_WAIT, self._every))
             answer = self._store._node().ask(StateRead("stored", question, LONGEST_WAIT + LEADER_PATIENCE), block=False)
-            answer.on_done(partial(self._events.put, (keys, answer)))
+            answer.on_done(partial(self._notify, keys, answer))
 
     def _news(self, answer: LightFuture) -> list[tuple[str, T]]:
         node_ended = isinstance(answer.error, pykka.ActorDeadError) and self._store._node().is_alive()
@@ -245,8 +360,61 @@ class StoreWatch(Generic[T]):
         for key, content, revision in msgpack.unpackb(answer.get())[0]:
             if revision > self._seen.get(key, math.inf):
                 self._seen[key] = revision
-                found.append((key, self._store._decode(content)))
+                found += self._store._decoded(key, content)
         return found
+
+
+class AsyncStoreWatch(Generic[T]):
+    """A `StoreWatch` for asyncio. Only one task may call `get`."""
+
+    def __init__(self, store: AsyncStore[T], keys: Iterable[str], every: bool) -> None:
+        self._watch = StoreWatch(store, keys, every)
+
+    def add(self, keys: Iterable[str]) -> None:
+        """Follow these keys too."""
+        self._watch.add(keys)
+
+    def discard(self, key: str) -> None:
+        """Stop following a key."""
+        self._watch.discard(key)
+
+    async def get(self, timeout: Duration | None = None) -> list[tuple[str, T]]:
+        """Wait for new values. A cancelled call loses none. See `StoreWatch.get`."""
+        watch = self._watch
+        until = _deadline(timeout)
+        while True:
+            patience = watch._prepare(until)
+            woken, watch._wake = waker()  # before the check, so that no event goes unnoticed
+            if watch._events.empty():
+                await asyncio.wait([woken], timeout=patience)
+            found = watch._take(0)
+            if found or watch._is_over(until):
+                return found
+
+
+class _GroupRequests(NamedTuple, Generic[T]):
+    """The messages of `Group` and `AsyncGroup`."""
+
+    store: _Requests[T]
+    key: str
+    ttl: float | None
+    closed_ttl: float | None
+
+    @property
+    def lock(self) -> str:
+        return f"coterie.group/{hashlib.sha256(pack((self.store.name, self.key))).hexdigest()[:32]}"
+
+    def expect(self, parts: int, reason: str) -> ExpectParts:
+        return ExpectParts(self.store.name, self.key, plain(reason), parts, self.store.budget, self.ttl, _milliseconds())
+
+    def add(self, name: str, value: T) -> AddPart:
+        return AddPart(self.store.name, self.key, plain(name), self.store._content(value), self.store.budget, self.ttl, _milliseconds())
+
+    def close(self) -> PutStored:
+        return PutStored(self.store.name, self.key, b"", self.store.budget, self.closed_ttl)
+
+    def parts(self, first: int) -> StateRead:
+        return self.store._read("parts", self.key, first)
 
 
 class Group(Generic[T]):
@@ -262,15 +430,13 @@ class Group(Generic[T]):
     ```
 
     A full store never drops an open group. `expect` and `add` raise InvalidRequest if the open groups would exceed the budget.
-    You can safely repeat both. A closed group leaves an empty value under its key, so that late calls change nothing.
-    To use the key for a new group, `delete` it from the store.
+    You can safely repeat both. A closed group keeps its key, so that late calls change nothing.
+    Reads skip that key, but a store of bytes returns b"". To use the key for a new group, `delete` it from the store.
     """
 
     def __init__(self, store: Store[T], key: str, ttl: float | None, closed_ttl: float | None) -> None:
         self._store = store
-        self._key = key
-        self._ttl = ttl
-        self._closed_ttl = closed_ttl
+        self._requests = _GroupRequests(store, key, ttl, closed_ttl)
 
     def expect(self, parts: int, *, reason: str = "") -> bool:
         """Set the number of parts, before or after they arrive. Returns like `add`.
@@ -278,18 +444,14 @@ class Group(Generic[T]):
         Args:
             reason: Expect these parts in addition. Each reason counts once.
         """
-        store = self._store
-        command = ExpectParts(store.name, self._key, plain(reason), parts, store.budget, self._ttl, _milliseconds())
-        return store._apply(command) == commands.Counted(0)
+        return self._store._apply(self._requests.expect(parts, reason)) == _COMPLETE
 
     def add(self, name: str, value: T) -> bool:
         """Add a part. Returns whether the group is complete and not yet closed.
 
         If the group has a part with this name, it keeps that one.
         """
-        store = self._store
-        command = AddPart(store.name, self._key, plain(name), store._content(value), store.budget, self._ttl, _milliseconds())
-        return store._apply(command) == commands.Counted(0)
+        return self._store._apply(self._requests.add(name, value)) == _COMPLETE
 
     @contextlib.contextmanager
     def claim(self) -> Iterator[dict[str, T] | None]:
@@ -297,8 +459,7 @@ class Group(Generic[T]):
 
         The end of the block closes the group. If the block raises or its process dies, the next caller gets the parts instead.
         """
-        store = self._store
-        with store._lock(f"coterie.group/{hashlib.sha256(pack((store.name, self._key))).hexdigest()[:32]}"):
+        with self._store._lock(self._requests.lock):
             parts = self._parts()
             yield parts
             if parts is not None:
@@ -306,18 +467,77 @@ class Group(Generic[T]):
 
     def close(self) -> None:
         """Drop the parts, and ignore those that come later."""
-        self._store._apply(PutStored(self._store.name, self._key, b"", self._store.budget, self._closed_ttl))
+        self._store._apply(self._requests.close())
 
     def _parts(self) -> dict[str, T] | None:
         parts: dict[str, T] = {}
         more = True
         while more:
-            page = msgpack.unpackb(self._store._node().ask(StateRead("parts", pack((self._store.name, self._key, len(parts))))))
+            page = msgpack.unpackb(self._store._node().ask(self._requests.parts(len(parts))))
             if page is None:
                 return None
             rows, more = page
             parts.update((name, self._store._decode(content)) for name, content in rows)
         return parts
+
+
+class AsyncGroup(Generic[T]):
+    """A group for asyncio, with the methods of `Group` as coroutines."""
+
+    def __init__(self, store: AsyncStore[T], key: str, ttl: float | None, closed_ttl: float | None) -> None:
+        self._store = store
+        self._requests = _GroupRequests(store, key, ttl, closed_ttl)
+
+    async def expect(self, parts: int, *, reason: str = "") -> bool:
+        """Set the number of parts. See `Group.expect`."""
+        return await self._store._apply(self._requests.expect(parts, reason)) == _COMPLETE
+
+    async def add(self, name: str, value: T) -> bool:
+        """Add a part. Returns whether the group is complete and not yet closed."""
+        return await self._store._apply(self._requests.add(name, value)) == _COMPLETE
+
+    @contextlib.asynccontextmanager
+    async def claim(self) -> AsyncIterator[dict[str, T] | None]:
+        """Give the parts of a complete group to one caller, and None to all others.
+
+        Use it as `async with group.claim() as parts`. See `Group.claim`.
+        """
+        async with self._store._lock(self._requests.lock):
+            parts = await self._parts()
+            yield parts
+            if parts is not None:
+                await self.close()
+
+    async def close(self) -> None:
+        """Drop the parts, and ignore those that come later."""
+        await self._store._apply(self._requests.close())
+
+    async def _parts(self) -> dict[str, T] | None:
+        parts: dict[str, T] = {}
+        more = True
+        while more:
+            page = msgpack.unpackb(await self._store._ask(self._requests.parts(len(parts))))
+            if page is None:
+                return None
+            rows, more = page
+            parts.update((name, self._store._decode(content)) for name, content in rows)
+        return parts
+
+
+def _result(encoded: bytes) -> commands.Result:
+    result = commands.decode_result(encoded)
+    if isinstance(result, commands.Refused):
+        raise InvalidRequest(result.text)
+    return result
+
+
+def _open_groups(answer: bytes) -> list[OpenGroup]:
+    rows = msgpack.unpackb(answer)
+    return [OpenGroup(key, parts, missing, size, datetime.fromtimestamp(at / 1000, UTC)) for key, parts, missing, size, at in rows]
+
+
+def _deadline(timeout: Duration | None) -> float:
+    return math.inf if timeout is None else time.monotonic() + _parsed("timeout", seconds, timeout)
 
 
 def _milliseconds() -> int:

@@ -11,7 +11,7 @@ from typing import Any
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from coterie.actors.messages import JobStatus, TaskQueueStatus
+from coterie.actors.messages import JobStatus, StoreStatus, TaskQueueStatus
 from coterie.actors.metrics.metrics import Metrics
 from coterie.actors.raft.messages import RaftView, ServerView
 from coterie.actors.runtime import LightFuture
@@ -115,6 +115,8 @@ OURS: dict[str, Shape] = {
     "coterie_task_outcomes_total": ("counter", ("outcome", "task")),
     **dict.fromkeys(("coterie_cache_keys", "coterie_cache_bytes", "coterie_cache_limit_bytes"), ("gauge", ())),
     **{f"coterie_cache_{name}_total": ("counter", ()) for name in ("hits", "misses", "evictions", "expired")},
+    **{f"coterie_store_{name}": ("gauge", ("store",)) for name in ("keys", "bytes", "budget_bytes", "groups", "groups_bytes")},
+    "coterie_store_dropped_total": ("counter", ("store",)),
     "coterie_broadcast_listeners": ("gauge", ()),
     **{f"coterie_broadcast_{name}_total": ("counter", ()) for name in ("sent", "delivered")},
     "coterie_broadcast_dropped_total": ("counter", ("reason",)),
@@ -203,6 +205,7 @@ def full() -> Metrics:
     metrics = leading()
     servers = ServerView("n1", "a:1", "voter", 9), ServerView("n2", "b:1", "voter", 4, 0.25)
     metrics.raft(RaftView(role="leader", servers=servers, last_index=9, counters={"elections": 1, "server: connections now": 2}))
+    metrics.stores.show((StoreStatus("results"),))
     metrics.broadcasts.show(1, 2, 3, {"process": 4})
     metrics.position("a/b", 7)
     metrics.delivered("a/b", 7)

@@ -63,6 +63,7 @@ from coterie.actors.messages.status import (
     MemberStatus,
     Retention,
     RosterMember,
+    StoreStatus,
     TaskQueueStatus,
     TopicStatus,
 )
@@ -122,6 +123,7 @@ __all__ = [
     "SetRetention",
     "StartAt",
     "Status",
+    "StoreStatus",
     "Subscribe",
     "TaskQueueStatus",
     "TopicStatus",

@@ -285,6 +285,26 @@ class BroadcastStatus:
 
 
 @attrs.define(frozen=True)
+class StoreStatus:
+    """One store in the status.
+
+    Attributes:
+        keys, used: The number of its values, and their bytes as the budget counts them.
+        budget: That of the latest put.
+        dropped: Values that it has dropped for lack of room, since it was last empty.
+        groups, groups_used: The number of its open groups, and their bytes.
+    """
+
+    name: str
+    keys: int = 0
+    used: int = 0
+    budget: int = 0
+    dropped: int = 0
+    groups: int = 0
+    groups_used: int = 0
+
+
+@attrs.define(frozen=True)
 class ClusterStatus:
     """The state of the cluster as the node `answered_by` sees it.
 
@@ -306,6 +326,7 @@ class ClusterStatus:
         notices: Past events that leave nothing to wait for, such as the restart of a killed node. Each stays for 15 minutes.
         cache: The cache. None if a node of an older version has answered.
         broadcasts: The nodes that have used broadcasts. Only the leader knows the others, a second late.
+        stores: The 100 largest stores, and then the sum of the rest as "(other stores)". None if a node of an older version has answered.
     """
 
     healthy: bool
@@ -335,6 +356,7 @@ class ClusterStatus:
     notices: tuple[str, ...] = ()
     cache: CacheStatus | None = None
     broadcasts: tuple[BroadcastStatus, ...] = ()
+    stores: tuple[StoreStatus, ...] | None = None
 
 
 NO_LEADER: Final = "no leader is known"  # the reason why a node without a leader is not ready

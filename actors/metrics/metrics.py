@@ -24,6 +24,7 @@ from coterie.actors.metrics.jobs import JobMetrics
 from coterie.actors.metrics.peers import MOST_TOPICS
 from coterie.actors.metrics.replication import LATENCY_BUCKETS, ReplicationSeries
 from coterie.actors.metrics.series import Counter, Gauge, Histogram
+from coterie.actors.metrics.stores import StoreMetrics
 from coterie.actors.metrics.tasks import TaskMetrics
 from coterie.actors.metrics.views import Views
 from coterie.actors.raft.messages import DiskTimes, RaftView
@@ -66,6 +67,8 @@ class Metrics(ReplicationSeries):
         self.registry.register(self.tasks)
         self.jobs = JobMetrics()
         self.registry.register(self.jobs)
+        self.stores = StoreMetrics()
+        self.registry.register(self.stores)
         self.cache = CacheMetrics()
         self.registry.register(self.cache)
         self.broadcasts = BroadcastMetrics()

@@ -94,6 +94,7 @@ class MetricsUpdater:
     def _show_tasks(self, report: TaskReport) -> None:
         """Update the metrics. The leader also logs the troubles that have begun."""
         self.metrics.tasks.show(report)
+        self.metrics.stores.show(report.stores or ())
         present = [each for each in report.findings if each.kind in LOGGED] if self._observed.topology.leads else []
         for text in warnings((each for each in present if (each.kind, each.name) not in self._logged), 0, report.limit_bytes):
             self._log.warning("%s", text)

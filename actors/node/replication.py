@@ -388,6 +388,12 @@ class Replication:
         actor: Any = self.state.actor
         return int(actor.core.state.maps.size) if actor is not None else 0
 
+    def state_limits(self) -> SetLimits:
+        """Return the limits that apply to the shared state now."""
+        actor: Any = self.state.actor
+        limits: SetLimits = actor.core.state.limits if actor is not None else self._settings.limits
+        return limits
+
     def read_counters(self) -> dict[str, int]:
         """Return the counters of the actor for reads.
 

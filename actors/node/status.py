@@ -30,7 +30,6 @@ from coterie.actors.replication.messages import GetReplicationView, ReplicationV
 from coterie.actors.replication.publish_queue import check_timeout
 from coterie.actors.runtime import LightFuture, WhenDone, gather
 from coterie.actors.state.jobs.reports import job_warnings
-from coterie.actors.state.limits import SetLimits
 from coterie.actors.state.messages import GetJobs, GetTasks
 from coterie.actors.state.tasks.reports import TaskReport
 from coterie.actors.tracing import TRACING
@@ -404,7 +403,7 @@ class StatusReporter:
     def _check_maps(self) -> None:
         """Measure the maps. All nodes have the same, so only the leader warns."""
         size = self._components.replication.maps_bytes()
-        limit = SetLimits().map_bytes
+        limit = self._components.replication.state_limits().map_bytes
         self._components.metrics.maps(size, limit)
         text = (
             f"the maps are {100 * size // limit} % full: they have {size:,} of {limit:,} bytes, and writes beyond that are refused; "
@@ -482,7 +481,7 @@ class StatusReporter:
             commits, syncs = components.metrics.commits(), components.metrics.syncs()
             tasks: TaskReport = views.get(_TASKS, TaskReport())
             warnings, queues = (*status.warnings, *reported, *tasks.warnings), tuple(sorted(tasks.queues, key=lambda queue: queue.name))
-            status = attrs.evolve(status, cache=views.get(_CACHE), broadcasts=views.get(_BROADCASTS, ()))
+            status = attrs.evolve(status, cache=views.get(_CACHE), broadcasts=views.get(_BROADCASTS, ()), stores=tasks.stores)
             reply.set(with_notices(attrs.evolve(status, warnings=warnings, commits=commits, syncs=syncs, tasks=queues)))
 
         self._collect(asks, answer)

@@ -44,6 +44,7 @@ from coterie.actors.state.formats import TaskFormat
 from coterie.actors.state.jobs import reports as job_reports
 from coterie.actors.state.jobs.commands import JOB_OPS
 from coterie.actors.state.leading import DELAY, Leading
+from coterie.actors.state.limit_warnings import reached_limits
 from coterie.actors.state.limits import SetLimits
 from coterie.actors.state.locks import LockGranted
 from coterie.actors.state.messages import (
@@ -69,6 +70,7 @@ from coterie.actors.state.ports import Ports
 from coterie.actors.state.processes import Processes
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.stores import node as store_node
+from coterie.actors.state.stores import reports as store_reports
 from coterie.actors.state.stores.commands import STORE_OPS
 from coterie.actors.state.tasks import reports as task_reports
 from coterie.actors.state.tasks.commands import LEAVING, TASK_OPS, Work
@@ -143,7 +145,8 @@ class StateCore:
             reply.set(job_reports.jobs_status(self.state, int(self._ports.wall() * 1000)))
         elif isinstance(message, GetTasks):
             report = task_reports.report(self.state, int(self._ports.wall() * 1000))
-            reply.set(report._replace(warnings=report.warnings + self._stores.warnings(self._ports.now())))
+            warnings = (*report.warnings, *self._stores.warnings(self._ports.now()), *reached_limits(self.state))
+            reply.set(report._replace(warnings=warnings, stores=store_reports.report(self.state.stores)))
         else:
             self._note(message)
             reply.set(True)

@@ -64,7 +64,10 @@ WATCH: Final = combine(
 @target_options("3s", late=True)
 @combine(OUTPUT, WATCH)
 @flag(
-    "wait", "Wait up to this long for healthy nodes. Warnings about tasks, jobs and maps don't count.", variable=False, metavar="DURATION"
+    "wait",
+    "Wait up to this long for healthy nodes. Warnings about tasks, jobs, maps and stores don't count.",
+    variable=False,
+    metavar="DURATION",
 )
 def status(choice: Choice, output: str | None, watch: str | None, count: int | None, wait: str | None) -> None:
     """Show the leader, members, topics and warnings of a cluster.

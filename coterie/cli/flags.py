@@ -279,7 +279,7 @@ SETTINGS: Final = combine(
     ),
     flag("retain-total-bytes", "Bytes to keep in all topics together. Default: no limit.", metavar="SIZE"),
     flag("data", "Directory for the state of the node. Default: the node keeps its state in memory.", metavar="DIRECTORY"),
-    flag("backlog-size", "Bytes of all tasks that wait or run. The leader's value applies.", show_default="2GiB", metavar="SIZE"),
+    flag("backlog-size", "Bytes of all tasks that wait or run. The leader's value applies. Default: 2GiB.", metavar="SIZE"),
     flag(
         "disk-reserve",
         "Bytes to keep free on the disk, but at most an eighth of the disk. The cluster refuses publishes if a quorum has less free space.",

@@ -78,6 +78,8 @@ def status_view(document: Document) -> RenderableType:
         parts.append(_jobs(jobs))
     if queues := document.get("Tasks"):
         parts.append(_busiest_queues(queues))
+    if stores := document.get("Stores"):
+        parts.append(_stores_line(stores))
     # A seed that is alive again still has the error of the last attempt to reach it, so don't show that error.
     live = {member.get("Addr") for member in document.get("Members") or () if member.get("State", "alive") == "alive"}
     seeds = document.get("Seeds") or {}
@@ -348,6 +350,25 @@ def map_view(document: Document) -> RenderableType:
         value = format_value(item)
         table.add_row(*map(Text, (item["key"], value, str(item["revision"]), f"{item['ttl']:g} s" if "ttl" in item else "")))
     return table
+
+
+def stores_view(document: Document) -> RenderableType:
+    """Format the document of `coterie stores`."""
+    if not document["Stores"]:
+        return Text("no stores")
+    table = _table("store", "keys", "size", "budget", "dropped", "open groups")
+    for store in document["Stores"]:
+        groups = f"{store['Groups']:,} ({_size(store['GroupsUsed'])})" if store["Groups"] else "0"
+        sizes = _size(store["Used"]), _size(store["Budget"])
+        table.add_row(Text(store["Name"], "bold"), f"{store['Keys']:,}", *sizes, f"{store['Dropped']:,}", groups)
+    return table
+
+
+def _stores_line(stores: list[Document]) -> Text:
+    """Return the line of the status, which names the largest store."""
+    largest = stores[0]
+    others = f"; for the others, see {program()} stores" if len(stores) > 1 else ""
+    return Text(f"stores: {largest['Name']} has {_size(largest['Used'])} of {_size(largest['Budget'])}{others}")
 
 
 def cache_view(document: Document) -> RenderableType:

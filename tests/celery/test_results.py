@@ -271,7 +271,15 @@ def test_results_expire_and_the_backend_survives_pickle():
     assert time.monotonic() - began >= 0.2
 
 
-@pytest.mark.parametrize("options", [{"budget": "lots"}, {"budget": "2GiB"}, {"max_size": "17MiB"}])
+@pytest.mark.parametrize(("options", "budget"), [({}, 512 << 20), ({"budget": "30GiB"}, 30 << 30)])
+def test_the_budget_reaches_the_store(node, options, budget):
+    backend = create(**options).backend
+    backend.mark_as_done("id", 7)
+    assert backend.get_result("id") == 7
+    assert [each.budget for each in node.status().stores if each.name == backend.store().name] == [budget]
+
+
+@pytest.mark.parametrize("options", [{"budget": "lots"}, {"budget": 1 << 50}, {"max_size": "17MiB"}])
 def test_an_invalid_option_is_named(options):
     with pytest.raises(ImproperlyConfigured, match=next(iter(options))):
         _ = create(**options).backend

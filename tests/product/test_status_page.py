@@ -188,6 +188,16 @@ def test_the_text_of_users_does_not_reverse_its_neighbours(browser: Browser) -> 
         assert names[-1] in browser.text("#jobs")
 
 
+@pytest.mark.long
+@in_a_browser
+def test_the_page_shows_stores(browser: Browser) -> None:
+    with LocalCluster(1) as cluster:
+        cluster.store("<i>exports</i>", bytes).put("key", bytes(1 << 20))
+        browser.open(f"http://{cluster['n1'].ref.addresses()['http']}/")
+        browser.wait_for("1.0 MiB of 64.0 MiB", "#stores")
+        assert "<i>exports</i>" in browser.text("#stores")
+
+
 class Shop:
     """Fails on one record, but only on the node that was started first."""
 

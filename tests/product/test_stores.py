@@ -1,15 +1,21 @@
 """Stores: what an application sees, on replicas and as a client."""
 
+import asyncio
+import json
 import os
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from coterie import Cluster, InvalidRequest
+from coterie import AsyncCluster, Cluster, InvalidRequest, StoreStatus, UndecodablePayload
+from coterie.actors.node import metrics
+from coterie.actors.state.stores import reports
 from coterie.testing import FREE_PORT, LocalCluster
+from tests.http import fetch
 from tests.ports import free_address
 from tests.product.test_clients import SECRET, client_of
-from tests.product.test_stored_shared_state import answer
+from tests.product.test_stored_shared_state import answer, clusterctl
+from tests.waiting import eventually
 
 WAIT = 60
 LARGEST = 16 << 20
@@ -64,6 +70,76 @@ def test_the_next_caller_gets_a_group_whose_claim_has_failed(nodes):
     with group.claim() as parts:
         assert parts == {"only": "text"}
     assert not group.add("only", "late")
+
+
+def test_reads_skip_a_closed_group(nodes):
+    store = nodes.store("closed", int)
+    store.put("other", 1)
+    store.group("report").close()
+    assert store.get_many(["report", "other"]) == {"other": 1}
+    assert store.watch(["report", "other"]).get(WAIT) == [("other", 1)]
+    with pytest.raises(TimeoutError):
+        store.wait("report", 0)
+    assert nodes.store("closed", bytes).get("report") == b""
+    with pytest.raises(UndecodablePayload):
+        nodes.store("closed", list[int]).get("other")
+
+
+def test_a_store_works_with_asyncio(nodes):
+    async def use():
+        async with client_of(nodes, AsyncCluster) as cluster:
+            store = cluster.store("async", int, budget="30GiB")
+            watch = store.watch()
+            cancelled = asyncio.create_task(watch.get())
+            waiting = asyncio.create_task(store.wait("a", WAIT))
+            watch.add(["a"])
+            with pytest.raises(TimeoutError, match="'a' had no value"):
+                await store.wait("a", 0.01)
+            cancelled.cancel()
+            assert await store.put("a", 1, final=True) and not await store.put("a", 2)
+            assert (await waiting, await watch.get(WAIT), await store.get("a")) == (1, [("a", 1)], 1)
+            assert await store.delete("a") and not await store.delete("a")
+
+            group = store.group("g")
+            assert not await group.expect(2) and not await group.add("p", 1)
+            assert [each[:3] for each in await store.open_groups()] == [("g", 1, 1)]
+            assert await group.add("q", 2)
+            for expected in ({"p": 1, "q": 2}, None):
+                async with group.claim() as parts:
+                    assert parts == expected
+            assert await store.get_many(["a", "g"]) == {}
+
+    asyncio.run(use())
+
+
+def test_an_operator_sees_the_largest_stores(monkeypatch):
+    monkeypatch.setattr(reports, "MOST_STORES", 1)
+    monkeypatch.setattr(metrics, "REFRESH", 0)
+    with LocalCluster(2, isolation="thread") as nodes:
+        address = nodes["n2"].ref.addresses()["http"]
+
+        def printed(command, output="table"):
+            return clusterctl(command, "--addr", address, "--output", output).stdout
+
+        assert printed("stores") == "no stores\n"
+        store = nodes.store("exports", bytes, budget=2500)
+        for key in "abc":
+            store.put(key, bytes(871))
+        store.group("g").add("p", b"12")
+        for name in ("small", "tiny"):
+            nodes.store(name, budget="30GiB").put("k", 1)
+
+        assert nodes["n2"].status().stores == (
+            StoreStatus("exports", 2, 2000, 2500, 1, 1, 260),
+            StoreStatus("(other stores)", 2, 260, 60 << 30),
+        )
+        assert "stores: exports has 2000 bytes of 2500 bytes" in printed("status")
+        assert "exports 2 2000 bytes 2500 bytes 1 1 (260 bytes)" in " ".join(printed("stores").split())
+        assert json.loads(printed("stores", "json"))["Stores"][0]["GroupsUsed"] == 260
+        values = {"keys": 2, "bytes": 2000, "budget_bytes": 2500, "dropped_total": 1, "groups": 1, "groups_bytes": 260}
+        series = {f'coterie_store_{name}{{store="exports"}} {value}.0' for name, value in values.items()}
+        series.add('coterie_store_keys{store="(other stores)"} 2.0')
+        eventually(lambda: series <= set(fetch(f"http://{address}/metrics")[1].splitlines()))
 
 
 def test_the_largest_value_goes_from_a_client_and_from_a_follower_to_all_nodes(nodes):

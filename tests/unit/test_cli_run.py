@@ -74,6 +74,11 @@ def test_options_become_fields_of_the_config() -> None:
     assert (config.mgmt_addr, config.grpc_addr, config.data_dir, config.bootstrap) == (":5", ":6", "/d", True)
 
 
+def test_the_flag_sets_the_backlog() -> None:
+    parsed = cli.commands.commands["run"].make_context("run", ["--backlog-size", "30GiB"]).params
+    assert configuration({"id": "n1", "backlog_size": parsed["backlog_size"]}).backlog_size == 30 << 30
+
+
 def test_discovery_options_become_fields_of_the_config() -> None:
     config = configuration(
         {"id": "n1", "discovery": "dns", "dns_names": "a.b", "dns_port": 8946, "dns_servers": "10.0.0.2", "disc_refresh": "1500ms"}

@@ -34,6 +34,7 @@ def node():
             pass
 
         node.publish("t" + HOSTILE, b"1")
+        node.store("store" + HOSTILE).put("key", 1)
         node.map("map" + HOSTILE).put("key" + HOSTILE, [HOSTILE, PERSIAN])
         eventually(lambda: node.dead_letters().letters and node.status().jobs)
         with node.lock("lock" + HOSTILE, ttl=600):
@@ -48,6 +49,7 @@ def node():
         ["topics"],
         ["jobs"],
         ["locks"],
+        ["stores"],
         ["dead-letters"],
         ["map", "list"],
         ["map", "list", "map" + HOSTILE],

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from coterie.actors.messages import TaskQueueStatus
+from coterie.actors.messages import StoreStatus, TaskQueueStatus
 from coterie.actors.state import positions
 from coterie.actors.state.limits import BEFORE_FORMAT_8
 from coterie.actors.state.state import SharedState
@@ -26,7 +26,7 @@ STEP_BYTES: Final = 2 << 20  # of tasks that a list examines before the state ac
 
 
 class TaskReport(NamedTuple):
-    """The tasks and locks of a node's copy, for the status and the metrics."""
+    """The tasks, locks and stores of a node's copy, for the status and the metrics."""
 
     queues: tuple[TaskQueueStatus, ...] = ()  # in the order of their first use
     totals: Mapping[str, Mapping[str, int]] = {}  # {name: `TaskQueue.totals`}
@@ -36,6 +36,7 @@ class TaskReport(NamedTuple):
     findings: tuple[Finding, ...] = ()
     processes: Mapping[str, int] = {}  # {queue: the number of processes that serve it}
     limit_bytes: int = BEFORE_FORMAT_8.backlog_bytes  # for `open_bytes`
+    stores: tuple[StoreStatus, ...] | None = None
 
 
 def report(state: SharedState, now: int) -> TaskReport:
