@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pykka
 
-from coterie import ClusterSupervisor, Config, Indeterminate, NoQuorum, Publish, RegisterHandler, Status
+from coterie import ClusterSupervisor, Config, Indeterminate, NoQuorum, Overloaded, Publish, RegisterHandler, Status
 
 
 @dataclass
@@ -26,7 +26,8 @@ class Billing(pykka.ThreadingActor):
 
 def publish(order: Order) -> int:
     while True:
-        with contextlib.suppress(Indeterminate, NoQuorum):  # the id makes a second attempt safe
+        # The window may fill while a dead host has the lease. The id makes a second attempt safe.
+        with contextlib.suppress(Indeterminate, NoQuorum, Overloaded):
             return node.ask(Publish("orders.created", order, message_id=str(order.number))).seq
 
 
