@@ -125,6 +125,7 @@ class HandlerActor(Actor[Any]):
         # An `on_receive` that calls ours may surround the node's calls, for example with a lock. Other overrides never see them.
         self.__passes_on = calls_inherited(type(self), HandlerActor, "on_receive")
         self.__dispatched = False  # whether the current message has reached our `on_receive`
+        self.__result: object = None  # what our `on_receive` has returned for the node's current call
         self.__returned_at_once = 0  # batches that a stopping handler returns without another pause
         self.__methods: dict[type, Callable[[Any], Any]] = {
             BeginRecords: lambda _: True,
@@ -258,16 +259,26 @@ class HandlerActor(Actor[Any]):
             self.__dispatched = False
             try:
                 answer = self.on_receive(message)
+                if self.__result is not None and not isinstance(answer, type(self.__result)):
+                    return self.__result  # the override has dropped it, and the node would repeat the call forever
                 if self.__dispatched or isinstance(answer, Delivered):
                     return answer
             except (AttributeError, LookupError, TypeError):  # it may expect only its own messages, as in `message["command"]`
                 if self.__dispatched:
                     raise
-        return HandlerActor.on_receive(self, message)
+            finally:
+                self.__result = None
+        return self.__dispatch(message)
 
     def on_receive(self, message: Any) -> Any:
         """Handle a message of the application, as in pykka. Calls `on_message`."""
+        if message.__class__ not in self.__methods:
+            return self.__dispatch(message)
         self.__dispatched = True
+        self.__result = self.__dispatch(message)
+        return self.__result
+
+    def __dispatch(self, message: object) -> object:
         try:
             with FreshConnections():  # once for a batch of records, which ends at the first error
                 return self.__methods.get(message.__class__, self.on_message)(message)

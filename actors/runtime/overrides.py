@@ -2,23 +2,51 @@
 
 from __future__ import annotations
 
+import contextlib
+import dis
 import inspect
+from collections.abc import Iterable, Iterator
+from itertools import pairwise
 from types import CodeType
 
 
 def calls_inherited(kind: type, base: type, name: str) -> bool:
     """Return whether each override of a method may call the one that it inherits.
 
-    It may if any method of its class refers to the name, as `super().on_receive` does.
+    It may if its class wraps that method, or looks up the name as `super().on_receive` does.
     """
-    subclasses = kind.__mro__[: kind.__mro__.index(base)]
-    return all(any(_refers_to(member, name) for member in vars(each).values()) for each in subclasses if name in vars(each))
+    for subclass in kind.__mro__[: kind.__mro__.index(base)]:
+        if not inspect.isfunction(vars(subclass).get(name)):  # no override, or an object whose code is unknown
+            continue
+        inherited = [getattr(getattr(parent, name, None), "__code__", None) for parent in subclass.__bases__]
+        if not any(code in inherited or _looks_up(code, name) for code in _code_of(vars(subclass).values())):
+            return False
+    return True
 
 
-def _refers_to(code: object, name: str) -> bool:
-    if inspect.isfunction(code):
-        return _refers_to(code.__code__, name) or _refers_to(getattr(code, "__wrapped__", None), name)
-    return isinstance(code, CodeType) and (name in code.co_names or any(_refers_to(inner, name) for inner in code.co_consts))
+def _code_of(members: Iterable[object]) -> Iterator[CodeType]:
+    """Yield the code of functions, and of those that they wrap or define."""
+    pending = list(members)
+    visited: set[object] = set()
+    while pending:
+        member = pending.pop()
+        if isinstance(member, CodeType):
+            yield member
+            pending.extend(member.co_consts)
+        elif inspect.isfunction(member) and member not in visited:
+            visited.add(member)
+            pending += [member.__code__, getattr(member, "__wrapped__", None)]
+            for cell in member.__closure__ or ():  # not every decorator uses `functools.wraps`
+                with contextlib.suppress(ValueError):  # the variable has no value yet
+                    pending.append(cell.cell_contents)
+
+
+def _looks_up(code: CodeType, name: str) -> bool:
+    """Return whether code reads this attribute of anything but `self`."""
+    if name not in code.co_names:
+        return False
+    steps = pairwise(dis.get_instructions(code))
+    return any(step.argval == name and (step.opname == "LOAD_SUPER_ATTR" or owner.argval != "self") for owner, step in steps)
 
 
 def needs_no_arguments(method: object) -> bool:

@@ -12,12 +12,13 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Never, Self, 
 
 import attrs
 import pykka
+from pykka.messages import _ActorStop
 
 import coterie
 from coterie.actors.config import Config
 from coterie.actors.errors import CoterieError, DeadlineExceeded, InvalidRequest, describe
 from coterie.actors.messages import Publish, PublishMany, RegisterHandler, Request, Subscribe
-from coterie.actors.runtime import LightFuture, Ref, forks, green
+from coterie.actors.runtime import LightFuture, Ref, forks, green, run_in_thread
 from coterie.actors.runtime.futures import refused
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.link import Link, R
@@ -140,10 +141,35 @@ class ClusterSupervisor(pykka.ThreadingActor):
 
     def _stop(self) -> None:
         try:
-            self.actor_ref._end_functions()
+            self.__end_functions()
             super()._stop()
         finally:
             self.actor_ref._close()
+
+    def __end_functions(self) -> None:
+        """Wait for the current records, and answer the actors that handle them."""
+        ref = self.actor_ref
+        ended = None
+        if ref.functions.has_actors:
+            with contextlib.suppress(RuntimeError):  # no thread can start in an exit handler
+                ended = run_in_thread("end-functions", ref._end_functions)
+        if ended is None:
+            ref._end_functions()
+            return
+        inbox: Any = self.actor_inbox
+        ended.on_done(lambda: inbox.put(None))
+        unhandled = []
+        while (envelope := inbox.get()) is not None:
+            if envelope.reply_to is None or isinstance(envelope.message, _ActorStop):
+                unhandled.append(envelope)
+                continue
+            try:
+                envelope.reply_to.set(self._handle_receive(envelope.message))
+            except BaseException:  # noqa: BLE001 - the caller gets it
+                envelope.reply_to.set_exception()
+        for envelope in unhandled:  # pykka answers a second stop at the end
+            inbox.put(envelope)
+        ended.get()
 
     def _handle_failure(
         self, exception_type: type[BaseException] | None, exception_value: BaseException | None, traceback: TracebackType | None
@@ -194,7 +220,7 @@ class SupervisorRef(pykka.ActorRef[S]):
             return super().ask(message, block=block, timeout=timeout)
         try:
             if not _names_plain_actor(message):
-                return self.link.ask(self._encoded(message), block=block, timeout=timeout)
+                return self.link.ask(self._prepare(message), block=block, timeout=timeout)
         except InvalidRequest as error:
             if block:
                 raise
@@ -223,7 +249,7 @@ class SupervisorRef(pykka.ActorRef[S]):
             answer.on_done(lambda: self._log_failure(message, answer.error))
         else:
             try:
-                self.link.tell(self._encoded(message))
+                self.link.tell(self._prepare(message))
             except InvalidRequest as error:
                 self._log_failure(message, error)
 
@@ -269,13 +295,16 @@ class SupervisorRef(pykka.ActorRef[S]):
         forks.notice()
         return self._forks != forks.count
 
-    def _encoded(self, message: Any) -> Any:
-        """Return a request whose records are bytes. Raises InvalidRequest."""
+    def _prepare(self, message: Any) -> Any:
+        """Return a request in the form that the link takes. Raises InvalidRequest."""
         if message.__class__ is Publish:
             data = to_bytes(message.data, message.topic, self.functions)
             return Publish(message.topic, data, message.acks, message.message_id, message.headers, message.timeout)
         if message.__class__ is PublishMany:
             return attrs.evolve(message, data=all_to_bytes(message.data, message.topic, self.functions))
+        if isinstance(message, RegisterHandler) and isinstance(ref := _without_proxy(message.ref), Ref):
+            self.functions.displace_actor(message.name or getattr(ref.actor, "handler_name", None))
+            return attrs.evolve(message, ref=ref)
         return message
 
     def _register(self, message: RegisterHandler) -> LightFuture[bool]:
@@ -326,4 +355,9 @@ def _names_plain_actor(message: object) -> bool:
     """Return whether a message registers an actor that gets records as messages."""
     if not isinstance(message, RegisterHandler):
         return False
-    return message.type is not None or (isinstance(message.ref, pykka.ActorRef | pykka.ActorProxy) and not isinstance(message.ref, Ref))
+    ref = _without_proxy(message.ref)
+    return message.type is not None or (isinstance(ref, pykka.ActorRef) and not isinstance(ref, Ref))
+
+
+def _without_proxy(given: object) -> object:
+    return given.actor_ref if isinstance(given, pykka.ActorProxy) else given

@@ -363,3 +363,55 @@ def test_local_cluster_refuses_an_actor_whose_records_it_cannot_report(start, ki
     ref = start(kind)
     with pytest.raises(InvalidRequest, match=reason):
         LocalCluster(2, handler=lambda: ref)
+
+
+def test_an_override_need_not_return_the_answer_of_super(node, start):
+    class Silent(Orders):
+        def on_receive(self, message):
+            super().on_receive(message)
+
+    ref = start(Silent)
+    assert_gets_a_record(node, ref, "silent")
+    node.publish("silent", b"2")
+    assert ref.proxy().records.get().get(timeout=WAIT) == b"2"
+
+
+def test_a_decorator_without_wraps_still_surrounds_the_records(node, start):
+    lock = threading.Lock()
+
+    def locked(method):
+        def call(*args):
+            with lock:
+                return method(*args)
+
+        return call
+
+    class Checking(Orders):
+        def handle_sync(self, topic, data):
+            self.records.put(data if lock.locked() else b"without the lock")
+
+    class Decorated(Checking):
+        @locked
+        def on_receive(self, message):
+            return super().on_receive(message)
+
+    class Assigned(Checking):
+        on_receive = locked(Checking.on_receive)
+
+    for kind in (Decorated, Assigned):
+        assert_gets_a_record(node, start(kind), kind.__name__)
+
+
+def test_a_handler_that_calls_its_own_on_receive_sees_only_its_messages(node, start):
+    seen = []
+
+    class Collecting(Orders):
+        def on_receive(self, message):
+            seen.append(message)
+
+        def handle_sync(self, topic, data):
+            self.on_receive(data)
+            super().handle_sync(topic, data)
+
+    assert_gets_a_record(node, start(Collecting), "collecting")
+    assert seen == [b"1"]

@@ -276,3 +276,55 @@ def test_another_node_continues_after_a_stop_without_a_repeat(stop: str) -> None
         second.stop()
         client.stop()
     assert seen == orders
+
+
+@pytest.mark.parametrize("stops", [False, True])
+def test_a_replacement_continues_after_the_current_record(node: SupervisorRef, config: Config, stops: bool) -> None:
+    class Retiring(Billing):
+        def on_receive(self, message: Any) -> None:
+            if message == Order(2):
+                node.ask(self.successor)
+            super().on_receive(message)
+
+    for each in ("process",) if config.is_client else ("process", "node"):
+        before, after, topic = list[Any](), list[Any](), f"replaced.{each}.{stops}"
+        first = Retiring.start(before, last=2 if stops else 0)
+        first.proxy().successor = RegisterHandler(Billing.start(after), topic, each, topics=topic, type=dict)
+        node.ask(RegisterHandler(first, topic, each, topics=topic, type=Order))
+        node.ask(PublishMany(topic, [Order(1), Order(2), Order(3)]))
+        eventually(lambda before=before: Order(2) in before)
+        node.ask(Publish(topic, Order(4)))
+        eventually(lambda after=after: {"number": 4} in after)
+        assert (before, after) == ([Order(1), Order(2)], [{"number": 3}, {"number": 4}])
+
+
+def test_an_actor_and_the_proxy_of_a_handler_replace_each_other(node: SupervisorRef) -> None:
+    seen = list[Any]()
+
+    class Raw(HandlerActor):
+        def handle_sync(self, topic: str, data: bytes) -> None:
+            seen.append(topic)
+
+    actor, handler = Billing.start(seen), Raw.start()
+    for count, ref in enumerate((actor, handler.proxy(), actor), 1):
+        node.ask(RegisterHandler(ref, "mixed", "process", topics="mixed"))
+        node.ask(Publish("mixed", count, acks="all"))
+        eventually(lambda count=count: len(seen) >= count)
+    handler.stop()
+    assert seen == [b"1", "mixed", b"3"]
+
+
+def test_a_stopping_supervisor_answers_the_actor_that_it_waits_for(config: Config) -> None:
+    answers = queue.Queue[Any]()
+    ref = Watched.start(config, queue.Queue())
+    parent = ref.proxy()
+
+    class Asking(Billing):
+        def on_receive(self, message: Any) -> None:
+            answers.put(ref.stop(block=False))
+            answers.put(parent.run(lambda: 42))
+            parent.run(int).get()
+
+    ref.ask(RegisterHandler(Asking.start([]), topics="asking", each="cluster"))
+    ref.tell(Publish("asking", 1))
+    assert [answers.get(timeout=TIMEOUT).get(timeout=TIMEOUT) for _ in range(2)] == [True, 42]

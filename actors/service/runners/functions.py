@@ -133,8 +133,15 @@ class Functions:
             if self._config is None and self._ref is None:  # no cluster object calls `begin`
                 self._attach("", ref)
             before, replaced = self._actors.get(name, (None, None))
-            if before is not None and replaced is not None and not before.actor.is_alive():
-                finish_records([replaced], HANDLER_PATIENCE)  # otherwise the new actor would repeat the last batch
+            if before is not None and replaced is not None:
+                if before.hand_over(replaced, function):
+                    self._actors[name] = function, replaced
+                    done = LightFuture[bool]()
+                    done.set(True)
+                    return done
+                # A running actor keeps its records if the node may refuse the new one, as a client does with `each="node"`.
+                if not before.actor.is_alive() or before.each == function.each == "node":
+                    finish_records([replaced], HANDLER_PATIENCE)  # otherwise the new actor would repeat the last batch
             if function.each == "cluster":
                 self._locks_of(ref).open()  # first, so that `stop_all` ends the lock only after the current batch
                 handler = self._turns[name] = ActorTurnHandler.start(function, ref, self._locks_of(ref))
@@ -153,6 +160,7 @@ class Functions:
                 if before is not None and replaced is not None:
                     self._actors[name] = before, replaced
                 raise
+            function.registered = True
             if replaced is not None:
                 replaced.stop(block=False)
             if function.each == "cluster":
@@ -160,6 +168,17 @@ class Functions:
             return True
 
         return run_in_thread("register", finish)
+
+    def displace_actor(self, name: object) -> None:
+        """Note that a `HandlerActor` takes this name, which an actor may have had."""
+        for function, _ in tuple(self._actors.values()):
+            if function.handler_name == name:
+                function.registered = False
+
+    @property
+    def has_actors(self) -> bool:
+        """Whether `add_actor` has registered an actor with the current node."""
+        return bool(self._actors)
 
     def add_topic(self, function: TopicFunction) -> None:
         forks.notice()

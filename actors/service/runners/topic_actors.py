@@ -6,12 +6,14 @@ The function's handler stops with the actor. The node then keeps the records, as
 from __future__ import annotations
 
 import inspect
+import threading
+from collections.abc import Callable
 from typing import Any, Final, get_origin
 
 import pykka
 
 from coterie.actors.errors import InvalidRequest
-from coterie.actors.handler import Delivered, HandlerActor, ObjectHandler
+from coterie.actors.handler import Delivered, HandlerActor, ObjectHandler, Record
 from coterie.actors.messages import DeadLetter, RegisterHandler
 from coterie.actors.runtime import Ref, forks
 from coterie.actors.service.runners.definitions.signatures import name_of
@@ -31,6 +33,9 @@ class ActorFunction(TopicFunction):
 
     def __init__(self, message: RegisterHandler, loop: EventLoop) -> None:
         self.actor = _running_actor(message.ref)
+        self.registered = False  # whether the node delivers the records of this name to our handler
+        self._replaced = False  # whether our handler serves another actor now
+        self._replacing = threading.Lock()  # the handler either stops with the actor, or passes to the next
         cls = self.actor.actor_class
         name, each, start_at, topics = message.name, message.each, message.start_at, message.topics
         if isinstance(self.actor, Ref) and isinstance(handler := self.actor.actor, HandlerActor):
@@ -40,7 +45,7 @@ class ActorFunction(TopicFunction):
             topics = topics or handler.handler_topics
         if not isinstance(topics, str) or not topics:
             raise InvalidRequest(
-                f"topics={topics!r:.80}: {self} is no HandlerActor, so give it a topic or a pattern, as in topics='orders.*'"
+                f"topics={topics!r:.80}: {self} is no HandlerActor, so it needs topics, as in RegisterHandler(ref, topics='orders.*')"
             )
         if not isinstance(name, str | None):
             raise InvalidRequest(f"name={name!r:.80}: use a string")
@@ -79,13 +84,37 @@ class ActorFunction(TopicFunction):
             else:
                 return
 
+    def hand_over(self, handler: Ref[Any], successor: ActorFunction) -> bool:
+        """Give the running handler to another actor. Returns False if that needs its own.
+
+        A second handler would overlap with the current batch, and with `each="process"` it would skip the backlog.
+        """
+        same_records = (self.each, self.handler_topics) == (successor.each, successor.handler_topics)
+        replays = successor.each == "process" and successor.start_at == "oldest"
+        running = handler.actor
+        if replays or not same_records or not isinstance(running, ActorHandler):  # with `each="cluster"`, the lock keeps the order
+            return False
+        with self._replacing:
+            if not (self.registered and self.actor.is_alive() and handler.is_alive()):
+                return False
+            running.function = successor
+            self._replaced = successor.registered = True
+        successor.tie(handler)
+        return True
+
+    def is_replaced(self) -> bool:
+        """Return whether `hand_over` has succeeded. Final once the actor has stopped."""
+        with self._replacing:
+            return self._replaced
+
     def tie(self, handler: Ref[Any]) -> None:
         """Stop the handler when the actor stops, even if no record arrives."""
 
         def watch() -> None:
-            while handler.is_alive() and not self.actor.actor_stopped.wait(CHECK_PAUSE):
+            while handler.is_alive() and not self.is_replaced() and not self.actor.actor_stopped.wait(CHECK_PAUSE):
                 pass
-            handler.stop(block=False)
+            if not self.is_replaced():
+                handler.stop(block=False)
 
         forks.own_thread("topic-actor", watch).start()
 
@@ -103,6 +132,26 @@ class _KeepsRecords(HandlerActor):
 
 class ActorHandler(_KeepsRecords, ObjectHandler):
     """The handler of an actor with `each="node"` or "process"."""
+
+    def __init__(self, function: ActorFunction) -> None:
+        super().__init__(function)
+        del self.handle_sync, self.handle_dead_letter  # these are bound to the first function
+        self.function = function
+
+    def handle_sync(self, topic: str, data: bytes, record: Record) -> None:  # type: ignore[override]
+        self._call(ActorFunction.handle_sync, topic, data, record)
+
+    def handle_dead_letter(self, letter: DeadLetter, record: Record) -> None:  # type: ignore[override]
+        self._call(ActorFunction.handle_dead_letter, letter, record)
+
+    def _call(self, method: Callable[..., None], *args: object) -> None:
+        function = self.function
+        try:
+            method(function, *args)
+        except _ActorStopped:
+            if not function.is_replaced():
+                raise
+            self._call(method, *args)
 
 
 class ActorTurnHandler(_KeepsRecords, TurnHandler):
