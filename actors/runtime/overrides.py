@@ -45,8 +45,9 @@ def _looks_up(code: CodeType, name: str) -> bool:
     """Return whether code reads this attribute of anything but `self`."""
     if name not in code.co_names:
         return False
+    own = ("self", *code.co_varnames[: min(code.co_argcount, 1)])
     steps = pairwise(dis.get_instructions(code))
-    return any(step.argval == name and (step.opname == "LOAD_SUPER_ATTR" or owner.argval != "self") for owner, step in steps)
+    return any(step.argval == name and (step.opname == "LOAD_SUPER_ATTR" or owner.argval not in own) for owner, step in steps)
 
 
 def needs_no_arguments(method: object) -> bool:
