@@ -41,7 +41,7 @@ class Commit:
         self._chunks, self._changes = core.state.begin_commit()
 
     def write(self, buffer: ReplicationBuffer, writer: Ref[KeepState]) -> Storage | None:
-        """Store it, and wait. Returns its storage, or None if the buffer has a newer state.
+        """Store it, and wait. Returns its storage, or None if a newer state is stored.
 
         Raises:
             DiskFull, Overloaded, StorageError: Nothing was stored.

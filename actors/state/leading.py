@@ -104,7 +104,7 @@ class Leading:
         self.wake_at = min(self.wake_at, self._keys.wake_at, self._keys.record_at, stored_at, self._stored.record_at)
 
     def _expire_stored(self, timers: StoreTimers, now: float) -> float:
-        """Remove expired entries and closed groups, in steps. Returns when to check again."""
+        """Remove some expired entries and closed groups. Returns when to check again."""
         if self._expiring is None or self._expiring.done:
             keys = timers.due(now)
             if not keys and not self._state.stores.parts.closed:

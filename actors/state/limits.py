@@ -1,4 +1,4 @@
-"""The limits of the shared state. All nodes must use the same, so a command sets them."""
+"""The limits of the shared state. A command sets them, so all nodes agree."""
 
 from __future__ import annotations
 

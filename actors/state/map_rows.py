@@ -1,4 +1,4 @@
-"""Keeps a copy of the maps in the storage, so that a commit writes only changed keys.
+"""Copies the maps into the storage, so that a commit writes only changed keys.
 
 The maps themselves stay in memory. A node reads these rows only when it loads its state.
 """

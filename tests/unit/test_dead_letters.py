@@ -309,7 +309,7 @@ def test_removing_a_failing_handler_does_not_block_the_next_one():
 def test_actor_without_the_handler_protocol_writes_no_letters():
     with cluster("n1", retry=0.001, attempts=2) as (n1, _):
         other = HandlerActor.start()
-        actor_of(other).on_receive = lambda message: 7
+        actor_of(other)._actor_receiver = lambda: lambda message: 7  # records arrive whatever its `on_receive` does
         n1.replication.set_handler(other)
         publish(n1, "t", b"1")
         eventually(lambda: n1.view().counters["delivery_errors"] > 10)

@@ -1,4 +1,4 @@
-"""Decides on the leader when the entries of stores expire, as `expiry` does for maps.
+"""Decides on the leader when the entries of stores expire.
 
 It keeps no timer for each entry. Within a `ttl_class`, only the oldest entry can be next.
 """

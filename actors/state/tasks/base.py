@@ -1,4 +1,4 @@
-"""The part of the tasks that is in memory in every format: workers, and what runs.
+"""Keeps workers and running tasks, which are in memory in every format.
 
 It decides nothing. A state from a snapshot must continue like the original, so no decision may depend on the order of an index here.
 """
