@@ -107,7 +107,11 @@ class Queue:
 
     def length(self, *states: Literal["delayed", "waiting", "running", "failed"]) -> int:
         """Return how many messages wait for a consumer, or have one of these states."""
-        counts: dict[str, int] = msgpack.unpackb(self._node().ask(StateRead("task_counts", pack(())))).get(self.name, {})
+        try:
+            answer = self._node().ask(StateRead("task_counts", pack((self.name,))))
+        except InvalidRequest:  # a node before 0.5.0 counts only all names at once
+            answer = self._node().ask(StateRead("task_counts", pack(())))
+        counts: dict[str, int] = msgpack.unpackb(answer).get(self.name, {})
         return sum(counts.get(state, 0) for state in states or ("waiting",))
 
     def _offered(self) -> tuple[bool, set[tuple[str, int]]]:

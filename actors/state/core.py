@@ -399,6 +399,8 @@ class StateCore:
             self._await_task(message.data, reply)
         elif message.op == "tasks":
             self._tasks.list_tasks(message.data, reply)
+        elif message.op == "task_counts" and message.data != task_reports.ALL_NAMES:
+            reply.settle(lambda: task_reports.counts_of_name(self.state.tasks, message.data))
         elif message.op in store_node.QUERIES:
             self._stores.read(message.op, message.data, reply)
         elif not queries.is_bulk(self.state, message.op, message.data):

@@ -117,4 +117,5 @@ def test_a_thousand_queues_can_have_a_worker():
             consumer.add(f"celery:user{number}", failures=True)
         node.queue("celery:user999").put(b"last")
         assert consumer.get(TIMEOUT).data == b"last"
+        assert [node.queue(f"celery:user{number}").length("running") for number in (998, 999, 1000)] == [0, 1, 0]
         eventually(lambda: sum(queue.workers for queue in node.status().tasks) == 1000)

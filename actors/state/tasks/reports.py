@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from coterie.actors.errors import InvalidRequest
 from coterie.actors.messages import StoreStatus, TaskQueueStatus
 from coterie.actors.state import positions
 from coterie.actors.state.limits import BEFORE_FORMAT_8
@@ -21,6 +22,7 @@ from coterie.actors.state.tasks.commands import CELERY, CHILDREN, HOOK_PREFIX, T
 from coterie.actors.state.tasks.queue import Worker
 from coterie.actors.state.tasks.warnings import DEFAULT_QUEUE, DJANGO, UNNAMED, AnyQueue, AnyTasks, Finding, Overdue, label_of, options_of
 
+ALL_NAMES: Final = msgspec.msgpack.encode(())  # as the data of the read `task_counts`
 MAX_PAGE: Final = 1000  # tasks in one list
 STEP_BYTES: Final = 2 << 20  # of tasks that a list examines before the state actor does other work
 
@@ -134,6 +136,15 @@ def queue_of(table: AnyTasks, queue: AnyQueue) -> str:
     others = (task for state in ("waiting", "failed", "succeeded", "cancelled") for task in table.in_order([queue], state, reverse=True))
     task = table.next_ready(queue) or table.next_delayed(queue) or next(others, None)
     return (task.queue if task is not None else "") or DEFAULT_QUEUE
+
+
+def counts_of_name(table: AnyTasks, data: bytes) -> bytes:
+    """Answer the read `task_counts` with the data [name]. Raises InvalidRequest."""
+    try:
+        (name,) = msgspec.msgpack.decode(data, type=tuple[str])
+    except (msgspec.DecodeError, ValueError) as error:
+        raise InvalidRequest(f"task_counts: the data is not valid: {error}") from None
+    return msgspec.msgpack.encode({name: dict(+table.queues[name].counts)} if name in table.queues else {})
 
 
 # -- lists ------------------------------------------------------------------------------------------------------------------------
