@@ -230,6 +230,7 @@ def full() -> Metrics:
 # metrics without a series in a healthy cluster
 RARE = {
     *(name for name, (_, labels) in OURS.items() if {"task", "job_name", "queue"} & set(labels)),
+    *(name for name in OURS if name.startswith("coterie_store_")),  # test_stores.py checks their values
     "coterie_actor_restarts_total",
     "coterie_clock_offset_seconds",  # only on a leader, after its first comparison; test_warnings.py checks its value
     "coterie_dead_letters_total",

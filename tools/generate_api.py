@@ -41,7 +41,9 @@ SECTIONS = (
     Section("The node", "Cluster AsyncCluster ClusterSupervisor SupervisorRef Config"),
     Section("Tasks and jobs", "Task TaskResult Run current_run"),
     Section("Maps", "maps.Map maps.View maps.Watch maps.Snapshot maps.Put maps.Deleted maps.Expired maps.Entry maps.AsyncMap"),
-    Section("Stores", "stores.Store stores.StoreWatch stores.Group stores.OpenGroup stores.AsyncStore stores.AsyncStoreWatch stores.AsyncGroup"),
+    Section(
+        "Stores", "stores.Store stores.StoreWatch stores.Group stores.OpenGroup stores.AsyncStore stores.AsyncStoreWatch stores.AsyncGroup"
+    ),
     Section("Caches", "caches.Cache caches.AsyncCache"),
     Section("Broadcasts", "broadcasts.Listener broadcasts.AsyncListener"),
     Section("Queues", "queues.Queue queues.Consumer queues.Message"),
