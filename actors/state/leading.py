@@ -26,6 +26,7 @@ from coterie.actors.state.tasks.times import SKEW
 from coterie.proto.record_batch import BULK
 
 DELAY: Final = 0.02  # seconds from a change of the state to the next check, so that one check serves many commands
+DELAY_PER_NAME: Final = 0.00005  # a check looks at each name of tasks, so with very many it is rarer
 CLOCK_CHECK: Final = 10.0  # seconds between checks of the wall clock, which may jump, while tasks wait for their time
 
 
@@ -80,7 +81,7 @@ class Leading:
                 elif change.__class__ is StoreChanged:
                     self._stored.changed(change.entry, now)
         if self._topology.leads and (state.expiring or state.ownership.nodes or state.tasks.records):
-            self.wake_at = min(self.wake_at, now + DELAY)
+            self.wake_at = min(self.wake_at, now + max(DELAY, DELAY_PER_NAME * len(state.tasks.queues)))
 
     def check(self, now: float) -> None:
         """Propose the ends that are due."""
