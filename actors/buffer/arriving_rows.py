@@ -12,14 +12,16 @@ class ArrivingRows:
 
     Args:
         after: Rows are only stored if their state is as of a later command.
+        yields: See `new_storage`. A new server may be fetching the state when the leader's snapshot arrives, which it needs anyway.
 
     Attributes:
         storage: None unless such a state has begun to arrive.
     """
 
-    def __init__(self, buffer: ReplicationBuffer, after: int = 0) -> None:
+    def __init__(self, buffer: ReplicationBuffer, after: int = 0, yields: bool = False) -> None:
         self._buffer = buffer
         self._after = after
+        self._yields = yields
         self.decoder = RowsDecoder()
         self.storage: Storage | None = None
 
@@ -30,7 +32,7 @@ class ArrivingRows:
         if self.storage is not None:
             self.storage.fill(rows)
         elif head is not None and head.command > self._after:
-            self.storage = self._buffer.new_storage()  # first, since it frees the pages of an earlier copy
+            self.storage = self._buffer.new_storage(self._yields)  # first, since it frees the pages of an earlier copy
             self._buffer.require_room(head.size)
 
     def close(self) -> None:

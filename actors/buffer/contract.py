@@ -320,8 +320,13 @@ class ReplicationBuffer(Protocol):
         """
         ...
 
-    def new_storage(self) -> Storage:
+    def new_storage(self, yields: bool = False) -> Storage:
         """Open an empty storage, which any thread may fill. A crash discards it.
+
+        This waits until the rows of an earlier one are deleted.
+
+        Args:
+            yields: A later call without this may close the storage, unless it has become current.
 
         Raises:
             Overloaded: Another storage that is not current is still open.

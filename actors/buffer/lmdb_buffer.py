@@ -191,7 +191,7 @@ class LmdbBuffer(LmdbStore):
         shared = change.states.get(STATE_TOPIC)
         with self._rows.committing(shared) if shared is not None else nullcontext():
             more = self._write(change)
-        self._rows.sweep()
+        self._rows.sweep_soon()
         return more
 
     def _write(self, change: BufferWrite) -> bool:
@@ -330,14 +330,14 @@ class LmdbBuffer(LmdbStore):
     def open_storage(self, index: int) -> Storage | None:
         return self._rows.open(index)
 
-    def new_storage(self) -> Storage:
-        return self._rows.new()
+    def new_storage(self, yields: bool = False) -> Storage:
+        return self._rows.new(yields)
 
     def require_room(self, size: int) -> None:
         self._environment.require_room(size)
 
     def delete_unused_rows(self) -> None:
-        """Delete an unfinished or replaced copy of the rows. Each write does this too."""
+        """Delete an unfinished or replaced copy of the rows. A running node does this by itself."""
         self._rows.sweep()
 
     def results(self) -> list[tuple[int, bytes]]:

@@ -7,6 +7,7 @@ replaced rows that are still open. So a small transaction can replace any number
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
@@ -27,6 +28,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 FILL_BYTES: Final = 2 << 20  # of one transaction of `fill`
+SWEEP_ROWS: Final = 2048  # deleted in one transaction. Dropping a whole table reads it, which would stop all other writes
+SWEEP_PAUSE: Final = 0.001  # seconds between two of them, so that other writes get the lock
 ROW_OVERHEAD: Final = 100  # bytes that a row counts besides its key and value, for its Python objects
 
 
@@ -37,6 +40,8 @@ class RowTables:
         self._environment = environment
         self._lock = threading.RLock()  # held while a table changes its role, and during a commit
         self.current: str | None = None
+        self._sweeping = threading.Lock()  # held by the thread of `sweep_soon`
+        self._yielding: LmdbStorage | None = None
         self._index = 0  # the last command of the stored state
         self._open: set[LmdbStorage] = set()
         self._used: dict[str, LmdbStorage | None] = {}  # the tables that may have rows, each with the storage that opened it last
@@ -68,12 +73,18 @@ class RowTables:
         with self._lock:
             return self._opened(self.current) if self.current is not None and index == self._index else None
 
-    def new(self) -> LmdbStorage:
-        with self._lock:
-            if any(not storage.current for storage in self._open.copy()):
-                raise Overloaded("a second copy of the shared state is still in use; try again")
-            self._empty_unused()
-            return self._opened(next(table for table in ROW_TABLES if table != self.current))
+    def new(self, yields: bool) -> LmdbStorage:
+        while True:
+            with self._lock:
+                if not yields and self._yielding is not None and not self._yielding.current:
+                    self._yielding.close()
+                if any(not storage.current for storage in self._open.copy()):
+                    raise Overloaded("a second copy of the shared state is still in use; try again")
+                if not self._unused():
+                    storage = self._opened(next(table for table in ROW_TABLES if table != self.current))
+                    self._yielding = storage if yields else None
+                    return storage
+            self.sweep()
 
     def _opened(self, table: str) -> LmdbStorage:
         storage = LmdbStorage(self._environment, self, table)
@@ -83,8 +94,13 @@ class RowTables:
 
     def closed(self, storage: LmdbStorage) -> None:
         self._open.discard(storage)
-        if self._unused():
-            threading.Thread(target=self._sweep_quietly, name="delete replaced rows", daemon=True).start()
+        self.sweep_soon()
+
+    def sweep_soon(self) -> None:
+        """Let another thread delete the unused rows."""
+        if self._unused() and self._sweeping.acquire(blocking=False):
+            with suppress(RuntimeError):  # Python is exiting
+                threading.Thread(target=self._sweep_quietly, name="delete replaced rows", daemon=True).start()
 
     @contextmanager
     def committing(self, new: NewState) -> Iterator[None]:
@@ -115,22 +131,30 @@ class RowTables:
         self._environment.raise_format(transaction, TABLES)
 
     def sweep(self) -> None:
-        """Delete the rows that are neither current nor open, unless the disk is full."""
-        if self._unused():
-            with self._lock, suppress(DiskFull):
-                self._empty_unused()
+        """Delete the rows that are neither current nor open. Raises DiskFull."""
+        while self._unused():
+            with self._lock:
+                for table in self._unused():
+                    self._used[table] = None  # its last storage can't become current now
+                    if not self._environment.write(partial(self._delete_some, table)):
+                        del self._used[table]
+            time.sleep(SWEEP_PAUSE)
 
     def _sweep_quietly(self) -> None:
-        with suppress(StorageError):  # the buffer is closed, or its next write reports the failure
+        with suppress(DiskFull, StorageError):  # the buffer's next write tries again, or reports the failure
             self.sweep()
+        self._sweeping.release()
 
     def _unused(self) -> set[str]:
         return set(self._used) - {self.current, *(storage.table for storage in self._open.copy())}
 
-    def _empty_unused(self) -> None:
-        for table in self._unused():
-            self._environment.empty(table)
-            del self._used[table]
+    def _delete_some(self, table: str, transaction: Transaction) -> int:
+        """Delete the first rows of a table. Returns how many are left."""
+        cursor = transaction.cursor(self._environment.database(table))
+        cursor.first()
+        for _ in range(min(SWEEP_ROWS, self._count(transaction, table))):
+            cursor.delete()
+        return self._count(transaction, table)
 
     def _count(self, transaction: Transaction, table: str) -> int:
         return transaction.stat(self._environment.database(table))["entries"]

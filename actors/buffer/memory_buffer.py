@@ -150,7 +150,7 @@ class MemoryBuffer:
             head = self.state_head(STATE_TOPIC)
             return self._storage if head is not None and head.index == index else None
 
-    def new_storage(self) -> Storage:
+    def new_storage(self, yields: bool = False) -> Storage:
         return MemoryStorage()
 
     def require_room(self, size: int) -> None:

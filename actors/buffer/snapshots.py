@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import errno
 import io
+import os
 import tempfile
 import threading
 import time
@@ -46,6 +47,7 @@ from coterie.actors.disk.lmdb_env import DATA_FILE, Damaged
 from coterie.actors.disk.reserve import is_small, spare
 from coterie.actors.errors import CoterieError, Overloaded, StorageError
 from coterie.actors.raft.messages import RaftSnapshot
+from coterie.actors.raft.snapshot_transfer import SYNC_BYTES
 from coterie.actors.runtime import LightFuture
 from coterie.proto import snapshot
 from coterie.proto.command import CHANNELS, STATE_TOPIC
@@ -113,7 +115,8 @@ def dump(buffer: ReplicationBuffer, out: IO[bytes], room: int | None = None, ext
 def _dump_in_child(buffer: LmdbBuffer, out: IO[bytes], begun: Callable[[], object], arguments: list[Any]) -> None:
     with _view(buffer, Extent(arguments[0])) as frozen:
         begun()
-        out.writelines(_pieces(frozen))
+        # If the kernel wrote gigabytes of this file at once, the node's own syncs would wait behind them.
+        out.writelines(_checked(_pieces(frozen), partial(os.fsync, out.fileno()), SYNC_BYTES))
 
 
 def _size_within(frozen: Frozen, room: int | None) -> int:
@@ -710,13 +713,13 @@ class StateTransfer:
                 out.write(piece)
 
 
-def _checked(pieces: Iterable[bytes], check: Callable[[], object]) -> Iterator[bytes]:
-    """Yield the pieces, and call `check` after each `LOOK_BYTES`."""
+def _checked(pieces: Iterable[bytes], check: Callable[[], object], every: int = LOOK_BYTES) -> Iterator[bytes]:
+    """Yield the pieces, and call `check` after `every` bytes."""
     size = 0
     for piece in pieces:
         yield piece
         size += len(piece)
-        if size >= LOOK_BYTES:
+        if size >= every:
             size = 0
             check()
 

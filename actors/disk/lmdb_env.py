@@ -312,10 +312,6 @@ class LmdbEnvironment:
             self._failure = self.failure("writing failed", reason)
             raise self._failure from error
 
-    def empty(self, name: str) -> None:
-        """Delete all records of a database. Raises the same as `write`."""
-        self.write(lambda transaction: transaction.drop(self._databases[name], delete=False))
-
     def sync(self) -> None:
         """Make all commits durable. Only needed if the layout has no metasync."""
         try:

@@ -15,7 +15,7 @@ from coterie.actors.buffer.arriving_rows import ArrivingRows
 from coterie.actors.buffer.contract import ReplicationBuffer, StateHead, StoredBatch
 from coterie.actors.delivery.positions import KeptPositions, RemotePositions
 from coterie.actors.disk.data_dir import POSITIONS_FILE
-from coterie.actors.errors import CoterieError, DiskFull, InvalidRequest, NotLeader
+from coterie.actors.errors import CoterieError, InvalidRequest, NotLeader
 from coterie.actors.handler import StateFile
 from coterie.actors.management.client import AckStream, ForwardLink, NodeClient
 from coterie.actors.management.direct import DirectClient, DirectService, Questions
@@ -344,7 +344,7 @@ class StateFetch:
 
         Returns:
             A future with (StateHead, StateFile), or with None if no node has such a snapshot. For the shared state, a third value is
-                the filled `Storage` or None. The caller closes both. The future fails with DiskFull if the rows don't fit.
+                the filled `Storage` or None. The caller closes both. The future fails if this node can't store the rows.
         """
         topology = self._topology()
         names = sorted(topology.grpc_addr.keys() - {self._node}, key=lambda name: (name != topology.leader_id, name))
@@ -359,7 +359,7 @@ class StateFetch:
             return
         address, *rest = addresses
         try:
-            download = _Download(StateFile(self._directory), ArrivingRows(self._buffer) if channel == STATE_TOPIC else None)
+            download = _Download(StateFile(self._directory), ArrivingRows(self._buffer, yields=True) if channel == STATE_TOPIC else None)
         except OSError as error:
             self._log.error("could not create a file for a snapshot of the handler's state: %s", error)
             fetched.set(None)
@@ -374,7 +374,7 @@ class StateFetch:
             reason = download.error or error
             if reason is not None:
                 self._log.warning("got no snapshot of the handler's state from %s: %s", address, reason)
-            if isinstance(download.error, DiskFull):
+            if isinstance(download.error, CoterieError):  # the cause is on this node
                 fetched.fail(download.error)
             else:
                 self._ask(rest, at_least, channel, fetched)

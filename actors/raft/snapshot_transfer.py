@@ -7,6 +7,7 @@ the core has accepted the snapshot, so TCP makes the sender wait too. `Outgoing`
 from __future__ import annotations
 
 import contextlib
+import os
 import queue
 import shutil
 import socket
@@ -42,6 +43,7 @@ MOST_INCOMING: Final = 2  # snapshots at the same time; there is a limit because
 SILENCE: Final = 10.0  # seconds without data after which another snapshot may replace this one
 DECISION_PATIENCE: Final = 10.0  # seconds to wait for the actor's decision
 MOST_PIECES: Final = 16  # pieces that were received but not yet read, if a snapshot is installed while it arrives
+SYNC_BYTES: Final = 64 << 20  # a snapshot's file is synced in such steps, so that no sync of the log waits for all of it
 TAKE_PATIENCE: Final = 600.0  # seconds for the state machine to write a snapshot
 
 
@@ -129,6 +131,7 @@ class _Transfer:
     wanted: LightFuture
     file: IO[bytes] | SnapshotStream | None = None
     heard: float = 0.0
+    unsynced: int = 0  # bytes
     lock: threading.Lock = attrs.field(factory=threading.Lock)
 
 
@@ -215,6 +218,10 @@ class Incoming:
                     return  # this snapshot was dropped in favour of another one
                 transfer.heard = time.monotonic()
                 transfer.file.write(data.chunk)
+                transfer.unsynced += len(data.chunk)
+                if transfer.unsynced >= SYNC_BYTES:
+                    transfer.unsynced = 0
+                    os.fsync(transfer.file.fileno())
                 if data.last:
                     transfer.file.seek(0)
                     with self._lock:

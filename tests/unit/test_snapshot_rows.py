@@ -93,6 +93,17 @@ def test_a_follower_without_room_keeps_its_state_and_commands(disk, arriving, mo
     assert rows_of(disk, 6) == ROWS[:9]
 
 
+def test_a_snapshot_ends_a_fetch(disk):
+    fetched = disk.new_storage(yields=True)
+    fetched.fill(ROWS)
+    install(disk, holding(MemoryBuffer(), 5, OLD), False)
+    with pytest.raises(StorageError, match="closed"):
+        fetched.fill([(b"z", b"")])
+    with pytest.raises(ValueError, match="closed"):
+        disk.write(BufferWrite(states={STATE_TOPIC: NewState(StateHead(6, 6, 1, len(BLOCK)), [BLOCK], fetched)}))
+    assert rows_of(disk, 5) == OLD
+
+
 def test_only_a_small_state_file_may_use_the_reserve(tmp_path, monkeypatch):
     leave_only_the_reserve(monkeypatch, tmp_path)
     StateFile(tmp_path, blocks=[bytes(100_000)]).close()
