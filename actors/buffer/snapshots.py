@@ -550,7 +550,11 @@ def _last_write(
     """Return the transaction that replaces the buffer's `state` with `content`."""
     stored = state.states
     newer = {channel: head for channel, head in content.states.items() if channel not in stored or stored[channel].index < head.index}
+    # Streamed records may be so far ahead that the retained ones don't show where the snapshot has left their topic.
+    ends = {topic: next_seq for topic, (next_seq, _) in content.topics.items()}
+    is_ahead = any(position.next_seq > ends.get(topic, 1) for topic, position in state.topics.items())
     return BufferWrite(
+        reached=ends if is_ahead else None,
         batches=batches,
         restart=restart or {},
         applied=content.applied,

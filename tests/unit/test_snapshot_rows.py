@@ -104,6 +104,13 @@ def test_a_snapshot_ends_a_fetch(disk):
     assert rows_of(disk, 5) == OLD
 
 
+@pytest.mark.parametrize("arriving", [False, True])
+def test_a_stream_may_have_passed_the_snapshot_by_more_than_the_retention(disk, arriving):
+    disk.write(BufferWrite([batch("a", 100, 3, 50)]))
+    install(disk, full(MemoryBuffer()), arriving)
+    assert state_of(disk) == state_of(full(MemoryBuffer()))
+
+
 def test_only_a_small_state_file_may_use_the_reserve(tmp_path, monkeypatch):
     leave_only_the_reserve(monkeypatch, tmp_path)
     StateFile(tmp_path, blocks=[bytes(100_000)]).close()
