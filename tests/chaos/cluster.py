@@ -27,7 +27,6 @@ from tests.waiting import eventually
 
 PROGRESS: Final = 10.0  # seconds after the repair until every node must accept writes
 STARTING: Final = 60.0  # seconds for the start of a process on a busy machine
-CREATING: Final = 60.0  # seconds for a leader under full load to create a snapshot, which grows with each round
 
 
 class ChaosCluster(ProcessCluster):
@@ -60,7 +59,7 @@ class ChaosCluster(ProcessCluster):
             node.config["seeds_csv"] = seed if count == 1 else ",".join(str(n.config["mem_bind"]) for n in self.nodes if n is not node)
         self.paused: set[Host] = set()  # hosts with a paused process
         self.down: set[Host] = set()  # hosts with a worker that has ended
-        self.replaced: dict[Host, tuple[int, int]] = {}  # nodes with another disk since the last repair, and `_snapshots_for` before
+        self.replaced: set[Host] = set()  # nodes whose disk was replaced since the last repair
 
     def workers(self, hosts: list[Host] | None = None) -> list[Worker]:
         return [worker for host in (self.nodes if hosts is None else hosts) for worker in host.workers]
@@ -216,7 +215,7 @@ class ChaosCluster(ProcessCluster):
 
     def _replace_disk(self, node: Host, by_copy: bool) -> None:
         assert not node.running
-        self.replaced[node] = self._snapshots_for(node)
+        self.replaced.add(node)
         shutil.rmtree(node.config["data_dir"])
         if by_copy:
             shutil.copytree(self._copy_path(node), node.config["data_dir"])
@@ -245,20 +244,9 @@ class ChaosCluster(ProcessCluster):
             assert node.running, f"a worker of {node.name} has ended by itself"
         took = max(self.each(lambda worker: first_write(worker, PROGRESS), self.workers()))
         while self.replaced:
-            self._wait_until_it_votes(*self.replaced.popitem())
+            node = self.replaced.pop()
+            eventually(partial(node.ask, "votes"), f"{node.name} votes again", within=PROGRESS)
         return took
-
-    def _snapshots_for(self, node: Host) -> tuple[int, int]:
-        """Return how many snapshots the others have begun to create for a node, and how many they have finished."""
-        logs = "".join(other.logs() for other in self.nodes if other is not node)
-        return logs.count(f"creating a snapshot for {node.name}"), logs.count(f"sending {node.name} a snapshot")
-
-    def _wait_until_it_votes(self, node: Host, before: tuple[int, int]) -> None:
-        """Allow `PROGRESS` for the leader's decision, and again for the rest. Only creating a snapshot may take longer."""
-        votes = partial(node.ask, "votes")
-        eventually(lambda: votes() or self._snapshots_for(node)[0] > before[0], f"{node.name} votes or needs a snapshot", within=PROGRESS)
-        eventually(lambda: votes() or self._snapshots_for(node)[1] > before[1], f"the snapshot for {node.name} is ready", within=CREATING)
-        eventually(votes, f"{node.name} votes again", within=PROGRESS)
 
     def wait_same_registers(self, deadline: float) -> int:
         """Wait until all nodes have equal registers; return the number of commands."""
