@@ -15,7 +15,7 @@ from coterie.actors.buffer.arriving_rows import ArrivingRows
 from coterie.actors.buffer.contract import ReplicationBuffer, StateHead, StoredBatch
 from coterie.actors.delivery.positions import KeptPositions, RemotePositions
 from coterie.actors.disk.data_dir import POSITIONS_FILE
-from coterie.actors.errors import CoterieError, InvalidRequest, NotLeader
+from coterie.actors.errors import CoterieError, InvalidRequest, NotLeader, Overloaded
 from coterie.actors.handler import StateFile
 from coterie.actors.management.client import AckStream, ForwardLink, NodeClient
 from coterie.actors.management.direct import DirectClient, DirectService, Questions
@@ -356,6 +356,9 @@ class StateFetch:
         """Ask the nodes one after the other, until one has sent a snapshot."""
         if not addresses:
             fetched.set(None)
+            return
+        if channel == STATE_TOPIC and self._topology().joining:  # another node would copy gigabytes in vain
+            fetched.fail(Overloaded("this node waits for the leader's snapshot"))
             return
         address, *rest = addresses
         try:

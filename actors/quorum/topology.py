@@ -80,6 +80,7 @@ def topology(
         leader_id=leader,
         leads=raft.role == "leader" and raft.ready,
         in_quorum=me in servers,
+        joining=bool(raft.leader_id) and not raft.servers,
         grpc_addr={name: NodeAddress(meta[META_GRPC], name) for name, meta in reachable.items() if META_GRPC in meta},
         mgmt_addr={
             m.id: NodeAddress(_dialable(m.meta[META_MGMT], m.addr), m.id)

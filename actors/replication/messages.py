@@ -243,6 +243,7 @@ class Topology:
         older: Live members that run version 0.1.0 or earlier, according to gossip.
         behind: Live members, and servers of the quorum, that run version 0.2.0 or earlier, according to gossip.
         outdated: The same for version 0.3.0 or earlier. It includes `behind`.
+        joining: A leader has added this node to its quorum, and its log or its snapshot has not arrived yet.
         without_tables: The same for version 0.4.0 or earlier.
         without_cache: Those of the same members whose version has neither the cache nor broadcasts. It includes `behind`.
         voters: The rows of the quorum's servers in the roster. If gossip does not know a server, its `meta` is None and its `addr` is the
@@ -269,6 +270,7 @@ class Topology:
     without_cache: frozenset[str] = frozenset()
     outdated: frozenset[str] = frozenset()
     without_tables: frozenset[str] = frozenset()
+    joining: bool = False
 
     @property
     def foreign_leader(self) -> str:

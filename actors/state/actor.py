@@ -165,6 +165,8 @@ class StateActor(Actor[StateMessage]):
             self._unstored = False
             self._snapshots.refresh()
             self._use_snapshot()
+            if self._fetch_at < math.inf:  # the snapshot may have come without a state that is new enough
+                self._fetch_at = clock.now()
         elif isinstance(message, AwaitCommands):
             self._awaited.append((message.commands, self.reply_to or LightFuture()))
             return LATER
@@ -412,6 +414,7 @@ class StateActor(Actor[StateMessage]):
         self._report_soon()
         if loaded.error is None:
             self._missing, self._fetch_at, self._unstored = 0, math.inf, False
+            self._snapshots.error = ""
             replaced = self.core.state
             self.core.restore(*loaded.get())
             replaced.tables.close()
@@ -432,16 +435,19 @@ class StateActor(Actor[StateMessage]):
         self._use_snapshot()
         if not self._busy and self._snapshots.index < last:
             fetch = self._others.fetch_state
-            self.when_done(fetch(last) if fetch is not None else succeeded(), self._fetched)
+            self.when_done(fetch(last) if fetch is not None else succeeded(), partial(self._fetched, clock.now()))
 
-    def _fetched(self, fetched: LightFuture) -> None:
+    def _fetched(self, began: float, fetched: LightFuture) -> None:
         found: tuple[StateHead, StateFile, Storage | None] | None = fetched.get() if fetched.error is None else None
         if found is not None:
             self._store(*found)
         if not self._missing:
             return
-        self._fetch_at = clock.now() + FETCH_PAUSE
-        if found is None and self._progress.error is None and not self._busy:
+        self._fetch_at = clock.now() + max(FETCH_PAUSE, RETRY_SHARE * (clock.now() - began))  # each attempt costs the sender a copy
+        if fetched.error is not None:
+            self._snapshots.error = f"{self.node} lacks the shared state: {fetched.error}"
+            self._report_soon()
+        elif found is None and self._progress.error is None and not self._busy:
             first = self._progress.applied + 1
             self.core.fail(f"commands {first} to {self._missing} were removed before this node applied them, and no node has a snapshot")
             self._report_soon()

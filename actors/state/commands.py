@@ -366,7 +366,8 @@ _NAMES: Final = {kind: op for op, kind in OPS.items()}
 _APPENDED: Final = {kind: tuple(kind._field_defaults[name] for name in kind._fields[first:]) for kind, first in FIELDS_IN_5.items()}
 ACQUIRING: Final = frozenset({"acquire", "register_job", "claim", "work"})  # a node that can't apply the log refuses these
 ADDING: Final = frozenset({"put", "enqueue", "put_stored", "expect_parts", "add_part"})
-GROWING: Final = ACQUIRING | ADDING  # all other commands free or maintain, and get into the log despite full queues and disks
+# All other commands free or maintain, and get into the log despite full queues and disks. A worker frees the backlog.
+GROWING: Final = (ACQUIRING - {"work"}) | ADDING
 WINDOWED: Final = ADDING | {"delete", "delete_stored"}  # these stay in order, and wait if many are under way
 
 

@@ -243,7 +243,7 @@ class StateCore:
         request.newer = not self.state.tasks.used and not request.ops.isdisjoint(NEWER_OPS)
         request.newer |= not self.state.maps.has_positions and "move_positions" in request.ops
         if request.ops == {"work"} and all(_leaves(data) for _, data in request.commands):
-            request.ops, request.growing = {"leave"}, set()  # it acquires nothing, so full disks and queues must not refuse it
+            request.ops = {"leave"}  # it acquires nothing, so a full disk must not refuse it
         if not message.again:  # otherwise an error would wrongly say that nothing was changed
             if self.progress.error is not None:
                 raise HandlerFailed(f"{message.op}: the change was not applied, because {self.progress.error}")

@@ -17,7 +17,7 @@ class SetLimits(NamedTuple):
     ended_bytes: int = 256 << 20  # of all results of tasks, and again of all failed tasks
     task_names: int = 4000  # a queue of Celery takes two
     stored_bytes: int = UNLIMITED  # in all stores, whatever their budgets are
-    step_bytes: int = 1 << 20  # that one command moves or frees beyond its own size. Later commands do the rest
+    step_bytes: int = 1 << 20  # that one command frees in a store beyond its own size. Later commands do the rest
     map_bytes: int = 64 << 20  # in all maps
     locks: int = 10_000  # that have a holder
     places: int = 100_000  # processes that hold a lock or wait for one

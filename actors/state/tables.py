@@ -169,6 +169,13 @@ class Table(Generic[V]):
         rows = self._rows.copy()
         return ((key, self._decode(rows[key])) for key in list(self._keys or ()))
 
+    def values_for_snapshot(self) -> Callable[[bytes], V]:
+        """Return a function that gives the value of a key, on the same terms."""
+        if self._tables.storage is not None:
+            return self.__getitem__
+        rows = self._rows.copy()
+        return lambda key: self._decode(rows[key])
+
     @property
     def _storage(self) -> Storage:
         assert self._tables.storage is not None  # otherwise all rows are below `_complete`

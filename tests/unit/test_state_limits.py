@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from coterie.actors.buffer.storage import MemoryStorage
+from coterie.actors.buffer.storage import AFTER_ALL, MemoryStorage, rows_between
 from coterie.actors.errors import CoterieError
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
@@ -18,8 +18,8 @@ from coterie.actors.state.limits import BEFORE_FORMAT_8, SetLimits
 from coterie.actors.state.messages import GetTasks, ProcessStarted, StateRead, WatchOwned, request
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.stores.commands import AddPart, DeleteStored, ExpectParts, ExpireStored, PutStored
-from coterie.actors.state.tasks import reports
-from coterie.actors.state.tasks.commands import AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, SetTaskPolicy, Work, decode_tasks
+from coterie.actors.state.tasks import arguments, records, reports
+from coterie.actors.state.tasks.commands import ChangeTasks, EndAttempt, Enqueue, SetTaskPolicy, Work, decode_tasks
 from coterie.proto.command import encode_command
 from coterie.proto.packing import pack
 from tests.unit.state_cores import Driven, Receiver
@@ -52,13 +52,17 @@ class CountingStorage(MemoryStorage):
     """Counts the calls that read, and their rows."""
 
     reads = 0
+    largest = 0  # of the values that were read
 
     def get(self, key):
         self.reads += 1
-        return super().get(key)
+        value = super().get(key)
+        self.largest = max(self.largest, len(value or b""))
+        return value
 
     def range(self, *given):
         rows = super().range(*given)
+        self.largest = max([self.largest, *(len(value) for _, value in rows)])
         self.reads += 1 + len(rows)
         return rows
 
@@ -167,14 +171,35 @@ def test_a_store_shrinks_to_a_lower_budget_in_steps():
     assert [value.key for value in state.stores["s"].values] == ["41", "42", "43"]
 
 
-def test_large_delayed_tasks_become_due_in_steps_and_in_order():
-    state = limited(step_bytes=2000)
-    for number in range(5):
-        state.do(Enqueue(str(number), "mail", bytes(1000), due=NOW + 10 - number, time=NOW))
-    for waiting in ("43", "4321", "43210"):
-        assert state.tasks.advance_at <= NOW + 10
-        state.do(AdvanceTasks(NOW + 10))
-        assert "".join(task.id for task in sorted(state.tasks.records.values()) if task.state == "waiting") == waiting
+def test_large_arguments_are_read_only_at_the_start_of_their_task_and_written_once():
+    node = Driven()
+    large = {str(number): bytes([number]) * 500_000 for number in range(4)}
+    node.apply(SetLimits(), *(Enqueue(key, "mail", data, due=NOW + HOUR, time=NOW) for key, data in large.items()))
+    restart(node)
+    storage = node.state.tables.storage
+    node.apply(ChangeTasks("hasten", time=NOW), ChangeTasks("cancel", "3"))
+    assert node.ask(GetTasks()).get().queues[0].waiting == 3
+    assert len(decode_tasks(node.ask(StateRead("tasks", pack(("", "", 0, 9)))).get(timeout=0))) == 4
+    assert storage.largest < 1000
+
+    node.apply(Work("mail", "n2", "p1", 2, 10.0, time=NOW))
+    chunks, changes = map(list, node.state.begin_commit())
+    assert sum(map(len, chunks)) + sum(len(value or b"") for _, value in changes) < 5000
+    storage.change(changes)
+    tasks = SharedState.restored(chunks, storage).tasks
+    assert {task.id: task.arguments for task in tasks.running.values()} == {"0": large["0"], "1": large["1"]}
+    assert tasks.records["2"].arguments == large["2"]
+    assert sum(len(value) == 500_000 for _, value in rows_between(storage, b"", AFTER_ALL)) == 3
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_the_rules_are_the_same_when_all_arguments_have_rows_of_their_own(seed, monkeypatch):
+    expected = StreamWithStores(seed).digests()
+    for module in (arguments, records):
+        monkeypatch.setattr(module, "MAX_INLINE", 0)
+    stream = StreamWithStores(seed)
+    assert stream.digests() == expected
+    assert len(stream.state.tables.open(arguments.ARGUMENTS)) == sum(bool(task.arguments) for task in stream.state.tasks.records.values())
 
 
 @pytest.mark.parametrize("newest", [False, True])

@@ -55,7 +55,7 @@ Entry = Value | Group
 _VALUES: Final = Kind[Value](VALUES.encode(), pack, lambda data: Value(*unpack(data)))  # {revision: value}, for each store
 _GROUPS: Final = Kind[Group](GROUPS.encode(), pack, lambda data: Group(*unpack(data)))  # {revision: group}, for each store
 _PLACES: Final = Kind[tuple[bool, int]](b"s", ordered=False)  # {store and key: (whether it has a value, revision)}
-_EXPIRING: Final = Kind[tuple[str, str, float]](b"x")  # {revision: (kind and store, key, ttl)}, for each `ttl_class`
+_EXPIRING: Final = Kind[tuple[str, str, float, int]](b"x")  # {revision: (kind and store, key, ttl, size)}, for each `ttl_class`
 
 
 def size_of(key: str, content: bytes = b"") -> int:
@@ -96,7 +96,7 @@ class Entries(dict[str, Store]):
         self._places = tables.open(_PLACES)
         self._loading: dict[tuple[str, str], Group] = {}  # the groups of a snapshot, until they have all their parts
         self.parts = Parts(tables)
-        self.expiring: dict[int, Table[tuple[str, str, float]]] = {}  # by `ttl_class`. None is empty
+        self.expiring: dict[int, Table[tuple[str, str, float, int]]] = {}  # by `ttl_class`. None is empty
         self.size = 0  # bytes in all stores
 
     def entry(self, name: str, key: str) -> Entry | None:
@@ -123,7 +123,7 @@ class Entries(dict[str, Store]):
         self._count(store, entry, entry.size).add(revision, entry)
         self._places.add(text_key(store.name, entry.key), (isinstance(entry, Value), entry.revision))
         if entry.ttl is not None:
-            self._open_class(ttl_class(entry.ttl)).add(revision, (kind_of(entry) + store.name, entry.key, entry.ttl))
+            self._open_class(ttl_class(entry.ttl)).add(revision, (kind_of(entry) + store.name, entry.key, entry.ttl, entry.size))
 
     def _remove(self, store: Store, entry: Entry) -> None:
         """Remove an entry. The parts of a group stay."""
@@ -147,7 +147,7 @@ class Entries(dict[str, Store]):
         store.group_bytes += size
         return store.groups
 
-    def _open_class(self, number: int) -> Table[tuple[str, str, float]]:
+    def _open_class(self, number: int) -> Table[tuple[str, str, float, int]]:
         if number not in self.expiring:
             self.expiring[number] = self._tables.open(_EXPIRING, number.to_bytes(2))
         return self.expiring[number]

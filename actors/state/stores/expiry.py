@@ -15,6 +15,7 @@ from coterie.actors.state.expiry import MAX_EXPIRIES, Elapsed, Timers
 from coterie.actors.state.maps import KeyChanged
 from coterie.actors.state.stores.entries import Entries, ttl_class
 
+MAX_EXPIRED_BYTES: Final = 4 << 20  # of one command, since each node reads the entries that it removes
 STAMPS_PER_TTL: Final = 200  # so a shared stamp delays an expiry by up to 0.5 %
 
 
@@ -59,15 +60,22 @@ class StoreTimers(Timers):
     def due(self, now: float) -> list[tuple[str, str, int]]:
         """Return the keys for one `ExpireStored`. They stay due until it is applied."""
         classes = [number for number, when in self._next.items() if when <= now]
-        return list(islice((key for number in classes for key in self._due_in(number, now)), MAX_EXPIRIES))
+        keys = []
+        room = MAX_EXPIRED_BYTES
+        for key, size in islice((each for number in classes for each in self._due_in(number, now)), MAX_EXPIRIES):
+            keys.append(key)
+            room -= size
+            if room <= 0:
+                break
+        return keys
 
-    def _due_in(self, number: int, now: float) -> Iterator[tuple[str, str, int]]:
+    def _due_in(self, number: int, now: float) -> Iterator[tuple[tuple[str, str, int], int]]:
         if number not in self._stores.expiring:
             del self._next[number]
             self._stamps.pop(number, None)
             return
         stamps = self._stamps.get(number, [])
-        for position, (place, (name, key, ttl)) in enumerate(self._stores.expiring[number].items()):
+        for position, (place, (name, key, ttl, size)) in enumerate(self._stores.expiring[number].items()):
             revision = int.from_bytes(place)
             stamp = bisect_left(stamps, (revision,))
             end = ttl + (self._written_at(revision) if revision <= self._inherited else stamps[stamp].time)
@@ -77,4 +85,4 @@ class StoreTimers(Timers):
                 self._note_ttl(ttl, now)
             if end > now:
                 return
-            yield name, key, revision
+            yield (name, key, revision), size

@@ -18,9 +18,10 @@ def end(store: TaskStore, task: TaskRecord, state: TaskState, error: str, time: 
     queue = store.queues[task.name]
     ended = replace(task, order=store.next_order(), state=state, turn=0, run=None, ended=time, error=error, pause=0, awaits=0, decliners=())
     if state != "failed":  # only a failed task can run again
+        store.records.arguments.remove(task)
         ended.arguments = b""
         ended.headers = None
-    store.remove(store.records[task.id])
+    store.remove(store.records.stored(task.id))
     if queue.keep or state == "failed":
         store.add(ended)
     if task.key and task.turn:
@@ -48,6 +49,7 @@ def _call_hook(store: TaskStore, hook: str, failed: TaskRecord, time: int) -> No
         pass  # an application has chosen that id
     task = TaskRecord(0, task_id, hook, msgspec.msgpack.encode(failed), "delayed", time, time, trace=failed.trace, headers=failed.headers)
     task.label = failed.label or failed.name
+    store.records.arguments.add(task)
     store.add_due(task)
 
 
@@ -57,4 +59,4 @@ def _forget(store: TaskStore, ended: Table[TaskRecord], total: str, time: int) -
     totals = store.queues[oldest.name].totals
     totals[total] += 1
     totals[f"{total}_at"] = time
-    store.remove(oldest)
+    store.delete(oldest)

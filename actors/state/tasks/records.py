@@ -9,23 +9,30 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
 from coterie.actors.state.tables import Kind, Table, Tables, number_key, pack, text_key, unpack
+from coterie.actors.state.tasks.arguments import HEAD_BYTES, MAX_INLINE, Arguments, Unread
 from coterie.actors.state.tasks.commands import MAX_PRIORITY, Progress, TaskRecord
 from coterie.actors.state.tasks.queue import TaskQueue
 from coterie.proto.record_batch import MAX_NAME
 
 ORDER_BYTES: Final = len(number_key(0))
+_ARGUMENTS: Final = TaskRecord.__struct_fields__.index("arguments")
 
 
 def _encode(task: TaskRecord) -> bytes:
+    if len(task.arguments) > MAX_INLINE:
+        task = replace(task, arguments=(task.arguments[:HEAD_BYTES], len(task.arguments)))
     return pack(astuple(task))
 
 
 def _decode(data: bytes) -> TaskRecord:
     # A typed decoder would refuse values that commands accept, such as True for a number.
-    task = TaskRecord(*unpack(data))
+    values = unpack(data)
+    if isinstance(values[_ARGUMENTS], list):
+        values[_ARGUMENTS] = Unread(*values[_ARGUMENTS])
+    task = TaskRecord(*values)
     task.decliners = tuple(task.decliners)
     if task.progress is not None:
         task.progress = Progress(*task.progress)
@@ -80,20 +87,29 @@ class Records(Mapping[str, TaskRecord]):
         self._queues = queues
         self._running, self._spaced = in_memory
         self._places = tables.open(PLACES)
+        self.arguments = Arguments(tables)
 
     def get(self, task_id: str, default: Any = None) -> Any:
+        task = self.find(task_id)
+        return default if task is None else self.arguments.read(task)
+
+    def stored(self, task_id: str) -> TaskRecord:
+        """Like `find`, for a task that exists."""
+        if (task := self.find(task_id)) is None:
+            raise KeyError(task_id)
+        return task
+
+    def find(self, task_id: str) -> TaskRecord | None:
+        """Return a task as its table has it, so large arguments are `Unread`."""
         if (task := self._running.get(task_id) or self._spaced.get(task_id)) is not None:
             return task
         key = str.encode(task_id)
         if len(key) > MAX_NAME or (place := self._places.get(key)) is None:  # a read may ask for any text
-            return default
+            return None
         return self._tables.open(TASKS, place[1:-ORDER_BYTES])[place[-ORDER_BYTES:]]
 
     def __getitem__(self, task_id: str) -> TaskRecord:
-        task: TaskRecord | None = self.get(task_id)
-        if task is None:
-            raise KeyError(task_id)
-        return task
+        return self.arguments.read(self.stored(task_id))
 
     def __len__(self) -> int:
         return len(self._running) + len(self._spaced) + len(self._places)

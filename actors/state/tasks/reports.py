@@ -17,6 +17,7 @@ from coterie.actors.state import positions
 from coterie.actors.state.limits import BEFORE_FORMAT_8
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.tasks import warnings as task_warnings
+from coterie.actors.state.tasks.arguments import MAX_INLINE
 from coterie.actors.state.tasks.base import ALL_ORDERS
 from coterie.actors.state.tasks.commands import CELERY, CHILDREN, HOOK_PREFIX, TaskRecord
 from coterie.actors.state.tasks.queue import Worker
@@ -190,7 +191,7 @@ class Listing:
                 self._page[task.id] = replace(task, arguments=b"", result=b"", headers=None, label=label_of(task), queue=shown[task.name])
             if len(self._page) >= self._limit:
                 break
-            room -= task.size
+            room -= task.size - max(0, len(task.arguments) - MAX_INLINE)
             if room <= 0:
                 self._orders = range(self._orders.start, task.order) if self._newest else range(task.order + 1, self._orders.stop)
                 return None

@@ -99,7 +99,7 @@ class Scheduler:
         store = self._store
         for (_, place), waiter in sorted(store.awaiting.items()):
             for task_id in waiter.awaited:
-                if (task := store.records.get(task_id)) is not None and task.state == "waiting":
+                if (task := store.records.find(task_id)) is not None and task.state == "waiting":
                     self._lend(store.first_in_line(task), place)
 
     def _lend(self, task: TaskRecord, place: ProcessKey) -> None:
@@ -132,6 +132,8 @@ class Scheduler:
                 continue
             if (worker := choose_worker(task, free)) is not None:
                 self._start(queue, task, worker)
+                if free == [(1, worker)]:  # it has taken the last slot, as most tasks of a backlog do
+                    continue
             else:
                 skipped.add(task.id)
             if (turn := self._turn(queue, skipped)) is not None:

@@ -42,11 +42,11 @@ class TaskStore(TaskBase[StoredQueue]):
 
     def put(self, task: TaskRecord) -> None:
         """Store a task in place of its earlier record."""
-        self.remove(self.records[task.id])
+        self.remove(self.records.stored(task.id))
         self.add(task)
 
     def add(self, task: TaskRecord) -> None:
-        """Store a task whose id is free."""
+        """Store a task whose id is free. Add the arguments of a new one first."""
         queue = self.queues[task.name]
         state = task.state
         queue.counts[state] += 1
@@ -61,7 +61,7 @@ class TaskStore(TaskBase[StoredQueue]):
         if task.pause:
             self.unchecked[task.id] = None
         if task.run is not None:
-            self._index_run(queue, task, task.run)
+            self._index_run(queue, self.records.arguments.read(task), task.run)
         elif state == "delayed":
             self.records.add(queue.delayed, task)
             queue.due.add(time_key(task.due) + number_key(task.order), (task.due, task.order))
@@ -71,7 +71,7 @@ class TaskStore(TaskBase[StoredQueue]):
             self._make_ready(queue, task)
 
     def remove(self, task: TaskRecord) -> None:
-        """Remove a task, given as it is stored. It keeps its place in its line."""
+        """Remove a task, given as it is stored. Its arguments and its line stay."""
         queue = self.queues[task.name]
         state = task.state
         queue.counts[state] -= 1
@@ -98,6 +98,11 @@ class TaskStore(TaskBase[StoredQueue]):
             self.records.remove(queue.ready[task.priority], task)
             if not queue.ready[task.priority]:
                 del queue.ready[task.priority]
+
+    def delete(self, task: TaskRecord) -> None:
+        """Remove an ended task for good."""
+        self.remove(task)
+        self.records.arguments.remove(task)
 
     def amend(self, task: TaskRecord, **changes: Any) -> TaskRecord:
         """Store a running task with changes to its `Assignment`.
@@ -126,7 +131,7 @@ class TaskStore(TaskBase[StoredQueue]):
     def _make_ready(self, queue: StoredQueue, task: TaskRecord) -> None:
         self.stirred[task.name] = queue
         if task.deaths >= self.policy.spaced_after:
-            self.spaced[task.id] = task
+            self.spaced[task.id] = self.records.arguments.read(task)
         else:
             self.records.add(queue.open_ready(task.priority), task)
 
@@ -146,7 +151,7 @@ class TaskStore(TaskBase[StoredQueue]):
     def leave_line(self, task: TaskRecord) -> None:
         """Let the next task of an ended one's key start."""
         if task_id := self._lines.leave(task):
-            following = self.records[task_id]
+            following = self.records.stored(task_id)
             queue = self.queues[following.name]
             self.records.remove(queue.held, following)
             self._make_ready(queue, following)
@@ -168,7 +173,7 @@ class TaskStore(TaskBase[StoredQueue]):
 
     def first_in_line(self, task: TaskRecord) -> TaskRecord:
         """Return the task that holds back a waiting one by its key, or else that one."""
-        return self.records[self._lines.first_id(task.key)] if task.key else task
+        return self.records.stored(self._lines.first_id(task.key)) if task.key else task
 
     def next_ready(self, queue: StoredQueue, skipped: Container[str] = ()) -> TaskRecord | None:
         """Return the task of a queue that starts next, unless its id is `skipped`."""
@@ -208,13 +213,14 @@ class TaskStore(TaskBase[StoredQueue]):
     def rows(self) -> Iterator[tuple[Any, ...]]:
         """Return the rows of all tasks and workers. See `SharedState.snapshot`."""
         tables = [table.items_for_snapshot() for queue in self.queues.values() for table in queue.lists()]
-        return snapshot_rows(self._head(), chain(self._in_memory(), (task for table in tables for _, task in table)))
+        stored = self.records.arguments.read_for_snapshot(task for table in tables for _, task in table)
+        return snapshot_rows(self._head(), chain(self._in_memory(), stored))
 
     def rows_beside_tables(self) -> Iterator[tuple[Any, ...]]:
         """Return the rows of all that the tables lack. Any thread may read them."""
         queues = [(dict(each.counts), sorted(each.ready), each.result_bytes, each.failed_bytes) for each in self.queues.values()]
         head = [*self._head(), ("task_tables", self.open_bytes, sorted(self.unchecked), queues)]
-        return snapshot_rows(head, self._in_memory(), "tasks_in_memory")
+        return snapshot_rows(head, map(self.records.arguments.omit, self._in_memory()), "tasks_in_memory")
 
     def _head(self) -> list[tuple[Any, ...]]:
         return [("task_policy", self.policy, self.clock, self.pool_rows(), self.settles_at), ("task_order", self.order), *self.queue_rows()]
@@ -242,7 +248,7 @@ class TaskStore(TaskBase[StoredQueue]):
         elif kind == "tasks":
             self.load_tasks(decode_tasks(row[0]))
         else:
-            for task in decode_tasks(row[0]):
+            for task in map(self.records.arguments.restore, decode_tasks(row[0])):
                 if task.run is None:
                     self.spaced[task.id] = task
                 else:
@@ -262,6 +268,7 @@ class TaskStore(TaskBase[StoredQueue]):
     def load_tasks(self, tasks: Iterable[TaskRecord]) -> None:
         """Add tasks in any order. Call `loaded` after the last ones."""
         for task in tasks:
+            self.records.arguments.add(task)
             if task.key and task.turn:
                 self._unlined.append(task)
             else:

@@ -50,7 +50,7 @@ class TaskTable(TaskStore):
 
     def enqueue(self, command: Enqueue, index: int) -> Result:
         task_id, name, arguments, key, due, time, trace = command[:7]
-        before = self.records.get(task_id)
+        before = self.records.find(task_id)
         if before is not None and before.state != "cancelled":
             return NOTHING if before.name == name else Taken(before.name)
         task = TaskRecord(0, task_id, name, arguments, "delayed", time, max(due, time), key, trace=trace)
@@ -65,7 +65,8 @@ class TaskTable(TaskStore):
         if task.priority:
             queue.prioritized = True
         if before is not None:
-            self.remove(before)
+            self.delete(before)
+        self.records.arguments.add(task)
         if due > time:
             task.order = self.next_order()
             self.add(task)
@@ -112,7 +113,7 @@ class TaskTable(TaskStore):
     def end_attempt(self, command: EndAttempt, index: int) -> Result:
         if (attempt := self._attempt(command, index)) is not None:
             return Done(index) if attempt.report(command) else NOTHING
-        task = self.records.get(command.id)
+        task = self.records.find(command.id)
         if task is not None and task.awaits and task.awaits == command.token:  # the frozen client has answered
             self.become_due(task, due=command.time)
         return NOTHING
@@ -137,7 +138,7 @@ class TaskTable(TaskStore):
 
     def change(self, command: ChangeTasks, index: int) -> Result:
         if command.task_id and command.action not in ("pause", "resume"):
-            task = self.records.get(command.task_id)
+            task = self.records.find(command.task_id)
             if task is None or not self._change(command, task):
                 return Counted(0)
             return Counted(1, began=command.action == "cancel" and task.attempt > 0)
@@ -183,6 +184,6 @@ class TaskTable(TaskStore):
             return False
         elif action != "delete" or task.state not in ENDED:
             return False
-        if action == "delete" and (ended := self.records.get(task.id)) is not None:
-            self.remove(ended)
+        if action == "delete" and (ended := self.records.find(task.id)) is not None:
+            self.delete(ended)
         return True

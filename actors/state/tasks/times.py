@@ -62,7 +62,7 @@ def advance(store: TaskStore, time: int) -> bool:
 def _expire(store: TaskStore, time: int, left: int) -> int:
     """Cancel up to `left` tasks that have expired. Returns the rest of `left`."""
     while left and (expiry := store.expiring.first()) is not None and expiry[0] <= time:
-        task = store.records[expiry[1]]
+        task = store.records.stored(expiry[1])
         store.queues[task.name].totals["expired"] += 1
         end(store, replace(task, attempt=0), "cancelled", EXPIRED, time)
         if task.run is not None:  # its process must record the start first, which now fails
@@ -85,7 +85,7 @@ def _set_clock(store: TaskStore, time: int) -> None:
         if order := _unstamped(queue):
             queue.stamp(order, time)
     store.clock = time
-    for task in (store.records[each] for each in tuple(store.unchecked)):
+    for task in (store.records.stored(each) for each in tuple(store.unchecked)):
         if task.run is None:
             wrong = abs(task.due - task.pause - time) > SKEW
             store.put(replace(task, due=time + task.pause if wrong else task.due, pause=0))
@@ -123,13 +123,11 @@ def delayed_in_order(queues: Iterable[StoredQueue], until: float = math.inf) -> 
 
 def _release_delayed(store: TaskStore, time: int, left: int) -> int:
     """Let up to `left` due tasks wait for a slot. Returns the rest of `left`."""
-    room = store.limits.step_bytes  # each task moves to another table, with its arguments
     for task in delayed_in_order(store.queues.values(), time):
-        if not left or room <= 0:
+        if not left:
             break
         store.become_due(task)
         left -= 1
-        room -= len(task.arguments)
     return left
 
 
@@ -139,7 +137,7 @@ def _forget_results(store: TaskStore, time: int, left: int) -> int:
         while left and queue.stamps and queue.stamps[0].time + queue.keep <= time:
             oldest = queue.results.first()
             if oldest is not None and oldest.order <= queue.stamps[0].order:
-                store.remove(oldest)
+                store.delete(oldest)
                 left -= 1
             else:
                 queue.stamps.popleft()

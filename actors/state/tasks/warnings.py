@@ -16,6 +16,7 @@ from coterie.actors.messages import TaskQueueStatus
 from coterie.actors.runtime.durations import brief_duration
 from coterie.actors.state.earlier.store import EarlierQueue
 from coterie.actors.state.tables import Table
+from coterie.actors.state.tasks.arguments import HEAD_BYTES
 from coterie.actors.state.tasks.base import TaskBase
 from coterie.actors.state.tasks.commands import CELERY, TaskRecord
 from coterie.actors.state.tasks.queue import Worker
@@ -64,7 +65,7 @@ def label_of(task: TaskRecord) -> str:
     """Return the function of a task whose name doesn't tell it, or ""."""
     if task.label or not task.name.startswith(DJANGO):
         return task.label
-    found = _DJANGO_CALL.search(task.arguments[:300] or task.result)  # format 5 has no labels
+    found = _DJANGO_CALL.search(task.arguments[:HEAD_BYTES] or task.result)  # format 5 has no labels
     return found[1].decode(errors="replace") if found else ""
 
 
