@@ -23,9 +23,9 @@ import attrs
 import pykka
 from opentelemetry.trace import Span, SpanContext, SpanKind
 
-from coterie.actors.disk.reserve import require_spare
 from coterie.actors.errors import MAX_ERROR_TEXT, HandlerFailed, InvalidRequest, describe
 from coterie.actors.messages import DeadLetter, Each, RegisterHandler, StartAt
+from coterie.actors.reserve import require_spare
 from coterie.actors.runtime import Actor, LightFuture, Ref
 from coterie.actors.runtime.databases import FreshConnections
 from coterie.actors.runtime.overrides import calls_inherited, needs_no_arguments

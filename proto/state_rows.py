@@ -24,7 +24,7 @@ _STARTS: Final = (pack([HEAD, 0, 0, 0])[:2], pack([ROWS, [], []])[:2])
 
 
 class Announced(NamedTuple):
-    """The state as of `command` has so many rows, in `size` bytes of the sender's disk."""
+    """The state as of `command` has so many rows, in `size` bytes at the sender."""
 
     command: int
     rows: int

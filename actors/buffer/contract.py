@@ -212,7 +212,7 @@ class Anew(Generic[T]):
 
 
 class FrozenRows(NamedTuple):
-    """The `number` rows of a shared state, by rising key. They take about `size` bytes of disk."""
+    """The `number` rows of a shared state, by rising key, in about `size` bytes."""
 
     number: int
     size: int

@@ -337,7 +337,7 @@ class LmdbBuffer(LmdbStore):
         self._environment.require_room(size)
 
     def delete_unused_rows(self) -> None:
-        """Delete an unfinished or replaced copy of the rows. A running node does this by itself."""
+        """Delete an unfinished or replaced copy of the rows, as a running node does."""
         self._rows.sweep()
 
     def results(self) -> list[tuple[int, bytes]]:

@@ -44,10 +44,10 @@ from coterie.actors.buffer.snapshot_check import CHANNEL_OF, STATE_FRAMES, Batch
 from coterie.actors.buffer.snapshot_process import NoChild, write_in_child
 from coterie.actors.buffer.storage import Storage
 from coterie.actors.disk.lmdb_env import DATA_FILE, Damaged
-from coterie.actors.disk.reserve import is_small, spare
 from coterie.actors.errors import CoterieError, Overloaded, StorageError
 from coterie.actors.raft.messages import RaftSnapshot
 from coterie.actors.raft.snapshot_transfer import SYNC_BYTES
+from coterie.actors.reserve import is_small, spare
 from coterie.actors.runtime import LightFuture
 from coterie.proto import snapshot
 from coterie.proto.command import CHANNELS, STATE_TOPIC
@@ -729,7 +729,7 @@ def _checked(pieces: Iterable[bytes], check: Callable[[], object], every: int = 
 
 
 class _GrowthCheck:
-    """Raises Overloaded when a long read makes the buffer's file grow into the reserve.
+    """Raises Overloaded when a long read grows the buffer's file into the reserve.
 
     `disk_watch` can't see that, because it counts the pages that the read keeps as free.
     """

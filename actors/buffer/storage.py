@@ -1,4 +1,4 @@
-"""The contract for the rows of the shared state, and its implementation in memory.
+"""The contract for the shared state's rows, and its implementation in memory.
 
 From format 8 on, a stored shared state has a `Storage` besides its blocks. One transaction of the buffer changes both, and the index of
 their last command (`contract.NewState`). `state.tables` gives the rows their meaning.

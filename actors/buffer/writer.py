@@ -53,6 +53,7 @@ from coterie.actors.buffer.snapshots import check, restore, restore_arriving, re
 from coterie.actors.disk.data_dir import least_free
 from coterie.actors.errors import DiskFull, InvalidRequest, Overloaded
 from coterie.actors.messages import Retention
+from coterie.actors.reserve import dispensable_limit
 from coterie.actors.runtime import Actor, Crash
 from coterie.proto.command import CHANNELS, STATE_TOPIC
 from coterie.proto.errors import WireError
@@ -91,7 +92,7 @@ class _Other:
 
 @attrs.define
 class _UntilStop:
-    """A snapshot whose reads fail once the node stops, since a large one takes minutes."""
+    """A snapshot whose reads fail once the node stops, since it may take minutes."""
 
     stream: IO[bytes]
     stopping: threading.Event
@@ -462,9 +463,14 @@ class BufferWriter(Actor[BufferWriterMessage]):
         """
         kept = self._retention.of(name)
         size, below = min(size, kept.size), topic.next_seq - kept.records
+        limit = dispensable_limit(self._buffer.path) if name == STATE_TOPIC and isinstance(self._buffer, LmdbBuffer) else None
+        if limit is not None:  # commands that the stored state covers only save other nodes a snapshot
+            size = min(size, limit)
         if not topic.batches or (below <= topic.first_seq and topic.size <= size and not since):
             return None
         ceiling = self._ceiling(name, topic)
+        if limit is not None:  # the last command shows a node outside the quorum that it needs a snapshot
+            ceiling = min(ceiling, topic.next_seq - 1)
         return Trim(name, min(below, ceiling), ceiling, size, since) if ceiling > topic.first_seq else None
 
     def _ceiling(self, name: str, topic: TopicState) -> int:

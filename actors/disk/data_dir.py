@@ -29,8 +29,8 @@ from coterie.actors.disk.lmdb_env import Identity, sync_directory
 from coterie.actors.disk.node_id import HARMLESS
 from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.disk.platform_files import names_in, paths_below
-from coterie.actors.disk.reserve import reserve_of
 from coterie.actors.errors import StorageError
+from coterie.actors.reserve import reserve_of
 from coterie.actors.runtime.forks import reset_after_fork
 from coterie.transport.logs import Log
 

@@ -25,7 +25,10 @@ _MEANS: Final = {
     LOG: "this node does not lead, vote or acknowledge until the disk answers. Check that disk and the kernel's log",
     "buffer": "records are kept in memory until the disk answers. Check that disk and the kernel's log",
 }
-MAKE_ROOM: Final = "free space on that file system, enlarge it, delete topics or lower the retention; the node continues by itself"
+MAKE_ROOM: Final = (
+    "free space on that file system, enlarge it, drain or purge the backlog, delete keys of stores, "
+    "delete topics or lower the retention; the node continues by itself"
+)
 SHARE: Final = 8  # the reserve is at most 1/8 of the file system; a follower stores nothing more when only 1/8 of the reserve is free
 BURST: Final = 4 << 20  # bytes that one transaction may need; a follower keeps this much free, but at most half of its reserve
 ENOUGH: Final = 1.25  # a disk that was below its reserve has enough space again when this many times the reserve is free
@@ -85,7 +88,19 @@ class Reserve:
         if store.full or free < least:
             return Room(free, reserve, FULL, 0)
         spare = (free - least) // 2  # each record is stored twice: in the log and in the buffer
-        return Room(free, reserve, LOW if free < enough else 0, spare)
+        low = free < enough and free + min(self._credit(store), enough // 2) < enough
+        return Room(free, reserve, LOW if low else 0, spare)
+
+    def _credit(self, store: LmdbStore) -> int:
+        """Return the free bytes in another file that count towards a store's reserve.
+
+        A buffer that once filled the disk leaves the log no more than the reserve. The log is bounded, and its entries end up in the
+        buffer's free pages. It can't write there itself, so these count for at most half of its reserve.
+        """
+        buffer = self._stores.get("buffer")
+        if buffer is None or buffer is store or buffer.path.stat().st_dev != store.path.stat().st_dev:
+            return 0
+        return buffer.reusable()
 
     def warning(self) -> str:
         """Describe the stores that lack space. Returns "" if all have enough."""

@@ -28,8 +28,8 @@ import lmdb
 from coterie.actors.disk import lmdb_meta
 from coterie.actors.disk.flush import flush, flush_drive
 from coterie.actors.disk.platform_files import names_in
-from coterie.actors.disk.reserve import is_small, spare
 from coterie.actors.errors import DiskFull, Overloaded, StorageError
+from coterie.actors.reserve import is_small, spare
 from coterie.proto.errors import WireError
 
 if TYPE_CHECKING:

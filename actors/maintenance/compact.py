@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import shutil
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -28,20 +28,27 @@ class Compacted(NamedTuple):
     after: int
 
 
+class _NoRoom(StorageError):
+    """The copy of a file doesn't fit on its disk."""
+
+
 def compact(directory: Path, buffer_path: Path | None) -> list[Compacted]:
     """Shrink the Raft log and the buffer.
 
     Raises:
-        StorageError: The node can't be opened (see `stopped_node`), or the disk has no room for a copy of the data.
+        StorageError: The node can't be opened (see `stopped_node`), or the disk has no room for the copy of a file. The other file is
+            compacted even then.
     """
     with stopped_node(directory, buffer_path) as node:
         node_id = node.identity.node_id
-    with closing(DataDir.open(directory, node_id)) as held:
-        with closing(LmdbLog.open(held.raft_path, held.identity)) as log:
+    with closing(DataDir.open(directory, node_id)) as held, closing(LmdbLog.open(held.raft_path, held.identity)) as log:
+        of_log = None
+        with suppress(_NoRoom):
             of_log = _replace(log)  # first, since its copy is small, and may make room for the other one
         with closing(LmdbBuffer.open(held.buffer_path(buffer_path or ""), held.identity)) as buffer:
             buffer.delete_unused_rows()
-            return [of_log, _replace(buffer)]
+            of_buffer = _replace(buffer)
+        return [of_log or _replace(log), of_buffer]
 
 
 def _replace(store: LmdbStore) -> Compacted:
@@ -52,7 +59,7 @@ def _replace(store: LmdbStore) -> Compacted:
         needed = before - store.reusable() + least_free(store.path)
         free = shutil.disk_usage(store.path).free
         if free < needed:
-            raise StorageError(f"{file}: its copy needs {needed >> 20} MiB, but only {free >> 20} MiB are free; free space on that disk")
+            raise _NoRoom(f"{file}: its copy needs {needed >> 20} MiB, but only {free >> 20} MiB are free; free space on that disk")
         with os.fdopen(os.open(copy, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as out:
             store.copy_to(out.fileno())
             shutil.copymode(file, copy)

@@ -1,8 +1,8 @@
 """Decides whether this node has caught up with the cluster since it started.
 
 Until then the node is not ready, and a rolling restart waits. The goal is fixed when the node first learns the leader, so the node reaches
-it under any load. It is the end of the Raft log or, for a node outside the quorum, the end of each topic. The handler must have applied the
-replicated commands up to the goal, because reads depend on them. Published records may still wait.
+it under any load. It is the end of the Raft log or, for a node outside the quorum, the end of each topic. The handler and the shared state
+must have applied their commands up to the goal, because reads depend on them. Published records may still wait.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from coterie.actors.node.old_records import OldRecordsFinder
 from coterie.actors.node.start import Components
 from coterie.actors.quorum.topology import Observed
 from coterie.actors.replication.messages import CommandsUpTo
-from coterie.actors.runtime import LightFuture, Ref, WhenDone, gather
+from coterie.actors.runtime import LightFuture, WhenDone, gather
 from coterie.proto.command import CHANNELS, COMMANDS_TOPIC, STATE_TOPIC
 
 CHECK_EVERY: Final = 0.25  # seconds between two checks on a node outside the quorum
@@ -44,11 +44,13 @@ class CatchUp:
         self._old = OldRecordsFinder(observed.me, components.client.clock, lambda: observed.topology, when_done, found)
         self._listed = False  # whether the leader has this node in its quorum
         self._awaits_handler = False  # whether only the handler still has to apply commands
+        self._state_goal: int | None = None  # the command that the shared state must apply, once nothing else is missing
+        self._retry_at: float | None = None  # when to ask a shared state again that has failed
 
     @property
     def next_time(self) -> float | None:
         """When to call `on_wake`."""
-        return min((when for when in (self._check_at, self._old.next_time) if when is not None), default=None)
+        return min((when for when in (self._check_at, self._retry_at, self._old.next_time) if when is not None), default=None)
 
     def reason(self) -> str:
         """Return why this node has not caught up, "" if it has. Any thread may call this."""
@@ -56,6 +58,8 @@ class CatchUp:
             return ""
         if not self._observed.topology.leader_id:
             return NO_LEADER
+        if self._state_goal is not None:
+            return "this node is catching up: it lacks the current tasks, stores and maps; if this lasts, see the warnings of its status"
         if self._awaits_handler:
             return "this node is catching up: its handler has not applied all commands yet"
         if self._listed and not self._goal:
@@ -86,6 +90,7 @@ class CatchUp:
             self._old.begin(goal, {})
             if goal != self._goal:
                 self._goal, self._awaits_handler = goal, False
+                self._state_goal = None
                 self._began = self._components.replication.applied[0] if self._began is None else self._began
                 publisher = self._components.publisher
                 counted = {channel: publisher.ask(CommandsUpTo(goal, channel), block=False) for channel in CHANNELS}
@@ -101,18 +106,23 @@ class CatchUp:
     def _applied(self, goal: int, counted: dict[str, LightFuture]) -> None:
         if goal == self._goal and all(asked.error is None for asked in counted.values()):
             self._awaits_handler = True
-            replication = self._components.replication
-            commands: dict[str, Ref[AwaitCommands]] = {COMMANDS_TOPIC: replication.commands, STATE_TOPIC: replication.state}
-            handled = [commands[channel].ask(AwaitCommands(asked.get()), block=False) for channel, asked in counted.items()]
-            self._when_done(gather(handled), lambda _: self._handled(goal))
+            handled = self._components.replication.commands.ask(AwaitCommands(counted[COMMANDS_TOPIC].get()), block=False)
+            # Go on even if the handler has stopped applying commands. The status reports that, and waiting would not solve it.
+            self._when_done(handled, lambda _: self._await_state(goal, counted[STATE_TOPIC].get()))
 
-    def _handled(self, goal: int) -> None:
-        """Finish, even if the handler has stopped applying commands.
-
-        The status reports that problem, and waiting would not solve it.
-        """
+    def _await_state(self, goal: int, command: int) -> None:
         if goal == self._goal:
+            self._state_goal = command
+            applied = self._components.replication.state.ask(AwaitCommands(command), block=False)
+            self._when_done(applied, lambda _: self._state_answered(goal, applied))
+
+    def _state_answered(self, goal: int, applied: LightFuture) -> None:
+        if goal != self._goal or self._state_goal is None:
+            return
+        if applied.error is None:
             self._finish()
+        else:  # a snapshot may still replace the state
+            self._retry_at = time.monotonic() + CHECK_EVERY
 
     def _finish(self) -> None:
         if not self.done:
@@ -123,6 +133,10 @@ class CatchUp:
 
     def on_wake(self, now: float) -> None:
         self._old.on_wake(now)
+        if self._retry_at is not None and self._retry_at <= now:
+            self._retry_at = None
+            if self._state_goal is not None:
+                self._await_state(self._goal, self._state_goal)
         if self._check_at is None or now < self._check_at:
             return
         topology = self._observed.topology
@@ -146,6 +160,8 @@ class CatchUp:
         self._check_at = now + max(CHECK_EVERY, 10 * (now - self._asked_at))
         status: ClusterStatus = asked.get(timeout=0)
         self._listed = any(each.id == self._observed.me and each.suffrage != "none" for each in status.members)
+        if self._listed and not self._goal:
+            self._state_goal = None
         if self._goal or self._listed:
             return  # a server with an empty disk must wait for its log, even if it has all records
         retained = {topic.topic: topic.seq for topic in status.topics if topic.retained_from <= topic.seq}
@@ -156,5 +172,5 @@ class CatchUp:
         ends = self._components.replication.hub.ends()
         left = sum(max(0, seq + 1 - ends.get(topic, 1)) for topic, seq in self._last_seqs.items())
         self._records = left, max(left, self._records[1])
-        if not left:
-            self._finish()
+        if not left and self._state_goal is None:
+            self._await_state(0, self._last_seqs.get(STATE_TOPIC, 0))

@@ -27,7 +27,6 @@ from coterie.actors.delivery.commands import CommandsMessage
 from coterie.actors.disk.data_dir import DataDir, refuse_shared
 from coterie.actors.disk.disk_watch import Reserve
 from coterie.actors.disk.lmdb_env import Damaged
-from coterie.actors.disk.reserve import keep_free
 from coterie.actors.errors import BindFailed, CoterieError, NoQuorum, StorageError, UnknownMember, Unreachable
 from coterie.actors.event_bus import Callbacks, Emit, EventBus, GetMissed
 from coterie.actors.handler import SetHandler, start_handlers
@@ -60,6 +59,7 @@ from coterie.actors.raft.recovery import check_start, finish_installation
 from coterie.actors.raft.settings import Settings
 from coterie.actors.replication.messages import Topology
 from coterie.actors.replication.publisher import PublisherMessage
+from coterie.actors.reserve import keep_free
 from coterie.actors.runtime import Actor, Crash, Message, Ref, run_in_thread
 from coterie.actors.state.messages import ReleaseEnded
 from coterie.actors.tracing import Traced

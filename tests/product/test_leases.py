@@ -100,6 +100,21 @@ def test_below_the_disk_reserve_everything_that_frees_gets_in(tmp_path):
             assert refused()
 
 
+def test_below_the_disk_reserve_a_new_worker_drains_the_backlog(tmp_path):
+    with LocalCluster(nodes=1, directory=tmp_path) as cluster:
+        node = cluster["n1"]
+        queue = node.queue("q")
+        queue.put(b"waiting")
+        with mock.patch.object(Reserve, "_measure", return_value=Room(10 << 20, 16 << 20, LOW, 8 << 20)):
+            eventually(lambda: any("are refused" in warning for warning in node.status().warnings))
+            with pytest.raises(DiskFull, match=r"backlog.*stores"):
+                queue.put(b"more")
+            with node.consumer() as consumer:
+                consumer.add("q")
+                consumer.get(timeout=30).ack()
+            assert queue.length() == 0
+
+
 def test_a_view_that_never_had_a_quorum_is_infinitely_old(tmp_path):
     with LocalCluster(directory=tmp_path) as cluster:
         cluster["n1"].map("blocked").put("mallory", True)

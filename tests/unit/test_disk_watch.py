@@ -234,3 +234,12 @@ def test_lock_file_of_lmdb_is_not_in_the_data_directory(tmp_path):
     log = LmdbLog.open(tmp_path / "raft", Identity("n1", "a"))
     assert {path.name for path in (tmp_path / "raft").iterdir()} == {"data.mdb"}
     log.close()
+
+
+@pytest.mark.parametrize(("free", "in_buffer", "level"), [(90, 400, 0), (90, 0, LOW), (49, 400, LOW), (12, 400, FULL)])
+def test_free_pages_of_the_buffer_count_for_half_of_the_logs_reserve(tmp_path, monkeypatch, free, in_buffer, level):
+    log, buffer = Store(), Store()
+    log.path = buffer.path = tmp_path
+    buffer.free = in_buffer << 20
+    monkeypatch.setattr(disk_watch.os, "statvfs", lambda path: SimpleNamespace(f_frsize=1 << 20, f_blocks=800, f_bavail=free))
+    assert Reserve({"raft": log, "buffer": buffer}, 100 << 20).look()[0] == level

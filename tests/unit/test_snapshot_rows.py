@@ -2,19 +2,22 @@
 
 import io
 import os
+import shutil
 import sys
 from contextlib import ExitStack, closing
 from types import SimpleNamespace
 
 import pytest
 
+from coterie.actors import reserve
 from coterie.actors.buffer import snapshots
 from coterie.actors.buffer.contract import BufferWrite, NewState, StateHead
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.buffer.memory_buffer import MemoryBuffer
+from coterie.actors.buffer.messages import CommandsDone, MakeSafe
 from coterie.actors.buffer.snapshot_process import write_in_child
 from coterie.actors.buffer.snapshots import StateTransfer, check, restore
-from coterie.actors.disk import reserve
+from coterie.actors.buffer.writer import BufferWriter
 from coterie.actors.disk.data_dir import DataDir, read_node
 from coterie.actors.disk.lmdb_env import COPY_FILE, DATA_FILE, Damaged
 from coterie.actors.errors import DiskFull, Overloaded, StorageError
@@ -234,3 +237,31 @@ def test_compacting_frees_space_and_changes_no_content(drained):
             log.compact(log.first_index)
     with closing(DataDir.open(drained, "n1")), pytest.raises(StorageError):
         compact(drained, None)
+
+
+def test_compacting_the_buffer_makes_room_for_the_copy_of_the_log(drained, monkeypatch):
+    file = drained / "buffer" / DATA_FILE
+    size = file.stat().st_size
+
+    def usage(path):
+        fits = path.name == "buffer" or file.stat().st_size < size
+        return SimpleNamespace(total=1 << 30, free=1 << 30 if fits else 0)
+
+    monkeypatch.setattr(shutil, "disk_usage", usage)
+    log, buffer = compact(drained, None)
+    assert log.path == str(drained / "raft" / DATA_FILE) and buffer.after < size / 10
+
+
+@pytest.mark.parametrize(("short", "covered", "first"), [(False, 5, 1), (True, 5, 6), (True, 9, 9)])
+def test_commands_that_the_state_covers_are_dropped_when_room_is_short(disk, monkeypatch, short, covered, first):
+    disk.write(BufferWrite([batch(STATE_TOPIC, seq, 1, seq) for seq in range(1, 10)], applied=(9, 1)))
+    keep(disk, covered, OLD)
+    monkeypatch.setitem(reserve._wanted, disk.path, 80)
+    monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_frsize=1, f_bavail=159 if short else 160, f_blocks=1 << 30))
+    writer = BufferWriter.start("n1", disk, disk.load(), {STATE_TOPIC: 10}, lambda _: None)
+    try:
+        writer.tell(CommandsDone(STATE_TOPIC, 10, covered + 1, {}, False))
+        writer.ask(MakeSafe())
+    finally:
+        writer.stop()
+    assert disk.state(STATE_TOPIC).first_seq == first

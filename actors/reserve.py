@@ -30,7 +30,7 @@ def reserve_of(directory: Path) -> int:
 
 
 def spare(directory: Path) -> int:
-    """Return the free bytes beyond the reserve, which may be negative. Raises OSError."""
+    """Return the free bytes beyond the reserve, possibly negative. Raises OSError."""
     system = os.statvfs(directory)
     return system.f_frsize * system.f_bavail - reserve_of(directory)
 
@@ -43,7 +43,19 @@ def is_small(directory: Path, size: int) -> bool:
     return size <= reserve_of(directory) // SHARE
 
 
+def dispensable_limit(directory: Path) -> int | None:
+    """Return how many bytes of dispensable data to keep. None: the disk has room.
+
+    The limit begins at twice the reserve, so that such data is gone before the node refuses writes.
+    """
+    try:
+        reserve = reserve_of(directory)
+        return reserve // SHARE if spare(directory) < reserve else None
+    except OSError:  # the directory is gone, which the supervisor reports
+        return None
+
+
 def require_spare(directory: Path | None, written: int, more: int) -> None:
-    """Raise OSError unless a file with a state may grow from `written` by `more` bytes."""
+    """Raise OSError unless a state's file may grow from `written` by `more` bytes."""
     if directory is not None and directory in _wanted and spare(directory) < more and not is_small(directory, written + more):
         raise OSError(errno.ENOSPC, "the snapshot would use the space that disk_reserve keeps free; free space on the disk")
