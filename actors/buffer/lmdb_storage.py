@@ -54,7 +54,8 @@ class RowTables:
         if not self._environment.read_only:
             if head is not None and head.rows != self._count(transaction, head.table):
                 raise self._environment.damaged("the table with the rows of the shared state")
-            self._used = {table: None for table in ROW_TABLES if self._count(transaction, table)}
+            present = set(ROW_TABLES).intersection(self._environment.layout.all_databases)
+            self._used = {table: None for table in present if self._count(transaction, table)}
 
     def head(self, transaction: Transaction) -> RowsHead | None:
         value = transaction.get(KEY_SHARED, db=self._environment.database(META))
