@@ -61,7 +61,8 @@ def measure(server: Server, results: int, messages: int, tasks: int) -> Iterator
     with server.connect() as cluster, server.connect() as watcher, repeating(watch):
         add_results(cluster, range(results))
         add_messages(cluster, range(messages))
-        add_tasks(server, cluster, tasks)
+        if tasks:
+            add_tasks(server, cluster, tasks)
     yield ratio("full node: peak memory", max(memory), "MiB", "empty node", memory[0], 4.0, at_least=False)
     yield info("full node: the longest write while it was filled", 1000 * max(writes), "ms")
     for how in (signal.SIGKILL, signal.SIGTERM):
