@@ -20,6 +20,7 @@ from tests.waiting import eventually
 
 POOLS: Final = ("prefork", "threads", "gevent")  # one for each host
 CONCURRENCY: Final = 4
+CHILD_WAIT: Final = 30.0  # seconds that a child of prefork sometimes waits in billiard's `_ensure_messages_consumed`, on Redis too
 WEB: Final = 0  # the places in `Host.workers`
 CELERY: Final = 1
 
@@ -60,7 +61,7 @@ class CeleryWorker(Worker):
     def stop(self, deadline: float = 20) -> None:
         """Ask for a warm shutdown."""
         self.process.terminate()
-        code = self.process.wait(deadline)
+        code = self.process.wait(deadline + (CHILD_WAIT if self.pool == "prefork" else 0))
         assert code == 0, f"the Celery worker of {self.name} has ended with the code {code}"
 
 
