@@ -27,6 +27,7 @@ from coterie.actors.maintenance.compact import compact
 from coterie.actors.maintenance.stores import note_damage, open_stores
 from coterie.actors.node.peers import StateFetch
 from coterie.actors.raft.lmdb_log import LmdbLog
+from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
 from coterie.proto import snapshot
 from coterie.proto.command import STATE_TOPIC
@@ -198,7 +199,7 @@ def test_a_fetch_gets_one_whole_state_although_it_is_replaced(disk, rows):
             take(head, block)
         ended(None)
 
-    topology = SimpleNamespace(grpc_addr={"n2": "cut", "n3": "whole"}, leader_id="n2")
+    topology = Topology(grpc_addr={"n2": "cut", "n3": "whole"}, leader_id="n2")
     fetch = StateFetch("n1", SimpleNamespace(handler_state=handler_state), lambda: topology, None, disk)
     found, file, storage = fetch(STATE_TOPIC, 5).get(timeout=0)
     with closing(file), closing(storage):
