@@ -108,6 +108,9 @@ class Overloaded(CoterieError):
     """
 
 
+RESERVE_SPENT = "reserve_spent"  # the reason of a `DiskFull` once less than half of the reserve is left
+
+
 class DiskFull(CoterieError):
     """The disk is full, or too many voters are below their disk reserve.
 

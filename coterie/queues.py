@@ -31,11 +31,12 @@ from coterie.actors.service.queues.receiver import ENDED, Close, Confirm, Flush,
 from coterie.actors.service.runners.definitions.deferred import Deferred, defer, refusal
 from coterie.actors.state import commands
 from coterie.actors.state.messages import StateRead, random_id, request
+from coterie.actors.state.standing import CONTINUES, NEW, continuing, of_caller
 from coterie.actors.state.tasks.commands import HOOK_PREFIX, MAX_SHORT, MAX_STEP, ChangeTasks, Enqueue, Outcome, TaskRecord, Work
 from coterie.proto.packing import pack
 from coterie.transport.logs import Log
 
-__all__ = ["Consumer", "Message", "Queue"]
+__all__ = ["Consumer", "Message", "Queue", "continuing"]
 
 CLOSE_PATIENCE: Final = 10.0  # seconds for which `close` waits for the cluster
 FETCH_CHECK: Final = 0.1  # seconds between two checks whether another consumer has got the message that `fetch` waits for
@@ -100,8 +101,16 @@ class Queue:
         due = now if run_after is None else max(now, math.ceil(run_after.timestamp() * 1000))
         ends = 0 if expires is None else now + math.ceil(_seconds("expires", expires) * 1000)
         command = Enqueue(id or random_id(), self.name, data, due=due, time=now, label=label[:MAX_SHORT], priority=priority, expires=ends)
-        held = defer(partial(Deferred, command, self._node, _sent_now, True), on_commit=False)
-        if held is None and (error := refusal(label or self.name, command.id, self._combiner.apply(command))) is not None:
+        if (standing := of_caller()) != NEW:
+            command = command._replace(standing=standing)
+        outcome: bytes | BaseException
+        if standing == CONTINUES:  # in a request of its own, which new work can't join
+            outcome = self._node().ask(request(command)).result
+        elif defer(partial(Deferred, command, self._node, _sent_now, True), on_commit=False) is None:
+            outcome = self._combiner.apply(command)
+        else:
+            return command.id
+        if (error := refusal(label or self.name, command.id, outcome)) is not None:
             raise error
         return command.id
 

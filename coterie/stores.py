@@ -40,7 +40,7 @@ from coterie.actors.service.payloads import decoder, encoder
 from coterie.actors.state import commands
 from coterie.actors.state.limits import UNLIMITED
 from coterie.actors.state.messages import StateRead, request
-from coterie.actors.state.stores.commands import AddPart, DeleteStored, ExpectParts, PutStored
+from coterie.actors.state.stores.commands import GROUP_LOCK, AddPart, DeleteStored, ExpectParts, PutStored
 from coterie.proto.packing import pack
 
 __all__ = ["AsyncGroup", "AsyncStore", "AsyncStoreWatch", "Group", "OpenGroup", "Store", "StoreWatch"]
@@ -402,7 +402,7 @@ class _GroupRequests(NamedTuple, Generic[T]):
 
     @property
     def lock(self) -> str:
-        return f"coterie.group/{hashlib.sha256(pack((self.store.name, self.key))).hexdigest()[:32]}"
+        return GROUP_LOCK + hashlib.sha256(pack((self.store.name, self.key))).hexdigest()[:32]
 
     def expect(self, parts: int, reason: str) -> ExpectParts:
         return ExpectParts(self.store.name, self.key, plain(reason), parts, self.store.budget, self.ttl, _milliseconds())

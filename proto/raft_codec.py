@@ -561,6 +561,7 @@ _FIELDS: Final[dict[type[Any], dict[str, _Field]]] = {
     AppendResponse: {
         "CoterieConflict": _Field("conflict", _conflict, None),
         "CoterieRoom": _Field("room"),
+        "CoterieSpent": _Field("spent", StructReader.boolean, False),
         "LastLog": _Field("last_index"),
         "NoRetryBackoff": _Field("no_retry_backoff", StructReader.boolean, False),
         **_DOUBT,

@@ -144,7 +144,7 @@ FULL: Final = 2
 class AppendResponse:
     """The answer to an AppendRequest.
 
-    Only coterie followers send `conflict`, `doubt` and `room`.
+    Only coterie followers send `conflict`, `doubt`, `room` and `spent`.
 
     Attributes:
         last_index: The last index in the follower's log. On success, a Go follower sends the last index from *before* this request.
@@ -152,6 +152,7 @@ class AppendResponse:
         doubt: A token above 0 while the follower may lack entries that it has acknowledged earlier. Such an answer does not count towards a
             quorum.
         room: LOW while the follower's disk has less free space than its reserve. FULL while the follower stores no entries for that reason.
+        spent: The follower has less than half of its reserve left.
     """
 
     header: Header
@@ -162,6 +163,7 @@ class AppendResponse:
     conflict: tuple[int, int] | None = None
     doubt: int = 0
     room: int = 0
+    spent: bool = False
 
 
 @attrs.define(frozen=True)

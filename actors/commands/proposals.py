@@ -16,6 +16,7 @@ from coterie.actors.commands.channel import Channel
 from coterie.actors.commands.reads import CurrentReads
 from coterie.actors.commands.sessions import Result, Row, Sessions
 from coterie.actors.errors import (
+    RESERVE_SPENT,
     AlreadyApplied,
     CoterieError,
     DiskFull,
@@ -64,6 +65,7 @@ class Request:
         again: An earlier attempt got no answer, for example because the node's process ended.
         moves: The sender is a client. If this node takes long, the client sends the request to another node too.
         growing: Its ops that need room. The others free or maintain something.
+        continues: Accepted work needs it, so its growing ops may use half of the reserve.
         windowed: It passes the window.
         batch: Makes the answer from the last index and all outcomes. None: the request has one command, and gets Applied.
         headers: The trace headers of its record.
@@ -76,7 +78,7 @@ class Request:
     """
 
     done = False  # for the publisher: every error is of interest
-    proposed = forced = newer = checked = moves = windowed = False
+    proposed = forced = newer = checked = moves = continues = windowed = False
     last = ticket = 0
     batch: Callable[[int, list[bytes | CoterieError]], object] | None = None
     headers: dict[str, str] | None = None
@@ -102,6 +104,9 @@ class Request:
 
     def fail(self, error: CoterieError) -> None:
         self.refused(self, error)
+
+    def may_use_reserve(self, refusal: DiskFull) -> bool:
+        return not self.growing or (self.continues and refusal.reason != RESERVE_SPENT)
 
 
 class _Load:
@@ -269,7 +274,7 @@ class Proposals:
                 self._check(request)
         elif request.moves and isinstance(error, (NoQuorum, NotLeader, Overloaded)) and getattr(error, "reason", "") != "queue_full":
             self._check(request, error)  # the attempt had only a part of the request's time
-        elif isinstance(error, DiskFull) and not (request.growing or request.forced):
+        elif isinstance(error, DiskFull) and not request.forced and request.may_use_reserve(error):
             request.forced = True  # not at the first attempt, since such a request can't share a log entry with others
             self._ready.append(request)
         elif request.unknown is not None:

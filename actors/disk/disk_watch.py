@@ -76,6 +76,10 @@ class Reserve:
         self.look()
         return name in self.rooms and self.rooms[name].level > 0
 
+    def is_spent(self) -> bool:
+        """Return whether a store had less than half of its reserve at the last `look`."""
+        return any(room.free < room.reserve // 2 for room in tuple(self.rooms.values()))
+
     def _measure(self, store: LmdbStore, before: Room | None) -> Room:
         system = os.statvfs(store.path)
         free, reserve = system.f_frsize * system.f_bavail, min(self._wanted, system.f_frsize * system.f_blocks // SHARE)
@@ -94,7 +98,7 @@ class Reserve:
     def _credit(self, store: LmdbStore) -> int:
         """Return the free bytes in another file that count towards a store's reserve.
 
-        A buffer that once filled the disk leaves the log no more than the reserve. The log is bounded, and its entries end up in the
+        A buffer that once filled the disk leaves the log only the reserve. The log is bounded, and its entries end up in the
         buffer's free pages. It can't write there itself, so these count for at most half of its reserve.
         """
         buffer = self._stores.get("buffer")

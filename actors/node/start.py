@@ -343,6 +343,7 @@ class Components:
             on_stream=self.mesh.accept,
             admit=local_users.is_of_owner if self._owner_only else None,
             room=self.reserve.look,
+            spent=self.reserve.is_spent,
             foreign_snapshots=self.interop.snapshots(),
             on_crash=self.on_crash,
         )

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from coterie.actors.disk.disk_watch import MAKE_ROOM
-from coterie.actors.errors import BindFailed, CoterieError, DiskFull, Indeterminate, NotLeader, StorageError, Unreachable
+from coterie.actors.errors import RESERVE_SPENT, BindFailed, CoterieError, DiskFull, Indeterminate, NotLeader, StorageError, Unreachable
 from coterie.actors.messages import TransferLeadership
 from coterie.actors.raft import doubt, refusals
 from coterie.actors.raft import ready as core_events
@@ -104,6 +104,7 @@ class RaftActor(Actor[_Message]):
         foreign_snapshots: Creates the object that handles the snapshots of Go leaders. Takes the arguments of `ForeignSnapshots`.
         on_stream: Serves direct streams at the Raft port, see `RaftServer`.
         room: Returns the free space on this node's disks, like `Reserve.look`.
+        spent: Returns whether less than half of the reserve was left then.
     """
 
     concern = "raft"
@@ -127,6 +128,7 @@ class RaftActor(Actor[_Message]):
         on_stream: AcceptStream | None = None,
         admit: Callable[[socket.socket], bool] | None = None,
         room: Callable[[], tuple[int, int]] = lambda: (0, 1 << 60),
+        spent: Callable[[], bool] = lambda: False,
         seed: int | None = None,
     ) -> None:
         super().__init__(node_id, on_crash)
@@ -136,6 +138,7 @@ class RaftActor(Actor[_Message]):
         self._applied, self._bootstrap, self._observe = applied, bootstrap, observe
         self._on_stored = on_stored
         self._room, self._measure_at = room, 0.0
+        self._spent = spent
         self._refuses = ""  # why this server refuses publishes and commands, "" if it accepts them
         self._sink = Sink(keep=wait_for_sink)
         self._random = random.Random(seed)
@@ -243,7 +246,8 @@ class RaftActor(Actor[_Message]):
                 return LATER
             if self._refuses and message.needs_room:
                 self._counts["proposals refused"] += 1
-                self._sink.fail([context], DiskFull(self._refuses))
+                reason = "" if self.core.has_half_reserve() else RESERVE_SPENT
+                self._sink.fail([context], DiskFull(self._refuses, reason=reason))
                 return LATER
             self._proposals.append((message.data, context, message.want_appended, message.extensions))
             return LATER
@@ -427,7 +431,7 @@ class RaftActor(Actor[_Message]):
     def _measure(self, now: float) -> None:
         """Check the disk space, and refuse publishes and commands if voters lack it."""
         self._measure_at = now + UPKEEP_PAUSE
-        self.core.set_room(*self._room(), now)
+        self.core.set_room(*self._room(), now, self._spent())
         short = self.core.short_of_room(now)
         self._refuses = ""
         if short:

@@ -120,7 +120,7 @@ class RaftCore(Node):
             case AppendRequest():
                 answer = follower.on_append_request(self, message)
                 if self.room and isinstance(answer, AppendResponse):
-                    answer = attrs.evolve(answer, room=self.room)
+                    answer = attrs.evolve(answer, room=self.room, spent=self.spent)
                 return answer if self.doubt is None else doubts.marked(self, answer)
             case VoteRequest():
                 return election.on_vote_request(self, message)
@@ -356,13 +356,15 @@ class RaftCore(Node):
             raise NotLeading(self.leader)
         leader.ask_read(self, context, lease)
 
-    def set_room(self, room: int, spare: int, now: float) -> None:
+    def set_room(self, room: int, spare: int, now: float, spent: bool = False) -> None:
         """Report this server's free disk space. A leader that is short of it hands over.
 
         Args:
             room: 0 if there is enough space, LOW, or FULL.
             spare: How many more bytes of entries this server can store as a follower.
+            spent: Less than half of the reserve is left.
         """
+        self.spent = spent
         self.room, self.now, self.full_at = room, now, self.log.total_bytes + spare
         if room and self.role is RaftRole.LEADER and self.transferring is None and now >= self.hand_over_at:
             leader.hand_over_for_room(self)
@@ -589,6 +591,12 @@ class RaftCore(Node):
             else:
                 able += progress is None or progress.connected
         return frozenset(short) if short and (able < self.quorum or self.room == FULL) else frozenset()
+
+    def has_half_reserve(self) -> bool:
+        """Return whether a quorum with this leader has half of its reserve left."""
+        others = [self.followers.get(server.id) for server in self.configuration.voters()]
+        able = sum(each is not None and each.connected and not each.spent and each.room != FULL for each in others)
+        return not self.spent and self.room != FULL and able + 1 >= self.quorum
 
     def followers_have(self) -> int:
         """Return the lowest match index of the followers that accept entries.

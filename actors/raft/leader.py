@@ -290,6 +290,7 @@ def on_append_response(node: Node, progress: Progress, token: AppendToken, messa
         if message.doubt != progress.doubt:
             on_doubt_changed(node, progress, message.doubt)
         progress.has_room(message.room, node.now)
+        progress.spent = message.spent
         progress.contact = max(progress.contact, token.sent_at)
         if not message.doubt:  # the answer of a follower in doubt counts towards no quorum
             progress.answered = max(progress.answered, token.sent_at)

@@ -67,6 +67,7 @@ class Progress:
         self.answered = float("-inf")  # when we sent the latest request that the follower answered without doubt; leases rely on it
         self.heard = now  # when the latest answer without doubt arrived
         self.room = 0  # the follower's disk space according to its latest answer: 0 (enough), LOW or FULL
+        self.spent = False  # whether it has less than half of its reserve left
         self.full_since = math.inf  # when the follower reported FULL
         self.proof = (0, 0)  # (token, index): the doubt with this token can end when the entry at this index is committed
         self.removal_index = 0  # the entry that removed the follower from the configuration, 0 while it is a member
@@ -249,6 +250,7 @@ class Node:
 
         # Disk space
         self.room = 0  # on our own disk: 0, LOW or FULL
+        self.spent = False  # whether less than half of our reserve is left
         self.full_at = 1 << 62  # a follower refuses entries once its log has received this many bytes in total
         self.hand_over_at = now  # the earliest time to hand leadership to a server with more space
 

@@ -44,7 +44,7 @@ LETTER_BYTES: Final = 64 << 20
 STATE_BYTES: Final = 256 << 20  # of forwarded commands for the shared state; each node admits far fewer
 SPARE_IDS: Final = 1 << 20  # message ids that forwarded batches may add beyond the limit, since the follower has already accepted them
 LOG_EVERY: Final = 5.0  # seconds between log lines about failures that no caller waits for
-REASONS: Final = {InvalidRequest: "invalid_request", PayloadTooLarge: "payload_too_large", NotLeader: "no_leader", DiskFull: "disk_full"}
+REASONS: Final = {InvalidRequest: "invalid_request", PayloadTooLarge: "payload_too_large", NotLeader: "no_leader"}
 
 
 @attrs.define(frozen=True)
@@ -96,7 +96,8 @@ class PublishStatistics:
             self._metrics.publish_ended("not_delivered", seconds, n)
         else:
             self._metrics.publish_ended("refused", seconds, n)
-            self._metrics.publish_refused(error.reason or REASONS.get(type(error), "other"), n)
+            reason = "disk_full" if isinstance(error, DiskFull) else error.reason
+            self._metrics.publish_refused(reason or REASONS.get(type(error), "other"), n)
 
     def unheard(self, n: int, error: CoterieError) -> None:
         """Count `n` failed publishes whose callers used `tell` and so get no answer."""

@@ -23,6 +23,7 @@ from coterie.actors.runtime.durations import LONGEST
 from coterie.actors.state.earlier.format5 import FIELDS_IN_5, needs_upgrade
 from coterie.actors.state.jobs.commands import CHANGES, JOB_OPS, JobCommand
 from coterie.actors.state.limits import UNLIMITED, SetLimits
+from coterie.actors.state.standing import NEW
 from coterie.actors.state.stores.commands import MAX_CONTENT, MAX_PARTS, STORE_OPS, StoreCommand
 from coterie.actors.state.tasks.commands import (
     ACTIONS,
@@ -363,6 +364,7 @@ OPS: Final[dict[str, type[Any]]] = {
 OF_FORMAT_7: Final[frozenset[type[Any]]] = frozenset(STORE_OPS.values())  # the commands that no earlier format has
 GATED: Final = frozenset({*TASK_OPS, *(op for op, kind in OPS.items() if kind in OF_FORMAT_7)})  # their version may be above 1
 _NAMES: Final = {kind: op for op, kind in OPS.items()}
+_FIELDS_IN_7: Final[dict[type[Any], int]] = {Enqueue: 13}
 _APPENDED: Final = {kind: tuple(kind._field_defaults[name] for name in kind._fields[first:]) for kind, first in FIELDS_IN_5.items()}
 ACQUIRING: Final = frozenset({"acquire", "register_job", "claim", "work"})  # a node that can't apply the log refuses these
 ADDING: Final = frozenset({"put", "enqueue", "put_stored", "expect_parts", "add_part"})
@@ -466,6 +468,8 @@ def encode(command: Command) -> tuple[str, bytes]:
         values, first = (*command,), FIELDS_IN_5.get(type(command))
         if first is not None and values[first:] == _APPENDED[type(command)]:
             values = values[:first]
+        elif type(command) is Enqueue and not command.standing:
+            values = values[: _FIELDS_IN_7[Enqueue]]
         return _NAMES[type(command)], pack((VERSIONS[format_needed(command)], *values))
     except OverflowError:
         raise InvalidRequest(f"{_NAMES[type(command)]}: a number has more than 64 bits") from None
@@ -478,7 +482,7 @@ def format_needed(command: Command) -> int:
     return 6 if needs_upgrade(command) else 5
 
 
-def decode(op: str, data: bytes, form: int = 7) -> Command:
+def decode(op: str, data: bytes, form: int = 8) -> Command:
     """Decode a command.
 
     Args:
@@ -506,7 +510,8 @@ def decode(op: str, data: bytes, form: int = 7) -> Command:
             raise ValueError(f"it has the format {version!r:.40}")
         if version > VERSIONS.get(form, newest):
             raise ValueError(f"it needs format {version + 4} of the log, which has not begun")
-        command: Command = of_row(kind, values[: FIELDS_IN_5.get(kind)] if form == 5 else values)
+        known = FIELDS_IN_5 if form == 5 else _FIELDS_IN_7 if form < 8 else {}
+        command: Command = of_row(kind, values[: known.get(kind)])
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise InvalidRequest(f"{op}: the data is not a command: {error}") from None
     check(command)
@@ -726,14 +731,16 @@ _LABELLED: Final = msgspec.msgpack.Decoder(
 def _decode_labelled(data: bytes) -> Enqueue | None:
     """Like `_decode_usual`, for a task of Django or Celery without options."""
     try:
-        return tuple.__new__(Enqueue, _LABELLED.decode(data)[1:])
+        return tuple.__new__(Enqueue, (*_LABELLED.decode(data)[1:], NEW))
     except (msgspec.DecodeError, ValueError):
         return None
 
 
 def _encode_labelled(command: Enqueue) -> tuple[str, bytes] | None:
+    if command.standing != NEW:
+        return None
     try:
-        data = pack((FORMAT, *command))
+        data = pack((FORMAT, *command[:-1]))
     except (ValueError, TypeError, OverflowError):
         return None
     return None if _decode_labelled(data) is None else ("enqueue", data)

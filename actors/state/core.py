@@ -71,7 +71,7 @@ from coterie.actors.state.processes import Processes
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.stores import node as store_node
 from coterie.actors.state.stores import reports as store_reports
-from coterie.actors.state.stores.commands import STORE_OPS
+from coterie.actors.state.stores.commands import GROUP_LOCK, STORE_OPS
 from coterie.actors.state.tasks import reports as task_reports
 from coterie.actors.state.tasks.commands import LEAVING, TASK_OPS, Work
 from coterie.actors.state.tasks.node import TaskNode
@@ -448,6 +448,8 @@ def _request(message: StateCommand, reply: LightFuture) -> Request:
     request = Request(message, msgpack.unpackb(data, use_list=False) if batch else [(message.op, data)], len(data), reply)
     request.batch = AppliedBatch if batch else None
     request.moves = message.moves
+    claims_group = request.ops == {"acquire"} and any(GROUP_LOCK.encode() in each for _, each in request.commands)
+    request.continues = message.continues is True or claims_group
     request.growing, request.windowed = request.ops & GROWING, not request.ops.isdisjoint(WINDOWED)
     return request
 

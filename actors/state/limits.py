@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from typing import Final, NamedTuple
+
+from coterie.actors.state.standing import CONTINUES, FROM_TASK
 
 UNLIMITED: Final = 1 << 50  # bytes that no disk holds
 
@@ -22,6 +25,14 @@ class SetLimits(NamedTuple):
     locks: int = 10_000  # that have a holder
     places: int = 100_000  # processes that hold a lock or wait for one
     jobs: int = 1000
+    extra_percent: int = 10  # of the backlog, only for the tasks that running tasks send
+
+    def backlog_for(self, standing: int) -> float:
+        """Return the bytes up to which the backlog takes a task of this standing."""
+        if standing == CONTINUES:
+            return math.inf
+        extra = self.backlog_bytes * self.extra_percent // 100 if standing == FROM_TASK else 0
+        return self.backlog_bytes + extra
 
 
 # Earlier versions have these as constants, so they never change.
@@ -35,4 +46,5 @@ BEFORE_FORMAT_8: Final = SetLimits(
     locks=10_000,
     places=100_000,
     jobs=1000,
+    extra_percent=0,
 )

@@ -18,6 +18,7 @@ from coterie.actors.errors import CoterieError, PayloadTooLarge
 from coterie.actors.messages import Apply, Consistency, Read, Request
 from coterie.actors.runtime import LightFuture, forks
 from coterie.actors.runtime.imports import IMPORTING
+from coterie.actors.state import standing
 from coterie.proto.packing import pack
 
 if TYPE_CHECKING:
@@ -41,9 +42,11 @@ class StateCommand(Apply):
 
     Attributes:
         moves: The sender is a client. If this node takes long, the client sends the command to another node too.
+        continues: Accepted work needs it, so it may use half of `disk_reserve`. Nodes before 0.5.0 ignore this field.
     """
 
     moves: bool = False
+    continues: bool = False
 
 
 @attrs.define(slots=True)
@@ -115,7 +118,9 @@ def request(command: Command, timeout: float | None = None) -> StateCommand:
     with IMPORTING:  # a service without maps, locks and jobs needs neither the commands nor msgspec
         from coterie.actors.state.commands import encode
 
-    return request_encoded([encode(command)], timeout)
+    message = request_encoded([encode(command)], timeout)
+    message.continues = standing.continues()
+    return message
 
 
 def check_size(message: StateCommand, size: int) -> None:

@@ -16,7 +16,7 @@ from celery import signals
 from kombu.transport import virtual
 
 from coterie.actors.errors import InvalidRequest, Unreachable, describe
-from coterie.celery import live, prefetched, process, worker
+from coterie.celery import continuing, live, prefetched, process, worker
 from coterie.celery.bindings import Binding, Bindings
 from coterie.celery.envelope import Incoming, Outgoing
 from coterie.celery.live import MAILBOX, LiveQueue, Route
@@ -104,6 +104,7 @@ class Channel(virtual.Channel):
 
     # -- queues and bindings ----------------------------------------------------------------------------------------------------
 
+    @continuing.part_of_send
     def _size(self, queue: str) -> int:
         return 0 if queue in self._live or queue.endswith(MAILBOX) else self.stored_queue(queue).length()
 
@@ -129,6 +130,7 @@ class Channel(virtual.Channel):
             self._bindings.remove(binding)
         self.state.exchanges.pop(exchange, None)
 
+    @continuing.part_of_send
     def queue_bind(self, queue: str, exchange: str | None = None, routing_key: str = "", *_: Any, **__: Any) -> None:
         exchange = exchange or "amq.direct"
         if (route := self._live_route(exchange, routing_key)) is None:
@@ -169,7 +171,12 @@ class Channel(virtual.Channel):
             if route.fanout and exchange.endswith(MAILBOX):
                 self._revokes.remember(message)
             live.send(self._cluster, route, outgoing.data)
-        elif not exchange:
+        else:
+            self._route(outgoing, exchange, routing_key)
+
+    @continuing.part_of_send
+    def _route(self, outgoing: Outgoing, exchange: str, routing_key: str) -> None:
+        if not exchange:
             self._store(outgoing, [routing_key or self.deadletter_queue])
         elif "fanout" in (bindings := self._bindings.of_exchange(exchange)).values():
             live.send(self._cluster, Route(self._options.prefix + exchange, routing_key or "", True), outgoing.data)

@@ -16,6 +16,7 @@ from kombu.utils.functional import retry_over_time
 
 from coterie.actors.runtime import arguments
 from coterie.actors.state.stores.commands import MAX_CONTENT
+from coterie.celery import continuing
 from coterie.celery.process import UNAVAILABLE, cluster, namespace
 from coterie.celery.resending import current_occasion
 from coterie.stores import MAX_BUDGET, Store
@@ -76,8 +77,10 @@ class Storage(KeyValueStoreBackend):
         return cluster().store(self._name, bytes, budget=budget or self.budget)
 
     def retried(self, write: Callable[[], T]) -> T:
-        """Repeat a write by `retry_policy` while the cluster doesn't take it."""
+        """Repeat a write until it is stored. Outside tasks, `retry_policy` limits that."""
+        return continuing.call(write, self._by_policy, of_state=True)
 
+    def _by_policy(self, write: Callable[[], T]) -> T:
         def pause(error: Exception, intervals: Iterator[float], retries: int) -> float:
             LOG.warning("a result is not stored yet, trying again: %s", error)
             return next(intervals)
@@ -89,7 +92,7 @@ class Storage(KeyValueStoreBackend):
         return isinstance(exc, UNAVAILABLE)
 
     def get(self, key: str) -> bytes | None:
-        return self.store().get(key)
+        return continuing.call(lambda: self.store().get(key))
 
     def mget(self, keys: Iterable[str]) -> dict[str, bytes]:
         return self.store().get_many(keys)

@@ -18,7 +18,7 @@ from kombu.transport import virtual
 
 import coterie
 from coterie.actors.runtime.patches import patching, replace
-from coterie.celery import process
+from coterie.celery import continuing, process
 from coterie.celery.channel import Channel
 from coterie.celery.options import Options
 
@@ -89,7 +89,7 @@ class Transport(virtual.Transport):
         return coterie.__version__
 
     def establish_connection(self) -> Any:
-        process.cluster().start()
+        continuing.call(process.cluster().start)
         return super().establish_connection()
 
     def close_connection(self, connection: Any) -> None:

@@ -16,6 +16,7 @@ from coterie.actors.errors import InvalidRequest, RunLost
 from coterie.actors.runtime import clock
 from coterie.actors.service.holder import Flag, Item, LostFlag
 from coterie.actors.service.runners import signals
+from coterie.actors.state import standing
 from coterie.actors.state.tasks.commands import MAX_SHORT, Progress
 
 if TYPE_CHECKING:
@@ -157,6 +158,14 @@ def _amount(name: str, value: object) -> float:
 
 
 CURRENT: Final[ContextVar[Run]] = ContextVar("coterie_run")
+
+
+def _in_task() -> bool:
+    run = CURRENT.get(None)
+    return run is not None and run._call is not None and run._call.task is not None
+
+
+standing.IN_TASK.append(_in_task)
 
 
 def current_run() -> Run:

@@ -93,7 +93,7 @@ class EarlierTable(EarlierStore):
         if before is not None and before.state != "cancelled":
             return NOTHING if before.name == name else Taken(before.name)
         task = TaskRecord(0, task_id, sys.intern(name), arguments, "delayed", time, due if due > time else time, key, trace=trace)
-        task.label, task.headers, task.priority, task.expires, task.timeout, task.queue = command[7:]
+        task.label, task.headers, task.priority, task.expires, task.timeout, task.queue = command[7:13]
         if self.open_bytes + task.size > self.limits.backlog_bytes:
             count = sum(queue.counts["delayed"] + queue.counts["waiting"] for queue in self.queues.values())
             return Refused(

@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 # These limits are part of the protocol, since nodes with other limits would give other results.
 MAX_CONTENT: Final = 16 << 20  # bytes of a value or a part
 MAX_PARTS: Final = 1 << 24  # that a group can expect for one reason; no budget holds more
+GROUP_LOCK: Final = "coterie.group/"  # begins the name of the lock under which a process claims a group
 
 
 class PutStored(NamedTuple):

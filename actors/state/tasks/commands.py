@@ -99,6 +99,7 @@ class Enqueue(NamedTuple):
     expires: int = 0  # if it has not started by then, it ends as cancelled. 0: never
     timeout: float = 0.0  # seconds for one attempt. 0: those of the worker
     queue: str = ""  # as the caller knows it, for reports. Each worker decides itself which names it runs. "": the default
+    standing: int = 0  # see `standing`. Formats before 8 ignore it
 
 
 class Work(NamedTuple):

@@ -54,8 +54,8 @@ class TaskTable(TaskStore):
         if before is not None and before.state != "cancelled":
             return NOTHING if before.name == name else Taken(before.name)
         task = TaskRecord(0, task_id, name, arguments, "delayed", time, max(due, time), key, trace=trace)
-        task.label, task.headers, task.priority, task.expires, task.timeout, task.queue = command[7:]
-        if self.open_bytes + task.size > self.limits.backlog_bytes:
+        task.label, task.headers, task.priority, task.expires, task.timeout, task.queue = command[7:13]
+        if self.open_bytes + task.size > self.limits.backlog_for(command.standing):
             count = sum(queue.counts["delayed"] + queue.counts["waiting"] for queue in self.queues.values())
             is_fixed = self.limits == BEFORE_FORMAT_8
             remedy = "add workers, or cancel tasks" if is_fixed else "add workers, cancel tasks, or raise backlog_size"

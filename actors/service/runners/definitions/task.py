@@ -32,7 +32,7 @@ from coterie.actors.service.runners.definitions.task_results import TaskResult, 
 from coterie.actors.service.runners.hooks import INTEGRATIONS, Arguments, FailureCodec, Hooks, check_hook, fits, replaces
 from coterie.actors.service.runners.run import CURRENT, Run
 from coterie.actors.service.runners.worker_settings import DEFAULT_QUEUE, queue_name
-from coterie.actors.state import commands
+from coterie.actors.state import commands, standing
 from coterie.actors.state.earlier.format5 import needs_upgrade
 from coterie.actors.state.messages import random_id
 from coterie.actors.state.ownership import Owned
@@ -316,7 +316,7 @@ class Task(Generic[P, R, T]):
         now, using = int(time.time() * 1000), self._using
         due = max(now + math.ceil(using.delay * 1000), math.ceil(using.run_after * 1000))
         expires = now + math.ceil(using.expires * 1000) if using.expires else math.ceil(using.expires_at * 1000)
-        later = using.label, headers, using.priority, expires, using.timeout, self._queue
+        later = using.label, headers, using.priority, expires, using.timeout, self._queue, standing.of_caller()
         return Enqueue(task_id, self.name, arguments, using.key, due, now, trace, *later)
 
     def _command(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> contextlib.AbstractContextManager[Enqueue]:

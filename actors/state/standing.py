@@ -1,0 +1,48 @@
+"""Tells new work from accepted work, so that lack of room refuses only the first.
+
+The sender knows why it writes. `Enqueue.standing` tells the backlog, and `StateCommand.continues` tells the disk's reserve.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
+from typing import Final
+
+NEW: Final = 0  # from outside a task
+FROM_TASK: Final = 1  # new work that a running task sends. It gets `SetLimits.extra_percent` more backlog
+CONTINUES: Final = 2  # accepted work can't go on without it. It ignores the backlog's limit
+
+IN_TASK: Final[list[Callable[[], bool]]] = []  # each library that runs tasks adds a function that says whether the caller is one
+
+_continues: Final = ContextVar("coterie_continues", default=False)
+
+
+@contextlib.contextmanager
+def continuing() -> Iterator[None]:
+    """Mark the block's writes as part of work that the cluster has already accepted.
+
+    `Queue.put` then ignores `backlog_size`, and no batch holds it back. It may use half of `disk_reserve`, and so may writes to stores.
+    """
+    before = _continues.get()
+    try:
+        _continues.set(True)
+        yield
+    finally:
+        _continues.set(before)
+
+
+def continues() -> bool:
+    """Return whether the caller is inside `continuing`."""
+    return _continues.get()
+
+
+def of_caller() -> int:
+    """Return the standing of a task that the caller enqueues now."""
+    if _continues.get():
+        return CONTINUES
+    for in_task in IN_TASK:
+        if in_task():
+            return FROM_TASK
+    return NEW

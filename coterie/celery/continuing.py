@@ -1,0 +1,143 @@
+"""Lets the writes with which a task goes on wait until the cluster takes them.
+
+Celery drops a retry, the next step of a chain or a chord's callback if it can't send it. Its messages don't say why they are sent,
+and it has no hook for that. So this module looks at the callers of a write.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import functools
+import logging
+import math
+import sys
+import time
+from collections.abc import Callable
+from types import FrameType
+from typing import Final, ParamSpec, TypeVar
+
+from celery import current_app
+
+from coterie.actors.errors import describe
+from coterie.actors.state import standing
+from coterie.celery import time_limits
+from coterie.celery.process import UNAVAILABLE
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+LOG: Final = logging.getLogger("coterie.celery")
+FIRST_PAUSE: Final = 0.05  # seconds before the second attempt. The pause then doubles
+LONGEST_PAUSE: Final = 1.0
+WARN_EVERY: Final = 30.0  # seconds
+
+
+class _Occasion(enum.Enum):
+    """The reason for a write that accepted work needs."""
+
+    PROGRESS = enum.auto()  # the task's function goes on afterwards, so its time limits apply
+    OUTCOME = enum.auto()  # the function has ended, or has not begun
+    LOST_TASK = enum.auto()  # the worker reports a task that it has lost, killed or discarded
+
+
+# By (module, function).
+_CALLERS: Final = {
+    ("celery.app.task", "retry"): _Occasion.OUTCOME,
+    ("celery.app.task", "replace"): _Occasion.OUTCOME,
+    ("celery.app.task", "add_to_chord"): _Occasion.PROGRESS,
+    ("celery.app.builtins", "unlock_chord"): _Occasion.OUTCOME,
+    ("celery.worker.request", "on_failure"): _Occasion.LOST_TASK,
+    ("celery.worker.request", "on_timeout"): _Occasion.LOST_TASK,
+    ("celery.worker.request", "_announce_revoked"): _Occasion.LOST_TASK,
+}
+_TRACER: Final = "celery.app.trace", "trace_task"
+_FUNCTIONS: Final = frozenset(function for _, function in (*_CALLERS, _TRACER))
+# What the tracer calls for a task's state and its successors. The module tells these from a task's function with such a name.
+_STEPS: Final = frozenset({"apply_async", "_dispatch_callbacks_and_chain", "store_result", "mark_as_done", "on_error"})
+
+
+def _has_worker() -> bool:
+    return "celery.worker.consumer" in sys.modules or "celery.concurrency.prefork" in sys.modules  # a spawned child has only this
+
+
+def in_task() -> bool:
+    """Return whether the caller is a task that a worker runs, or reports for one."""
+    if not _has_worker():
+        return False
+    return standing.continues() or current_app.current_worker_task is not None
+
+
+standing.IN_TASK.append(in_task)
+
+
+def _occasion() -> _Occasion | None:
+    """Return why accepted work needs the caller's write, or None for new work."""
+    callee: FrameType = sys._getframe()
+    while (frame := callee.f_back) is not None:
+        if (function := frame.f_code.co_name) in _FUNCTIONS:
+            caller = _module(frame), function
+            if caller == _TRACER:
+                is_step = callee.f_code.co_name in _STEPS and _module(callee).startswith("celery.")
+                return _Occasion.OUTCOME if is_step else None
+            if caller in _CALLERS:
+                return _CALLERS[caller]
+        callee = frame
+    return None
+
+
+def _module(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__"))
+
+
+def call(write: Callable[[], T], otherwise: Callable[[Callable[[], T]], T] | None = None, *, of_state: bool = False) -> T:
+    """Call `write`. If accepted work needs it, repeat it until the cluster takes it.
+
+    Args:
+        write: It must be safe to repeat.
+        otherwise: Calls `write` if it is new work. The default calls it once.
+        of_state: It changes the result backend. A running task needs every such write.
+    """
+    occasion = _occasion() if _has_worker() else None
+    if occasion is None and of_state and in_task():
+        occasion = _Occasion.PROGRESS
+    if occasion is None:
+        return write() if otherwise is None else otherwise(write)
+    shields = occasion is _Occasion.OUTCOME and not standing.continues()  # a chord's callback is sent inside another write
+    with time_limits.suspended() if shields else contextlib.nullcontext(), standing.continuing():
+        return _until_taken(write, occasion)
+
+
+def part_of_send(method: Callable[P, T]) -> Callable[P, T]:
+    """Decorate a method that kombu calls to send a message. See `call`."""
+
+    @functools.wraps(method)
+    def calling(*args: P.args, **kwargs: P.kwargs) -> T:
+        return call(functools.partial(method, *args, **kwargs))
+
+    return calling
+
+
+def _until_taken(write: Callable[[], T], occasion: _Occasion) -> T:
+    passing = (*UNAVAILABLE, *time_limits.errors()) if occasion is _Occasion.OUTCOME else UNAVAILABLE
+    pause = 0.0
+    warned_at = -math.inf
+    while True:
+        try:
+            if pause:
+                time.sleep(pause)  # inside `try`, because a time limit may arrive now
+            return write()
+        except passing as error:
+            if _must_stop(occasion):
+                raise
+            pause = min(2 * pause or FIRST_PAUSE, LONGEST_PAUSE)
+            if time.monotonic() >= warned_at + WARN_EVERY:
+                warned_at = time.monotonic()
+                LOG.warning("a task waits until the cluster takes its state or its next step: %s", describe(error))
+
+
+def _must_stop(occasion: _Occasion) -> bool:
+    """Return whether a shutdown ends the wait. A warm one waits for running tasks."""
+    state = sys.modules["celery.worker.state"]
+    exit_codes = (state.should_terminate, state.should_stop) if occasion is _Occasion.LOST_TASK else (state.should_terminate,)
+    return any(code is not None and code is not False for code in exit_codes)
