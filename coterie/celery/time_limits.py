@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import logging
 import os
 import sys
 import tempfile
@@ -19,6 +20,8 @@ from celery import signals
 from celery.exceptions import SoftTimeLimitExceeded
 
 from coterie.actors.runtime.patches import patching, replace
+
+LOG: Final = logging.getLogger("coterie.celery")
 
 _files: Final[list[IO[bytes]]] = []  # one in a worker with the prefork pool, and otherwise none
 
@@ -55,6 +58,7 @@ def _on_hard_timeout(pool: Any, job: int) -> None:
     result = pool._cache.get(job)
     if result is not None and (pid := result._worker_pid):
         if not _lock(fcntl.LOCK_EX | fcntl.LOCK_NB, pid):
+            LOG.warning("the task in process %d waits for the cluster, so its hard time limit begins again", pid)
             get_event_loop().call_later(result._timeout, _on_hard_timeout, pool, job)
             return
         _lock(fcntl.LOCK_UN, pid)

@@ -11,7 +11,7 @@ import sys
 from pathlib import Path
 
 from coterie import Cluster
-from tests.celery import shop
+from tests.celery import orders, shop
 from tests.lines import complete_lines
 from tests.waiting import TIMEOUT, eventually
 
@@ -21,11 +21,13 @@ ROOT = Path(__file__).parents[2]
 class Shop:
     """One application, whose workers use the node of `cluster`."""
 
+    module = shop
+
     def __init__(self, cluster: Cluster, home: Path, name: str, **options: object) -> None:
         self.cluster = cluster
         self.home = home
         self.name = name
-        self.app = shop.create(home, name, **options)
+        self.app = self.module.create(home, name, **options)
         self.tasks = self.app.tasks
         self.env = {key: value for key, value in os.environ.items() if not key.startswith(("COTERIE_", "CELERY_"))}
         self.env |= {"COTERIE_DATA": str(cluster.config.data_dir), "COTERIE_WORKER": "false"}
@@ -34,7 +36,7 @@ class Shop:
         self._workers: list[subprocess.Popen[bytes]] = []
 
     def command(self, *arguments: str) -> list[str]:
-        return [sys.executable, "-m", "celery", "-A", "tests.celery.shop", *arguments]
+        return [sys.executable, "-m", "celery", "-A", self.module.__name__, *arguments]
 
     def worker(self, *arguments: str) -> subprocess.Popen[bytes]:
         """Start a worker. It is named after the application."""
@@ -78,3 +80,13 @@ class Shop:
             print(self.log())
         self.app.pool.force_close_all()
         self.app.close()
+
+
+class Orders(Shop):
+    """The application `orders`. Its options are settings of Celery."""
+
+    module = orders
+
+    def done(self, gate: str) -> list[str]:
+        """Return the way of each workflow that has finished, sorted."""
+        return sorted(note[2] for note in self.notes() if note[:2] == ["done", gate])

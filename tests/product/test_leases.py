@@ -16,6 +16,7 @@ from coterie import Cluster, DiskFull, Overloaded, Publish
 from coterie.actors.disk.disk_watch import Reserve, Room
 from coterie.actors.replication.publish_queue import Limits
 from coterie.proto.raft_messages import LOW
+from coterie.queues import continuing
 from coterie.testing import LocalCluster
 from tests.ports import free_address
 from tests.product.nodes import pause_process
@@ -113,6 +114,30 @@ def test_below_the_disk_reserve_a_new_worker_drains_the_backlog(tmp_path):
                 consumer.add("q")
                 consumer.get(timeout=30).ack()
             assert queue.length() == 0
+
+
+def test_accepted_work_may_use_half_of_the_disk_reserve(tmp_path):
+    with LocalCluster(nodes=2, directory=tmp_path) as cluster:
+        follower = next(cluster[name] for name in ("n1", "n2") if cluster[name].status().leader_id != name)
+        queue = follower.queue("q")
+        group = follower.store("s").group("g")
+        group.expect(1)
+
+        def refused():
+            try:
+                queue.put(b"")
+            except DiskFull:
+                return True
+
+        with mock.patch.object(Reserve, "_measure", return_value=Room(9 << 20, 16 << 20, LOW, 8 << 20)) as measure:
+            eventually(refused)
+            with continuing():
+                assert not refused() and group.add("only", 7)
+                with group.claim() as parts:
+                    assert parts == {"only": 7}
+                measure.return_value = Room(7 << 20, 16 << 20, LOW, 4 << 20)
+                eventually(refused)
+            assert queue.purge() > 0
 
 
 def test_a_view_that_never_had_a_quorum_is_infinitely_old(tmp_path):

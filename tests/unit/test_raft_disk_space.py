@@ -48,6 +48,13 @@ def test_full_follower_stores_nothing_votes_and_catches_up_later(three: RaftClus
     assert three["n3"].commands() == COMMANDS
 
 
+def test_half_of_the_reserve_is_spent_when_a_quorum_lacks_it(three: RaftCluster) -> None:
+    for name, left in (("n3", True), ("n2", False)):
+        three[name].core.set_room(LOW, 1 << 20, three.now, spent=True)
+        three.pass_time(0.3)
+        assert three["n1"].core.has_half_reserve() is left
+
+
 def test_follower_gets_a_snapshot_if_its_disk_stays_full(three: RaftCluster) -> None:
     """The entries that it cannot store may delete topics, and a snapshot does that first."""
     set_disk_space(three, n3=FULL)

@@ -16,6 +16,7 @@ from coterie.actors.state.commands import BeginTerm, Counted, Done, PutKey, Refu
 from coterie.actors.state.formats import PAUSE
 from coterie.actors.state.limits import BEFORE_FORMAT_8, SetLimits
 from coterie.actors.state.messages import GetTasks, ProcessStarted, StateRead, WatchOwned, request
+from coterie.actors.state.standing import CONTINUES, FROM_TASK, NEW
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.stores.commands import AddPart, DeleteStored, ExpectParts, ExpireStored, PutStored
 from coterie.actors.state.tasks import arguments, records, reports
@@ -104,6 +105,17 @@ def test_lower_limits_delete_nothing_and_refuse_only_new_work():
     state.end("b")
     state.end("c")
     assert isinstance(state.enqueue("d"), Done)
+
+
+@pytest.mark.parametrize(("standing", "fit"), [(NEW, 10), (FROM_TASK, 11), (CONTINUES, 20)])
+def test_the_standing_of_a_task_decides_its_backlog_from_format_8_on(standing, fit):
+    tasks = [Enqueue(f"{number:02}", "mail", bytes(598), standing=standing) for number in range(20)]
+    state = limited(backlog_bytes=10_000)
+    assert sum(isinstance(state.do(each), Done) for each in tasks) == fit
+    earlier = State()
+    earlier.do(SetTaskPolicy())
+    earlier.tasks.open_bytes = BEFORE_FORMAT_8.backlog_bytes - 10_000
+    assert sum(isinstance(earlier.do(each), Done) for each in tasks) == 10
 
 
 def test_the_limits_of_the_leader_win_and_a_node_with_others_warns():
