@@ -174,6 +174,7 @@ def test_errors_and_messages_exist(page: Path) -> None:
         "CoterieDoubt",
         "CoterieRoom",
         "CoterieSeen",
+        "CoterieSpent",
         "RequestPreVote",
         "RequestVote",
         "CoterieTerm",

@@ -100,7 +100,8 @@ def start_nodes(directory: Path, ending: contextlib.ExitStack) -> list[Cluster]:
         joining = {"seeds_csv": nodes[0].config.mem_bind} if nodes else {"bootstrap": True}
         nodes.append(ending.enter_context(Cluster(node_id=name, data_dir=disk / "data", backlog_size="1MiB", **settings, **joining)))
         if name != "n1":
-            nodes[-1].join(nodes[0].config.mgmt_addr)
+            eventually(lambda: len(nodes[0].status().members) == len(nodes))
+            nodes[0].join(name, timeout=PATIENCE)
     return nodes
 
 
