@@ -45,6 +45,7 @@ from coterie.actors.runtime.forks import ProcessLock
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.base import ClusterBase
 from coterie.actors.service.link import Link
+from coterie.actors.service.link.start import awaits_node
 from coterie.actors.service.records import all_to_bytes, to_bytes
 from coterie.actors.service.shared.first_connection import FirstConnection
 from coterie.actors.service.supervisor import ClusterSupervisor
@@ -492,7 +493,7 @@ class Cluster(ClusterBase):
 
     def _started_for_cache(self, patience: float | None) -> bool:
         """Start a client. See `FirstConnection.wait`. A replica starts at `ref`."""
-        return self._ref is not None or not self._node_config().is_client or self.__first_connection.wait(patience)
+        return self._ref is not None or not awaits_node(self._node_config()) or self.__first_connection.wait(patience)
 
     def lock(self, name: str, wait: Any = None, ttl: Any = 10.0) -> Lock:
         """Return a lock that only one process of the cluster holds at a time.

@@ -19,13 +19,14 @@ from typing import Final
 import attrs
 
 from coterie.actors.config import Config
+from coterie.actors.disk import reservation
 from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.disk.platform_files import names_in
 from coterie.actors.runtime import presence
 
 ID_FILE: Final = "node-id"
 # Names that a new node may find in its directory.
-HARMLESS: Final = frozenset({"LOCK", ID_FILE, "node.json.tmp", presence.FOLDER})
+HARMLESS: Final = frozenset({"LOCK", ID_FILE, "node.json.tmp", presence.FOLDER, reservation.FILE})
 HOST_PART: Final = 40  # characters of the machine's name in an id
 
 _CHOSEN: Final = re.compile(r"[a-z0-9][a-z0-9-]*-[0-9a-f]{8}\n")

@@ -26,6 +26,7 @@ import attrs
 
 from coterie.actors.config import SETTINGS, Config
 from coterie.actors.config.fields import WORKER_DEFAULTS
+from coterie.actors.disk import reservation
 from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.disk.presence import RunningFile, describe_exit
 from coterie.actors.errors import BindFailed, ConfigError, CoterieError, StorageError, Unreachable
@@ -99,12 +100,14 @@ def connect_or_start(config: Config, may_start: bool = True) -> socket.socket:
     Blocks.
 
     Raises:
-        Unreachable: There is no node, and `may_start` is False.
+        Unreachable: There is no node, and `may_start` is False or the directory is reserved.
         ConfigError, StorageError, BindFailed: The node can't start.
     """
     directory = Path(config.data_dir)
     try:
         sock = connect(directory)
+        if sock is None and may_start:
+            sock = _await_reserved(directory, config.request_timeout)
         if sock is None and may_start:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             lock = lock_directory(directory)
@@ -121,6 +124,24 @@ def connect_or_start(config: Config, may_start: bool = True) -> socket.socket:
     if sock is None:
         raise Unreachable(f"data_dir={config.data_dir!r}: no node serves this directory; {OUTPUT} there may have the reason")
     return sock
+
+
+def _await_reserved(directory: Path, patience: float) -> socket.socket | None:
+    """Wait for the next node of `coterie run`. Returns None if none is expected.
+
+    Raises Unreachable after `patience` seconds.
+    """
+    until = time.monotonic() + patience
+    while reservation.holds(directory):
+        if (sock := connect(directory)) is not None:
+            return sock
+        if time.monotonic() >= until:
+            raise Unreachable(
+                f"data_dir={str(directory)!r}: the node of `coterie run` has ended; start it again. "
+                f"The application starts its own node only a minute later, or after you delete the file {reservation.FILE!r} there"
+            )
+        time.sleep(RETRY_PAUSE)
+    return None
 
 
 class Launcher:

@@ -27,6 +27,7 @@ from pykka.messages import ProxyGetAttr
 import coterie
 from coterie import __version__
 from coterie.actors.config import Config
+from coterie.actors.disk import reservation
 from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.errors import ConfigError, CoterieError, HandlerFailed, Indeterminate, InvalidRequest
 from coterie.actors.event_bus import MOST_PAST, CurrentState
@@ -355,6 +356,7 @@ class ServiceServer(Actor[ServiceServerMessage]):
         self._parent_version = __version__  # of the process that has started this node; it differs after an upgrade on disk
         self._end_at: float | None = None  # when to end, because no process uses the node
         self._retire_at: float | None = None  # when to end, although processes use the node
+        self._renew_at: float | None = None  # when to renew the reservation of the directory
         self._detaching: dict[ServiceProcess, float] = {}  # until when their handlers may finish
         self._offers: dict[str, dict[ServiceProcess, OfferHandler]] = {}  # by the handler's name; the first one of each is in use
         self._handlers: dict[str, Ref[Any]] = {}  # the proxy in use, by name
@@ -370,6 +372,8 @@ class ServiceServer(Actor[ServiceServerMessage]):
         self._addresses = self._node.addresses()
         threading.Thread(target=self._accept, name=f"{self.node}/processes-accept", daemon=True).start()
         self._wait_for_processes(FIRST_LINGER)
+        if reservation.holds(self._directory):  # this node may end before the application has found it
+            self._reserve()
         self.flush()
 
     def on_restart(self) -> None:
@@ -473,6 +477,7 @@ class ServiceServer(Actor[ServiceServerMessage]):
             self._restart("with the settings of the service, which has restarted")
             return LATER  # the connection closes when the node has ended
         self._served = True
+        self._reserve()
         if not hello.guest:
             self._attendance.expect_until(0.0)
         self._processes[process] = hello
@@ -493,6 +498,12 @@ class ServiceServer(Actor[ServiceServerMessage]):
         known: LightFuture = self._node.ask(ProcessStarted(hello.process), block=False)
         known.on_done(lambda: reply.fail(known.error) if isinstance(known.error, pykka.ActorDeadError) else reply.set(welcome))
         return LATER
+
+    def _reserve(self) -> None:
+        """Keep the application from replacing a node that something else starts."""
+        if self._linger is None and self._renew_at is None:
+            reservation.make(self._directory)
+            self._renew_at = time.monotonic() + reservation.RENEW_INTERVAL
 
     def _service(self) -> dict[ServiceProcess, Hello]:
         """Return the processes whose settings count: all except the guests."""
@@ -681,12 +692,15 @@ class ServiceServer(Actor[ServiceServerMessage]):
             self._end_at = time.monotonic() + max(self._linger, least)
 
     def flush(self) -> None:
-        times = [when for when in (self._end_at, self._retire_at) if when is not None]
+        times = [when for when in (self._end_at, self._retire_at, self._renew_at) if when is not None]
         if self._detaching:
             times.append(time.monotonic() + CHECK_INTERVAL)
         self.wake_at(min(times, default=None))
 
     def on_wake(self, now: float) -> None:
+        if self._renew_at is not None and self._renew_at <= now:
+            reservation.renew(self._directory)
+            self._renew_at = now + reservation.RENEW_INTERVAL
         for process, until in self._detaching.items():
             if now >= until or not (process.connection.busy or process.connection.backlog):
                 process.connection.close()  # until `_closed`, it still counts as detaching, so that the next one may be the last

@@ -14,6 +14,7 @@ from typing import Final
 import pykka
 
 from coterie import __version__
+from coterie.actors.disk import reservation
 from coterie.actors.errors import (
     CoterieError,
     StorageError,
@@ -78,6 +79,8 @@ class LocalRoute:
         problem: BaseException | None = None
         for _ in range(GREETINGS):
             ending.hold_back()
+            if self._may_take_over():
+                self._launcher.may_start = True
             sock, failure = self._launcher.connect()
             connection = Connection(sock, f"{self._config.node_id}/node", self._respond, self._session.closed)
             connection.start()
@@ -99,6 +102,14 @@ class LocalRoute:
                 connection.close()
                 raise
         raise Unreachable(f"cannot connect to the node {self._config.node_id}: {problem}; see {OUTPUT} in its data_dir")
+
+    def _may_take_over(self) -> bool:
+        """Return whether this process may replace a node of `coterie run`.
+
+        Without `hosts`, the addresses and certificates may be only in the flags of that command.
+        """
+        has_settings = bool(self._config.hosts) and not self._guest and not role.is_child()
+        return has_settings and reservation.has_expired(Path(self._config.data_dir))
 
     def _hello(self, failure: str) -> Hello:
         config = self._config

@@ -12,6 +12,7 @@ import attrs
 
 from coterie import deprecated
 from coterie.actors.config import Config, development
+from coterie.actors.disk import reservation
 from coterie.actors.disk.node_id import with_node_id
 from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.errors import ConfigError, Unreachable
@@ -59,6 +60,19 @@ def open_link(config: Config) -> Link:
     if config.development and not config.is_client:
         development.announce(config, ref.addresses())
     return ref
+
+
+def awaits_node(config: Config) -> bool:
+    """Return whether `open_link` depends on a node that something else starts."""
+    if config.is_client:
+        return True
+    directory = Path(config.data_dir)
+    if config.runs_in_thread or not reservation.holds(directory):
+        return False
+    with IMPORTING:
+        from coterie.actors.process.launch import connect
+    with storage_errors(directory), connect(directory) or contextlib.nullcontext() as sock:
+        return sock is None
 
 
 def _connect_child(config: Config) -> Link:

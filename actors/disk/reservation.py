@@ -1,0 +1,49 @@
+"""Keeps a data directory for the next node of `coterie run`.
+
+During a restart, a new process of the application would otherwise start a node in its own unit, and take it down with that unit.
+A killed node can't note its end, so a running one renews the time of a file. Nothing raises, because the disk may be full.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from pathlib import Path
+from typing import Final
+
+FILE: Final = "reserved"
+RENEW_INTERVAL: Final = 1.0  # seconds
+DURATION: Final = 60.0 + RENEW_INTERVAL  # seconds from the last renewal
+
+
+def make(directory: Path) -> None:
+    """Reserve the directory."""
+    with contextlib.suppress(OSError):
+        os.close(os.open(directory / FILE, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600))
+    renew(directory)
+
+
+def renew(directory: Path) -> None:
+    """Let the reservation begin again, if there is one."""
+    with contextlib.suppress(OSError):
+        os.utime(directory / FILE)
+
+
+def holds(directory: Path) -> bool:
+    """Return whether only `coterie run` may start a node in the directory."""
+    age = _age(directory)
+    return age is not None and age < DURATION
+
+
+def has_expired(directory: Path) -> bool:
+    """Return whether the directory was reserved, and its node has stayed away."""
+    age = _age(directory)
+    return age is not None and age >= DURATION
+
+
+def _age(directory: Path) -> float | None:
+    try:
+        return abs(time.time() - (directory / FILE).stat().st_mtime)  # the clock may have been set back
+    except OSError:
+        return None
