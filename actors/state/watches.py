@@ -264,6 +264,8 @@ class OwnedWatch(WatchQueue):
 
 
 class TaskWatch(WatchQueue):
+    """Sends the tasks of a process, in the order of their assignment."""
+
     def __init__(self, request: WatchOwned, node: str, now: float) -> None:
         super().__init__(request.ref, now)
         self._place = node_of(request.process, node), request.process
@@ -276,8 +278,11 @@ class TaskWatch(WatchQueue):
             return None
         state, whole, changes = watches.state, self._whole, self._taken()
         if whole:
-            self._ids = {each.name: None for each in state.ownership.of_process(*self._place) if each.kind == "task"}
-        self._ids |= {each.id: None for each in changes if isinstance(each, TaskAssigned)}
+            self._ids = {task.id: None for task in state.tasks.assigned_to(self._place)}
+        for change in changes:
+            if isinstance(change, TaskAssigned):
+                self._ids.pop(change.id, None)  # only its latest assignment counts
+                self._ids[change.id] = None
         self._in_snapshot = whole or (self._in_snapshot and self._rest)
         tasks, size = [], 0
         while self._ids and size < MAX_WAITING_BYTES:
@@ -288,7 +293,7 @@ class TaskWatch(WatchQueue):
                 size += task.size
         self._rest = bool(self._ids)
         lost = tuple((each.owned.kind, each.owned.name) for each in changes if isinstance(each, Lost))
-        return TaskChanges(msgspec.msgpack.encode(sorted(tasks)), lost, self._in_snapshot, state.format > 5)
+        return TaskChanges(msgspec.msgpack.encode(tasks), lost, self._in_snapshot, state.format > 5)
 
 
 def _subject(change: Change) -> Subject:

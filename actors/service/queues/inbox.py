@@ -20,16 +20,18 @@ class Held:
     """A task of this process, until the cluster knows the end of its attempt.
 
     Attributes:
-        inbox: The consumer that has it. None while the receiver checks it, and once it is settled.
+        inbox: The consumer that has it. None while the receiver checks it or an earlier one, and once it is settled.
+        checking: Whether the cluster must still confirm it, before a consumer may get it.
         settled: Whether its ending is decided, or the cluster has taken it away.
     """
 
-    __slots__ = ("inbox", "settled", "task", "token")
+    __slots__ = ("checking", "inbox", "settled", "task", "token")
 
     def __init__(self, task: TaskRecord, token: int) -> None:
         self.task = task
         self.token = token
         self.inbox: Inbox | None = None
+        self.checking = False
         self.settled = False
 
 

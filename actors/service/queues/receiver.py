@@ -102,6 +102,7 @@ class Receiver(Actor[ReceiverMessage]):
         self._inboxes: list[Inbox] = []
         self._stirred: set[Inbox] = set()  # those with tasks that are not announced yet
         self._held: dict[tuple[str, int], Held] = {}  # by id and token
+        self._line: deque[Held] = deque()  # tasks that are `checking`, and all later ones, which must not overtake them
         self._newest = 0  # the highest token so far
         self._wanted: dict[str, Work] = {}  # by name, until the cluster knows that no consumer wants it
         self._names: set[str] = set()  # a name stays for good, since a task of it may still arrive
@@ -159,6 +160,8 @@ class Receiver(Actor[ReceiverMessage]):
                 self.ref.stop(block=False)
 
     def flush(self) -> None:
+        while self._line and (self._line[0].settled or not self._line[0].checking):
+            self._offer(self._line.popleft())
         while self._stirred:
             self._stirred.pop().announce()
         has_surplus_changed = any(len(inbox.held) != count for inbox, count in self._surplus.items())
@@ -187,8 +190,10 @@ class Receiver(Actor[ReceiverMessage]):
         inbox.demand = demand
         self._names.update(demand.names)
         self._plan()
-        for held in inbox.recall() if has_fewer else ():
-            self._settle(held, Outcome.UNSTARTED)
+        if has_fewer:
+            unwanted = [held for held in self._line if not self._takers(held)]
+            for held in inbox.recall() + unwanted:
+                self._settle(held, Outcome.UNSTARTED)
 
     def _close(self, inbox: Inbox) -> None:
         self._want(inbox, inbox.demand._replace(names={}))
@@ -258,12 +263,25 @@ class Receiver(Actor[ReceiverMessage]):
         held = self._held[task.id, token] = Held(task, token)
         if task.run.cancelled:
             self._settle(held, Outcome.UNSTARTED)
-        elif task.run.confirm:  # it may kill this process, and only a death after this note counts
-            self._report(NoteAttempt(task.id, token, "begun"), -math.inf)
-        elif may_have_ended:
-            self._verify(held, lambda _: self._offer(held))
+        elif task.run.confirm or may_have_ended:
+            self._check(held, must_note=task.run.confirm)
+        elif self._line:
+            self._line.append(held)
         else:
             self._offer(held)
+
+    def _check(self, held: Held, must_note: bool) -> None:
+        """Keep a task in line until the cluster confirms it. Answers come in any order."""
+
+        def verified(_: bool) -> None:
+            held.checking = False
+
+        held.checking = True
+        self._line.append(held)
+        if must_note:  # it may kill this process, and only a death after this note counts
+            self._report(NoteAttempt(held.task.id, held.token, "begun"), -math.inf)
+        else:
+            self._verify(held, verified)
 
     def _verify(self, held: Held, then: Callable[[bool], object]) -> None:
         """Ask the node whether this process has a task, and give `then` the answer."""
@@ -283,14 +301,17 @@ class Receiver(Actor[ReceiverMessage]):
 
     def _offer(self, held: Held) -> None:
         """Give a task to the consumer of its pool, or else to the one with most room."""
-        assert held.task.run is not None
-        takers = [inbox for inbox in self._inboxes if held.task.name in inbox.demand.names and held.task.run.pool in ("", inbox.pool)]
+        takers = self._takers(held)
         if not takers:
             self._settle(held, Outcome.UNSTARTED)
         elif not held.settled:
             inbox = max(takers, key=lambda inbox: self._steps[inbox] - len(inbox.held))
             inbox.add(held)
             self._stirred.add(inbox)
+
+    def _takers(self, held: Held) -> list[Inbox]:
+        assert held.task.run is not None
+        return [inbox for inbox in self._inboxes if held.task.name in inbox.demand.names and held.task.run.pool in ("", inbox.pool)]
 
     def _lose(self, held: Held) -> None:
         """Forget a task whose lease has ended, and ignore its consumer's ending."""
@@ -351,7 +372,7 @@ class Receiver(Actor[ReceiverMessage]):
             if decode_result(answer) == NOTHING:
                 self._lose(held)
             else:
-                self._offer(held)
+                held.checking = False
 
     def _registered(self, work: Work, answer: bytes | BaseException) -> None:
         result = decode_result(answer) if isinstance(answer, bytes) else answer

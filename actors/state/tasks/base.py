@@ -77,6 +77,11 @@ class TaskBase(abc.ABC, Generic[Q]):
         self.order += 1
         return self.order
 
+    def assigned_to(self, place: ProcessKey) -> list[TaskRecord]:
+        """Return the running tasks of a process, in the order of their assignment."""
+        # `occupied` has that order, but a snapshot loads it by age. Sorting restores all but the turns of names within one command.
+        return sorted((self.running[task_id] for task_id in self.occupied.get(place, ())), key=_assignment_order)
+
     # -- the tasks that don't run, for reports ----------------------------------------------------------------------------------
 
     @abc.abstractmethod
@@ -225,6 +230,11 @@ class TaskBase(abc.ABC, Generic[Q]):
             worker = of_row(Worker, values)
             pool_slots = self.pools[worker.node, worker.process, worker.pool].slots if worker.pool else 0
             self.add_worker(queue, worker, pool_slots)
+
+
+def _assignment_order(task: TaskRecord) -> tuple[int, bool, int]:
+    assert task.run is not None
+    return task.run.token, not task.run.head_start, -task.priority
 
 
 def snapshot_rows(head: list[tuple[Any, ...]], tasks: Iterable[TaskRecord], kind: str = "tasks") -> Iterator[tuple[Any, ...]]:
