@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from coterie.actors.errors import CoterieError
-from coterie.actors.state.tasks.commands import TaskRecord
+from coterie.actors.state.tasks.commands import CONSUMER, TaskRecord
 
 _numbers: Final = itertools.count(1)
 
@@ -63,7 +63,7 @@ class Inbox:
 
     def __init__(self, demand: Demand, on_ready: Callable[[], object]) -> None:
         self.demand = demand
-        self.pool = f"consumer-{next(_numbers)}"
+        self.pool = f"{CONSUMER}{next(_numbers)}"
         self.held: dict[Held, None] = {}
         self.lost = 0
         self.error: CoterieError | None = None

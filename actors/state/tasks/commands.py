@@ -26,7 +26,8 @@ MAX_STEP: Final = 2000  # tasks that one `AdvanceTasks` or `ChangeTasks` changes
 MAX_DECLINED: Final = 125  # see `SetTaskPolicy.declines`; it takes ten minutes
 LEAVING: Final = -1  # the slots of a process that stops gracefully
 HOOK_PREFIX: Final = "coterie.on_task_failed:"  # begins the name of each task that calls a hook, as in `Work.hooks`
-CELERY: Final = "celery:"  # begins the name of a queue of Celery. Only reports read it
+CELERY: Final = "celery:"  # begins the name of a queue of Celery. Only reports and texts depend on it
+CONSUMER: Final = "consumer-"  # begins the pool of a consumer of plain messages
 THREADS, CHILDREN = "threads", "children"  # the pools of a process; see `Work.pool`
 
 TaskState = Literal["delayed", "waiting", "running", "succeeded", "failed", "cancelled"]
@@ -212,6 +213,11 @@ TASK_OPS: Final[dict[str, type[Any]]] = {
     "upgrade_tasks": UpgradeTasks,
     "set_task_policy": SetTaskPolicy,
 }
+
+
+def is_celery(name: str) -> bool:
+    """Return whether a name is a queue of Celery, or has the notices of its failures."""
+    return name.removeprefix(HOOK_PREFIX).startswith(CELERY)
 
 
 def declined_pause(declined: int) -> int:
