@@ -77,6 +77,7 @@ class LocalRoute:
         A node that is ending accepts none, and closes the connection at its end.
         """
         problem: BaseException | None = None
+        patience = GREET_TIMEOUT if self._session.started.done else self._session.first_greeting or GREET_TIMEOUT
         for _ in range(GREETINGS):
             ending.hold_back()
             if self._may_take_over():
@@ -87,7 +88,7 @@ class LocalRoute:
             welcome = LightFuture()
             connection.ask(self._hello(failure), welcome)
             try:
-                self._has_cache = welcome.get(timeout=GREET_TIMEOUT).has_cache
+                self._has_cache = welcome.get(timeout=patience).has_cache
                 return connection, welcome.get(), self._connect_directly()
             except (Unreachable, pykka.ActorDeadError) as error:
                 connection.close()
@@ -95,9 +96,7 @@ class LocalRoute:
                 time.sleep(RETRY_PAUSE)
             except pykka.Timeout:
                 connection.close()
-                raise Unreachable(
-                    f"the node {self._config.node_id} runs, but did not answer within {GREET_TIMEOUT:g} s; restart it"
-                ) from None
+                raise Unreachable(f"the node {self._config.node_id} runs, but did not answer within {patience:g} s; restart it") from None
             except BaseException:
                 connection.close()
                 raise

@@ -82,7 +82,8 @@ class RemoteRoute:
             except (Unreachable, NoQuorum):
                 if time.monotonic() + PAUSE >= until or self._session.actor_stopped.happened:
                     raise
-            time.sleep(max(0.0, min(search_pause(time.monotonic() - self._alone_since), until - time.monotonic())))
+            with contextlib.suppress(pykka.Timeout):
+                self._session.hurried.get(timeout=min(search_pause(time.monotonic() - self._alone_since), until - time.monotonic()))
 
     def pause(self, lost: bool) -> float:
         now = time.monotonic()

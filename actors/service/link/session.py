@@ -10,7 +10,9 @@ import math
 import os
 import secrets
 import time
-from collections.abc import Callable
+import weakref
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
 from functools import partial
 from typing import Final, NamedTuple, Never, Protocol
 
@@ -47,6 +49,9 @@ from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 MAX_EVENTS: Final = 1 << 20  # events that may wait for the callbacks
 EXPIRE_INTERVAL: Final = 0.2  # seconds between checks for requests that have waited too long for a node
 HANDLER_TIMEOUT: Final = 6.0  # seconds for all handlers and callbacks to stop, since the application's code may never return
+
+_sessions: Final[list[weakref.ref[Session]]] = []  # a list, because other threads may change it while one copies it
+_first_greeting: Final[ContextVar[float | None]] = ContextVar("coterie_first_greeting", default=None)
 
 
 class Route(Protocol):
@@ -101,9 +106,13 @@ class _Lost(NamedTuple):
     unanswered: Unanswered
 
 
+class _Reconnect(NamedTuple):
+    """End the pause between two attempts to connect."""
+
+
 # Requests that name an actor of this process. The session keeps them, and repeats them to each new node.
 Registration = RegisterHandler | Subscribe | WatchMap | WatchOwned | StopWatch | Listen | StopListening
-SessionMessage = Registration | _Lost | HandlerEnded
+SessionMessage = Registration | _Lost | _Reconnect | HandlerEnded
 
 
 class Session(Actor[SessionMessage]):
@@ -118,6 +127,8 @@ class Session(Actor[SessionMessage]):
         started: Resolved once the node has accepted this process.
         own_actors: The application's actors that were started from `config`.
         restarts_until: See `Link.restarts_until`.
+        first_greeting: See `greeting_within`.
+        hurried: Resolved, and then replaced, by `reconnect_now`.
     """
 
     def __init__(self, config: Config, route: Callable[[Session], Route], forked: bool = False, inherited: Positions | None = None) -> None:
@@ -133,6 +144,8 @@ class Session(Actor[SessionMessage]):
         self.addresses: dict[str, str] = {}
         self.own_actors: list[Ref[Never]] = []
         self.restarts_until = 0.0
+        self.first_greeting = _first_greeting.get()
+        self.hurried = LightFuture[None]()
         self.requests = requests = Requests(self, self.route, config.request_timeout, self.route.moves)
         self.handlers = Handlers(lambda: requests.latest, self.ref, inherited or {}, os.path.realpath(config.data_dir))
         self.watches = Watches(lambda: requests.latest)
@@ -147,6 +160,7 @@ class Session(Actor[SessionMessage]):
         self._check_at = self._age_at = 0.0  # when to check requests that wait here, and those that the node has
 
     def on_start(self) -> None:
+        _sessions.append(weakref.ref(self, _sessions.remove))
         self._events = EventBus.start(self.node)
         if Callbacks.wanted(self.config):
             callbacks = Callbacks.start(self.config)
@@ -188,6 +202,12 @@ class Session(Actor[SessionMessage]):
     def on_receive(self, message: SessionMessage) -> object:
         if isinstance(message, _Lost):
             self._lost(*message)
+            return None
+        if isinstance(message, _Reconnect):
+            self.hurried.set()
+            self.hurried = LightFuture()
+            if self._connect_at < math.inf:
+                self._connect()
             return None
         if isinstance(message, HandlerEnded):
             if (ended := self.handlers.withdraw(message.number)) is not None:
@@ -334,3 +354,20 @@ class Session(Actor[SessionMessage]):
             self._events.send(Emit(message))
             self._events_came = True
         return None
+
+
+def reconnect_now() -> None:
+    """Let each session of this process that has no node look for one at once."""
+    for each in tuple(_sessions):
+        if (session := each()) is not None and not session.ref.started_before_fork:
+            session.ref.send(_Reconnect())
+
+
+@contextlib.contextmanager
+def greeting_within(timeout: float) -> Iterator[None]:
+    """Let a start in this block fail if a local node is silent for `timeout` seconds."""
+    token = _first_greeting.set(timeout)
+    try:
+        yield
+    finally:
+        _first_greeting.reset(token)
