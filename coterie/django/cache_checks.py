@@ -1,6 +1,6 @@
-"""A system check for settings that coterie's cache accepts but doesn't use.
+"""System checks for projects that use coterie's cache.
 
-Most of them are left over from another backend. This module doesn't import the backend, which many projects don't use.
+Most unused settings are left over from another backend. This module doesn't import the backend, which many projects don't use.
 """
 
 from __future__ import annotations
@@ -38,14 +38,27 @@ def check_options(**_: Any) -> list[checks.CheckMessage]:
     return found
 
 
+def check_sessions(**_: Any) -> list[checks.CheckMessage]:
+    """Warn if sessions live only in coterie's cache."""
+    backend = settings.CACHES.get(settings.SESSION_CACHE_ALIAS, {}).get("BACKEND")
+    if not (_is_ours(backend) and _inherits(f"{settings.SESSION_ENGINE}.SessionStore", "django.contrib.sessions.backends.cache")):
+        return []
+    text = "Sessions live only in coterie's cache, so a crash of its node logs everybody out, and a full cache drops sessions."
+    hint = 'Set SESSION_ENGINE = "django.contrib.sessions.backends.cached_db", which also stores them in the database.'
+    return [checks.Warning(text, hint=hint, id="coterie.W102")]
+
+
 def _is_ours(backend: object) -> bool:
-    if not isinstance(backend, str) or backend.startswith("django."):
-        return False
+    return isinstance(backend, str) and not backend.startswith("django.") and _inherits(backend, "coterie.django.cache")
+
+
+def _inherits(path: str, module: str) -> bool:
+    """Return whether the class with a path, or one of its bases, is from a module."""
     try:
-        bases = getattr(import_string(backend), "__mro__", ())
+        bases = getattr(import_string(path), "__mro__", ())
     except ImportError:  # Django reports that
         return False
-    return any(base.__module__ == "coterie.django.cache" for base in bases)
+    return any(base.__module__ == module for base in bases)
 
 
 def _unused(alias: str, params: Mapping[str, Any]) -> Iterator[checks.CheckMessage]:
