@@ -12,6 +12,7 @@ from __future__ import annotations
 from typing import Any
 
 from celery import signals
+from kombu.utils.functional import maybe_list
 
 from coterie.actors.runtime.patches import patching
 
@@ -25,7 +26,19 @@ with patching("celery.BACKEND_ALIASES", "Celery doesn't know the result backend 
 
     BACKEND_ALIASES["coterie"] = "coterie.celery.backend:Backend"
     if str(BACKEND_ALIASES.get("rpc")).startswith("celery."):  # an application may have registered its own
-        BACKEND_ALIASES["rpc"] = "coterie.celery.rpc:for_rpc"
+        BACKEND_ALIASES["rpc"] = "coterie.celery:_for_rpc"
+
+
+def _for_rpc(app: Any, url: str | None = None, **more: Any) -> Any:
+    """Return the backend for `rpc://`, which is ours if the broker is."""
+    broker = str(next(iter(maybe_list(app.conf.broker_write_url) or ()), "")).partition(";")[0]
+    if broker.startswith("coterie://"):
+        from coterie.celery.rpc import replies  # only here, because it loads most of coterie
+
+        return replies(app, broker, **more)
+    from celery.backends.rpc import RPCBackend
+
+    return RPCBackend(app=app, url=url, **more)
 
 
 def _beat_starts(sender: Any, **_: Any) -> None:

@@ -7,8 +7,6 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from celery import signals
-from celery.backends.rpc import RPCBackend
-from kombu.utils.functional import maybe_list
 
 from coterie.celery.backend import Backend
 from coterie.celery.resending import current_occasion
@@ -57,13 +55,10 @@ def _before_publish(body: Any, **_: Any) -> None:
         backend.drop_last(later[0])
 
 
-def for_rpc(app: Any, url: str | None = None, **more: Any) -> Any:
-    """Return the backend for `rpc://`, which is ours if the broker is.
+def replies(app: Any, broker: str, **more: Any) -> Backend:
+    """Return the backend for `rpc://` on the broker `coterie://`.
 
     Celery's own sends each result as a message. Those that nobody reads would take the room of tasks.
     """
-    broker = str(next(iter(maybe_list(app.conf.broker_write_url) or ()), "")).partition(";")[0]
-    if not broker.startswith("coterie://"):
-        return RPCBackend(app=app, url=url, **more)
     signals.before_task_publish.connect(_before_publish)
     return _Replies(app=app, url=broker, **more)

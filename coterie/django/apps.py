@@ -3,17 +3,30 @@
 from __future__ import annotations
 
 from importlib import import_module
+from importlib.machinery import PathFinder
 from importlib.util import find_spec
 
 from django.apps import AppConfig
-from django.conf import settings
 from django.core import checks
 from django.utils.module_loading import autodiscover_modules, import_string
 
 from coterie.django import cache_checks, servers, transactions
-from coterie.django.project import SWITCHES, cluster, switch
+from coterie.django.project import SWITCHES, cluster, our_backends, switch
 
-if find_spec("celery") is not None:  # before any `ready`, which may send a task
+
+def _has_celery() -> bool:
+    """Return whether Celery works here. Runs no other module of that name."""
+    try:
+        folders = getattr(find_spec("celery"), "submodule_search_locations", None)
+        if not folders or PathFinder.find_spec("canvas", folders) is None:  # a project's own package may have `app` and `signals`
+            return False
+        import_module("celery.app")
+    except Exception:  # noqa: BLE001 - a project that uses Celery gets this error from its own import
+        return False
+    return True
+
+
+if _has_celery():  # before any `ready`, which may send a task
     import_module("coterie.celery")
 
 
@@ -31,7 +44,7 @@ class CoterieConfig(AppConfig):
         if not cluster.in_tests():
             servers.watch()
         checks.register(cache_checks.check_options, checks.Tags.caches)
+        checks.register(cache_checks.check_sessions, checks.Tags.caches, deploy=True)
         autodiscover_modules("tasks")
-        for alias, params in getattr(settings, "TASKS", {}).items():
-            if str(params.get("BACKEND")).startswith("coterie."):  # a worker serves the queues before it has imported any of their tasks
-                import_string(params["BACKEND"])(alias, params)
+        for alias, params in our_backends("TASKS").items():  # a worker serves the queues before it has imported any of their tasks
+            import_string(params["BACKEND"])(alias, params)

@@ -110,13 +110,17 @@ def default() -> Package:
 def check() -> None:
     """Raise ImproperlyConfigured if the project has a version that doesn't work."""
     default()
-    if BACKPORT in sys.modules:
+    if _is_loaded(BACKPORT):
         _package(BACKPORT)
+
+
+def _is_loaded(name: str) -> bool:
+    return hasattr(sys.modules.get(name), "default_task_backend")  # an app of the project may have the backport's name
 
 
 def of_task(task: object) -> Package | None:
     """Return the package whose `@task` has made an object, or None if it is no task."""
-    loaded = (_package(name) for name in NAMES if name in sys.modules)
+    loaded = (_package(name) for name in NAMES if _is_loaded(name))
     return next((package for package in loaded if isinstance(task, package.Task)), None)
 
 

@@ -173,8 +173,14 @@ def has_channel_layer() -> bool:
 
 
 def _channel_layers() -> list[str]:
-    paths = (str(layer.get("BACKEND")) for layer in getattr(settings, "CHANNEL_LAYERS", {}).values())
-    return [path for path in paths if path.startswith("coterie.")]
+    return [layer["BACKEND"] for layer in our_backends("CHANNEL_LAYERS").values()]
+
+
+def our_backends(setting: str) -> dict[str, Mapping[str, Any]]:
+    """Return the entries of a setting whose `BACKEND` is coterie's, by alias."""
+    given = getattr(settings, setting, None)
+    entries = given.items() if isinstance(given, Mapping) else ()  # the project may use the name for something else
+    return {alias: entry for alias, entry in entries if isinstance(entry, Mapping) and str(entry.get("BACKEND")).startswith("coterie.")}
 
 
 def switch(name: str) -> bool:

@@ -16,6 +16,7 @@ from coterie.actors.runtime.frames import frames_of, in_test_runner
 
 _TEST_COMMANDS: Final = (["test"], ["testserver"])
 _BUILD_COMMANDS: Final = (["collectstatic"], ["compress"], ["compilemessages"])
+_CELERY_SETTINGS: Final = ("broker_read_url", "broker_write_url", "broker_transport", "result_backend")
 _FAMILY_OF_TESTS: Final = "_COTERIE_FAMILY_OF_TESTS"  # a variable; see `pass_on_tests`
 
 
@@ -61,5 +62,17 @@ def uwsgi_worker() -> int | None:
 
 
 def in_server() -> bool:
-    """Return whether a web server or `celery worker` has called this code."""
-    return uwsgi_worker() is not None or any(frames_of("gunicorn", "uvicorn", "daphne.cli", "celery.bin.worker"))
+    """Return whether a web server, or a Celery worker on coterie, is the caller."""
+    return uwsgi_worker() is not None or any(frames_of("gunicorn", "uvicorn", "daphne.cli")) or _in_our_celery_worker()
+
+
+def _in_our_celery_worker() -> bool:
+    apps = filter(None, (frame.f_locals.get("app") for frame in frames_of("celery.bin.worker")))
+    return any(_names_coterie(getattr(app.conf, setting, None)) for app in apps for setting in _CELERY_SETTINGS)
+
+
+def _names_coterie(value: object) -> bool:
+    """Return whether a URL, an alias, a class's path or a list of URLs is ours."""
+    if isinstance(value, list | tuple):
+        return any(map(_names_coterie, value))
+    return value == "coterie" or str(value).startswith(("coterie:", "coterie."))
