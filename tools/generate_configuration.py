@@ -108,6 +108,7 @@ config = Config(node_id="n1", raft_addr="127.0.0.1:9521", data_dir="/var/lib/ord
 ```
 
 - Each flag also has an environment variable: `--raft-addr` is `COTERIE_RAFT_ADDR`. A flag overrides its variable.
+- `coterie run` also reads the [variables](#variables) of a node's settings that have no flag, such as `COTERIE_CACHE_SIZE`.
 - Addresses are `host:port`, or `:port` for all interfaces. With port 0, the system chooses a free port.
 - `Config` refuses an invalid value with a `ConfigError`, which names the field, the value and the valid values.
 

@@ -324,6 +324,7 @@ class Config:
             TypeError: A keyword is not a setting.
         """
         check_names(defaults)
+        environment.check_variables(os.environ, SETTINGS)
         variables = environment.read_variables(os.environ, SETTINGS)
         try:
             return cls(**environment.combine(variables, defaults))

@@ -1,4 +1,4 @@
-"""Reads the settings from the `COTERIE_*` variables, for `Config.from_env`.
+"""Reads the `COTERIE_*` variables, for `Config.from_env` and `coterie run`.
 
 Without variables, the result is a single node for development. So an incomplete or misspelt setup must raise an error:
 otherwise a replica in production would run as a private cluster. Nothing here touches the disk.
@@ -58,25 +58,28 @@ def is_service_link(name: str, value: str) -> bool:
     return bool(_SERVICE_LINK.fullmatch(name) or (name.endswith("_PORT") and _SERVICE_URL.match(value)))
 
 
-def read_variables(environ: Mapping[str, str], fields: Collection[str]) -> dict[str, str]:
-    """Return {field: text} for the variables that are set, even to empty text.
+def known_variables(fields: Collection[str]) -> dict[str, str]:
+    """Return {variable: field} for those of the fields that a variable can set."""
+    return {variable(field): field for field in fields if field not in _NOT_TEXT}
 
-    Raises:
-        ConfigError: The name of a variable is misspelt.
-    """
-    known = {variable(field): field for field in fields if field not in _NOT_TEXT}
-    found = {}
+
+def read_variables(environ: Mapping[str, str], fields: Collection[str]) -> dict[str, str]:
+    """Return {field: text} for the variables that are set, even to empty text."""
+    known = known_variables(fields)
+    return {known[name]: value for name, value in sorted(environ.items()) if name in known and not is_service_link(name, value)}
+
+
+def check_variables(environ: Mapping[str, str], fields: Collection[str]) -> None:
+    """Raise ConfigError for a misspelt variable, and warn of other unknown ones."""
+    known = known_variables(fields)
     for name, value in sorted(environ.items()):
         if not name.upper().startswith(PREFIX) or name.startswith("COTERIE_TEST_") or is_service_link(name, value):
             continue
-        if name in known:
-            found[known[name]] = value
-        elif name not in OF_THE_COMMAND:
+        if name not in known and name not in OF_THE_COMMAND:
             meant = _meant(name, known)
             if meant in known and meant not in environ:
                 raise ConfigError(name, HIDDEN, f"there is no such variable; use {meant}")  # its value may be the secret
             warn_once(f"the variable {name} is ignored, because coterie has no such setting" + (f"; see {meant}" if meant else ""))
-    return found
 
 
 def _meant(name: str, known: Mapping[str, str]) -> str:

@@ -287,6 +287,7 @@ SETTINGS: Final = combine(
         metavar="SIZE",
     ),
 )
+SETTING_NAMES: Final = frozenset(str(each.name) for each in SETTINGS(click.Command("run")).params)
 LOG: Final = combine(
     flag(
         "log-level",

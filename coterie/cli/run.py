@@ -32,13 +32,14 @@ from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, SimpleSpanProcessor, SpanExporter, SpanExportResult
 
 from coterie import __version__
-from coterie.actors.config import Config, environment
-from coterie.actors.config.fields import WORKER_DEFAULTS
+from coterie.actors.config import SETTINGS, Config, environment
 from coterie.actors.disk.node_id import with_node_id
 from coterie.actors.errors import ConfigError, CoterieError
 from coterie.actors.messages import NO_LEADER, ElectionEnd, ElectionStart, Event, GetFailure, LeaderChanged, MemberEvent, Subscribe
 from coterie.actors.node.messages import GetReadiness
-from coterie.cli.flags import TLS_NAMES, variable_of
+from coterie.actors.process.launch import LOCAL
+from coterie.actors.runtime.arguments import trimmed
+from coterie.cli.flags import SETTING_NAMES, TLS_NAMES, variable_of
 from coterie.cli.output import FAILED, REFUSED, CommandError
 from coterie.logs import FLUSH_TIMEOUT, LEVELS, STYLES, configure
 from coterie.transport import logs
@@ -55,6 +56,8 @@ EXPORT_TIMEOUT: Final = 5.0  # seconds to export the last spans
 # The flags whose name differs from the name of the field in Config.
 FLAGS: Final = environment.SHORT_NAMES
 FIELDS: Final = {flag: field for field, flag in FLAGS.items()}
+# The settings of a node that only a variable sets. click reads the variables of the flags.
+WITHOUT_FLAG: Final = frozenset(SETTINGS) - LOCAL - {FIELDS.get(flag, flag) for flag in SETTING_NAMES}
 # If one of these files is invalid, the operator can replace it without changing the configuration.
 FILES: Final = {"tls_ca", "tls_cert", "tls_key", "auth_file", "secret_file"}
 # Fields that error messages mention. We replace them with the names of the flags.
@@ -62,12 +65,14 @@ FIELDS_IN_TEXTS: Final = {*FIELDS.values(), *TLS_NAMES, "tls_verify_ids", "gossi
 
 
 def configuration(given: Mapping[str, Any]) -> Config:
-    """Create a Config from flags. Raises ConfigError with the name of the flag.
+    """Create a Config from flags and variables. A ConfigError names the wrong one.
 
     Args:
         given: {name of a flag, with underscores: value}.
     """
-    settings = {FIELDS.get(flag, flag): value for flag, value in given.items()}
+    variables = environment.read_variables(os.environ, WITHOUT_FLAG)
+    settings: dict[str, Any] = {field: text for field, text in variables.items() if trimmed(text)}
+    settings |= {FIELDS.get(flag, flag): value for flag, value in given.items()}
     try:
         if settings.get("hosts"):
             environment.require_secret(settings)
@@ -79,15 +84,14 @@ def configuration(given: Mapping[str, Any]) -> Config:
         remedy = re.sub(
             r"\b([a-z]+(?:_[a-z]+)+)\b(=True)?", lambda word: flag_of(word[1]) if word[1] in FIELDS_IN_TEXTS else word[0], error.remedy
         )
+        if error.field in WITHOUT_FLAG:
+            raise ConfigError(environment.variable(error.field), error.value, remedy) from None
         raise ConfigError(flag_of(error.field) + variable_of(FLAGS.get(error.field, error.field)), error.value, remedy) from None
 
 
 def flag_of(field: str) -> str:
     """Return the flag that sets a field of Config."""
     return "--" + FLAGS.get(field, field).replace("_", "-")
-
-
-_OF_THE_SERVICE: Final = frozenset(map(environment.variable, ("worker", *WORKER_DEFAULTS)))  # it may run beside the node
 
 
 def ignored_variables(environ: Mapping[str, str], known: Collection[str]) -> list[str]:
@@ -98,9 +102,10 @@ def ignored_variables(environ: Mapping[str, str], known: Collection[str]) -> lis
     Args:
         known: The variables of all commands.
     """
+    known = {*known, *environment.known_variables(SETTINGS)}  # also those of a service, which may run beside the node
     warnings = []
     for name in sorted(name for name in environ if name.startswith("COTERIE_") and name not in known):
-        if environment.is_service_link(name, environ[name]) or name in _OF_THE_SERVICE:
+        if environment.is_service_link(name, environ[name]):
             continue
         field = name.removeprefix("COTERIE_").lower()
         of_field = f"COTERIE_{FLAGS.get(field, field).upper()}"
