@@ -493,7 +493,11 @@ class Cluster(ClusterBase):
 
     def _started_for_cache(self, patience: float | None) -> bool:
         """Start a client. See `FirstConnection.wait`. A replica starts at `ref`."""
-        return self._ref is not None or not awaits_node(self._node_config()) or self.__first_connection.wait(patience)
+        if self._ref is not None or not awaits_node(config := self._node_config()):
+            return True
+        if patience is not None and config.data_dir:  # the node of this host may be restarting, and a miss would end a session
+            patience = max(patience, config.request_timeout)
+        return self.__first_connection.wait(patience)
 
     def lock(self, name: str, wait: Any = None, ttl: Any = 10.0) -> Lock:
         """Return a lock that only one process of the cluster holds at a time.

@@ -20,7 +20,7 @@ from typing import Any, Final
 
 import attrs
 
-from coterie.actors.config import Config
+from coterie.actors.config import Config, project
 from coterie.actors.config.environment import DEVELOPMENT_DIRECTORY
 from coterie.actors.errors import BindFailed
 from coterie.actors.runtime import frames
@@ -69,6 +69,16 @@ def apart_from_tests(config: Config) -> Config:
         return config
     free: dict[str, Any] = dict.fromkeys(_PURPOSES, "127.0.0.1:0") | {"http_addr": "", "grpc_addr": "", "client_addr": ""}
     return attrs.evolve(config, data_dir=_directory_of_tests(config.data_dir), repl_buffer_dir="", **free)
+
+
+def apart_from_production(config: Config) -> None:
+    """Mark a project that runs with `hosts`, and refuse it a node for development.
+
+    Raises ConfigError.
+    """
+    project.mark(project.in_production(config))
+    if config.development and not frames.in_test_runner() and not Path(config.data_dir).name.startswith(_OF_TESTS):
+        project.refuse_development()
 
 
 @functools.cache  # the directory is empty only at the first start

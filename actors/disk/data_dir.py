@@ -12,11 +12,8 @@ import errno
 import fcntl
 import json
 import os
-import pwd
 import secrets
-import shlex
 import shutil
-import stat
 import tempfile
 import weakref
 from collections.abc import Iterator
@@ -28,13 +25,11 @@ from coterie.actors.disk.flush import flush
 from coterie.actors.disk.lmdb_env import Identity, sync_directory
 from coterie.actors.disk.node_id import HARMLESS
 from coterie.actors.disk.os_errors import storage_errors
+from coterie.actors.disk.owners import give_back, refuse_shared
 from coterie.actors.disk.platform_files import names_in, paths_below
 from coterie.actors.errors import StorageError
 from coterie.actors.reserve import reserve_of
 from coterie.actors.runtime.forks import reset_after_fork
-from coterie.transport.logs import Log
-
-LOG: Final = Log("coterie.disk")
 
 FORMAT: Final = 1
 LOCK_FILE: Final = "LOCK"
@@ -103,6 +98,8 @@ class DataDir:
     def close(self) -> None:
         """Release the lock. May be called twice."""
         if self._lock is not None:
+            if not self.lost:
+                give_back(self.path)
             fcntl.flock(self._lock, fcntl.LOCK_UN)
             self._close_lock()
 
@@ -131,39 +128,7 @@ def _close_locks_in_child() -> None:
 reset_after_fork(_close_locks_in_child)
 
 
-# -- owner and identity ------------------------------------------------------------------------------------------------------------
-
-
-def refuse_shared(directory: Path, setting: str = "data_dir") -> None:
-    """Raise StorageError if other users can change the directory.
-
-    They could place a log there, or links that the node follows.
-
-    Root may own the directory. For the top directory of a mounted volume we only warn. Its provider sets the owner and the mode, and inside
-    a container nobody else can reach it.
-    """
-    found = directory.stat()
-    here, me, path = f"{setting}={str(directory)!r}", os.geteuid(), shlex.quote(str(directory))
-    if found.st_uid not in (me, 0):
-        wrong = f"the directory belongs to {_user(found.st_uid)}, but this process runs as {_user(me)}"
-        remedy = f"run this as {_user(found.st_uid)}, or run `chown -R {me} {path}`"
-    elif found.st_mode & stat.S_IWOTH:
-        wrong, remedy = "every user of this machine can write there", f"run `chmod o-w {path}`"
-    elif found.st_mode & stat.S_IWGRP and found.st_gid not in (os.getegid(), *os.getgroups()):
-        wrong = f"the group {found.st_gid} can write there, but this process is not in that group"
-        remedy = f"run `chmod g-w {path}`"
-    else:
-        return
-    if not directory.is_mount():
-        raise StorageError(f"{here}: {wrong}. To fix this, {remedy}")
-    LOG.warning("%s: %s; accepted, because the directory is a mounted volume. If the machine has other users: %s", here, wrong, remedy)
-
-
-def _user(uid: int) -> str:
-    try:
-        return f"user {pwd.getpwuid(uid).pw_name}"
-    except KeyError:  # containers have users without a name
-        return f"user {uid}"
+# -- identity -------------------------------------------------------------------------------------------------------------------------
 
 
 def _refuse_foreign(directory: Path) -> None:
@@ -274,6 +239,7 @@ def new_node_directory(path: str | os.PathLike[str], node_id: str) -> Iterator[I
         make_directory(directory)
         _refuse_full(directory)
         stack.callback(os.close, _take_lock(directory))
+        _own_as(directory, directory / LOCK_FILE)  # it stays even if the block fails
         _refuse_full(directory)
         identity = Identity(node_id, secrets.token_hex(16))
         try:

@@ -21,6 +21,7 @@ import attrs
 from coterie.actors.config import Config
 from coterie.actors.disk import reservation
 from coterie.actors.disk.os_errors import storage_errors
+from coterie.actors.disk.owners import refuse_shared
 from coterie.actors.disk.platform_files import names_in
 from coterie.actors.runtime import presence
 
@@ -66,6 +67,8 @@ def _stored_id(directory: Path) -> str:
 
 def _choose(directory: Path) -> str:
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    if not directory.is_mount():  # there, the node warns
+        refuse_shared(directory)  # before this user's file can lock the owner out
     present = names_in(directory)
     if ID_FILE not in present and present - HARMLESS:
         return _stored_id(directory) or _new_id()  # the node refuses such a directory, and promises that nothing was changed

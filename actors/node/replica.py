@@ -97,9 +97,6 @@ def implied(config: Config, place: Endpoint) -> Config:
         settings[other] = format_address(ip, other_port)
     if not config.bootstrap:
         settings["bootstrap_expect"] = 1 if _runs_alone(config) else min(FOUNDERS, config.max_voters)
-    # The processes of one host use the socket in the data directory. A replica with bootstrap_expect=1 may also have clients.
-    if _runs_alone(config) and _expects_three(config):
-        del settings["client_addr"]
     settings = {name: value for name, value in settings.items() if not config.is_explicit(name)}
     try:
         return attrs.evolve(config, **settings)

@@ -24,9 +24,10 @@ from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.buffer.memory_buffer import MemoryBuffer
 from coterie.actors.config import Config, check_network, gossip_security, open_secret, open_tls, open_tokens, unverified_ids
 from coterie.actors.delivery.commands import CommandsMessage
-from coterie.actors.disk.data_dir import DataDir, refuse_shared
+from coterie.actors.disk.data_dir import DataDir
 from coterie.actors.disk.disk_watch import Reserve
 from coterie.actors.disk.lmdb_env import Damaged
+from coterie.actors.disk.owners import refuse_shared
 from coterie.actors.errors import BindFailed, CoterieError, NoQuorum, StorageError, UnknownMember, Unreachable
 from coterie.actors.event_bus import Callbacks, Emit, EventBus, GetMissed
 from coterie.actors.handler import SetHandler, start_handlers
@@ -196,7 +197,7 @@ class Components:
         directory = self.directory = DataDir.open(config.data_dir, config.node_id)
         self._closing.append(lambda: self._unlock(directory))
         if config.repl_buffer_dir and Path(config.repl_buffer_dir).is_dir():
-            refuse_shared(Path(config.repl_buffer_dir), "repl_buffer_dir")
+            refuse_shared(Path(config.repl_buffer_dir), "repl_buffer_dir", trusted=directory.path.stat().st_uid)
         buffer_path = directory.buffer_path(config.repl_buffer_dir)
         self._open_quorum_file(directory, buffer_path)
         self._closing.append(self._save_cache)  # runs when the stores are closed, and the directory is still locked

@@ -10,10 +10,12 @@ import contextlib
 import functools
 import itertools
 import math
+import os
 import socket
 import time
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import attrs
@@ -22,7 +24,7 @@ import pykka
 
 from coterie import __version__
 from coterie.actors.config import Config
-from coterie.actors.errors import BindFailed, InvalidRequest, NoQuorum, VersionMismatch, describe
+from coterie.actors.errors import AccessDenied, BindFailed, InvalidRequest, NoQuorum, VersionMismatch, describe
 from coterie.actors.event_bus import CurrentState
 from coterie.actors.handler import OF_PROCESS
 from coterie.actors.management.access import shown_event
@@ -171,6 +173,7 @@ class ClientPort(Actor[ClientPortMessage]):
     def __init__(self, config: Config, node: ClusterRef, components: Components) -> None:
         super().__init__(config.node_id, components.on_crash)
         self._node, self._components = node, components
+        self._directory_names = (str(Path(config.data_dir).absolute()), os.path.realpath(config.data_dir))
         try:
             bind = parse_address(config.client_addr)
             self._sock = bind_socket(bind, socket.SOCK_STREAM, "client_addr")
@@ -291,6 +294,10 @@ class ClientPort(Actor[ClientPortMessage]):
             )
         if client.process or not (isinstance(hello.process, str) and is_client(hello.process) and len(hello.process) < MAX_NAME // 2):
             raise InvalidRequest(f"process={brief(hello.process)}: give one name of the form PID-RANDOM@HOST for each connection")
+        if hello.data_dir and hello.data_dir not in self._directory_names:
+            raise AccessDenied(
+                "this node has another data_dir; correct COTERIE_DATA, or give each site its own ports, as in localhost:7100"
+            )
         self.when_done(self._read_progress(), partial(self._welcome, client, hello, self.reply_to or LightFuture()))
         return LATER
 

@@ -27,6 +27,7 @@ class Hello:
         reloader: The id of a process that replaces this one, such as a server's master, or 0. The node stays as long as that process.
         unit: The result of `attendance.own_unit`. "": that of the node.
         child: It runs the functions of another process, and ends with that one.
+        project: The folder of its project, which the node marks as running with `hosts`, or empty.
     """
 
     version: str
@@ -40,6 +41,7 @@ class Hello:
     reloader: int = 0
     unit: str = ""
     child: bool = False
+    project: bytes = b""
 
 
 @attrs.define(eq=False)
@@ -222,12 +224,14 @@ class ClientHello:
         version: The version of coterie.
         process: The client's name as an owner of items. See `ownership.is_client`.
         token: Gives the client its role, if the node has an `auth_file`.
+        data_dir: The directory that the node must have, if the client is another user of its host.
     """
 
     protocol: int
     version: str
     process: str
     token: str = attrs.field(default="", repr=False)
+    data_dir: str = ""
 
 
 @attrs.define(eq=False)

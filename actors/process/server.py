@@ -26,7 +26,7 @@ from pykka.messages import ProxyGetAttr
 
 import coterie
 from coterie import __version__
-from coterie.actors.config import Config
+from coterie.actors.config import Config, project
 from coterie.actors.disk import reservation
 from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.errors import ConfigError, CoterieError, HandlerFailed, Indeterminate, InvalidRequest
@@ -478,6 +478,7 @@ class ServiceServer(Actor[ServiceServerMessage]):
             return LATER  # the connection closes when the node has ended
         self._served = True
         self._reserve()
+        project.mark(os.fsdecode(hello.project))  # the node outlasts a restart of the application
         if not hello.guest:
             self._attendance.expect_until(0.0)
         self._processes[process] = hello

@@ -10,7 +10,7 @@ from typing import Any, Self, Unpack
 
 import attrs
 
-from coterie.actors.config import Config, check_names
+from coterie.actors.config import Config, check_names, project
 from coterie.actors.config.keywords import ConfigKeywords
 from coterie.actors.service import reminders
 from coterie.actors.service.link import ending
@@ -31,6 +31,8 @@ class ClusterBase(Decorators):
         remind = functools.partial(reminders.expect_start, self.__given.node_id, _called_from_main())
         self._functions = Functions(blocking, (lambda: None) if role.is_child() else remind)
         role.created(self)
+        if "django.conf" not in sys.modules:  # otherwise the settings, which name the project, may not be loaded yet
+            project.mark(project.in_production(self.__given))  # a server may connect only at its first request
         ending.prepare(self.__given)
         shutdown.watch_server()
         if self.__given.app_handlers not in (None, [], ()) and not role.is_child():

@@ -172,10 +172,11 @@ def of_another_user(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(os, "geteuid", lambda: 4242)
 
 
-def test_directory_of_another_user_is_refused_with_the_chown_command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_directory_of_another_user_is_refused_with_its_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     of_another_user(tmp_path, monkeypatch)
-    with pytest.raises(StorageError, match=r"data_dir=.*belongs to user .*\. To fix this, run this as .* or run `chown -R \d+ /"):
+    with pytest.raises(StorageError, match=r"data_dir=.*belongs to user .*\. To fix this, run this as user ") as refused:
         DataDir.open(tmp_path, "n1")
+    assert str(refused.value).endswith("run this as user 4242" if os.geteuid() == 0 else f"or run `chown -R 4242 {tmp_path}`")
     assert list(tmp_path.iterdir()) == []
 
 

@@ -56,6 +56,7 @@ class Dialler:
         open_tls: Returns the current TLS configuration, or None.
         token: Returns the current token, or "".
         respond, closed: See `Connection`.
+        data_dir: See `ClientHello`.
     """
 
     def __init__(
@@ -66,7 +67,9 @@ class Dialler:
         token: Callable[[], str],
         respond: Callable[[object, LightFuture], object],
         closed: Callable[[Connection, Unanswered], object],
+        data_dir: str = "",
     ) -> None:
+        self._data_dir = data_dir
         self._text, self._hosts, self._process = hosts, parse_hosts(hosts), process
         self._open_tls, self._token, self._respond, self._closed = open_tls, token, respond, closed
         self._known: dict[Host, tuple[str, ...]] = {}  # the latest answers of DNS, for when it fails
@@ -134,7 +137,7 @@ class Dialler:
             sock.close()
             raise
         answer = LightFuture()
-        connection.ask(ClientHello(PROTOCOL, __version__, self._process, token), answer, at_once=True)
+        connection.ask(ClientHello(PROTOCOL, __version__, self._process, token, self._data_dir), answer, at_once=True)
         try:
             welcome = answer.get(timeout=TIMEOUT)
             if not isinstance(welcome, ClientWelcome):
@@ -163,6 +166,11 @@ class Dialler:
             targets.setdefault(_cause(error), []).append(target)
         causes = [f"{', '.join(each)}: {cause}" for cause, each in targets.items()]
         remedy = "Check COTERIE_HOSTS, and that its nodes run" if kind is Unreachable else "See the logs of the nodes"
+        if self._data_dir and kind is Unreachable:
+            remedy = (
+                f"Only the user who owns the files in data_dir={self._data_dir!r} can start the node. "
+                "Start that user's service, or run this as that user. If the owner is wrong, give the directory to the service's user"
+            )
         return kind(f"this client can use no node of hosts={self._text!r} ({'; '.join(causes) or 'there is no other one'}). {remedy}")
 
 

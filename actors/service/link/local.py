@@ -14,6 +14,7 @@ from typing import Final
 import pykka
 
 from coterie import __version__
+from coterie.actors.config import project
 from coterie.actors.disk import reservation
 from coterie.actors.errors import (
     CoterieError,
@@ -57,6 +58,7 @@ class LocalRoute:
 
     def __init__(self, session: Session, guest: bool = False, may_start: bool = True) -> None:
         self._session, self._config, self._guest = session, session.config, guest
+        self._project = project.in_production(self._config)
         self._has_cache = False  # of the latest node
         self._launcher = Launcher(self._config, may_start and not guest)
         self._pause, self._connected_at, node = FIRST_PAUSE, 0.0, self._config.node_id
@@ -124,6 +126,7 @@ class LocalRoute:
             reloader=masters.reloader(config.development),
             unit=own_unit(),
             child=role.is_child(),
+            project=os.fsencode(self._project),
         )
 
     def _connect_directly(self) -> DirectConnection | None:

@@ -30,6 +30,7 @@ from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.link.local import LocalRoute
 from coterie.actors.service.link.requests import GRACE, no_answer, timeout_of
 from coterie.actors.service.link.session import Registration, Route, Session, SessionMessage
+from coterie.actors.service.link.users import is_other_user
 
 NAME: Final = "client"  # in the names of threads and loggers, unless the configuration has a `node_id`
 
@@ -37,15 +38,14 @@ NAME: Final = "client"  # in the names of threads and loggers, unless the config
 class SharedRef(pykka.ActorRef[Session]):
     """A `Link` to a node in another process. See `LocalRoute` for `guest`.
 
+    With `client`, it uses the port for clients even if it has a `data_dir`.
     The constructor raises the errors of the node's start, or of a client's `Dialler.find`.
     """
 
-    def __init__(self, config: Config, guest: bool = False) -> None:
+    def __init__(self, config: Config, guest: bool = False, client: bool = False) -> None:
         self._route: Callable[[Session], Route] = partial(LocalRoute, guest=guest)
-        if config.is_client:
-            with IMPORTING:
-                from coterie.actors.service.link.remote import RemoteRoute
-            config, self._route = attrs.evolve(config, node_id=config.node_id or NAME), RemoteRoute
+        if client or config.is_client:
+            config, self._route = attrs.evolve(config, node_id=config.node_id or NAME), _remote_route
         self._config = with_absolute_paths(config)
         self.node = config.node_id
         self._lock = forks.ProcessLock()
@@ -66,6 +66,8 @@ class SharedRef(pykka.ActorRef[Session]):
     def _open_in_child(self) -> None:
         parent, self._parent = self._parent, None
         route, inherited = (parent.route.for_child, parent.handlers.positions()) if parent is not None else (self._route, None)
+        if is_other_user(self._config):  # a server's master runs as root, and its workers don't
+            route = self._route = _remote_route
         self._open(Session.start(self._config, route, forked=True, inherited=inherited))
 
     def _current(self) -> Session:
@@ -130,7 +132,7 @@ class SharedRef(pykka.ActorRef[Session]):
 
     def stop(self, *, block: bool = True, timeout: float | None = None) -> Any:
         """Stop using the node. If no other process uses a local one, it stops first."""
-        if self._config.is_client and not block:
+        if self._route is _remote_route and not block:
             return run_in_thread(f"{self.node}/stop", self.stop)
         self.release()
         if not self._forked:
@@ -172,6 +174,12 @@ class SharedRef(pykka.ActorRef[Session]):
         """Return the error with which the node has failed, None while it serves."""
         error: CoterieError | None = self.ask(GetFailure())
         return error
+
+
+def _remote_route(session: Session) -> Route:
+    with IMPORTING:
+        from coterie.actors.service.link.remote import RemoteRoute
+    return RemoteRoute(session)
 
 
 _refs: Final[weakref.WeakSet[SharedRef]] = weakref.WeakSet()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import os
 import random
 import re
 import socket
@@ -53,7 +54,10 @@ class RemoteRoute:
         open_tls: Callable[[], Tls | None] = partial(open_client_tls, config)  # reads certificate files again for each search
         if config.tls_from_secret:
             open_tls = cache(open_tls)  # it renews itself
-        self._dialler = Dialler(config.hosts, session.process, open_tls, partial(client_token, config), self._respond, session.closed)
+        directory = config.data_dir and os.path.realpath(config.data_dir)
+        self._dialler = Dialler(
+            config.hosts, session.process, open_tls, partial(client_token, config), self._respond, session.closed, directory
+        )
         self._alone_since = time.monotonic()  # when the search for a node began
         self._found: Found | None = None  # the latest node, also after its connection has ended
         self._history = "", ""  # the two parts of `ClientWelcome.history`

@@ -338,7 +338,7 @@ class Session(Actor[SessionMessage]):
         if isinstance(message, CallWatch):
             return self.watches.call(message, reply)
         if isinstance(message, Leaving):
-            if not self.route.moves:
+            if self.config.data_dir:  # no other node can take its place
                 self.restarts_until = clock.now() + self.config.request_timeout
             self.requests.hold()
             self.requests.all_answered().pass_to(reply)

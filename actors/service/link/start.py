@@ -19,7 +19,7 @@ from coterie.actors.errors import ConfigError, Unreachable
 from coterie.actors.messages import Status
 from coterie.actors.runtime import forks, frozen_time, green
 from coterie.actors.runtime.imports import IMPORTING
-from coterie.actors.service.link import Link, innermost
+from coterie.actors.service.link import Link, innermost, users
 from coterie.actors.service.runners.children import role
 
 RETRY_PAUSE: Final = 0.1  # seconds
@@ -29,9 +29,12 @@ def open_link(config: Config) -> Link:
     """Start a node or connect to one. See `ClusterSupervisor.start`."""
     frozen_time.keep_real_clocks()
     config = development.apart_from_tests(config)
-    in_thread = config.runs_in_thread and not config.is_client
-    if role.is_child() and not config.is_client:
+    client = config.is_client or users.is_other_user(config)
+    in_thread = config.runs_in_thread and not client
+    if role.is_child() and not client:
         return _connect_child(config)
+    development.apart_from_production(config)
+    users.protect_service(config)
     if in_thread and (library := green.patcher()):
         raise ConfigError(
             "isolation",
@@ -42,7 +45,7 @@ def open_link(config: Config) -> Link:
     guest = not config.node_id and not config.hosts  # it has no settings with which a node could start
     if guest:
         config = attrs.evolve(config, node_id=_running_node(config))
-    elif not config.is_client:
+    elif not client:
         config = with_node_id(config)
     if config.hosts or config.development:
         development.warn_of_copy(config)
@@ -56,7 +59,7 @@ def open_link(config: Config) -> Link:
     else:
         with IMPORTING:
             from coterie.actors.service.link.reference import SharedRef
-        ref = SharedRef(config, guest)
+        ref = SharedRef(config, guest, client)
     if config.development and not config.is_client:
         development.announce(config, ref.addresses())
     return ref
@@ -64,7 +67,7 @@ def open_link(config: Config) -> Link:
 
 def awaits_node(config: Config) -> bool:
     """Return whether `open_link` depends on a node that something else starts."""
-    if config.is_client:
+    if config.is_client or users.is_other_user(config):
         return True
     directory = Path(config.data_dir)
     if config.runs_in_thread or not reservation.holds(directory):

@@ -24,6 +24,7 @@ from coterie.actors.process.launch import with_absolute_paths
 from coterie.actors.runtime import clock, forks
 from coterie.actors.service.link import Link, in_thread
 from coterie.actors.service.link.start import socket_for_children
+from coterie.actors.service.link.users import is_other_user
 from coterie.actors.service.runners.attempts import Attempt
 from coterie.actors.service.runners.calls import Invocation
 from coterie.actors.service.runners.children import messages, role, telemetry
@@ -85,7 +86,7 @@ class Children:
 
     def _way_to_node(self) -> Config:
         with self._lock:
-            if self._way is None and self._config.is_client:
+            if self._way is None and (self._config.is_client or is_other_user(self._config)):
                 self._way = role.without_work(self._config)
             elif self._way is None:
                 directory = self._config.data_dir
