@@ -196,7 +196,7 @@ def _parser(action: str) -> Callable[[Document], StateCommand]:
         # To the state, a command without id and name means all tasks. A forgotten field must never mean that.
         if bool(task_id) + bool(name) + everything != 1 or (task_id and whole_queues):
             one = "" if whole_queues else "id for one task, "
-            raise InvalidRequest(f"give exactly one of these: {one}name for all tasks of a function, or all=true")
+            raise InvalidRequest(f"give exactly one of these: {one}name for all tasks of a function or messages of a queue, or all=true")
         force = bool(optional(document, "force", switch))
         if force and not (action == "cancel" and task_id):
             raise InvalidRequest("force is only for cancelling one task; give its id to /cancel-tasks, or remove force")

@@ -67,6 +67,11 @@ def named(text: str) -> str:
     return re.sub(rf"{call}|(?<=/completions/)coterie", "clusterctl", text)
 
 
+def is_celery(queue: str | None) -> bool:
+    """Return whether a queue belongs to Celery. Older nodes name no queue."""
+    return queue is not None and queue.startswith("celery:")
+
+
 def exit_with(code: int) -> None:
     """End the command with this exit code. Does nothing if the code is 0."""
     if code:

@@ -18,7 +18,7 @@ from rich.padding import Padding
 from rich.table import Column, Table
 from rich.text import Text
 
-from coterie.cli.output import FAILED, OK, REFUSED, Document, format_value, named, printable, program, status_code
+from coterie.cli.output import FAILED, OK, REFUSED, Document, format_value, is_celery, named, printable, program, status_code
 
 _VERDICTS = {OK: ("healthy", "green"), REFUSED: ("degraded", "bold yellow"), FAILED: ("no quorum", "bold red")}
 _COLOURS = {"alive": "green", "suspect": "yellow", "failed": "red", "unknown": "red", "left": "dim"}
@@ -418,9 +418,17 @@ def queues_view(document: Document) -> RenderableType:
     """Format the document of `coterie tasks`."""
     if not document["Tasks"]:
         return Text("no tasks")
-    several = any(queue.get("Queue", "default") != "default" for queue in document["Tasks"])  # older nodes don't say
-    table = _table("task", *["queue"] * several, "waiting", "oldest", "delayed", "running", "failed", "workers")
-    for queue in document["Tasks"]:
+    functions = [queue for queue in document["Tasks"] if not is_celery(queue.get("Queue"))]
+    of_celery = [queue for queue in document["Tasks"] if is_celery(queue.get("Queue"))]
+    several = any(queue.get("Queue", "default") != "default" for queue in functions)  # older nodes don't say
+    tables = _queue_table("task", functions, several), _queue_table("queue", of_celery, several=False)
+    return Group(*(table for table in tables if table.rows))
+
+
+def _queue_table(heading: str, queues: list[Document], several: bool) -> Table:
+    """Return a row for each name. If `several`, a second column has its queue."""
+    table = _table(heading, *["queue"] * several, "waiting", "oldest", "delayed", "running", "failed", "workers")
+    for queue in queues:
         progress = "" if queue.get("Progress") is None else f" ({queue['Progress']:.0%})"
         late = queue.get("Overdue", 0) + queue.get("Frozen", 0)
         workers = Text(str(queue["Workers"]), "" if queue["Workers"] or not queue["Waiting"] else "red")
@@ -484,9 +492,10 @@ def _task_time(task: Document) -> str:
 
 def task_view(task: Document) -> RenderableType:
     """Format the answer of GET /task."""
+    label = task.get("function") if task.get("function") != task["name"] else None
+    names = [("task", label)] if is_celery(task.get("queue")) else [("task", task["name"]), ("function", label)]
     rows = [
-        ("task", task["name"]),
-        ("function", task.get("function") if task.get("function") != task["name"] else None),
+        *names,
         ("key", task["key"]),
         *_task_extras(task).items(),
         ("enqueued", _moment(task["enqueued"])),

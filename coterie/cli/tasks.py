@@ -11,7 +11,7 @@ from coterie.cli.answers import print_answer
 from coterie.cli.client import Target
 from coterie.cli.cluster import fetch_status, refusal
 from coterie.cli.flags import OUTPUT, combine, examples, flag, target_options
-from coterie.cli.output import REFUSED, CommandError, Document, print_result
+from coterie.cli.output import REFUSED, CommandError, Document, is_celery, print_result
 
 STATES: Final = ("delayed", "waiting", "running", "succeeded", "failed", "cancelled")
 
@@ -26,17 +26,20 @@ TARGET: Final = combine(target_options("15s"), OUTPUT)
 CHOICE: Final = combine(
     click.argument("ids", nargs=-1, metavar="[ID]..."),
     flag("all", "All tasks that this command applies to, instead of ids.", variable=False, is_flag=True),
-    flag("name", "With --all: only the tasks of this function.", variable=False, metavar="NAME"),
+    flag("name", "With --all: only the tasks with this name, such as celery:mail.", variable=False, metavar="NAME"),
 )
 QUEUES: Final = combine(
-    click.argument("name", required=False, metavar="[NAME]"), flag("all", "All functions, instead of NAME.", variable=False, is_flag=True)
+    click.argument("name", required=False, metavar="[NAME]"), flag("all", "All names, instead of NAME.", variable=False, is_flag=True)
 )
 
 
 @click.group("tasks", invoke_without_command=True, epilog=examples("tasks", "", "list --state failed", "retry --all --name send_receipt"))
 @TARGET
 def tasks(target: Target, output: str | None) -> None:
-    """Show the queue of each task, and act on tasks."""
+    """Show the queue of each task, and act on tasks.
+
+    A queue of Celery has a name such as celery:mail, and each of its messages counts as a task.
+    """
     print_answer({"Tasks": _queues(target, None)}, "queues_view", output)
 
 
@@ -50,7 +53,7 @@ def tasks(target: Target, output: str | None) -> None:
 def list_tasks(
     target: Target, name: str | None, state: str | None, queue: str | None, limit: int, after: int | None, output: str | None
 ) -> None:
-    """List tasks, the oldest first. NAME: only those of this function."""
+    """List tasks, the oldest first. NAME: only those with this name."""
     answer = _get(target, "tasks", "/tasks", name=name, state=state, queue=queue, limit=limit, after=after)
     if queue is not None and "hidden" not in answer:  # it has ignored the filter
         raise CommandError("this node runs a version without queues; upgrade it, or ask another node", REFUSED)
@@ -103,7 +106,7 @@ def delete_tasks(target: Target, **choice: Any) -> None:
 @QUEUES
 @TARGET
 def pause_tasks(target: Target, **choice: Any) -> None:
-    """Start no further tasks of the function NAME.
+    """Start no further tasks with the name NAME.
 
     Running tasks continue, and enqueue still works.
     """
@@ -114,15 +117,18 @@ def pause_tasks(target: Target, **choice: Any) -> None:
 @QUEUES
 @TARGET
 def resume_tasks(target: Target, **choice: Any) -> None:
-    """Start the tasks of a paused function again."""
+    """Start the tasks of a paused name again."""
     _switch(target, "resume", **choice)
 
 
 def _switch(target: Target, action: str, name: str | None, all: bool, output: str | None) -> None:  # noqa: A002 - the flag's name
     if (name is not None) == all:
         raise CommandError(f"give either the name of a task or --all; nothing was {action}d")
-    count = _post(target, action, {"all": True} if all else {"name": name})["count"] if _queues(target, name) else 0
-    print_result({"count": count}, f"{name or _plural(count, 'function')}: {action}d", output)
+    queues = _queues(target, name)
+    count = _post(target, action, {"all": True} if all else {"name": name})["count"] if queues else 0
+    # For Celery, the count includes names that the status hides.
+    everything = "all queues" if any(is_celery(queue.get("Queue")) for queue in queues) else _plural(count, "function")
+    print_result({"count": count}, f"{name or everything}: {action}d", output)
 
 
 def _act(
@@ -141,11 +147,12 @@ def _act(
         _act_on_one(target, action, task_id, force, output)
     if all:
         # New tasks may arrive or fail as fast as we change them, so stop after as many as there are now.
-        present, count, more = sum(queue[state] for queue in _queues(target, name) for state in counts), 0, True
+        queues = _queues(target, name)
+        present, count, more = sum(queue[state] for queue in queues for state in counts), 0, True
         while more and count < present:
             answer = _post(target, action, {"all": True} if name is None else {"name": name}, f"after {count} tasks, " if count else "")
             count, more = count + answer["count"], answer["more"]
-        print_result({"count": count}, f"{_plural(count, 'task')} {done}", output)
+        print_result({"count": count}, f"{_plural(count, _noun(queues))} {done}", output)
 
 
 def _act_on_one(target: Target, action: str, task_id: str, force: bool, output: str | None) -> None:
@@ -156,11 +163,17 @@ def _act_on_one(target: Target, action: str, task_id: str, force: bool, output: 
     count = _post(target, action, {"id": task_id, "force": True} if force else {"id": task_id})["count"]
     if not count and action == "cancel" and before["state"] in ("delayed", "waiting", "running"):
         done = "it has started already; its function was asked to stop"
-        if force and (run := before["run"]):
+        if is_celery(before.get("queue")):
+            done = "a worker holds this message, and may still run it; use Celery's revoke to stop it"
+        elif force and (run := before["run"]):
             done += ", and its child process is killed after the grace period" if run["child"] else ", but its thread can't be killed"
     elif not count:
         raise CommandError(f"task {task_id} has the state {_task(target, task_id)['state']}: {needs}", REFUSED)
     print_result({"id": task_id, "count": count}, f"{task_id}: {done}", output)
+
+
+def _noun(queues: list[Document]) -> str:
+    return "message" if queues and all(is_celery(queue.get("Queue")) for queue in queues) else "task"
 
 
 def _plural(count: int, noun: str) -> str:
@@ -177,7 +190,8 @@ def _queues(target: Target, name: str | None) -> list[Document]:
         raise CommandError("the node doesn't know the current tasks; see coterie status, and try again")
     queues = [queue for queue in status["Tasks"] if name in (None, queue["Name"])]
     if name is not None and not queues:
-        raise CommandError(f"there is no task with the name {name!r}; coterie tasks shows the names", REFUSED)
+        kind = "task or queue" if any(is_celery(queue.get("Queue")) for queue in status["Tasks"]) else "task"
+        raise CommandError(f"there is no {kind} with the name {name!r}; coterie tasks shows the names", REFUSED)
     return queues
 
 

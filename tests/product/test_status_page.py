@@ -431,6 +431,23 @@ def test_the_role_read_gets_no_errors_and_no_buttons(browser: Browser, tmp_path:
         server.close()
 
 
+@pytest.mark.long
+@in_a_browser
+def test_celery_has_queues_and_messages(browser: Browser) -> None:
+    with LocalCluster(1) as cluster, cluster["n1"].consumer() as consumer:
+        for name in ("celery:mail", "celery:scans"):
+            cluster["n1"].queue(name).put(b"", label="shop.send")
+        browser.open(f"http://{cluster['n1'].ref.addresses()['http']}/")
+        browser.wait_for("Messages of two queues are stuck", "h1")
+        for name in ("celery:mail", "celery:scans"):
+            consumer.add(name)
+            consumer.get(30).reject("unknown")
+        browser.wait_for("2 messages of 2 queues have failed", "h1")
+        browser.wait_for("shop.send", "#failed")
+        assert (browser.text("#tasks").count("celery:mail"), browser.text("#tasks").count("1 worker")) == (1, 2)
+        assert "function" not in browser.text().lower()
+
+
 def take_pictures(browser: Browser, directory: Path, state: str, headline: str) -> None:
     for device, size in SIZES.items():
         for theme in ("light", "dark"):

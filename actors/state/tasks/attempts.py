@@ -11,10 +11,12 @@ from typing import Final
 from msgspec.structs import replace
 
 from coterie.actors.state.commands import MAX_TEXT
+from coterie.actors.state.limits import BEFORE_FORMAT_8
 from coterie.actors.state.ownership import Lost, Owned, is_client
 from coterie.actors.state.tasks.base import TaskTrouble
 from coterie.actors.state.tasks.commands import (
     CHILDREN,
+    CONSUMER,
     LEAVING,
     MAX_SHORT,
     Assignment,
@@ -26,6 +28,7 @@ from coterie.actors.state.tasks.commands import (
     TaskRecord,
     TaskState,
     declined_pause,
+    is_celery,
 )
 from coterie.actors.state.tasks.endings import end
 from coterie.actors.state.tasks.store import TaskStore
@@ -50,6 +53,11 @@ class RunningAttempt:
         """Whether its process stops, so that not even a timeout uses a retry."""
         worker = self._queue.workers.get((self._run.node, self._run.process))
         return worker is not None and worker.slots == LEAVING
+
+    @property
+    def _is_message(self) -> bool:
+        """Whether a consumer has it. Only texts depend on that."""
+        return is_celery(self._task.name) or self._run.pool.startswith(CONSUMER)
 
     # -- what its process reports -----------------------------------------------------------------------------------------------
 
@@ -85,6 +93,7 @@ class RunningAttempt:
             self._count_death(f"{error}, while its process was frozen")
         elif outcome is Outcome.CUT_OFF:
             self._cut_off(error)
+            self._log_redelivery("its worker has stopped")
         else:
             self._returned(outcome, error, command.due)
         return True
@@ -101,6 +110,7 @@ class RunningAttempt:
             self._fail(error, due)
         else:
             self._repeat(error, due)
+            self._log_redelivery("its worker has handed it back", is_routine=True)
 
     def _cut_off(self, error: str) -> None:
         self._queue.totals["cut_off"] += 1
@@ -131,8 +141,10 @@ class RunningAttempt:
             self._give_up(f"the attempt took longer than timeout={run.timeout:g} s, and then {error}")
         elif not run.begun:
             self._offer_again()
+            self._log_redelivery(error)
         elif self._is_leaving:  # a platform has killed a process that was too slow to stop
             self._cut_off(self._task.error)
+            self._log_redelivery(error)
         else:
             self._count_death(error, may_be_frozen=not died)
 
@@ -211,14 +223,20 @@ class RunningAttempt:
         # A frozen client looks like a dead one. But if the same task is silent past its timeout again, it is probably the cause.
         past_timeout = 0 < run.timeout * 1000 <= self._time - run.started
         if self._task.deaths >= policy.deaths:
-            advice = "look for a lack of memory" if run.pool == CHILDREN else "give it process=True, so that a crash ends only its child"
-            after = self._end(f"its process died under it {self._task.deaths} times in a row; {advice}. The last time, {error}")
+            after = self._end(f"{self._describe_deaths()}. The last time, {error}")
         elif may_be_frozen and is_client(run.process) and task.deaths and past_timeout:
             self._task = replace(self._task, awaits=run.token)
             after = self._repeat(error, self._time + policy.frozen)
         else:
             after = self._repeat(error)
         self._log(after, "uses no retry")
+
+    def _describe_deaths(self) -> str:
+        deaths = self._task.deaths
+        if self._is_message and self._store.limits != BEFORE_FORMAT_8:  # the text is replicated, so format 7 keeps its own
+            return f"{deaths} workers in a row died while they held the message; look for a crash or a lack of memory in their logs"
+        advice = "look for a lack of memory" if self._run.pool == CHILDREN else "give it process=True, so that a crash ends only its child"
+        return f"its process died under it {deaths} times in a row; {advice}"
 
     def _offer_again(self) -> None:
         """Repeat an attempt that is not known to have begun. It counts for nothing."""
@@ -230,9 +248,18 @@ class RunningAttempt:
     def _log(self, task: TaskRecord, cost: str = "") -> None:
         """Let the leader log what the process can't."""
         if task.state == "failed":
-            self._store.changed(TaskTrouble(task, f"has failed for good: {task.error}"))
+            self._store.changed(TaskTrouble(task, f"has failed for good: {task.error}", self._is_message))
+        elif self._is_message:
+            self._log_redelivery(task.error)
         elif task.state != "cancelled":
             self._store.changed(TaskTrouble(task, f"runs again, which {cost}: {task.error} (process {self._run.process})"))
+
+    def _log_redelivery(self, reason: str, is_routine: bool = False) -> None:
+        """Let the leader log that a message returns, if a consumer may have read it."""
+        run = self._run
+        if self._is_message and not (run.cancelled or run.uncalled):
+            text = f"will be redelivered: {reason} (process {run.process})"
+            self._store.changed(TaskTrouble(self._task, text, is_message=True, is_routine=is_routine))
 
     # -- what follows -----------------------------------------------------------------------------------------------------------
 

@@ -43,6 +43,8 @@ class TaskTrouble(NamedTuple):
 
     task: TaskRecord
     text: str
+    is_message: bool = False  # a consumer has had it, and no function
+    is_routine: bool = False  # it needs no warning
 
 
 TaskChange = TaskAssigned | TaskEnded | TaskTrouble | Lost

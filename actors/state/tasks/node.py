@@ -73,9 +73,17 @@ class TaskNode:
                 if task is not None and task.run is not None and task.run.timeout:
                     self.wake_at = min(self.wake_at, now + TICK)
             elif change.__class__ is TaskTrouble and logs:
-                name = f"{change.task.name} {change.task.label!r}" if change.task.label else change.task.name
-                log = self._ports.log.error if change.task.state == "failed" else self._ports.log.warning
-                log("the task %s (%s) %s", name, change.task.id, change.text)
+                self._log(change)
+
+    def _log(self, trouble: TaskTrouble) -> None:
+        task = trouble.task
+        log = self._ports.log.error if task.state == "failed" else self._ports.log.warning
+        if trouble.is_routine:
+            log = self._ports.log.info
+        if trouble.is_message:
+            log("the message %s%s in the queue %r %s", task.id, f" of {task.label!r}" if task.label else "", task.name, trouble.text)
+        else:
+            log("the task %s (%s) %s", f"{task.name} {task.label!r}" if task.label else task.name, task.id, trouble.text)
 
     # -- those who wait ---------------------------------------------------------------------------------------------------------
 

@@ -18,7 +18,7 @@ from coterie.actors.state.earlier.store import EarlierQueue
 from coterie.actors.state.tables import Table
 from coterie.actors.state.tasks.arguments import HEAD_BYTES
 from coterie.actors.state.tasks.base import TaskBase
-from coterie.actors.state.tasks.commands import CELERY, TaskRecord
+from coterie.actors.state.tasks.commands import TaskRecord, is_celery
 from coterie.actors.state.tasks.queue import Worker
 from coterie.actors.state.tasks.records import StoredQueue
 
@@ -104,12 +104,14 @@ def _stuck(queue: TaskQueueStatus, served: Collection[str]) -> Iterator[tuple[st
 def _obstacle(queue: TaskQueueStatus, served: Collection[str]) -> tuple[str, str]:
     if queue.paused:
         return "paused", "because it is paused; see coterie tasks resume"
+    if is_celery(queue.name) and not queue.workers:
+        return "unserved", "and no worker consumes from there; start a Celery worker with -Q, or check task_routes"
+    if is_celery(queue.name):
+        return "busy", "and all its workers are busy; add workers, raise their --concurrency, or look for tasks that hang"
     if not queue.workers and queue.queue not in served and queue.queue != DEFAULT_QUEUE:
         return f"unserved {queue.queue}", f"and no process serves the queue {queue.queue!r}; start a worker for it, or cancel the tasks"
     if not queue.workers:
         return "unknown", "and no process knows this task and serves its queue; finish the deploy or start a worker, or cancel the tasks"
-    if queue.name.startswith(CELERY):
-        return "busy celery", "and all its workers are busy; add workers, raise their --concurrency, or look for tasks that hang"
     if not queue.slots:
         return "no slot", "and its workers have no slot: threads past their timeout hold them, or no child process starts; see their logs"
     if queue.running < queue.slots and queue.held:
@@ -134,10 +136,12 @@ def _repeated(table: AnyTasks, queue: AnyQueue) -> Iterator[tuple[str, int, str]
         return kind, len(ids), f"{what}: {_some([_task(table, each) for each in islice(ids, MOST_NAMES)], len(ids))}; {remedy}"
 
     if queue.interrupted:
-        remedy = "look for a crash or a lack of memory in the logs, and give the cause process=True"
+        isolate = "run the cause in the prefork pool" if is_celery(queue.name) else "give the cause process=True"
+        remedy = f"look for a crash or a lack of memory in the logs, and {isolate}"
         yield found("suspect", queue.interrupted, "interrupted again and again by the death of their processes", remedy)
     if queue.cut_off:
-        remedy = "raise grace, or use a worker that restarts less"
+        wait = "allow more time for a warm shutdown" if is_celery(queue.name) else "raise grace"
+        remedy = f"{wait}, or use a worker that restarts less"
         yield found("cut_off", queue.cut_off, "cut off again and again by stops, and may never finish", remedy)
     if queue.declined:
         remedy = "finish the deploy, or they fail after 10 min"
@@ -168,7 +172,7 @@ def _ended(table: AnyTasks, queue: AnyQueue, now: int) -> Iterator[tuple[str, in
         text = f"failed and dropped for lack of space, since all failed tasks {room}"
         yield "dropped", totals["dropped"], f"{text}; retry or delete the others"
     # Celery's results are elsewhere. Its ids only cover a retried publish, which takes seconds.
-    if totals["evicted"] and not queue.name.startswith(CELERY) and now - totals["evicted_at"] < 1000 * RECENT_DROP:
+    if totals["evicted"] and not is_celery(queue.name) and now - totals["evicted_at"] < 1000 * RECENT_DROP:
         text = f"results were dropped early, and their ids no longer prevent a second enqueue, since all results {room}"
         yield "evicted", totals["evicted"], f"{text}; lower keep, or return less"
     if queue.failed:
@@ -179,16 +183,17 @@ def _ended(table: AnyTasks, queue: AnyQueue, now: int) -> Iterator[tuple[str, in
 
 def warnings(found: Iterable[Finding], open_bytes: int, limit: int) -> tuple[str, ...]:
     """Return the warnings. Many names with one kind of trouble share one."""
-    kinds: dict[str, list[Finding]] = {}
+    kinds: dict[tuple[str, bool], list[Finding]] = {}
     for finding in found:
-        kinds.setdefault(finding.kind, []).append(finding)
+        kinds.setdefault((finding.kind, is_celery(finding.name)), []).append(finding)
     texts: list[str] = []
-    for group in kinds.values():
+    for (_, of_celery), group in kinds.items():
         if len(group) <= MOST_NAMES:
             texts += map(warning, group)
         else:
             names = _some([repr(each.name) for each in group[:MOST_NAMES]], len(group))
-            texts.append(f"tasks of {len(group):,} functions ({names}): {sum(each.number for each in group):,} {group[0].text}")
+            total = group[0]._replace(number=sum(each.number for each in group))
+            texts.append(f"tasks of {len(group):,} {'queues' if of_celery else 'functions'} ({names}): {_counted(total)}")
     if len(texts) > MOST_WARNINGS:
         texts[MOST_WARNINGS - 1 :] = [f"tasks: {len(texts) - MOST_WARNINGS + 1:,} more warnings; see coterie tasks"]
     if open_bytes >= NEARLY_FULL * limit:
@@ -200,7 +205,13 @@ def warnings(found: Iterable[Finding], open_bytes: int, limit: int) -> tuple[str
 
 
 def warning(finding: Finding) -> str:
-    return f"task {finding.name!r}: {finding.number:,} {finding.text}"
+    return f"{'the task queue' if is_celery(finding.name) else 'task'} {finding.name!r}: {_counted(finding)}"
+
+
+def _counted(finding: Finding) -> str:
+    if is_celery(finding.name) and finding.kind not in ("functions", "options"):  # those two count workers
+        return f"{finding.number:,} {'message' if finding.number == 1 else 'messages'} {finding.text}"
+    return f"{finding.number:,} {finding.text}"
 
 
 def _task(table: AnyTasks, task_id: str) -> str:
