@@ -41,7 +41,7 @@ def refuse_shared(directory: Path, setting: str = "data_dir", trusted: int = ROO
         wrong, remedy = "every user of this machine can write there", f"run `chmod o-w {path}`"
     elif found.st_mode & stat.S_IWGRP and found.st_gid not in (os.getegid(), *os.getgroups()):
         wrong = f"the group {found.st_gid} can write there, but this process is not in that group"
-        remedy = f"run this as a user of that group, or, if the service is not in it, run `chmod g-w {path}`"
+        remedy = f"run `chmod g-w {path}`. But if the service needs that group, run this as the service's user"
     else:
         return
     if not directory.is_mount():
