@@ -44,6 +44,14 @@ def missing_requirement() -> str:
     return f"{', '.join(missing)}: not installed (Debian's packages systemd-container, dbus and cron)" if missing else ""
 
 
+def download_wheels(folder: Path, *requirements: str) -> Path:
+    """Return a directory with the packages that coterie and `requirements` need."""
+    subprocess.run(["/usr/bin/python3", "-m", "venv", folder / "python"], check=True)
+    download = [folder / "python/bin/pip", "download", "--quiet", "--dest", folder / "wheels"]
+    subprocess.run([*download, ROOT, "setuptools>=77", *requirements], check=True)
+    return folder / "wheels"
+
+
 class Booted:
     """The running container, as a context manager.
 

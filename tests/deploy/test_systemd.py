@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import shlex
-import subprocess
 import time
 from collections.abc import Iterator
 
 import pytest
 
-from tests.deploy.booted import Booted, missing_requirement
+from tests.deploy.booted import Booted, download_wheels, missing_requirement
 from tests.guides.page import blocks
 from tests.product.commands import ROOT
 from tests.waiting import eventually
@@ -37,11 +36,8 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Booted]:
     if reason := missing_requirement():
         pytest.skip(reason)
     made = tmp_path_factory.mktemp("systemd")
-    python = made / "python/bin/pip"
-    subprocess.run(["/usr/bin/python3", "-m", "venv", str(python.parents[1])], check=True)
-    subprocess.run([str(python), "download", "--quiet", "--dest", str(made / "wheels"), str(ROOT), "setuptools>=77"], check=True)
     (made / "machine").mkdir()
-    with Booted(made / "machine", made / "wheels") as machine:
+    with Booted(made / "machine", download_wheels(made)) as machine:
         machine.run(f"ip link add eth0 type veth peer name switch && ip link set switch up && ip link set eth0 up && {NETWORK}")
         follow_page(machine, "deployment.md")
         yield machine
