@@ -59,7 +59,7 @@ def test_our_own_tasks_get_a_tenth_more_too(cluster):
     assert fill(lambda: queue.put(bytes(10_000))) == 100
     assert mailing() == 0, "a plain call is no accepted work"
     cluster.queue(mailing.name).hasten()
-    assert result.wait(TIMEOUT) == 10
+    assert result.result(TIMEOUT) == 10
 
 
 @pytest.mark.long

@@ -157,7 +157,7 @@ def test_a_stop_that_finds_no_quorum_is_no_death(tmp_path, caplog, stops, deaths
 @pytest.mark.parametrize("label", ["shop.send", "é" * 255])
 def test_a_labelled_task_has_the_same_bytes_and_value_on_the_fast_path(label: str) -> None:
     command = Enqueue("id", "celery:mail", b"data", due=5, time=5, label=label)
-    assert commands.encode(command) == ("enqueue", msgpack.packb([1, *command]))
+    assert commands.encode(command) == ("enqueue", msgpack.packb([1, *command[:13]]))
     assert commands.decode(*commands.encode(command)) == command
     assert commands.decode(*commands.encode(command), form=5) == command._replace(label="")
     with pytest.raises(InvalidRequest, match="label must have up to 255 characters"):

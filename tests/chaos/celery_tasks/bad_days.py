@@ -44,7 +44,10 @@ def disks_with(free: int, nodes: list[Cluster]) -> Iterator[None]:
     with contextlib.ExitStack() as files:
         for node in nodes:
             disk = Path(node.config.data_dir).parent
-            os.posix_fallocate(files.enter_context(tempfile.TemporaryFile(dir=disk)).fileno(), 0, shutil.disk_usage(disk).free - free)
+            file = files.enter_context(tempfile.TemporaryFile(dir=disk)).fileno()
+            with contextlib.suppress(OSError):  # the node has taken the last bytes
+                while (more := shutil.disk_usage(disk).free - free) > 0:
+                    os.posix_fallocate(file, os.fstat(file).st_size, min(more, 64 << 10))
         eventually(lambda: any("are refused" in warning for node in nodes for warning in node.status().warnings), "new work is refused")
         yield
 
