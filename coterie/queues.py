@@ -22,7 +22,7 @@ import msgspec
 import pykka
 
 from coterie.actors.errors import InvalidRequest, Unreachable
-from coterie.actors.runtime import Ref, clock, forks
+from coterie.actors.runtime import LightFuture, Ref, clock, forks
 from coterie.actors.runtime.durations import Duration, seconds
 from coterie.actors.service.link import Link
 from coterie.actors.service.link.batching import Combiner
@@ -39,6 +39,7 @@ from coterie.transport.logs import Log
 __all__ = ["Consumer", "Message", "Queue", "continuing"]
 
 CLOSE_PATIENCE: Final = 10.0  # seconds for which `close` waits for the cluster
+IDLE_PATIENCE: Final = 2.0  # the same, if the cluster knows the ending of each message
 FETCH_CHECK: Final = 0.1  # seconds between two checks whether another consumer has got the message that `fetch` waits for
 FETCH_PATIENCE: Final = 30.0  # seconds
 
@@ -373,16 +374,30 @@ def _checked_prefetch(prefetch: int | None) -> int | None:
     return prefetch
 
 
+# The answer for which a `_finish` has waited in vain, and since when. A process ends in several steps, which share one wait.
+_overdue: Final[weakref.WeakKeyDictionary[Ref[ReceiverMessage], tuple[LightFuture, float]]] = weakref.WeakKeyDictionary()
+
+
 def _finish(receiver: Ref[ReceiverMessage], message: Close | Flush) -> bool:
     """Wait for the last endings. Returns False if the receiver belongs to the parent."""
     if receiver.started_before_fork:
         return False
-    try:
-        with contextlib.suppress(pykka.ActorDeadError):
-            receiver.ask(message, timeout=CLOSE_PATIENCE)
-    except pykka.Timeout:
-        _LOG.warning("the cluster has not confirmed the last acknowledgements of a consumer, so those messages may be delivered again")
+    earlier = _overdue.pop(receiver, None)
+    began = time.monotonic() if earlier is None or earlier[0].done else earlier[1]
+    with contextlib.suppress(pykka.ActorDeadError):
+        answer = receiver.ask(message, block=False)
+        if _comes_by(answer, began + IDLE_PATIENCE):
+            return True
+        _overdue[receiver] = answer, began
+        if (actor := receiver.actor) is not None and actor.has_endings and not _comes_by(answer, began + CLOSE_PATIENCE):
+            _LOG.warning("the cluster has not confirmed the last acknowledgements of a consumer, so those messages may be delivered again")
     return True
+
+
+def _comes_by(answer: LightFuture, until: float) -> bool:
+    with contextlib.suppress(pykka.Timeout):
+        answer.get(timeout=until - time.monotonic())
+    return answer.done
 
 
 class Queues:

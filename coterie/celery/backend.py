@@ -15,7 +15,7 @@ from celery.exceptions import TimeoutError as ResultTimeout
 from celery.result import AsyncResult, ResultSet
 
 from coterie.actors.service.runners.definitions import deferred
-from coterie.celery import chords
+from coterie.celery import chords, outages
 from coterie.celery.callbacks import Callbacks
 from coterie.celery.storage import Storage
 from coterie.stores import StoreWatch
@@ -81,6 +81,7 @@ class Backend(Storage):
             waiting.setdefault(self.get_key_for_task(result.id), []).append(result)
         if not waiting:
             return
+        outages.start()
         deferred.send_all()  # a batch may still hold the message
         watch = self.store().watch(waiting, every=on_message is not None)
         for found in self._news(watch, waiting, timeout, interval or 0.5, on_interval):

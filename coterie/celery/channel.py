@@ -12,11 +12,11 @@ import weakref
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
-from celery import signals
+from celery import current_app, signals
 from kombu.transport import virtual
 
 from coterie.actors.errors import InvalidRequest, Unreachable, describe
-from coterie.celery import continuing, live, prefetched, process, worker
+from coterie.celery import continuing, live, outages, prefetched, process, worker
 from coterie.celery.bindings import Binding, Bindings
 from coterie.celery.envelope import Incoming, Outgoing
 from coterie.celery.live import MAILBOX, LiveQueue, Route
@@ -25,6 +25,7 @@ from coterie.celery.revokes import Revokes
 from coterie.queues import Consumer, Message, Queue
 
 LOG: Final = logging.getLogger("coterie.celery")
+EVENTS: Final = "celeryev"  # the default of `event_exchange`
 REJECTED: Final = "Celery has rejected the message; the worker's log says why"
 FAILURE_PAUSE: Final = 30.0  # seconds before the next attempt to store a failure
 REQUEUE_PAUSE: Final = 0.001  # seconds; after any pause, a message waits behind the others
@@ -32,6 +33,7 @@ REQUEUE_PAUSE: Final = 0.001  # seconds; after any pause, a message waits behind
 _consuming: Final[weakref.WeakValueDictionary[str, Channel]] = weakref.WeakValueDictionary()  # by the name in the cluster
 
 signals.worker_ready.connect(prefetched.guard)
+signals.worker_process_shutdown.connect(live.flush)  # a child of the pool skips `atexit`
 
 
 class _Subscription(NamedTuple):
@@ -104,12 +106,13 @@ class Channel(virtual.Channel):
 
     # -- queues and bindings ----------------------------------------------------------------------------------------------------
 
-    @continuing.part_of_send
     def _size(self, queue: str) -> int:
-        return 0 if queue in self._live or queue.endswith(MAILBOX) else self.stored_queue(queue).length()
+        if queue in self._live or queue.endswith(MAILBOX):
+            return 0
+        return continuing.call(self.stored_queue(queue).length, outages.prepare)
 
     def _purge(self, queue: str) -> int:
-        return 0 if queue in self._live else self.stored_queue(queue).purge()
+        return 0 if queue in self._live else outages.prepare(self.stored_queue(queue).purge)
 
     def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any) -> int:
         self.connection.client.declared_entities.clear()  # so that kombu declares it again
@@ -117,22 +120,23 @@ class Channel(virtual.Channel):
             if (deleted := self._live.pop(queue, None)) is not None:
                 deleted.close()
             return 0
-        if if_empty and self.stored_queue(queue).length("waiting", "delayed"):
+        if if_empty and outages.prepare(lambda: self.stored_queue(queue).length("waiting", "delayed")):
             return 0
-        for binding in self._bindings.all():
+        for binding in outages.prepare(self._bindings.all):
             if binding.queue == queue:
                 self._bindings.remove(binding)
         return self._purge(queue)
 
     def exchange_delete(self, exchange: str, **_: Any) -> None:
         self.connection.client.declared_entities.clear()
-        for binding in self._bindings.of_exchange(exchange):
+        for binding in outages.prepare(lambda: self._bindings.of_exchange(exchange)):
             self._bindings.remove(binding)
         self.state.exchanges.pop(exchange, None)
 
-    @continuing.part_of_send
     def queue_bind(self, queue: str, exchange: str | None = None, routing_key: str = "", *_: Any, **__: Any) -> None:
-        exchange = exchange or "amq.direct"
+        continuing.call(lambda: self._bind(queue, exchange or "amq.direct", routing_key), outages.prepare)
+
+    def _bind(self, queue: str, exchange: str, routing_key: str) -> None:
         if (route := self._live_route(exchange, routing_key)) is None:
             self._bindings.add(Binding(exchange, routing_key or "", queue), self.typeof(exchange).type)
             return
@@ -147,14 +151,14 @@ class Channel(virtual.Channel):
         self.connection.client.declared_entities.clear()
         exchange = exchange or "amq.direct"
         if (route := self._live_route(exchange, routing_key)) is None:
-            self._bindings.remove(Binding(exchange, routing_key or "", queue))
+            outages.prepare(functools.partial(self._bindings.remove, Binding(exchange, routing_key or "", queue)))
         elif (bound := self._live.get(queue)) is not None:
             bound.routes.discard(route)
             if bound.listens:
                 bound.listen()
 
     def list_bindings(self) -> list[tuple[str, str, str]]:
-        return [(each.queue, each.exchange, each.routing_key) for each in self._bindings.all() if each.queue]
+        return [(each.queue, each.exchange, each.routing_key) for each in outages.prepare(self._bindings.all) if each.queue]
 
     def _live_route(self, exchange: str, routing_key: str | None) -> Route | None:
         """Return the route if this connection knows that the exchange broadcasts."""
@@ -167,14 +171,19 @@ class Channel(virtual.Channel):
         outgoing = Outgoing(message, exchange, routing_key)
         route = self._live_route(exchange, routing_key) if exchange else None
         outgoing.check_size(self._options.max_size if route is None or outgoing.label else process.LARGEST_SIZE)
-        if route is not None:
-            if route.fanout and exchange.endswith(MAILBOX):
-                self._revokes.remember(message)
-            live.send(self._cluster, route, outgoing.data)
+        if route is None:
+            continuing.call(lambda: self._route(outgoing, exchange, routing_key), outages.send)
+        elif not route.fanout or exchange in (EVENTS, current_app.conf.event_exchange):  # a worker's loop sends replies and events
+            live.post(self._cluster, route, outgoing.data)
+        elif exchange.endswith(MAILBOX):
+            outages.prepare(lambda: self._command(message, route, outgoing))
         else:
-            self._route(outgoing, exchange, routing_key)
+            outages.send(lambda: live.send(self._cluster, route, outgoing.data))
 
-    @continuing.part_of_send
+    def _command(self, message: dict[str, Any], route: Route, outgoing: Outgoing) -> None:
+        self._revokes.remember(message)
+        live.send(self._cluster, route, outgoing.data)
+
     def _route(self, outgoing: Outgoing, exchange: str, routing_key: str) -> None:
         if not exchange:
             self._store(outgoing, [routing_key or self.deadletter_queue])
@@ -214,10 +223,10 @@ class Channel(virtual.Channel):
     def basic_consume(self, queue: str, no_ack: bool, callback: Callable[[Incoming], object], consumer_tag: str, **_: Any) -> None:
         subscription = _Subscription(queue, no_ack, callback)
         if queue in self._live:
-            self._live[queue].listen()
+            outages.prepare(self._live[queue].listen)
         else:
             if worker.runs_here():
-                self._revokes.refresh()
+                outages.prepare(self._revokes.refresh)
             if self._consumer is None:
                 self._consumer = self._cluster.consumer(prefetch=0, ttl=self._options.ttl, on_ready=self._wake)
                 self.adjust_prefetch()
@@ -333,10 +342,10 @@ class Channel(virtual.Channel):
 
     def _fetch(self, queue: Queue) -> Message | None:
         if self._getter is None:
-            if not queue.length("waiting", "delayed", "running"):  # a program that polls an empty queue needs no consumer
+            if not outages.send(lambda: queue.length("waiting", "delayed", "running")):  # polling an empty queue needs no consumer
                 return None
             self._getter = self._cluster.consumer(ttl=self._options.ttl)
-        return self._getter.fetch(queue)
+        return outages.send(functools.partial(self._getter.fetch, queue))
 
     def _prefetched(self, name: str) -> Message | None:
         """Take a message that waits for this channel's consumer, or for one of replies.

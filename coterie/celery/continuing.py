@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import contextlib
 import enum
-import functools
 import logging
 import math
 import sys
 import time
 from collections.abc import Callable
 from types import FrameType
-from typing import Final, ParamSpec, TypeVar
+from typing import Final, TypeVar
 
 from celery import current_app
 
@@ -24,7 +23,6 @@ from coterie.actors.state import standing
 from coterie.celery import time_limits
 from coterie.celery.process import UNAVAILABLE
 
-P = ParamSpec("P")
 T = TypeVar("T")
 
 LOG: Final = logging.getLogger("coterie.celery")
@@ -106,16 +104,6 @@ def call(write: Callable[[], T], otherwise: Callable[[Callable[[], T]], T] | Non
     shields = occasion is _Occasion.OUTCOME and not standing.continues()  # a chord's callback is sent inside another write
     with time_limits.suspended() if shields else contextlib.nullcontext(), standing.continuing():
         return _until_taken(write, occasion)
-
-
-def part_of_send(method: Callable[P, T]) -> Callable[P, T]:
-    """Decorate a method that kombu calls to send a message. See `call`."""
-
-    @functools.wraps(method)
-    def calling(*args: P.args, **kwargs: P.kwargs) -> T:
-        return call(functools.partial(method, *args, **kwargs))
-
-    return calling
 
 
 def _until_taken(write: Callable[[], T], occasion: _Occasion) -> T:

@@ -5,23 +5,31 @@ As on Redis, such a message reaches those who listen at that moment, and nothing
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import hashlib
 import struct
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from fnmatch import fnmatchcase
+from functools import partial
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
-from coterie.actors.errors import CoterieError
+import pykka
+
+from coterie.actors.errors import CoterieError, describe
 from coterie.actors.memory.live_messages import MAX_MESSAGE
-from coterie.actors.runtime import forks
+from coterie.actors.runtime import LightFuture, forks
 from coterie.actors.state.messages import random_id
 from coterie.broadcasts import Listener
 from coterie.celery.envelope import Incoming
 from coterie.cluster import Cluster
+from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
+from coterie.transport.logs import Log
 
+LOG: Final = Log("coterie.celery")
+FLUSH_PATIENCE: Final = 0.5  # seconds for the last events, when a worker or a process ends
 CAPACITY: Final = 10_000  # messages that wait for one queue. Beyond that, the oldest are dropped
 MAX_INCOMPLETE: Final = 8  # large messages of which parts are missing
 OF_WORKERS: Final = "worker."  # begins the routing key of a worker's own events
@@ -29,6 +37,10 @@ MAILBOX: Final = ".pidbox"  # ends the names of the exchanges and queues of remo
 
 _HEAD: Final = struct.Struct("!16sHH")  # of each part of a message: its id, the number of the part, and how many there are
 _PART: Final = MAX_MESSAGE - _HEAD.size
+
+_failures: Final = Repeats(FAILURES_EVERY)
+_last_posted: Final[deque[LightFuture[bool]]] = deque(maxlen=1)
+forks.reset_after_fork(_last_posted.clear)
 
 
 class Route(NamedTuple):
@@ -68,10 +80,36 @@ class Route(NamedTuple):
 
 def send(cluster: Cluster, route: Route, data: bytes) -> None:
     """Broadcast a message, in several parts if it is large."""
+    for part in _parts(data):
+        cluster.broadcast(route.name, part)
+
+
+def post(cluster: Cluster, route: Route, data: bytes) -> None:
+    """Like `send`, but don't wait for the node, and only log a failure."""
+    for part in _parts(data):
+        answer = cluster._live().send(route.name, part, None)
+        answer.on_done(partial(_log_failure, answer))
+        _last_posted.append(answer)
+
+
+def _log_failure(answer: LightFuture[bool]) -> None:
+    if answer.error is not None and (held := _failures.held_back(type(answer.error))) is not None:
+        LOG.warning("an event or a reply of remote control may be lost: %s%s", describe(answer.error), not_logged(held))
+
+
+@atexit.register
+def flush(**_: object) -> None:
+    """Wait briefly until the node has all messages of `post`."""
+    forks.notice()
+    with contextlib.suppress(IndexError, CoterieError, pykka.Timeout, pykka.ActorDeadError):
+        _last_posted.pop().get(timeout=FLUSH_PATIENCE)
+
+
+def _parts(data: bytes) -> Iterator[bytes]:
     message_id = random_id(8).encode()
     starts = range(0, len(data), _PART)
     for number, start in enumerate(starts):
-        cluster.broadcast(route.name, _HEAD.pack(message_id, number, len(starts)) + data[start : start + _PART])
+        yield _HEAD.pack(message_id, number, len(starts)) + data[start : start + _PART]
 
 
 class LiveQueue:

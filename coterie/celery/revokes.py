@@ -17,7 +17,7 @@ from kombu import serialization
 from kombu.exceptions import KombuError
 from kombu.utils.functional import maybe_list
 
-from coterie.actors.errors import CoterieError, InvalidRequest, Overloaded
+from coterie.actors.errors import CoterieError, DiskFull, InvalidRequest, Overloaded
 from coterie.actors.state.commands import Delete, encode
 from coterie.actors.state.messages import MAX_BATCH, random_id, request_encoded
 from coterie.cluster import Cluster
@@ -52,7 +52,7 @@ class Revokes:
             for start in range(0, len(marks), PER_KEY):
                 some = marks[start : start + PER_KEY]
                 self._map.put(f"{time.time_ns() // 1_000_000:014d}-{len(some)}-{random_id(4)}", some)
-        except (Overloaded, InvalidRequest) as error:  # the maps may be full, but the running workers must still hear of it
+        except (Overloaded, DiskFull, InvalidRequest) as error:  # even without room, the running workers must still hear of it
             LOG.warning("a worker that starts later won't know of this revoke: %s", error)
         if random.random() * TRIM_EVERY < len(marks):
             with contextlib.suppress(CoterieError):  # a later revoke deletes the rest

@@ -16,7 +16,7 @@ from kombu.utils.functional import retry_over_time
 
 from coterie.actors.runtime import arguments
 from coterie.actors.state.stores.commands import MAX_CONTENT
-from coterie.celery import continuing
+from coterie.celery import continuing, outages
 from coterie.celery.process import UNAVAILABLE, cluster, namespace
 from coterie.celery.resending import current_occasion
 from coterie.stores import MAX_BUDGET, Store
@@ -82,20 +82,22 @@ class Storage(KeyValueStoreBackend):
 
     def _by_policy(self, write: Callable[[], T]) -> T:
         def pause(error: Exception, intervals: Iterator[float], retries: int) -> float:
+            if self.retry_policy == KeyValueStoreBackend.retry_policy and outages.fails_fast():
+                raise error
             LOG.warning("a result is not stored yet, trying again: %s", error)
             return next(intervals)
 
-        result: T = retry_over_time(write, UNAVAILABLE, errback=pause, **self.retry_policy)
+        result: T = retry_over_time(lambda: outages.call(write), UNAVAILABLE, errback=pause, **self.retry_policy)
         return result
 
     def exception_safe_to_retry(self, exc: BaseException) -> bool:
         return isinstance(exc, UNAVAILABLE)
 
     def get(self, key: str) -> bytes | None:
-        return continuing.call(lambda: self.store().get(key))
+        return continuing.call(lambda: self.store().get(key), outages.call)
 
     def mget(self, keys: Iterable[str]) -> dict[str, bytes]:
-        return self.store().get_many(keys)
+        return outages.call(lambda: self.store().get_many(keys))
 
     def set(self, key: str, value: str | bytes) -> None:
         self.retried(lambda: self.store().put(key, ensure_bytes(value), self.expires or None))

@@ -18,7 +18,7 @@ from kombu.transport import virtual
 
 import coterie
 from coterie.actors.runtime.patches import patching, replace
-from coterie.celery import continuing, process
+from coterie.celery import continuing, outages, process
 from coterie.celery.channel import Channel
 from coterie.celery.options import Options
 
@@ -72,7 +72,8 @@ class Transport(virtual.Transport):
     # Celery chooses its behaviour by this name: events as a fanout, mingle, gossip and `worker_disable_prefetch`.
     driver_type = "redis"
     implements = virtual.Transport.implements.extend(asynchronous=True, exchange_type=frozenset({"direct", "topic", "fanout"}))
-    connection_errors = recoverable_connection_errors = (*virtual.Transport.connection_errors, *process.UNAVAILABLE)
+    recoverable_connection_errors = (*virtual.Transport.connection_errors, *process.UNAVAILABLE)
+    connection_errors = (*recoverable_connection_errors, outages.GivenUp)
 
     def __init__(self, client: Any, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
@@ -89,7 +90,7 @@ class Transport(virtual.Transport):
         return coterie.__version__
 
     def establish_connection(self) -> Any:
-        continuing.call(process.cluster().start)
+        continuing.call(process.cluster().start, outages.connect)
         return super().establish_connection()
 
     def close_connection(self, connection: Any) -> None:

@@ -22,6 +22,7 @@ from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.link import masters
 
 ANSWER_TIMEOUT: Final = 10.0  # seconds for a node to say whether it stops
+STALLED_TIMEOUT: Final = 2.0  # the same, if it already keeps this process waiting
 START_TIMEOUT: Final = 30.0  # seconds for a node that is starting to get that far
 AFTERMATH: Final = 2.0  # seconds in which the process normally exits, and so starts no node
 POLL: Final = 0.05  # seconds
@@ -76,11 +77,12 @@ def _tell(directory: Path, config: Config) -> None:
         from coterie.actors.process.launch import lock_directory, unlock
         from coterie.actors.process.messages import Ending
         from coterie.actors.service.link.asking import ask_node
+        from coterie.actors.service.link.session import is_stalled
 
     unlock(lock_directory(directory, START_TIMEOUT))  # a node that starts has the cache only in its memory
     stops = bool(master) and masters.master_stops(master)
     ending = Ending(os.getpid(), own_unit(), master, stops, ends_container)
-    ask_node(directory, ending, ANSWER_TIMEOUT)
+    ask_node(directory, ending, STALLED_TIMEOUT if is_stalled(directory) else ANSWER_TIMEOUT)
 
 
 class _LastExitHandler:

@@ -116,6 +116,12 @@ class Requests:
         """Whether a new request goes to a node at once."""
         return self._connection is not None
 
+    @property
+    def stalled(self) -> bool:
+        """Whether there is no node, or it has owed an answer since the last check."""
+        connection = self._connection
+        return connection is None or not self._ages.keys().isdisjoint(connection.unanswered())
+
     def request(self, message: object, answer: LightFuture, at_once: bool = False) -> None:
         """Send a request to the node, or keep it until there is one."""
         if isinstance(message, Apply):

@@ -14,6 +14,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from functools import partial
+from pathlib import Path
 from typing import Final, NamedTuple, Never, Protocol
 
 import pykka
@@ -51,6 +52,7 @@ EXPIRE_INTERVAL: Final = 0.2  # seconds between checks for requests that have wa
 HANDLER_TIMEOUT: Final = 6.0  # seconds for all handlers and callbacks to stop, since the application's code may never return
 
 _sessions: Final[list[weakref.ref[Session]]] = []  # a list, because other threads may change it while one copies it
+_unwelcomed: Final[set[Path]] = set()  # data directories whose node has not welcomed the latest session, even if that has stopped
 _first_greeting: Final[ContextVar[float | None]] = ContextVar("coterie_first_greeting", default=None)
 
 
@@ -161,6 +163,7 @@ class Session(Actor[SessionMessage]):
 
     def on_start(self) -> None:
         _sessions.append(weakref.ref(self, _sessions.remove))
+        _unwelcomed.add(Path(self.config.data_dir))
         self._events = EventBus.start(self.node)
         if Callbacks.wanted(self.config):
             callbacks = Callbacks.start(self.config)
@@ -272,6 +275,7 @@ class Session(Actor[SessionMessage]):
             self._connect_at = time.monotonic() + self.route.pause(lost=False)
             return
         self._failure = None
+        _unwelcomed.discard(Path(self.config.data_dir))
         connection = self.route.connected(attempt)
         self.requests.connected(connection)
         self.watches.open_all(connection)
@@ -356,11 +360,21 @@ class Session(Actor[SessionMessage]):
         return None
 
 
+def _running() -> list[Session]:
+    """Return the sessions of this process."""
+    sessions = [each() for each in tuple(_sessions)]
+    return [each for each in sessions if each is not None and not each.ref.started_before_fork and each.ref.is_alive()]
+
+
+def is_stalled(directory: Path) -> bool:
+    """Return whether the node of a data directory keeps this process waiting."""
+    return directory in _unwelcomed or any(each.requests.stalled for each in _running() if Path(each.config.data_dir) == directory)
+
+
 def reconnect_now() -> None:
     """Let each session of this process that has no node look for one at once."""
-    for each in tuple(_sessions):
-        if (session := each()) is not None and not session.ref.started_before_fork:
-            session.ref.send(_Reconnect())
+    for session in _running():
+        session.ref.send(_Reconnect())
 
 
 @contextlib.contextmanager

@@ -118,6 +118,11 @@ class Receiver(Actor[ReceiverMessage]):
         self._waiting: list[LightFuture] = []  # replies, until nothing is left to send
         self._warned = ""
 
+    @property
+    def has_endings(self) -> bool:
+        """Whether the cluster has yet to confirm an ending. Any thread may ask."""
+        return any(held.settled for held in tuple(self._held.values()))
+
     def on_start(self) -> None:
         self._link.ask(WatchOwned(self._process, self._watcher, "task"), block=False)
 

@@ -1,0 +1,138 @@
+"""An outage costs a sender one wait, and never keeps a worker from stopping."""
+
+import contextlib
+import os
+import signal
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+
+import kombu.pools
+import pytest
+from celery import chord, group
+from kombu.exceptions import OperationalError
+
+from coterie import Cluster, DiskFull, NoQuorum, Overloaded, maps, queues
+from coterie.celery import outages, process
+from tests.celery.world import Orders
+from tests.product.nodes import node_of
+from tests.product.services import ALONE
+from tests.waiting import TIMEOUT, eventually
+
+AT_ONCE = "calls fail at once until it is back"
+
+
+@pytest.fixture
+def shop(cluster, home, request):
+    """An application whose process has not reached the node yet, and waits briefly."""
+    sender = Cluster(**ALONE, data_dir=home / "node", request_timeout=1, worker=False)
+    process.use(sender)
+    with contextlib.closing(Orders(cluster, home, "".join(filter(str.isalpha, request.node.name))[-30:])) as shop:
+        yield shop
+    kombu.pools.reset()
+    process.use(cluster)
+    sender.stop()
+
+
+@contextlib.contextmanager
+def paused(shop):
+    node = node_of(shop.home / "node")
+    os.kill(node, signal.SIGSTOP)
+    try:
+        yield lambda: os.kill(node, signal.SIGCONT)
+    finally:
+        os.kill(node, signal.SIGCONT)
+
+
+def test_after_one_wait_calls_fail_at_once_and_a_configured_policy_outlasts_the_outage(shop):
+    step = shop.tasks["ship"].s(None, "", "")
+    result = step.delay()
+    with paused(shop) as resume:
+        with pytest.raises(OperationalError, match="may still take effect") as first:
+            step.apply_async(queue="unsure")
+        assert AT_ONCE not in str(first.value), "it was not repeated"
+        control = shop.app.control
+        for call in step.delay, group(step, step).delay, lambda: shop.app.send_task("other"), lambda: control.revoke("id"), control.ping:
+            with pytest.raises((OperationalError, NoQuorum), match=AT_ONCE):
+                call()
+        for call in chord([step, step], step).delay, result.ready, result.forget, control.purge:
+            with pytest.raises(NoQuorum, match=AT_ONCE):
+                call()
+
+        errors = []
+
+        def failed(error, _):
+            errors.append(error)
+            if len(errors) == 5:
+                resume()
+
+        step.apply_async(retry_policy={"max_retries": None, "interval_max": 0.01, "errback": failed})
+    step.delay()
+    assert result.state == "PENDING"
+    assert shop.counts() == {"waiting": 3}
+
+
+def test_the_threads_of_a_process_that_starts_in_an_outage_share_one_wait(shop, caplog):
+    caplog.set_level("INFO", "coterie.celery")
+    step = shop.tasks["ship"].s(None, "", "")
+    with paused(shop), ThreadPoolExecutor(3) as threads:
+        errors = [each.exception(TIMEOUT) for each in [threads.submit(step.delay) for _ in range(3)]]
+    assert all(isinstance(error, OperationalError) for error in errors)
+    assert sorted(AT_ONCE in str(error) for error in errors) == [False, True, True]
+    eventually(lambda: "calls go to the cluster again" in caplog.text)
+    step.delay()
+    assert shop.counts() == {"waiting": 1}
+
+
+def test_an_event_does_not_wait_for_the_node(shop):
+    with shop.app.events.default_dispatcher() as dispatcher:
+        dispatcher.send("worker-online")
+        with paused(shop):
+            dispatcher.send("worker-heartbeat")  # a wait would end with an error
+
+
+@pytest.mark.parametrize("refusal", [DiskFull, Overloaded])
+def test_without_room_a_sender_gets_its_retries_and_pauses_and_then_the_cause(shop, monkeypatch, refusal):
+    steps = []
+
+    def refuse(*_, **__):
+        steps.append("put")
+        raise refusal("no room")
+
+    monkeypatch.setattr(queues.Queue, "put", refuse)
+    monkeypatch.setattr(outages, "time", SimpleNamespace(sleep=steps.append, monotonic=outages.time.monotonic))
+    with pytest.raises(OperationalError, match="no room"):
+        shop.app.send_task("any", retry_policy={"max_retries": 3, "interval_start": 2, "interval_step": 3, "interval_max": 6})
+    assert steps == ["put", 2, "put", 5, "put", 6, "put", 0]
+
+
+def test_a_revoke_is_sent_although_the_disk_is_full(shop, monkeypatch, caplog):
+    def refuse(*_):
+        monkeypatch.undo()
+        raise DiskFull("no room")
+
+    monkeypatch.setattr(maps.Map, "put", refuse)
+    shop.app.control.revoke("id")
+    assert "won't know of this revoke: no room" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "pool", ["prefork", *(pytest.param(each, marks=pytest.mark.long) for each in ("solo", "threads", "gevent", "eventlet"))]
+)
+def test_an_idle_worker_stops_while_its_node_hangs(shop, pool):
+    shop.env["COTERIE_REQUEST_TIMEOUT"] = "1h"
+    worker = shop.worker("-P", pool, "-c", "1")
+    eventually(lambda: "ready." in shop.log())
+    with paused(shop):
+        worker.terminate()
+        assert worker.wait(TIMEOUT) == 0
+    assert "has not confirmed the last acknowledgements" not in shop.log()
+
+
+@pytest.mark.long
+def test_a_worker_stops_while_it_waits_for_its_first_connection(shop):
+    shop.env["COTERIE_REQUEST_TIMEOUT"] = "1h"
+    with paused(shop):
+        worker = shop.worker("-P", "solo", "-l", "debug")
+        eventually(lambda: "Starting Connection" in shop.log())
+        worker.terminate()
+        assert worker.wait(TIMEOUT) == 0
