@@ -17,6 +17,7 @@ pytestmark = [pytest.mark.long, pytest.mark.root, pytest.mark.timeout(600)]
 
 UNITS = ("shop-web", "shop-worker", "shop-beat", "shop-node")
 PACKAGES = ("celery", "django", "gunicorn")
+SLOW_START = "ExecStartPre=/bin/sleep 3"  # longer than a read of the cache normally waits
 WAIT = 90.0  # seconds; cron needs up to 60
 
 SETTINGS = """
@@ -57,8 +58,9 @@ def login(request):
     return HttpResponse()
 
 def order(request, name):
+    user = str(request.user)  # first, because sending waits for a node that restarts
     ship.apply_async([name], countdown=15 if name.startswith("late") else None)
-    return HttpResponse(str(request.user))
+    return HttpResponse(user)
 
 urlpatterns = [path("login", login), path("order/<name>", order)]
 """
@@ -116,8 +118,13 @@ class Site:
         self.order(f"late-{label}", *(f"waiting-{label}-{number}" for number in range(12)))  # more than the worker prefetches
         self.run(f"systemctl --no-block {command} {unit}")
         self.run("rm /srv/shop/hold")
-        eventually(lambda: self.show(unit, "MainPID") not in ("0", before[unit]), f"{unit} has a new process", within=WAIT)
-        eventually(lambda: self.show(unit, "ActiveState") == "active", f"{unit} is active", within=WAIT)
+
+        def is_back() -> bool:
+            if unit != "shop-web":  # one miss of the cache would delete the customer's cookie
+                self.order(f"during-{label}-{len(self.accepted)}")
+            return self.show(unit, "MainPID") not in ("0", before[unit]) and self.show(unit, "ActiveState") == "active"
+
+        eventually(is_back, f"{unit} runs again", within=WAIT)
         self.order(f"after-{label}")
         self.run("rm -f /srv/shop/shipped/beat")
         self.wait_for("shipped", "beat", f"after-{label}", f"slow-{label}-1", f"slow-{label}-2")
@@ -141,6 +148,9 @@ def test_restarts_and_a_killed_worker_log_nobody_out_and_lose_no_task(site: Site
     site.get("login")
     for unit in UNITS:
         site.disturb(unit, "restart", unit)
+    site.run(f"sed -i '/^ExecStart=/i {SLOW_START}' /etc/systemd/system/shop-node.service && systemctl daemon-reload")
+    site.run("systemctl stop shop-node && systemctl start --no-block shop-node")
+    site.order("without-node")
     site.disturb("shop-worker", "kill --signal=KILL", "kill")
     site.run(f"systemctl restart {' '.join(UNITS)}", WAIT)
     site.order("after-all")
