@@ -6,9 +6,14 @@ Celery loads it at the start of every command. So `celery inspect` and Flower kn
 from __future__ import annotations
 
 from datetime import UTC, datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
+
+from coterie.transport.escaping import escaped
+
+if TYPE_CHECKING:
+    from coterie.celery.inventory import Found
 
 
 @click.group()
@@ -19,28 +24,56 @@ def coterie() -> None:
 @coterie.command()
 @click.argument("source")
 @click.argument("destination")
-@click.option("--queues", "-Q", default="", help="Names with commas between them. Default: the queues in the application's settings.")
+@click.option("--queues", "-Q", default="", help="Names with commas between them. Default: all of the application's queues in SOURCE.")
 @click.pass_obj
 def move(context: Any, source: str, destination: str, queues: str) -> None:
     """Move the waiting and delayed messages to another broker.
 
     SOURCE and DESTINATION are URLs, such as redis://localhost and coterie://. Stop the workers of SOURCE first.
-    A message is removed only when DESTINATION has it, so you can run this again after a failure.
+    A message is removed only when DESTINATION has it, so you can run this again after a failure. It fails if messages remain.
     """
     from coterie.celery import moving  # only now, because every command of Celery imports this module
 
     app = context.app
-    names = [name.strip() for name in queues.split(",") if name.strip()] or moving.queues_of(app)
+    chosen = [name.strip() for name in queues.split(",") if name.strip()]
+    known = chosen or moving.queues_of(app)
     with moving.connection(app, source) as old, moving.connection(app, destination) as new:
         if moving.are_same(old, new):
             raise click.UsageError("SOURCE and DESTINATION are the same broker; nothing was moved")
+        found = moving.discover(old, known)
+        names = chosen or sorted({*known, *found})
         for name in names:
-            click.echo(f"{name}: {moving.move(old, new, name)} moved")
+            click.echo(f"{escaped(name)}: {moving.move(old, new, name)} moved")
         if held := moving.held(old, names):
             raise click.ClickException(
                 f"workers of SOURCE still hold {held} messages; stop them gracefully, and run this again. "
                 "If one was killed on Redis, a worker must run until its visibility_timeout has passed"
             )
+        _check_rest(*moving.remaining(old, names), chosen)
+
+
+def _check_rest(rest: list[Found], is_complete: bool, chosen: list[str]) -> None:
+    """Name the queues that still have messages. Fail if they should have moved."""
+    from coterie.celery.inventory import Owner
+
+    missed = []
+    for queue in rest:
+        if queue.owner is Owner.OTHER:
+            click.echo(f"{escaped(queue.name)}: {queue.length} left, with the prefix of another application")
+        elif chosen and queue.name not in chosen:
+            click.echo(f"{escaped(queue.name)}: {queue.length} left, not in --queues")
+        else:
+            missed.append(f"{queue.length} in {queue.name!r}")
+    if missed:
+        raise click.ClickException(
+            f"messages remain in SOURCE: {', '.join(missed)}. Stop their senders, and run this again. If they still remain, "
+            "give broker_transport_options the senders' global_keyprefix and sep, or name the queues to move with --queues"
+        )
+    if not (is_complete or chosen):
+        raise click.ClickException(
+            "SOURCE can't list its queues, so messages may remain in others than these; "
+            "list them with the broker's own tools, and name all of them with --queues"
+        )
 
 
 @coterie.command()

@@ -5,13 +5,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Final
 
 from kombu import Connection, Queue
 from kombu.exceptions import ChannelError
 
 from coterie.celery.channel import Channel
+from coterie.celery.inventory import Found, Owner, find
 
 PREFETCH: Final = 100
 SILENCE: Final = 0.1  # seconds without a message after which the queue's length decides
@@ -39,13 +40,28 @@ def are_same(one: Any, other: Any) -> bool:
 def queues_of(app: Any) -> list[str]:
     """Return the stored queues that the settings and the tasks name."""
     app.loader.import_default_modules()
-    routes = app.conf.task_routes
-    routed = (
-        [route.get("queue") if isinstance(route, Mapping) else route for route in routes.values()] if isinstance(routes, Mapping) else []
-    )
-    names = [*app.amqp.queues, *routed, *(getattr(task, "queue", None) for task in app.tasks.values())]
-    queues = (app.amqp.queues[name] for name in names if isinstance(name, str))
+    scheduled = [entry.get("options") for entry in app.conf.beat_schedule.values() if isinstance(entry, Mapping)]
+    routed = [route.get("queue") if isinstance(route, Mapping) else route for route in (*_routes(app.conf.task_routes), *scheduled)]
+    named = [*app.amqp.queues, *routed, *(getattr(task, "queue", None) for task in app.tasks.values())]
+    queues = [app.amqp.queues.get(each) or Queue(each) for each in named if each and isinstance(each, str)]
+    queues += [each for each in named if isinstance(each, Queue)]
     return sorted({queue.name for queue in queues if queue.exchange is None or queue.exchange.type != "fanout"})
+
+
+def _routes(setting: object) -> Iterator[object]:
+    """Yield the routes of `task_routes`, except those that a function chooses."""
+    for router in setting if isinstance(setting, list | tuple) else [setting]:
+        if isinstance(router, Mapping | list | tuple):
+            yield from dict(router).values()
+
+
+def discover(source: Any, known: Collection[str]) -> set[str]:
+    """Return the application's queues in a broker, and let `move` see all priorities."""
+    channel = source.default_channel
+    own = [each for each in find(channel, known) or () if each.owner is Owner.THIS]
+    if priorities := {each.priority for each in own if each.priority}:  # a sender may have had other `priority_steps`
+        channel.priority_steps = sorted({*channel.priority_steps, *priorities})
+    return {each.name for each in own}
 
 
 def move(source: Any, destination: Any, name: str) -> int:
@@ -92,16 +108,25 @@ def _drained_one(source: Any) -> bool:
 
 
 def _length(channel: Any, name: str) -> int:
+    is_redis = hasattr(channel, "unacked_key")  # there, a declaration creates nothing, and a passive one ignores `global_keyprefix`
     try:
-        return int(channel.queue_declare(name, passive=True).message_count)
-    except ChannelError:  # Redis has no empty queues
+        return int(channel.queue_declare(name, passive=not is_redis, auto_delete=False).message_count)
+    except ChannelError:  # the queue doesn't exist
         return 0
 
 
-def held(source: Any, names: Iterable[str]) -> int:
+def held(source: Any, names: Collection[str]) -> int:
     """Return how many messages the workers of a broker have not acknowledged."""
     source.default_channel.close()  # it waits for the acknowledgements of `move`
     with source.channel() as channel:
         if isinstance(channel, Channel):
-            return sum(channel.stored_queue(name).length("running", "waiting", "delayed") for name in names)
+            return sum(channel.stored_queue(name).length("running") for name in names)
         return int(channel.client.hlen(channel.unacked_key)) if hasattr(channel, "unacked_key") else 0
+
+
+def remaining(source: Any, names: Collection[str]) -> tuple[list[Found], bool]:
+    """Return the queues that still have messages, and whether that list is complete."""
+    with source.channel() as channel:
+        if (found := find(channel, names)) is not None:
+            return found, True
+        return [Found(name, length) for name in names if (length := _length(channel, name))], False
