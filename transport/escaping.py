@@ -5,6 +5,7 @@ Escaping a text twice changes nothing more, so each output can escape without kn
 
 from __future__ import annotations
 
+import logging
 import re
 from typing import Final
 
@@ -29,3 +30,27 @@ def indented(text: str) -> str:
     lines = text.split("\n")
     indent = "" if all(line.startswith(_INDENT) for line in lines) else _INDENT
     return "\n".join(indent + escaped(line) for line in lines)
+
+
+def escaping_logger(name: str) -> logging.Logger:
+    """Return a logger that escapes its records from now on, whoever logs them.
+
+    Unlike `Log`, it needs no thread, so a process may fork or exit right after a call.
+    """
+    logger = logging.getLogger(name)
+    logger.addFilter(escape_record)  # a second call adds nothing
+    return logger
+
+
+def escape_record(record: logging.LogRecord) -> bool:
+    """Escape the message and the traceback. Returns True, as a filter must."""
+    try:
+        message = record.getMessage()
+    except (TypeError, ValueError):  # the handler reports arguments that don't fit
+        return True
+    if _UNSAFE.search(message):  # otherwise it keeps its template, by which error trackers group records
+        record.msg = escaped(message)
+        record.args = None
+    if traceback := record.exc_text or (record.exc_info and logging.Formatter().formatException(record.exc_info)):
+        record.exc_text = indented(traceback)  # formatters prefer it to `exc_info`
+    return True

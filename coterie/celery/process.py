@@ -12,6 +12,9 @@ from celery.exceptions import ImproperlyConfigured
 from coterie.actors.errors import DiskFull, Indeterminate, NoQuorum, Overloaded, SessionExpired, Unreachable
 from coterie.actors.runtime import arguments
 from coterie.cluster import Cluster
+from coterie.transport.escaping import escaping_logger
+
+escaping_logger("coterie.celery")  # for all modules of the adapter. Each one that logs runs after this one
 
 # The errors that may pass, so that Celery should try again.
 UNAVAILABLE: Final = (NoQuorum, Indeterminate, Unreachable, Overloaded, DiskFull, SessionExpired, pykka.ActorDeadError)

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import logging
 import os
 import sys
 import threading
@@ -32,8 +31,9 @@ from coterie.actors.service.futures import resolved
 from coterie.actors.service.link import ending
 from coterie.django import surroundings
 from coterie.django.project import cluster, has_channel_layer
+from coterie.transport.escaping import escaping_logger
 
-LOG: Final = logging.getLogger("coterie.django")
+LOG: Final = escaping_logger("coterie.django")
 LONGEST_PAUSE: Final = 30.0  # seconds between two attempts to start
 # A WebSocket's handshake needs the channel layer, and daphne allows it less time than a node may need to start.
 START_PATIENCE: Final = 20.0  # seconds for which a server with the channel layer waits; gunicorn kills a worker after 30

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import functools
 import itertools
-import logging
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
@@ -22,10 +21,10 @@ from coterie.actors.runtime.patches import patching
 from coterie.actors.service.runners.definitions import deferred
 from coterie.actors.service.runners.definitions.deferred import Deferred
 from coterie.django.project import ON_COMMIT, switch
-from coterie.transport.escaping import escaped
+from coterie.transport.escaping import escaped, escaping_logger
 
 # Not a `Log`, which may drop a line or write it after a short command has ended.
-LOG: Final = logging.getLogger("coterie.django")
+LOG: Final = escaping_logger("coterie.django")
 
 T = TypeVar("T")
 
