@@ -8,6 +8,8 @@ from typing import Any, Final
 
 import pykka
 
+from coterie.transport.interruptions import raise_if_interrupted
+
 MAX_ERROR_TEXT: Final = 1000  # characters of an exception that are stored or sent
 
 
@@ -303,7 +305,8 @@ def describe(error: BaseException) -> str:
         text = f"{type(error).__name__}: {error}"
         if isinstance(error, BaseExceptionGroup):  # its own text only counts the causes
             text += ": " + "; ".join(map(describe, error.exceptions[:10]))
-    except Exception:  # noqa: BLE001 - the `__str__` of an exception of the application
+    except Exception as failure:  # noqa: BLE001 - the `__str__` of an exception of the application
+        raise_if_interrupted(failure)
         text = f"{type(error).__name__}: (no text, because its __str__ raises an error)"
     if len(text) > MAX_ERROR_TEXT:
         text = text[: MAX_ERROR_TEXT - 1] + "…"

@@ -25,6 +25,7 @@ from coterie.actors.messages import Apply, Here, Join, Leave, Publish, Published
 from coterie.actors.runtime import LightFuture, Ref
 from coterie.actors.runtime.forks import reset_after_fork
 from coterie.transport.background import Background
+from coterie.transport.interruptions import raise_if_interrupted
 from coterie.transport.logs import Log
 
 LOG: Final = Log("coterie.tracing")
@@ -65,6 +66,7 @@ class Tracing:
         try:
             provider = trace.get_tracer_provider()
         except Exception as error:  # noqa: BLE001 - OTEL_PYTHON_TRACER_PROVIDER names an unusable provider; don't retry, since OpenTelemetry logs each attempt
+            raise_if_interrupted(error)
             self._unusable = True
             LOG.warning("tracing is off, because the tracer provider can't be loaded: %r; correct OTEL_PYTHON_TRACER_PROVIDER", error)
             return False
@@ -103,6 +105,7 @@ class Tracing:
         try:
             return self._tracer.start_span(name, context, kind, dict(attributes), [Link(link) for link in links][:MAX_LINKS])
         except Exception as error:  # noqa: BLE001 - application code
+            raise_if_interrupted(error)
             self.finished.failed(error)
             return trace.INVALID_SPAN
 

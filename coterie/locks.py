@@ -133,17 +133,21 @@ class _Lock(Generic[H]):
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.name!r})"
 
-    def _left(self) -> H:
-        """Remove and return the `held` object of the block that is ending.
+    def _abandon(self, item: TaskLock) -> None:
+        for held in tuple(self._inside):
+            if held._item is item:
+                self._inside.remove(held)
+        _leave(item)
+
+    def _ending(self) -> H:
+        """Return the `held` object of the block that is ending.
 
         A generator may leave the block in a different task than it entered it. If the context doesn't identify the block, choose a lost
         lock, because only one of them can still be held.
         """
         here = taken_here.get()
         found = next((held for held in self._inside if held._item in here), None)
-        found = found or min(self._inside, key=lambda held: not held._item.lost.is_set())
-        self._inside.remove(found)
-        return found
+        return found or min(self._inside, key=lambda held: not held._item.lost.is_set())
 
 
 class Lock(_Lock[Held]):
@@ -165,18 +169,24 @@ class Lock(_Lock[Held]):
         item = self._locks.request(self.name, self._wait, self._ttl, threading.get_ident())
         try:
             item.keeper.ask(Take(item))
+            held = Held(item)
+            self._inside.append(held)
         except BaseException:
-            item.over = True
-            item.keeper.send(LeaveLock(item))
+            self._abandon(item)
             raise
-        held = Held(item)
-        self._inside.append(held)
         return held
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         """Release the lock. Raises LockLost if it was lost during the block."""
-        held = self._left()
-        item, left = held._item, _leave(held._item)
+        held = None
+        try:
+            held = self._ending()
+            self._inside.remove(held)
+            left = _leave(held._item)
+        except BaseException:  # from a signal handler. The keeper would renew the lock forever
+            self._abandon((held or self._ending())._item)
+            raise
+        item = held._item
         if item.lost.is_set() or not left.get() or held._lost.seen:
             _raise_lost(item, error)
 
@@ -226,7 +236,8 @@ class AsyncLock(_Lock[AsyncHeld]):
 
         Raises LockLost if the lock was lost during the block.
         """
-        held = self._left()
+        held = self._ending()
+        self._inside.remove(held)
         item, left = held._item, _leave(held._item)
         only_ours = await held._canceller.end(error)
         if not item.lost.is_set() and await resolved(left) and not held._lost.seen:

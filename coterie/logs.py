@@ -25,6 +25,7 @@ from typing import IO, Any, Final
 from coterie.transport import logs
 from coterie.transport.background import Background
 from coterie.transport.escaping import escaped, escaped_json, indented
+from coterie.transport.interruptions import raise_if_interrupted
 from coterie.transport.logs import MAX_WAITING, span_fields
 
 __all__ = ["LEVELS", "STYLES", "BackgroundHandler", "JsonFormatter", "QuietLibraries", "TextFormatter", "configure"]
@@ -121,7 +122,8 @@ class BackgroundHandler(logging.Handler):
         try:
             if not self._queue.put(self.format(record)):
                 logs.backlog.elsewhere += 1
-        except Exception:  # noqa: BLE001 - the `__str__` of a value can raise any exception
+        except Exception as error:  # noqa: BLE001 - the `__str__` of a value can raise any exception
+            raise_if_interrupted(error)
             self.handleError(record)
 
     def close(self) -> None:

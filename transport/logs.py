@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from coterie.transport.background import Background
 from coterie.transport.escaping import escaped, indented
+from coterie.transport.interruptions import raise_if_interrupted
 
 MAX_WAITING: Final = 10_000  # maximum length of the queue; further records are dropped and counted
 RECORD_BYTES: Final = 1024  # memory that a record takes besides its texts
@@ -112,6 +113,7 @@ class Log:
         try:
             record.msg = record.getMessage()
         except Exception as error:  # noqa: BLE001 - an argument whose `__str__` fails must not raise in the caller
+            raise_if_interrupted(error)
             record.msg = f"{message} (the arguments cannot be formatted: {type(error).__name__})"
         record.args = None
         backlog.put((logger, record))

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import pykka
 
 from coterie.actors.runtime import forks
+from coterie.transport.interruptions import is_interruption, raise_if_interrupted
 from coterie.transport.logs import Log
 
 if TYPE_CHECKING:
@@ -85,6 +86,7 @@ class LightFuture(pykka.Future[T]):
             value = work()
         except Exception as error:  # noqa: BLE001 - raised where the future is read
             self.fail(error)
+            raise_if_interrupted(error)
         else:
             self.set(value)
 
@@ -154,11 +156,17 @@ class LightFuture(pykka.Future[T]):
     def _wake(self) -> None:
         with _waiting:
             waiters, self._waiters = self._waiters, ()
+        interruption = None
         for waiter in waiters:
             try:
                 waiter()
-            except Exception:
-                LOG.exception("a callback of a future failed")
+            except Exception as error:
+                if is_interruption(error):
+                    interruption = error  # other threads may wait for the remaining callbacks
+                else:
+                    LOG.exception("a callback of a future failed")
+        if interruption is not None:
+            raise_if_interrupted(interruption)
 
 
 def succeeded(value: object = None) -> LightFuture:

@@ -27,6 +27,7 @@ from coterie.celery.process import UNAVAILABLE
 from coterie.celery.resending import sent_once
 from coterie.celery.storage import Storage
 from coterie.stores import MAX_BUDGET, Group, OpenGroup
+from coterie.transport.interruptions import raise_if_interrupted
 
 LOG: Final = logging.getLogger("coterie.celery")
 SHAPE: Final = "shape"  # the part with the ids of a header that has nested groups, as nested lists
@@ -120,6 +121,7 @@ class Chord:
                 with sent_once(outcomes[0].nonce):  # this worker may die before it has closed the group
                     callback.delay(results)
             except Exception as error:
+                raise_if_interrupted(error)  # the limit of this task is no failure of the chord
                 LOG.exception("the chord %s has failed", self._id)
                 failure = error if isinstance(error, ChordError) else ChordError(f"{step} error: {error!r}")
                 self._backend.chord_error_from_stack(callback, failure)

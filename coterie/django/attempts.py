@@ -27,6 +27,7 @@ from coterie.actors.state.tasks.commands import TaskRecord
 from coterie.django import packages, reports, results
 from coterie.django.project import cluster
 from coterie.django.reports import Report
+from coterie.transport.interruptions import raise_if_interrupted
 
 
 class _Called(NamedTuple):
@@ -156,6 +157,7 @@ def _send(signal: str, record: TaskRecord, report: Report) -> None:
     call = reports.decode_call(record.arguments)
     try:
         task = _task_to_run(call)
-    except Exception:  # noqa: BLE001 - the attempt has failed with the same error, and a signal needs the task
+    except Exception as error:  # noqa: BLE001 - the attempt has failed with the same error, and a signal needs the task
+        raise_if_interrupted(error)
         return
     results.package_of(task).send(signal, type(task.get_backend()), results.result_of(task, call, record, report))

@@ -24,6 +24,7 @@ from coterie.actors.runtime.arguments import warn_once
 from coterie.actors.runtime.durations import LONGEST
 from coterie.actors.service.shared.cache_client import CacheClient, too_large
 from coterie.django.project import cluster
+from coterie.transport.interruptions import raise_if_interrupted
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 from coterie.transport.logs import Log
 
@@ -120,6 +121,7 @@ class Cache(BaseCache):
         try:
             return pickle.loads(data) if data.startswith(pickle.PROTO) else int(data)
         except Exception as error:  # noqa: BLE001 - entries outlive their classes, and unpickling runs the application's code
+            raise_if_interrupted(error)
             # Other errors may quote the value.
             cause = describe(error) if isinstance(error, (ImportError, AttributeError)) else type(error).__name__
             _warn((self._name, type(error)), f"cache {self._name!r}: a value can't be loaded, and counts as a miss: {cause}")

@@ -21,6 +21,7 @@ from coterie.actors.runtime import LightFuture, forks
 from coterie.actors.service.link import Link
 from coterie.actors.state.commands import Command, encode
 from coterie.actors.state.messages import MAX_BATCH, MAX_BATCH_BYTES, outcomes_of, request_encoded
+from coterie.transport.interruptions import is_interruption
 
 if TYPE_CHECKING:
     import asyncio
@@ -60,10 +61,11 @@ class Batch(Generic[Waiter]):
         answer.on_done(partial(answered, answer))
         try:
             node().ask(request_encoded(self.commands, self.timeout), block=False).pass_to(answer)
-        except Exception as error:  # noqa: BLE001 - the callers get it
-            answer.fail(error)
-        except BaseException:  # from a signal handler, and meant for this thread alone
-            if not answer.done:
+        except BaseException as error:
+            if not is_interruption(error):
+                answer.fail(error)
+                return
+            if not answer.done:  # the interruption is meant for this thread alone
                 answer.fail(interrupted())
             raise
 

@@ -22,6 +22,7 @@ from coterie.actors.service.payloads.reading import Reader, explain, read_json, 
 from coterie.actors.service.payloads.shapes import ANY, Open, Shape, has_fields, is_model, is_pydantic, own_shape, tag_of
 from coterie.actors.service.payloads.shortcuts import JSON_LEAVES, is_plain, trusts_equality, with_shortcut
 from coterie.actors.service.payloads.writing import fixed_fields, set_fixed_fields, unwritable_part, write, writer
+from coterie.transport.interruptions import raise_if_interrupted
 from coterie.transport.logs import Log
 from coterie.transport.text_files import exact_text
 
@@ -64,7 +65,8 @@ def encode_for(value: Any, readers: Sequence[Any]) -> bytes:
     data = _written(value)
     try:
         whole = all(kind is bytes or covers(read_json(write(_reader(Shape(kind))(data))), read_json(data)) for kind in readers)
-    except Exception:  # noqa: BLE001 - the application's type can raise anything
+    except Exception as error:  # noqa: BLE001 - the application's type can raise anything
+        raise_if_interrupted(error)
         whole = False
     if not whole:
         return encode(value)
@@ -124,6 +126,7 @@ def decoder(kind: Any = None) -> Callable[[bytes], Any]:
         try:
             return read(data)
         except Exception as error:  # noqa: BLE001 - the application's type can raise anything
+            raise_if_interrupted(error)
             problem = explain(error)
         if bytes(data[:3]).startswith(_BYTE_ORDER_MARKS) and isinstance(
             text := if_valid(exact_text, bytes(data)), str
@@ -201,6 +204,7 @@ def _checked(shape: Shape, read: Reader, any_reader: bool = False) -> Encoder:
         try:
             back = read(data)
         except Exception as error:  # noqa: BLE001 - the application's type can raise anything
+            raise_if_interrupted(error)
             if any_reader:
                 _refusing(
                     comparison.check_written,
@@ -218,8 +222,8 @@ def _checked(shape: Shape, read: Reader, any_reader: bool = False) -> Encoder:
             data = quickly(value) if type(value) is shape.cls else write(value)
             if read(data) == value:
                 return data
-        except Exception:  # noqa: BLE001, S110 - `careful` finds the cause, and names the field
-            pass
+        except Exception as error:  # noqa: BLE001 - `careful` finds the cause, and names the field
+            raise_if_interrupted(error)
         return careful(value)
 
     return with_shortcut(shape, if_equal if trusts_equality(shape) and not has_fixed else careful)
@@ -250,10 +254,12 @@ def _written(value: Any) -> bytes:
     except RecursionError:
         raise InvalidRequest(f"a value of the type {name} can't be encoded as JSON: it contains itself, or is nested too deeply") from None
     except Exception as error:  # noqa: BLE001 - the application's serializers can raise anything
+        raise_if_interrupted(error)
         reason = str(error) if isinstance(error, (TypeError, ValueError, OverflowError)) else describe(error)
     try:
         path = unwritable_part(value)
-    except Exception:  # noqa: BLE001 - the value contains itself, or reading a field fails
+    except Exception as error:  # noqa: BLE001 - the value contains itself, or reading a field fails
+        raise_if_interrupted(error)
         path = ""
     place = f" (at {name}{path})" if path else ""
     raise InvalidRequest(

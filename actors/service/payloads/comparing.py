@@ -24,6 +24,7 @@ import msgspec
 from coterie.actors.service.payloads.reading import read_json
 from coterie.actors.service.payloads.shapes import ANY, Open, Shape, has_fields, is_model, is_pydantic, is_typed_dict, keys_of
 from coterie.actors.service.payloads.writing import SEQUENCES, parts, plain, write
+from coterie.transport.interruptions import ignoring_errors
 from coterie.transport.logs import Log
 
 _log: Final = Log("coterie.payloads")
@@ -396,7 +397,7 @@ def _converts(sent: Any, back: Any) -> bool:
         lambda: type(back) is not bool and type(back)(sent if isinstance(sent, str) else str(sent)) == back,
     )
     for attempt in attempts:
-        with contextlib.suppress(Exception):  # the constructor belongs to the application
+        with ignoring_errors():  # the constructor belongs to the application
             if attempt():
                 return True
     return False

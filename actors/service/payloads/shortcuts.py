@@ -19,6 +19,7 @@ import msgspec
 
 from coterie.actors.service.payloads.shapes import Shape, has_fields, is_model, is_pydantic, is_table
 from coterie.actors.service.payloads.writing import fixed_fields, writer
+from coterie.transport.interruptions import raise_if_interrupted
 
 JSON_LEAVES: Final[frozenset[type]] = frozenset({str, int, bool, type(None)})
 _EXACT: Final = (str, int, bool, dt.date, uuid.UUID, Decimal)
@@ -30,8 +31,8 @@ def encode(value):
     try:
         if {test}:
             return write(value)
-    except Exception:  # `careful` finds the cause, and names the field
-        pass
+    except Exception as error:  # `careful` finds the cause, and names the field
+        raise_if_interrupted(error)
     return careful(value)
 """
 
@@ -63,7 +64,7 @@ class _NoShortcut(Exception):
 def with_shortcut(shape: Shape, careful: Callable[[Any], bytes]) -> Callable[[Any], bytes]:
     """Return an encoder that passes only unusual values to `careful`."""
     source = _Source()
-    source.names.update(careful=careful, write=writer(shape.cls))
+    source.names.update(careful=careful, raise_if_interrupted=raise_if_interrupted, write=writer(shape.cls))
     exec(_ENCODER.format(test=source.test(shape, "value")), source.names)
     encoder: Callable[[Any], bytes] = source.names["encode"]
     return encoder

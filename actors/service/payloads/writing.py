@@ -14,6 +14,7 @@ from typing import Any, Final
 import msgspec
 
 from coterie.actors.service.payloads.shapes import has_fields, is_model, is_table, keys_of, unfrozen
+from coterie.transport.interruptions import raise_if_interrupted
 
 # Classes that are written as `str(value)` and read as `cls(text)`.
 AS_TEXT: Final = (PurePath, ipaddress.IPv4Address, ipaddress.IPv6Address, ipaddress.IPv4Network, ipaddress.IPv6Network)
@@ -106,7 +107,8 @@ def unwritable_part(value: Any) -> str:
     for step, part in parts(value):
         try:
             _dump(value, include={step[1:]}) if is_model(type(value)) else write(part)
-        except Exception:  # noqa: BLE001 - the application's serializers can raise anything
+        except Exception as error:  # noqa: BLE001 - the application's serializers can raise anything
+            raise_if_interrupted(error)
             return step + unwritable_part(part)
     return ""
 

@@ -18,6 +18,7 @@ from coterie.actors.service.runners.definitions import notes, wrappers
 from coterie.actors.service.runners.definitions.signatures import is_redefinition, name_of, signature_of
 from coterie.actors.service.runners.run import Run
 from coterie.actors.state.tasks.commands import MAX_HEADER_BYTES, MAX_HEADERS, TaskRecord, decode_task
+from coterie.transport.interruptions import raise_if_interrupted
 
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 BeforeEnqueue = Callable[[dict[str, str]], object]
@@ -130,6 +131,7 @@ class Hooks:
             try:
                 hook(headers)
             except Exception as error:
+                raise_if_interrupted(error)
                 raise HookFailed(f"the before_enqueue hook {name_of(hook)} raised {describe(error)}; the task was not enqueued") from error
             for name, value in headers.items():
                 if not isinstance(name, str) or not isinstance(value, str):
@@ -187,6 +189,7 @@ def around(hook: Callable[[Run], object], run: Run) -> Iterator[None]:
                 inner = error
                 raise
     except Exception as error:
+        raise_if_interrupted(error)
         if error is inner or isinstance(error, (Retry, RejectRecord)):
             raise
         cause = f", while it handled {describe(inner)}" if inner is not None else ""

@@ -5,7 +5,6 @@ A start takes `request_timeout` to fail, and threads would make their attempts o
 
 from __future__ import annotations
 
-import contextlib
 import math
 import time
 from collections.abc import Callable
@@ -16,6 +15,7 @@ import pykka
 from coterie.actors.errors import NoQuorum, Unreachable, describe
 from coterie.actors.runtime import LightFuture, forks, run_in_thread
 from coterie.actors.runtime.arguments import warn_once
+from coterie.transport.interruptions import ignoring_errors
 
 PAUSE: Final = 10.0  # seconds without a call after which reads wait again
 STOP_PATIENCE: Final = 30.0  # seconds; limited, because the attempt may be waiting for the caller of `stop`
@@ -59,7 +59,7 @@ class FirstConnection:
     def finish(self) -> None:
         """Wait for the attempt that is under way, so that it can't follow a stop."""
         if (attempt := self._own_attempt()) is not None:
-            with contextlib.suppress(Exception):
+            with ignoring_errors():
                 attempt.get(timeout=STOP_PATIENCE)
 
     def _connect(self) -> None:

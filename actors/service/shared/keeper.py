@@ -122,8 +122,12 @@ class Locks:
         taken = tuple(other for other in taken_here.get() if not other.over and not other.lost.is_set())
         if any((other.keeper, other.name, other.task) == (keeper, name, task) for other in taken):
             raise RuntimeError(f"this task holds the lock {name!r} already, and would wait for itself; pass `held` on instead")
-        taken_here.set((*taken, item))
-        _items.add(item)
+        try:
+            taken_here.set((*taken, item))
+            _items.add(item)
+        except BaseException:  # from a signal handler
+            item.over = True
+            raise
         return item
 
     def close(self) -> None:

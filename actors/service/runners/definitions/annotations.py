@@ -18,6 +18,7 @@ from typing import Final
 from coterie.actors.errors import InvalidRequest, describe
 from coterie.actors.service.runners.definitions.signatures import annotation_text, signature_of
 from coterie.actors.service.runners.definitions.wrappers import innermost
+from coterie.transport.interruptions import raise_if_interrupted
 
 RESULT: Final = "return"  # no parameter can have this name
 
@@ -57,6 +58,7 @@ class Annotations:
                 if cause is not None:
                     raise UnresolvedAnnotation(f"{error}{cause}; define or import it outside `if TYPE_CHECKING`") from None
             except Exception as error:  # noqa: BLE001 - an annotation is any expression
+                raise_if_interrupted(error)
                 raise UnresolvedAnnotation(f"the annotation `{annotation_text(written)}` raises {describe(error)}; correct it") from None
 
     def _scope(self, module: Mapping[str, object]) -> dict[str, object]:
@@ -78,6 +80,7 @@ class Annotations:
         try:
             exec(statement, scope)  # a line of the application's own source
         except Exception as error:  # noqa: BLE001 - the imported module is application code
+            raise_if_interrupted(error)
             return f", and its import raises {describe(error)}"
         self._imported[name] = scope[name]
         return None

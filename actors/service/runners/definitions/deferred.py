@@ -24,6 +24,7 @@ from coterie.actors.state import commands
 from coterie.actors.state.earlier.format5 import needs_upgrade
 from coterie.actors.state.messages import MAX_BATCH
 from coterie.actors.state.tasks.commands import Enqueue
+from coterie.transport.interruptions import is_interruption
 
 WINDOW: Final = 16  # requests of one sender that wait for their answers; together they fill the node's window
 CANCEL_DELAY: Final = 60_000  # milliseconds by which a task is delayed that is sent only to be cancelled
@@ -184,11 +185,15 @@ class Batch:
         if self._forks != -1:
             raise RuntimeError("this batch has been used; call cluster.batch() for each block")
         forks.notice()
-        self._outer, self._open, self._forks = _open_batch(), True, forks.count
+        self._outer, self._forks = _open_batch(), forks.count
         _BATCH.set(self)
+        self._open = True  # last: if a signal handler raises earlier, no `__exit__` follows
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        run(self._ending(kind))
+        try:
+            run(self._ending(kind))
+        finally:  # also if a signal handler raises, or this batch would hold back all later tasks of the thread
+            self._open = False
 
     async def __aenter__(self) -> None:
         self.__enter__()
@@ -398,9 +403,9 @@ def _send_next(left: deque[Deferred]) -> _Request | None:
             batch.add(commands.encode(command), task)
     except BaseException as error:  # the tasks that were taken must not wait forever
         for task in request.tasks:
-            task._settle(error if isinstance(error, Exception) else batching.interrupted())
+            task._settle(batching.interrupted() if is_interruption(error) else error)
         request.settled.set()
-        if not isinstance(error, Exception):  # from a signal handler
+        if is_interruption(error):
             raise
         return request
     if not batch.commands:

@@ -29,6 +29,7 @@ from coterie.actors.service.runners.run import CURRENT, Run
 from coterie.actors.state import commands
 from coterie.actors.state.messages import random_id
 from coterie.actors.state.tasks.commands import HOOK_PREFIX, Assignment, Enqueue, Progress, TaskRecord
+from coterie.transport.interruptions import raise_if_interrupted
 from coterie.transport.logs import Log
 
 LOG: Final = Log("coterie.functions")
@@ -131,6 +132,7 @@ class _Eager:
             with Scope(call, run, self._task.around).entered():
                 yield values
         except (Exception, SystemExit) as error:  # noqa: BLE001 - others, such as Ctrl+C and `pytest.fail`, are meant for the caller
+            raise_if_interrupted(error)
             self._failed(call, error)
         else:
             self._succeeded(call, values[0])
@@ -156,6 +158,7 @@ class _Eager:
         try:
             self._end("succeeded", result=self._task.codec().encode_result(value), error="", arguments=b"")
         except Exception as error:  # noqa: BLE001 - the result's own methods run here
+            raise_if_interrupted(error)
             text = str(error) if isinstance(error, CoterieError) else describe(error)
             LOG.warning("%s has succeeded, but its result is not stored: %s", str(call), text)
             self._end("succeeded", result=b"", error=text, arguments=b"")

@@ -27,6 +27,7 @@ from coterie.actors.service.runners.definitions.annotations import RESULT, Annot
 from coterie.actors.service.runners.definitions.signatures import name_of, signature_of
 from coterie.actors.state.tasks.commands import MAX_ARGUMENTS
 from coterie.proto.packing import pack
+from coterie.transport.interruptions import ignoring_errors
 from coterie.transport.logs import Log
 
 LOG: Final = Log("coterie.payloads")
@@ -406,7 +407,7 @@ def _warning_once(codec: _Codec, where: str) -> _Codec:
     def encode(value: Any) -> bytes:
         nonlocal warned
         data = codec.encode(value)
-        with contextlib.suppress(Exception):  # the `__eq__` of the application may raise
+        with ignoring_errors():  # the `__eq__` of the application may raise
             if not warned and codec.decode(data) != value:
                 warned = True
                 LOG.warning("%s: its contents arrive as plain JSON, such as text for a date or a key; annotate their types", where)

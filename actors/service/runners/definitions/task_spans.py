@@ -13,6 +13,7 @@ from opentelemetry.trace import SpanKind
 from coterie.actors.errors import Retry
 from coterie.actors.state.tasks.commands import TaskRecord
 from coterie.actors.tracing import TRACING, from_text, to_text
+from coterie.transport.interruptions import ignoring_errors
 
 _BAGGAGE: Final = W3CBaggagePropagator()
 
@@ -71,7 +72,7 @@ def _current(span: trace.Span) -> Iterator[None]:
         raise
     except BaseException as error:
         failure = error
-        with contextlib.suppress(Exception):  # the `__str__` of the error is application code
+        with ignoring_errors():  # the `__str__` of the error is application code
             span.record_exception(error)
         raise
     finally:
