@@ -40,6 +40,7 @@ from coterie.actors.messages import (
     TransferLeadership,
     Write,
 )
+from coterie.actors.runtime import preloading
 from coterie.actors.runtime.durations import Duration
 from coterie.actors.runtime.forks import ProcessLock
 from coterie.actors.runtime.imports import IMPORTING
@@ -48,7 +49,7 @@ from coterie.actors.service.link import Link
 from coterie.actors.service.link.start import awaits_node
 from coterie.actors.service.records import all_to_bytes, to_bytes
 from coterie.actors.service.shared.first_connection import FirstConnection
-from coterie.actors.service.supervisor import ClusterSupervisor
+from coterie.actors.service.supervisor import ClusterSupervisor, SupervisorRef
 from coterie.deprecated import renamed
 
 if TYPE_CHECKING:
@@ -127,6 +128,7 @@ class Cluster(ClusterBase):
         """
         with self.__starting():
             if self._ref is None or not self._ref.is_alive():
+                preloading.pause_before_fork(self.__pause)
                 stopped, self._ref = self._ref, None  # so that requests wait: the node calls handlers during its start
                 try:
                     node = ClusterSupervisor.start(self._functions.configure(self._node_config()))
@@ -565,6 +567,19 @@ class Cluster(ClusterBase):
         if self._ref is not None:
             self._ref.stop()
             self._functions.close()
+
+    def __pause(self) -> None:
+        """End all threads before uWSGI forks. The next use connects again."""
+
+        def close_others() -> None:
+            self._close_maps_and_locks()
+            for used in (self.__queues, self.__broadcasts):
+                if used is not None:
+                    used.close()
+
+        self.__first_connection.finish()
+        if isinstance(self._ref, SupervisorRef):
+            self._ref._pause(close_others)
 
     def _close_maps_and_locks(self) -> None:
         for used in (self.__maps, self.__locks):

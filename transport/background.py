@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import threading
 import time
+import weakref
 from collections import deque
 from collections.abc import Callable
-from typing import ClassVar, Final, Generic, TypeVar
+from typing import Any, ClassVar, Final, Generic, TypeVar
 
 from coterie.transport.quota import Quota
 
@@ -75,6 +76,7 @@ class Background(Generic[T]):
         self._thread: threading.Thread | None = None
         self._busy = False
         self.dropped = 0
+        _all.add(self)
 
     @property
     def waiting(self) -> int:
@@ -117,6 +119,14 @@ class Background(Generic[T]):
         if self._thread is not None:
             self._thread.join(max(0.0, until - time.monotonic()))
 
+    def pause(self, timeout: float) -> threading.Thread | None:
+        """Like `close`, but the next item starts a new thread. Returns the old one."""
+        thread = self._thread
+        if thread is not None and thread.is_alive() and self.drain(timeout):
+            self.close(timeout)
+            self._thread = None
+        return thread
+
     def _start(self) -> None:
         with self._starting:
             if self._thread is None:
@@ -144,3 +154,12 @@ class Background(Generic[T]):
                 self._failed(error)
             finally:
                 self._busy = False
+
+
+_all: Final[weakref.WeakSet[Background[Any]]] = weakref.WeakSet()
+
+
+def pause_all(timeout: float) -> list[threading.Thread]:
+    """Pause all queues of this process. Returns their threads, which may be blocked."""
+    queues = tuple(_all) * 2  # one queue may feed another
+    return [thread for queue in queues if (thread := queue.pause(timeout)) is not None]

@@ -31,7 +31,7 @@ from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.disk.presence import RunningFile, describe_exit
 from coterie.actors.errors import BindFailed, ConfigError, CoterieError, StorageError, Unreachable
 from coterie.actors.process.codec import decode, encode
-from coterie.actors.runtime import forks, green
+from coterie.actors.runtime import forks, green, preloading
 from coterie.transport.logs import Log
 from coterie.transport.socket_paths import MAX_SOCKET_PATH, short_temporary_directory
 
@@ -225,7 +225,8 @@ def _start(config: Config, lock: int) -> None:
             raise StorageError(f"{text}; set sys.executable to the Python interpreter, or run the node with `coterie run`") from None
         finally:
             os.close(writing)
-        forks.own_thread("coterie/node-process", partial(_await_end, process, config)).start()
+        if not preloading.in_master():  # that thread would outlast the loading, and uWSGI reaps its children itself
+            forks.own_thread("coterie/node-process", partial(_await_end, process, config)).start()
         assert process.stdin is not None
         with os.fdopen(reading, "rb") as answers, contextlib.suppress(BrokenPipeError):
             with process.stdin:

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from os import getpid
 from typing import Any, Final
 
-from coterie.actors.runtime import green
+from coterie.actors.runtime import green, preloading
 from coterie.transport import logs
 
 LOG: Final = logs.Log("coterie.process")
@@ -107,6 +107,7 @@ def own_thread(name: str, work: Callable[[], object], daemon: bool = True) -> th
 
     if not (library := green.patcher()):
         _real_threads.add(real := threading.Thread(target=work, name=name, daemon=daemon))
+        preloading.note_thread(real)
         return real
     if any(real.is_alive() for real in tuple(_real_threads)):
         logging.getLogger("coterie.process").error(  # not `LOG`, whose thread may never run
@@ -139,15 +140,20 @@ def prepare_uwsgi() -> None:
         LOG.warning("uWSGI runs without threads, so handlers, jobs and locks stop between requests; set enable-threads")
     if uwsgi.worker_id() != 0:
         return
-    if "py-call-uwsgi-fork-hooks" not in uwsgi.opt:
-        LOG.warning(
-            "the cluster starts before uWSGI forks, and a worker hangs if a thread runs at the moment of its fork; "
-            "set lazy-apps or py-call-uwsgi-fork-hooks"
-        )
+    _hook_uwsgi()
+    preloading.pause_before_fork(_hook_uwsgi)  # again, because the application may replace the hook
+
+
+def _hook_uwsgi() -> None:
+    uwsgi: Any = sys.modules["uwsgi"]
     earlier = getattr(uwsgi, "post_fork_hook", lambda: None)
+    paused = getpid() if preloading.in_master() else 0
 
     def after_fork() -> None:
         notice()
+        preloading.check_in_worker()
+        if paused == getpid():  # without a master, this process has become the first worker
+            _start()
         earlier()
 
     uwsgi.post_fork_hook = after_fork  # if the application replaces it, the first use of the cluster notices the fork

@@ -7,6 +7,7 @@ messages and hooks run in the actor's thread, so they can't delay the node.
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Callable
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Never, Self, cast, overload
 
@@ -51,6 +52,10 @@ class _Told(NamedTuple):
 
 class _LinkEnded:
     """`Link.ended` has a value."""
+
+
+class _EndThread:
+    """The actor's thread ends, and its reference continues as in a forked child."""
 
 
 class ClusterSupervisor(pykka.ThreadingActor):
@@ -127,6 +132,8 @@ class ClusterSupervisor(pykka.ThreadingActor):
     def _handle_receive(self, message: Any) -> Any:
         if isinstance(message, _LinkEnded):
             return self.__follow_link()
+        if isinstance(message, _EndThread):
+            return self.actor_stopped.set()
         self.__told = isinstance(message, _Told)
         return super()._handle_receive(message.message if self.__told else message)
 
@@ -290,6 +297,28 @@ class SupervisorRef(pykka.ActorRef[S]):
                 raise AttributeError("the node has not started yet; send requests in on_start, not in the constructor")
             return getattr(self.link, name)
 
+    def _pause(self, close_others: Callable[[], object]) -> None:
+        """End all threads. The next request connects again, as in a forked child.
+
+        Does nothing if no child could continue the work: that of a node in a thread, or of the application's own actors.
+
+        Args:
+            close_others: Stops the other users of the link.
+        """
+        with IMPORTING:
+            from coterie.actors.service.link.reference import SharedRef
+
+        link = self.link
+        if not (isinstance(link, SharedRef) and self.is_alive() and self.functions.owns(link.registered())):
+            return
+        self.functions.drain()
+        close_others()
+        if not self._forked():
+            self._forks = -1
+            super().ask(_EndThread())
+        link.pause()
+        self.functions.pause()
+
     def _forked(self) -> bool:
         """Return whether the actor's thread has stayed behind in a parent process."""
         forks.notice()
@@ -324,7 +353,8 @@ class SupervisorRef(pykka.ActorRef[S]):
 
     def _link_ended(self) -> None:
         with contextlib.suppress(pykka.ActorDeadError):  # the actor has stopped the link itself
-            super().tell(_LinkEnded())
+            if not self._forked():
+                super().tell(_LinkEnded())
 
     def _end_functions(self) -> None:
         if self.functions.uses(self):  # otherwise their cluster object stops them, or has started another node

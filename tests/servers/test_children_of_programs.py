@@ -279,7 +279,6 @@ def scan(stuck: bool) -> int:
 
 if os.environ["START"] == "import":
     cluster.start()
-    time.sleep(0.3)  # without its fork hooks, uWSGI must not fork while a thread runs
 
 def answer():
     cluster.start()

@@ -13,7 +13,7 @@ import time
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from coterie.actors.runtime import forks
+from coterie.actors.runtime import forks, preloading
 from coterie.actors.runtime.frames import frames_of
 
 MASTER_PATIENCE: Final = 3.0  # seconds for a master to react to a signal
@@ -83,6 +83,8 @@ def reloader(development: bool) -> int:
     """Return the id of the process that starts the next one after this one, or 0."""
     if pid := master():
         return pid
+    if preloading.in_master():  # it disconnects before its workers connect
+        return os.getpid()
     if development and (pid := _spawner()):  # hypercorn, granian
         return pid
     return os.getppid() if _is_reloaded() and os.getppid() > 1 else 0  # process 1 may have adopted this one

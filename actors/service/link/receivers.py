@@ -11,9 +11,10 @@ import time
 import weakref
 from collections.abc import Callable
 from functools import partial
-from typing import Final, NamedTuple, Never
+from typing import Any, Final, NamedTuple, Never
 
 import attrs
+import pykka
 
 from coterie.actors.errors import AccessDenied, CoterieError, HandlerFailed, InvalidRequest, Overloaded, VersionMismatch
 from coterie.actors.handler import BeginRecords, Deliver, Delivered, ObjectHandler, RestoreCommands, StateFile, complete
@@ -145,6 +146,10 @@ class Handlers:
             answer, caller = LightFuture(), answer
             answer.on_done(partial(_explain_refusal, answer, caller))
         connection.ask(OfferHandler(number, attrs.evolve(handler, ref=None, seen=seen, since=since), support), answer)
+
+    def actors(self) -> list[pykka.ActorRef[Any]]:
+        """Return the registered handlers. Any thread may call this."""
+        return [handler.ref for handler in tuple(self._handlers.values())]
 
     def positions(self) -> Positions:
         """Return the positions of the objects and functions with `each="process"`.

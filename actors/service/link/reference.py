@@ -139,6 +139,19 @@ class SharedRef(pykka.ActorRef[Session]):
             return self._node.stop(block=block, timeout=timeout)
         return False if block else succeeded(False)  # this process has not used the node
 
+    def pause(self) -> None:
+        """End the session and its threads. The next use continues as in a forked child."""
+        if not self._forked:
+            session = self._node.actor
+            self.stop()
+            self._parent = session
+            self._forked = True
+
+    def registered(self) -> list[pykka.ActorRef[Any]]:
+        """Return all handlers that get records in this process."""
+        session: Session | None = None if self._forked else self._node.actor
+        return session.handlers.actors() if session is not None else []
+
     def is_alive(self) -> bool:
         forks.notice()
         return self._forked or self._node.is_alive()

@@ -160,6 +160,12 @@ class CoroutineRunner:
         self._given: asyncio.AbstractEventLoop | None = None  # the application's loop
         self._own: asyncio.AbstractEventLoop | None = None
         self._process = 0
+        self._end_own: Callable[[], object] = lambda: None
+
+    def end_thread(self) -> None:
+        """End our own event loop. The next call starts another one."""
+        self._end_own()
+        self._own = None
 
     def use_running(self) -> None:
         """Use the event loop of the caller from now on, if there is one."""
@@ -213,7 +219,8 @@ class CoroutineRunner:
                 self._own, running, unused = asyncio.new_event_loop(), threading.Event(), threading.Event()
                 self._own.call_soon(running.set)
                 forks.own_thread("coterie/async-functions", partial(_run, self._own, unused)).start()
-                weakref.finalize(self, _end, self._own, unused).atexit = False
+                self._end_own = end = weakref.finalize(self, _end, self._own, unused)
+                end.atexit = False
                 running.wait()
             return self._own
 

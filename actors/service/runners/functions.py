@@ -23,7 +23,7 @@ from coterie.actors.config import Config
 from coterie.actors.config.development import apart_from_tests
 from coterie.actors.errors import InvalidRequest, describe
 from coterie.actors.messages import GetFailure, RegisterHandler
-from coterie.actors.runtime import LightFuture, Ref, forks, gather, green, run_in_thread
+from coterie.actors.runtime import LightFuture, Ref, forks, gather, green, preloading, run_in_thread
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service import reminders
 from coterie.actors.service.link import Link, in_thread
@@ -97,6 +97,7 @@ class Functions:
         self._children: Children | None = None
         self._insists = False  # see `insist_on_work`
         self._master = 0  # the id of a process that leaves its work to its forks. See `work_for_master`
+        self._withheld = False  # whether uWSGI's master has left jobs or tasks to its workers
         self._node = ""
         self._ref: Link | None = None  # of the node, while it runs
         self._runner: Ref[RunnerMessage] | None = None  # runs the jobs and tasks of this process
@@ -238,6 +239,9 @@ class Functions:
 
     def work_for_master(self) -> None:
         """Run all functions after a fork, if the parent has left them to us."""
+        if self._withheld and preloading.in_worker() and self._ref is not None and self._ref.is_alive():
+            self._withheld = self.forked = False
+            self._run_jobs_and_tasks()
         if self._master and self._master == os.getppid() and self._ref is not None and self._ref.is_alive():
             self._master, self.works, self.forked = 0, True, False
             self._register_others()
@@ -448,6 +452,9 @@ class Functions:
         """Give jobs or tasks to the runner, which starts with the first of them."""
         if shutdown.has_ended():
             return
+        if self._blocking and preloading.in_master() and not in_thread(self._ref):  # a long task would delay or endanger the forks
+            self._withheld = True
+            return
         self.update_children()
         with IMPORTING:
             from coterie.actors.service.runners.actor import Add, RunnerActor
@@ -455,6 +462,16 @@ class Functions:
             if self._runner is None:
                 self._runner = RunnerActor.start(self._node, self._ref, self.loop, self.settings.task_threads, not self._insists)
         self._runner.tell(Add(functions, self._children))
+
+    def owns(self, handlers: Iterable[object]) -> bool:
+        """Return whether a forked child would start all these handlers again."""
+        return self._ref is not None and not self._actors and {*handlers} <= {*self._ref.handlers(), *self._handlers}
+
+    def pause(self) -> None:
+        """End all threads after those of the link, and continue as in a forked child."""
+        self.close()
+        self.loop.end_thread()
+        self.forget()
 
     def forget(self) -> None:
         """Forget the actors of the parent process after a fork.

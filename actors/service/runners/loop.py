@@ -45,6 +45,11 @@ class EventLoop:
         finally:
             self._open.set()
 
+    def end_thread(self) -> None:
+        """End the thread of the `async` functions, until the next call."""
+        if self._runner is not None:
+            self._runner.end_thread()
+
     def wait_until_open(self) -> None:
         if not self._open.is_set():  # `wait` takes a lock, which a fork at that moment would leave locked in the child
             self._open.wait()
