@@ -23,7 +23,7 @@ from coterie.actors.service.runners.run import CURRENT
 from coterie.actors.state import commands
 from coterie.actors.state.earlier.format5 import needs_upgrade
 from coterie.actors.state.messages import MAX_BATCH
-from coterie.actors.state.tasks.commands import Enqueue
+from coterie.actors.state.tasks.commands import Enqueue, is_celery
 from coterie.transport.interruptions import is_interruption
 
 WINDOW: Final = 16  # requests of one sender that wait for their answers; together they fill the node's window
@@ -48,6 +48,7 @@ class Deferred:
         if own_id or command.order_key or command.headers or command.label:  # the task has checked all other fields
             commands.check(command)
         self.id, self.name = command.id, command.label or command.task
+        self.queue = command.task if is_celery(command.task) else ""  # see `refusal`
         self.wanted: Callable[[], bool] = lambda: True  # a holder that learns of no rollback sets this. False: it counts as dropped
         self.error: BaseException | None = None  # why the task was not stored, or may not be. None while it is held, and once it is stored
         self.when_stored: list[Callable[[], object]] = []  # called in the thread that has sent it. They must not raise
@@ -413,23 +414,33 @@ def _send_next(left: deque[Deferred]) -> _Request | None:
 
     def answered(answer: LightFuture) -> None:
         for task, outcome in batch.outcomes(answer):
-            task._settle(old_node(task._node) if isinstance(outcome, VersionMismatch) else refusal(task.name, task.id, outcome))
+            task._settle(old_node(task._node) if isinstance(outcome, VersionMismatch) else refusal(task.name, task.id, outcome, task.queue))
         request.settled.set()
 
     batch.send(node, answered)
     return request
 
 
-def refusal(name: str, task_id: str, outcome: bytes | BaseException) -> BaseException | None:
-    """Return the error in the outcome of an `Enqueue`, or None if it is stored."""
+def refusal(name: str, task_id: str, outcome: bytes | BaseException, queue: str = "") -> BaseException | None:
+    """Return the error in the outcome of an `Enqueue`, or None if it is stored.
+
+    Args:
+        queue: For a message, the name of its queue.
+    """
     if isinstance(outcome, BaseException):
         return outcome
     result = commands.decode_result(outcome)
     if isinstance(result, commands.Refused):
-        return Overloaded(f"task {name!r} was not enqueued: {result.text}", reason="tasks_full")
+        return Overloaded(f"{_subject(name, queue)} was not enqueued: {result.text}", reason="tasks_full")
     if isinstance(result, commands.Taken):
-        return InvalidRequest(f"task {name!r}: id={task_id!r} belongs to a task of {result.node!r}; use another id")
+        return InvalidRequest(f"{_subject(name, queue)}: id={task_id!r} belongs to a task of {result.node!r}; use another id")
     return None
+
+
+def _subject(name: str, queue: str) -> str:
+    if not queue:
+        return f"task {name!r}"
+    return f"a message for the queue {queue!r}" if name == queue else f"the message {name!r} for the queue {queue!r}"
 
 
 def old_node(node: Callable[[], Link]) -> InvalidRequest:
