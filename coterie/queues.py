@@ -111,7 +111,7 @@ class Queue:
             outcome = self._combiner.apply(command)
         else:
             return command.id
-        if (error := refusal(label or self.name, command.id, outcome)) is not None:
+        if (error := refusal(label or self.name, command.id, outcome, self.name)) is not None:
             raise error
         return command.id
 
