@@ -26,6 +26,7 @@ from coterie.actors.management.cache_api import CACHE_OPERATIONS, CacheRemoval, 
 from coterie.actors.management.failures import http_status, to_coterie_error
 from coterie.actors.management.http_streams import Backups, EventFeed, RecordFeed
 from coterie.actors.management.jobs_api import JOB_OPERATIONS
+from coterie.actors.management.private_names import check_map
 from coterie.actors.management.requests import (
     GO_OPERATIONS,
     OPERATIONS,
@@ -189,6 +190,7 @@ class Endpoints:
         return _json(maps_document(await self._service.answer(READ_MAPS)))
 
     async def map(self, request: Request) -> Response:
+        check_map(request.query_params.get("map", ""), role_of(request))
         answer = await self._service.answer(read_map(request.query_params))
         return Response(await asyncio.to_thread(map_body, answer), media_type="application/json")  # a large map takes long
 

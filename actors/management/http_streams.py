@@ -17,6 +17,7 @@ from coterie.actors.buffer.reader import StoredRecord
 from coterie.actors.errors import InvalidRequest, Overloaded, Unreachable
 from coterie.actors.management.access import role_of, shown_event
 from coterie.actors.management.messages import TakeBackup, TakenBackup
+from coterie.actors.management.private_names import check_map
 from coterie.actors.management.requests import parse_follow, parse_tail
 from coterie.actors.management.service import ClusterService, result_of, threadsafe_setter
 from coterie.actors.management.state_api import MapStream, changes_lines
@@ -104,6 +105,7 @@ class EventFeed:
         name = request.query_params.get("map", "")
         if not name:
             raise InvalidRequest("map='': give the name of a map")
+        check_map(name, role_of(request))
         changes = MapStream(lambda stream: self._service.request(StopWatch(stream)))
 
         async def lines(some: MapChanges) -> list[bytes]:

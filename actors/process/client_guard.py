@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final
 
@@ -19,6 +19,7 @@ from coterie.actors import messages
 from coterie.actors.errors import AccessDenied, CoterieError, HandlerFailed, InvalidRequest, Overloaded, VersionMismatch
 from coterie.actors.handler import CommandSupport, Deliver, Delivered, GetTurn
 from coterie.actors.management.access import describe_caller, shown_error, shown_status
+from coterie.actors.management.private_names import check_broadcast, check_map
 from coterie.actors.memory import live_messages as live
 from coterie.actors.memory.cache_messages import CacheChange, CacheRead
 from coterie.actors.process.client_input import Forbidden
@@ -184,6 +185,27 @@ def _check_commands(message: StateCommand, process: str) -> None:
         raise InvalidRequest(f"these are no commands of the shared state: {error}") from None
 
 
+def _arguments(query: StateRead) -> list[object]:
+    try:
+        arguments = unpack(query.data, query.op[:80])
+    except WireError as error:
+        raise InvalidRequest(f"the data of the query is not valid: {error}") from None
+    return list(arguments) if isinstance(arguments, Iterable) else []  # the node unpacks any iterable, not only a list
+
+
+def _check_names(request: object, role: Role) -> None:
+    """Raise AccessDenied if a request names a private broadcast or map."""
+    if isinstance(request, live.Listen):
+        for name in request.names:
+            check_broadcast(name, role)
+    elif isinstance(request, OpenWatch) and isinstance(request.request, WatchMap):
+        check_map(request.request.map, role)
+    elif isinstance(request, StateRead) and request.op in ("get", "items", "keys"):
+        arguments = _arguments(request)
+        if arguments and isinstance(arguments[0], str):
+            check_map(arguments[0], role)
+
+
 class Guard:
     """The permissions and limits of one client. Only its reader calls `admit`.
 
@@ -255,22 +277,23 @@ class Guard:
         needed = ROLES[kind]
         if (kind is StateRead and request.op not in _QUERIES_OF_READERS) or (kind is OpenWatch and request.request.__class__ is WatchOwned):
             needed = Role.OPERATE
-        if kind is live.Listen and any(name.startswith(live.RESERVED) for name in request.names):  # it could take a worker's messages
-            needed = Role.OPERATE
         if self.role < needed:
             role, wanted = self.role.name.lower(), needed.name.lower()
             self._complain("requests above the client's role", f"it has {role}, and {kind.__name__} needs {wanted}")
             raise AccessDenied(f"the role {role} does not allow this request: give this client a token with the role {wanted}")
+        if self.role < Role.OPERATE:
+            try:
+                _check_names(request, self.role)
+            except AccessDenied as error:
+                self._complain("requests above the client's role", str(error))
+                raise
 
     def _checked(self, request: Any) -> Any:
         kind = request.__class__
         if kind in _COMMANDS:
             _check_commands(request, self._process)
         elif kind is StateRead:
-            try:
-                unpack(request.data, request.op[:80])
-            except WireError as error:
-                raise InvalidRequest(f"the data of the query is not valid: {error}") from None
+            _arguments(request)
         elif kind is OpenWatch:
             if request.number in self._watches or request.number in self._own_watches:
                 raise InvalidRequest(f"this client has a watch with the number {request.number} already")

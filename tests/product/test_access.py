@@ -246,6 +246,12 @@ def test_grpc_allows_each_caller_only_what_its_role_permits(nodes: Nodes, caller
     }
 
 
+@pytest.mark.parametrize("name", ["celery:revokes", "shop/celery-beat", "other&map=celery-beat"])
+def test_http_hides_the_private_maps_of_celery_from_a_reader(nodes: Nodes, name: str) -> None:
+    asked = ("read", "map"), ("read", "map-changes"), ("operate", "map")
+    assert [nodes.http(nodes.guarded, "client", TOKENS[role], f"GET /{path}?map={name}")[0] for role, path in asked] == [403, 403, 200]
+
+
 def test_without_auth_file_a_client_certificate_grants_all_roles_but_node(nodes: Nodes) -> None:
     assert {request for request in HTTP if nodes.http(nodes.open, "client", "", request)[0] in (401, 403)} == set()
     refused = {method for method in GRPC if nodes.grpc(nodes.open, "client", "", method)[0] in ("UNAUTHENTICATED", "PERMISSION_DENIED")}

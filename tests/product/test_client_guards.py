@@ -30,6 +30,8 @@ from coterie.actors.service.link.remote import search_pause
 from coterie.actors.state import commands
 from coterie.actors.state.messages import ClientsHeard, ProcessEnded, StateBatch, StateCommand, StateRead, WatchMap, WatchOwned, request
 from coterie.actors.tracing import Traced, from_text
+from coterie.celery.live import Route
+from coterie.maps import Map
 from coterie.proto.packing import pack
 from coterie.testing import LocalCluster
 from coterie.transport.addresses import parse_address
@@ -191,6 +193,24 @@ def test_a_reader_may_listen_but_not_broadcast(port: Port) -> None:
             reader.ref.ask(live_messages.Listen(("coterie.channels asgi channel mail",), messages._inbox.hub))
         operator.broadcast("roles", "allowed")
         assert messages.get(60) == "allowed"
+
+
+def test_a_reader_sees_none_of_celery_s_broadcasts_and_private_maps(port: Port) -> None:
+    exchanges = "celeryev", "shop/celery.pidbox", "reply.celery.pidbox", "long" * 60
+    with port.client(TOKENS["read"]) as reader, port.client(TOKENS["operate"]) as operator:
+        for name in (name for exchange in exchanges for name in Route(f"celery:{exchange}", "key", "reply" not in exchange).names):
+            operator.listen(name).close()
+            with pytest.raises(AccessDenied, match=r"does not allow listening.*operate"):
+                reader.listen(name)
+        for name in ("celery:revokes", "celery:shop/revokes", "celery-beat", "shop/celery-beat/nightly"):
+            operator.map(name).put("a", 1)
+            assert operator.map(name).get("a") == 1
+            for read in (Map.keys, Map.items, lambda private: private.get("a"), lambda private: next(private.watch())):
+                with pytest.raises(AccessDenied, match=r"does not allow reading the map.*operate"):
+                    read(reader.map(name))
+        with pytest.raises(AccessDenied):
+            reader.ref.ask(StateRead("items", pack({"celery-beat": 0})))
+        assert [reader.map(name).get("a") for name in ("celery:bindings", "revokes", "celery-beats")] == [None] * 3
 
 
 def test_a_reader_sees_no_error_texts(port: Port) -> None:

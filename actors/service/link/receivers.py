@@ -293,7 +293,7 @@ class Watches:
             self.update(StopWatch(watch.ref))
             return
         if isinstance(watch, WatchMap):
-            opened.on_done(lambda: isinstance(opened.error, Overloaded) and watch.ref.refused(opened.error))
+            opened.on_done(lambda: isinstance(opened.error, (AccessDenied, Overloaded)) and watch.ref.refused(opened.error))
         resumes = {"after": self._revisions.get(number)} if isinstance(watch, WatchMap) and self.moves else {}
         connection.ask(OpenWatch(number, attrs.evolve(watch, ref=None, **resumes)), opened)  # type: ignore[arg-type]
 

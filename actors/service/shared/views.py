@@ -273,6 +273,7 @@ class Watch(Iterator[Change[T]], Generic[T]):
 
         Raises:
             Overloaded: This client has too many views and watches.
+            AccessDenied: This client's role may not see this map.
         """
         if self._copy.started_before_fork:
             raise RuntimeError("this watch belongs to the parent process; open another one after the fork")

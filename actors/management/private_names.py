@@ -1,0 +1,37 @@
+"""The broadcasts and maps of the adapters that the role `read` must not see.
+
+They have data of tasks. Workers of all versions must agree on these names, so they can't move under one prefix.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from coterie.actors.errors import AccessDenied
+from coterie.actors.memory.live_messages import RESERVED
+from coterie.actors.state.tasks.commands import CELERY
+from coterie.transport.tokens import Role
+
+_DIGEST: Final = re.compile("[0-9a-f]{64}")  # replaces a long name of Celery
+
+
+def check_broadcast(name: str, role: Role) -> None:
+    """Raise AccessDenied if a role may not listen to a name."""
+    if role < Role.OPERATE and (name.startswith((RESERVED, CELERY)) or _DIGEST.fullmatch(name)):
+        raise _refusal(f"listening to {name!r:.80}", role)
+
+
+def check_map(name: str, role: Role) -> None:
+    """Raise AccessDenied if a role may not see the keys and values of a map."""
+    has_stamps = name.startswith(CELERY) and name.endswith("revokes")  # they are headers of tasks
+    has_entries = "/celery-beat/" in f"/{name}/"  # `add_periodic_task` names an entry after its arguments
+    if role < Role.OPERATE and (has_stamps or has_entries):
+        raise _refusal(f"reading the map {name!r:.80}", role)
+
+
+def _refusal(what: str, role: Role) -> AccessDenied:
+    return AccessDenied(
+        f"the role {role.name.lower()} does not allow {what}, because Celery or Django use such names for private data: "
+        "use a token with the role operate"
+    )
