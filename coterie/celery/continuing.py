@@ -107,7 +107,7 @@ def call(write: Callable[[], T], otherwise: Callable[[Callable[[], T]], T] | Non
 
 
 def _until_taken(write: Callable[[], T], occasion: _Occasion) -> T:
-    passing = (*UNAVAILABLE, *time_limits.errors()) if occasion is _Occasion.OUTCOME else UNAVAILABLE
+    passing: tuple[type[BaseException], ...] = (*UNAVAILABLE, *time_limits.errors()) if occasion is _Occasion.OUTCOME else UNAVAILABLE
     pause = 0.0
     warned_at = -math.inf
     while True:
