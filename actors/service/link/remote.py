@@ -62,6 +62,7 @@ class RemoteRoute:
         self._found: Found | None = None  # the latest node, also after its connection has ended
         self._history = "", ""  # the two parts of `ClientWelcome.history`
         self._better: Address | None = None  # a node that has welcomed this client while its own was of no use
+        self._gave_up = False  # whether `release` has failed. The stop that follows must not wait again
         self._serving = True  # what the node's last heartbeat has said
         self._scouting: LightFuture | None = None  # the search for a better node
         self._beat_at = self._scout_at = self._connected_at = -math.inf
@@ -170,6 +171,8 @@ class RemoteRoute:
 
     def release(self) -> bool:
         """Give up all items of this client. The holders learn of their loss first."""
+        if self._gave_up:
+            return False
         session = self._session
         with contextlib.suppress(pykka.Timeout):
             session.requests.all_answered().get(timeout=ANSWER_PATIENCE)
@@ -188,6 +191,7 @@ class RemoteRoute:
             ended.get(timeout=RELEASE_TIMEOUT)
         except (CoterieError, pykka.Timeout, pykka.ActorDeadError) as error:
             self._session.log.info("the locks and runs of this client end with their leases, because it could not give them up: %s", error)
+            self._gave_up = True
             return False
         return True
 
