@@ -194,7 +194,4 @@ def test_sigterm_stops_the_active_and_the_waiting_beat_in_an_outage(tmp_path, ou
         beats.append(start("late", "no other one", *command))
         for each in beats:
             each.terminate()
-        import time
-
-        t = time.time()
         assert [each.wait(TIMEOUT) for each in beats] == [0, 0, 0]
