@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import datetime
+import io
 import os
 import ssl
 import tempfile
@@ -163,7 +164,7 @@ def _in_memory(pem: bytes) -> Iterator[str]:
         except (AttributeError, OSError):
             reading, writing = os.pipe()
         stack.callback(os.close, reading)
-        with os.fdopen(writing, "wb", closefd=writing != reading) as file:
+        with io.FileIO(writing, "w", closefd=writing != reading) as file:  # eventlet's `os.fdopen` ignores `closefd`
             file.write(pem)  # less than the 4 KiB that every pipe holds
         path = f"/dev/fd/{reading}"
         if not os.access(path, os.R_OK):

@@ -8,6 +8,8 @@ import datetime
 import os
 import random
 import ssl
+import subprocess
+import sys
 import tempfile
 from pathlib import Path
 
@@ -291,3 +293,12 @@ def test_export_keeps_files_of_others(tmp_path: Path) -> None:
     done = CliRunner().invoke(commands, ["tls", "export", str(tmp_path)], env={"COTERIE_SECRET": OLD})
     assert done.exit_code == 2 and "not overwritten" in done.output
     assert {path.name: path.read_text() for path in tmp_path.iterdir()} == {"client-key.pem": "precious"}
+
+
+def test_a_secret_works_after_the_patches_of_eventlet():
+    code = (
+        "import eventlet; eventlet.monkey_patch()\n"
+        "import secrets; from coterie.transport.secret_tls import SecretTls\n"
+        "SecretTls(secrets.token_urlsafe(32), '', '', False)"
+    )
+    subprocess.run([sys.executable, "-c", code], check=True)
