@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -18,10 +19,10 @@ from coterie.actors.service.link import R
 STOP_TIMEOUT: Final = 60.0  # seconds to wait for the end of the node; it needs less unless it hangs
 
 
-def ask_node(directory: Path, message: Request[R], timeout: float) -> R:
+def ask_node(directory: Path, message: Request[R], timeout: float, extension: Callable[[], float] = lambda: 0.0) -> R:
     """Ask the node of a data directory, without being part of its service.
 
-    Raises Unreachable, and the errors of the request.
+    After `timeout` seconds, `extension` returns how much longer to wait. Raises Unreachable, and the errors of the request.
     """
     sock, answer = connect(directory), LightFuture[R]()
     if sock is None:
@@ -35,7 +36,12 @@ def ask_node(directory: Path, message: Request[R], timeout: float) -> R:
     connection.start()
     try:
         connection.ask(message, answer)
-        return answer.get(timeout=timeout)
+        try:
+            return answer.get(timeout=timeout)
+        except pykka.Timeout:
+            if (more := extension()) <= 0:
+                raise
+        return answer.get(timeout=more)
     except (pykka.Timeout, pykka.ActorDeadError) as error:
         raise Unreachable(f"the node of {str(directory)!r} did not answer: {error}") from None
     finally:

@@ -82,7 +82,8 @@ def _tell(directory: Path, config: Config) -> None:
     unlock(lock_directory(directory, START_TIMEOUT))  # a node that starts has the cache only in its memory
     stops = bool(master) and masters.master_stops(master)
     ending = Ending(os.getpid(), own_unit(), master, stops, ends_container)
-    ask_node(directory, ending, STALLED_TIMEOUT if is_stalled(directory) else ANSWER_TIMEOUT)
+    # Judged only after the first wait: an idle process has sent its last requests just now.
+    ask_node(directory, ending, STALLED_TIMEOUT, lambda: 0.0 if is_stalled(directory) else ANSWER_TIMEOUT - STALLED_TIMEOUT)
 
 
 class _LastExitHandler:
