@@ -113,6 +113,7 @@ class SingleActive:
         self._name = name
         self._configured = set(service.app.conf.beat_schedule)
         self._has_ticked = False
+        self._is_closed = False
         self._turn: _Turn | None = None
         self._adopt(service.scheduler)
         self._customisation: _Customisation | None = None  # None if one scheduler serves all turns
@@ -128,11 +129,13 @@ class SingleActive:
 
     def tick(self) -> float:
         """Send a task if one is due. Returns the seconds until the next call."""
+        self._exit_if_closed()
         if not self._has_ticked:
             self._has_ticked = True
             self._prepare()
         try:
             turn = self._turn = self._turn or self._await_turn()
+            self._exit_if_closed()
             turn.held.check()
             interval = self._tick()
             turn.store(self._restored(turn.runs))  # a subclass may add entries in its tick
@@ -157,7 +160,21 @@ class SingleActive:
         configured = self._service.app.conf.beat_schedule
         self._scheduler.update_from_dict({name: configured[name] for name in configured.keys() - self._configured})
 
+    def _exit_if_closed(self) -> None:
+        if self._is_closed:  # a finaliser or an import can swallow the SystemExit of Celery's signal handler
+            raise SystemExit
+
+    def _await_node(self) -> None:
+        """Wait in short steps, because a signal doesn't always interrupt a wait."""
+        link = run_in_thread("coterie/beat", lambda: cluster().ref)
+        while not link.done:
+            with contextlib.suppress(pykka.Timeout):
+                link.get(timeout=PAUSE)
+            self._exit_if_closed()
+        link.get()
+
     def _await_turn(self) -> _Turn:
+        self._await_node()
         # A beat in a thread stops only between two ticks, and so has a short `max_interval`.
         wait = min(PATIENCE, max(PAUSE, self._scheduler.max_interval))
         lock = contextlib.ExitStack()
@@ -190,6 +207,7 @@ class SingleActive:
 
     def close(self) -> None:
         """Store the schedule, and let the next beat take over. SIGTERM calls this."""
+        self._is_closed = True
         self._end_turn(close=True)
 
     def _end_turn(self, close: bool) -> None:

@@ -124,6 +124,8 @@ def test_the_next_beat_continues_where_the_last_one_ended(cluster, tmp_path, mon
     assert after(59, a) == ["a", "b"]
     assert after(2, a) == ["a", "b", "a"]
     a.close()
+    with pytest.raises(SystemExit):
+        a._service.scheduler.tick()
 
 
 def test_two_beats_of_a_django_project_send_once_and_replace_each_other(development, tmp_path):
