@@ -58,6 +58,7 @@ nav:
       - Tasks and your database: recipes/database.md
       - Autoscaling with KEDA: recipes/autoscaling.md
   - Instead of Redis:
+      - Will my application run?: applications.md
       - From Celery: from-celery.md
       - "Celery: the broker": celery-broker.md
       - "Celery: results and beat": celery-results.md
