@@ -27,6 +27,7 @@ from coterie.actors.runtime.durations import Duration, seconds
 from coterie.actors.service.link import Link
 from coterie.actors.service.link.batching import Combiner
 from coterie.actors.service.queues.inbox import Demand, Held, Inbox
+from coterie.actors.service.queues.pipeline import Pipeline
 from coterie.actors.service.queues.receiver import ENDED, Close, Confirm, Flush, Holdings, Receiver, ReceiverMessage, Settle, Want
 from coterie.actors.service.runners.definitions.deferred import Deferred, defer, refusal
 from coterie.actors.state import commands
@@ -36,7 +37,7 @@ from coterie.actors.state.tasks.commands import HOOK_PREFIX, MAX_SHORT, MAX_STEP
 from coterie.proto.packing import pack
 from coterie.transport.logs import Log
 
-__all__ = ["Consumer", "Message", "Queue", "continuing"]
+__all__ = ["Consumer", "Message", "Pipeline", "Queue", "continuing"]
 
 CLOSE_PATIENCE: Final = 10.0  # seconds for which `close` waits for the cluster
 IDLE_PATIENCE: Final = 2.0  # the same, if the cluster knows the ending of each message
@@ -83,6 +84,7 @@ class Queue:
         priority: int = 0,
         run_after: datetime | None = None,
         expires: Duration | None = None,
+        pipeline: Pipeline | None = None,
     ) -> str:
         """Add a message, and return its id when a quorum has it on disk.
 
@@ -95,6 +97,7 @@ class Queue:
             priority: From -100 to 100. A message with a higher one is delivered first.
             run_after: The moment before which it is not delivered, with a time zone.
             expires: The time after which it is dropped if it still waits.
+            pipeline: Return at once, and let this `Pipeline` send the message.
         """
         if run_after is not None and (not isinstance(run_after, datetime) or run_after.utcoffset() is None):
             raise InvalidRequest(f"run_after={run_after!r:.80}: give a datetime with a time zone")
@@ -104,13 +107,13 @@ class Queue:
         command = Enqueue(id or random_id(), self.name, data, due=due, time=now, label=label[:MAX_SHORT], priority=priority, expires=ends)
         if (standing := of_caller()) != NEW:
             command = command._replace(standing=standing)
-        outcome: bytes | BaseException
-        if standing == CONTINUES:  # in a request of its own, which new work can't join
-            outcome = self._node().ask(request(command)).result
-        elif defer(partial(Deferred, command, self._node, _sent_now, True), on_commit=False) is None:
-            outcome = self._combiner.apply(command)
-        else:
+        if standing != CONTINUES and defer(partial(Deferred, command, self._node, _sent_now, True), on_commit=False) is not None:
             return command.id
+        if pipeline is not None:
+            pipeline._add(command, self._node)
+            return command.id
+        # Accepted work gets a request of its own, which new work can't join.
+        outcome = self._node().ask(request(command)).result if standing == CONTINUES else self._combiner.apply(command)
         if (error := refusal(label or self.name, command.id, outcome, self.name)) is not None:
             raise error
         return command.id

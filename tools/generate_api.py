@@ -46,7 +46,7 @@ SECTIONS = (
     ),
     Section("Caches", "caches.Cache caches.AsyncCache"),
     Section("Broadcasts", "broadcasts.Listener broadcasts.AsyncListener"),
-    Section("Queues", "queues.Queue queues.Consumer queues.Message queues.continuing"),
+    Section("Queues", "queues.Queue queues.Consumer queues.Message queues.Pipeline queues.continuing"),
     Section("Locks", "locks.Lock locks.Held locks.AsyncLock locks.AsyncHeld"),
     Section("Handlers", "HandlerActor Record"),
     Section(MESSAGES, ""),

@@ -16,7 +16,7 @@ from celery import current_app, signals
 from kombu.transport import virtual
 
 from coterie.actors.errors import InvalidRequest, Unreachable, describe
-from coterie.celery import continuing, live, outages, prefetched, process, worker
+from coterie.celery import batches, continuing, live, outages, prefetched, process, worker
 from coterie.celery.bindings import Binding, Bindings
 from coterie.celery.envelope import Incoming, Outgoing
 from coterie.celery.live import MAILBOX, LiveQueue, Route
@@ -168,9 +168,19 @@ class Channel(virtual.Channel):
     # -- publishing -------------------------------------------------------------------------------------------------------------
 
     def basic_publish(self, message: dict[str, Any], exchange: str, routing_key: str, **_: Any) -> None:
+        self.checked_publish(message, exchange, routing_key)()
+
+    def create_publish_batch(self, max_size: int) -> batches.PublishBatch:
+        return batches.PublishBatch(self, max_size)
+
+    def checked_publish(self, message: dict[str, Any], exchange: str, routing_key: str) -> Callable[[], None]:
+        """Encode and check a message. Returns the function that sends it."""
         outgoing = Outgoing(message, exchange, routing_key)
         route = self._live_route(exchange, routing_key) if exchange else None
         outgoing.check_size(self._options.max_size if route is None or outgoing.label else process.LARGEST_SIZE)
+        return functools.partial(self._publish, message, outgoing, exchange, routing_key, route)
+
+    def _publish(self, message: dict[str, Any], outgoing: Outgoing, exchange: str, routing_key: str, route: Route | None) -> None:
         if route is None:
             continuing.call(lambda: self._route(outgoing, exchange, routing_key), outages.send)
         elif not route.fanout or exchange in (EVENTS, current_app.conf.event_exchange):  # a worker's loop sends replies and events
@@ -178,7 +188,7 @@ class Channel(virtual.Channel):
         elif exchange.endswith(MAILBOX):
             outages.prepare(lambda: self._command(message, route, outgoing))
         else:
-            outages.send(lambda: live.send(self._cluster, route, outgoing.data))
+            continuing.call(lambda: live.send(self._cluster, route, outgoing.data), outages.send)
 
     def _command(self, message: dict[str, Any], route: Route, outgoing: Outgoing) -> None:
         self._revokes.remember(message)
@@ -216,6 +226,7 @@ class Channel(virtual.Channel):
                     priority=priority,
                     run_after=outgoing.run_after,
                     expires=outgoing.expires,
+                    pipeline=batches.pipeline_of(self.connection and self.connection.client),
                 )
 
     # -- consuming --------------------------------------------------------------------------------------------------------------

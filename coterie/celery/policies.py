@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sys
 from types import FrameType
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 _FIELDS: Final = "max_retries", "interval_start", "interval_step", "interval_max"
 _OF_CELERY: Final = 3, 0, 0.2, 1  # the default of `task_publish_retry_policy`
@@ -45,6 +45,16 @@ def of_caller() -> Policy | None:
             return policy._replace(is_default=True)
         frame = frame.f_back
     return policy
+
+
+def arguments_of_caller() -> dict[str, Any] | None:
+    """Return the policy of the caller's publish, as `Connection.ensure` takes it."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        if frame.f_code.co_name == "_ensured" and frame.f_globals.get("__name__") == "kombu.connection":
+            return {name: value for name, value in frame.f_locals.items() if name in (*_FIELDS, "errback", "retry_errors")}
+        frame = frame.f_back
+    return None
 
 
 def _settings(frame: FrameType) -> tuple[float | None, ...]:

@@ -71,7 +71,9 @@ class Transport(virtual.Transport):
     driver_name = "coterie"
     # Celery chooses its behaviour by this name: events as a fanout, mingle, gossip and `worker_disable_prefetch`.
     driver_type = "redis"
-    implements = virtual.Transport.implements.extend(asynchronous=True, exchange_type=frozenset({"direct", "topic", "fanout"}))
+    implements = virtual.Transport.implements.extend(
+        asynchronous=True, batch_publish=True, exchange_type=frozenset({"direct", "topic", "fanout"})
+    )
     recoverable_connection_errors = (*virtual.Transport.connection_errors, *process.UNAVAILABLE)
     connection_errors = (*recoverable_connection_errors, outages.GivenUp)
 

@@ -1,0 +1,123 @@
+"""Lets the messages of a group, of a chord's header or of a batch share commits."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
+from typing import Any, Final
+
+import kombu.exceptions
+from celery import canvas
+
+from coterie.actors.runtime.patches import patching, replace
+from coterie.celery import continuing, outages, policies, process
+from coterie.queues import Pipeline
+
+
+class _Shared:
+    """The messages of one connection that share commits.
+
+    Other calls of `delay`, such as those of a group's generator, get another connection. So they still wait for their commit.
+    """
+
+    def __init__(self, connection: Any) -> None:
+        self.connection = connection
+        self.pipeline: Pipeline | None = None
+        self.policy: dict[str, Any] | None = None  # of the first message
+
+    def flush(self) -> None:
+        if self.pipeline is not None:
+            continuing.call(self.pipeline.flush, outages.send)
+
+
+_current: Final[ContextVar[_Shared | None]] = ContextVar("coterie_shared_commits", default=None)
+
+
+def pipeline_of(connection: Any) -> Pipeline | None:
+    """Return the pipeline for a message, or None if it must wait for its commit."""
+    shared = _current.get()
+    if shared is None or shared.connection is not connection:
+        return None
+    if shared.pipeline is None:
+        shared.policy = policies.arguments_of_caller()
+        shared.pipeline = Pipeline()
+    return shared.pipeline
+
+
+@contextlib.contextmanager
+def _sharing(connection: Any) -> Iterator[_Shared]:
+    outer = _current.get()
+    shared = _Shared(connection)
+    try:
+        _current.set(shared)
+        yield shared
+    except Exception:
+        if shared.pipeline is not None:  # as on Redis, the messages before the error are sent
+            shared.pipeline.wait()
+        raise
+    finally:
+        shared.connection = None  # for threads that have inherited the context
+        _current.set(outer)
+
+
+@patching("celery.group._apply_tasks", "each task of a group waits for a commit of its own")
+def _share_in_groups() -> None:
+    """Wrap the method that sends a group. Celery has no hook for its end."""
+    one_by_one = canvas.group._apply_tasks
+
+    def apply_tasks(group: Any, tasks: Any, producer: Any = None, app: Any = None, *more: Any, **options: Any) -> Iterator[Any]:
+        with (app or group.app).producer_or_acquire(producer) as producer:
+            connection = getattr(producer, "connection", None)
+            outer = _current.get()
+            if outer is not None and outer.connection is connection:  # the outer group waits for these too
+                return iter(list(one_by_one(group, tasks, producer, app, *more, **options)))
+            with _sharing(connection) as shared:
+                results = list(one_by_one(group, tasks, producer, app, *more, **options))
+            if shared.policy is not None:
+                producer.connection.ensure(producer, shared.flush, **shared.policy)()
+            else:
+                with _raising(kombu.exceptions.OperationalError):
+                    shared.flush()
+        return iter(results)
+
+    replace(canvas.group, "_apply_tasks", apply_tasks)
+
+
+_share_in_groups()
+
+
+@contextlib.contextmanager
+def _raising(kind: type[Exception]) -> Iterator[None]:
+    try:
+        yield
+    except process.UNAVAILABLE as error:
+        raise kind(f"only some of these messages may be stored: {error}") from error
+
+
+class PublishBatch:
+    """Holds the messages of kombu's `Producer.batch` until `flush`."""
+
+    def __init__(self, channel: Any, max_size: int) -> None:
+        self.channel = channel
+        self._connection = channel.connection.client
+        self._max_size = max_size
+        self._held: list[Callable[[], None]] = []
+
+    def publish(self, message: dict[str, Any], exchange: str, routing_key: str, **_: Any) -> None:
+        self._held.append(self.channel.checked_publish(message, exchange, routing_key))
+        if len(self._held) >= self._max_size:
+            self.flush()
+
+    def flush(self) -> None:
+        """Send the messages. Raises kombu's BatchPublishError, which it doesn't retry."""
+        held, self._held = self._held, []
+        with _raising(kombu.exceptions.BatchPublishError), _sharing(self._connection) as shared:
+            for publish in held:
+                publish()
+            shared.flush()
+
+    def discard(self) -> None:
+        self._held.clear()
+
+    close = discard
