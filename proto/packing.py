@@ -5,16 +5,20 @@ For the formats of Go nodes, use `gomsgpack`.
 
 from __future__ import annotations
 
-from typing import Any
+import functools
+from typing import Any, Final
 
 import msgpack
 
 from coterie.proto.errors import WireError
 from coterie.proto.gomsgpack import check_parts
 
+# Creates a `Packer` for small values. With the default buffer of 256 KiB, packing takes twice as long.
+small_packer: Final = functools.partial(msgpack.Packer, buf_size=512) if msgpack.version >= (1, 1) else msgpack.Packer
+
 
 def pack(value: object) -> bytes:
-    data: bytes = msgpack.Packer(buf_size=512).pack(value)  # `packb` takes twice as long, because it allocates 256 KiB
+    data: bytes = small_packer().pack(value)
     return data
 
 

@@ -5,18 +5,20 @@ It generates no service stubs, because our servers and clients also use JSON on 
 
 from __future__ import annotations
 
-import shutil
+import re
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-# Generated code needs a protobuf runtime at least as new as its generator (here 6.31), so this must not be newer than the lower bound in pyproject.toml.
-GENERATOR = "grpcio-tools==1.76.0"
-ENVIRONMENT = ROOT / "build" / "proto-venv"
+# Generated code needs a protobuf runtime at least as new as its generator (here 5.29), so this must not be newer than the lower bound in pyproject.toml.
+GENERATOR = "grpcio-tools==1.71.0"
+ENVIRONMENT = ROOT / "build" / GENERATOR.replace("==", "-")
 FILES = ("client.proto", "cluster.proto", "node.proto")
 HERE = ROOT / "proto" / "generated"
+# Some runtimes of version 6 warn about code of version 5, which they support. The lower bound does the job of this check.
+VERSION_CHECK = re.compile(r"^from [^\n]* as _runtime_version\n|^_runtime_version\.Validate.*?^\)\n", re.MULTILINE | re.DOTALL)
 
 
 def generator() -> Path:
@@ -43,7 +45,7 @@ def generate(into: Path) -> list[Path]:
         _run([str(python), "-m", "grpc_tools.protoc", "-I", str(tree / "in"), f"--python_out={out}", f"--pyi_out={out}", *names])
         written = [into / path.name for path in sorted((out / "coterie" / "proto").iterdir())]
         for path in written:
-            shutil.copyfile(out / "coterie" / "proto" / path.name, path)
+            path.write_text(VERSION_CHECK.sub("", (out / "coterie" / "proto" / path.name).read_text()))
     return written
 
 

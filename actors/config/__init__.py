@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 MIN_VOTERS: Final = 3  # the default, which must not refuse a smaller `max_voters`
 
 
-@attrs.define(frozen=True, kw_only=True)
+@attrs.define(frozen=True, kw_only=True, field_transformer=fields.check_durations)
 class Config:
     """The configuration of a node. It needs `hosts` or a `node_id`.
 

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import base64
 import binascii
+import functools
 import os
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import attrs
 
@@ -50,9 +51,9 @@ def _validator(check: Callable[[Any], object]) -> Validator:
 # -- simple values ----------------------------------------------------------------------------------------------------------------
 
 
-def _to_seconds(value: object, field: attrs.Attribute[Any]) -> float:
+def _to_seconds(field: attrs.Attribute[Any], value: Duration) -> float:
     try:
-        number = 0.0 if value == "" else seconds(value)
+        number = duration(value)
     except ValueError as error:
         raise ConfigError(field.name, value, str(error)) from None
     if number == 0 and field.default != 0:
@@ -62,13 +63,17 @@ def _to_seconds(value: object, field: attrs.Attribute[Any]) -> float:
     return number
 
 
-if TYPE_CHECKING:  # type checkers know what a field accepts only if its converter is a function
+def duration(value: Duration) -> float:
+    """Convert a duration to seconds. `check_durations` adds the checks of each field."""
+    return 0.0 if value == "" else seconds(value)
 
-    def duration(value: Duration) -> float:
-        """Convert a duration to seconds. Zero is valid only if it is the default."""
-        ...
-else:
-    duration = attrs.Converter(_to_seconds, takes_field=True)
+
+def check_durations(_: type, declared: list[attrs.Attribute[Any]]) -> list[attrs.Attribute[Any]]:
+    """Give each duration of a class a converter that knows the field's name and default.
+
+    `attrs.Converter` would need attrs 24.1.
+    """
+    return [each.evolve(converter=functools.partial(_to_seconds, each)) if each.converter is duration else each for each in declared]
 
 
 def to_text(value: str) -> str:

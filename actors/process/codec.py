@@ -27,6 +27,7 @@ from coterie.actors.process import telemetry
 from coterie.actors.runtime.arguments import plain
 from coterie.actors.state import messages as shared_state
 from coterie.actors.tracing import Traced, from_text, to_text
+from coterie.proto.packing import small_packer
 
 MAX_BYTES: Final = 256 << 20  # of one object
 MAX_TRACEBACK: Final = 4000  # characters
@@ -52,7 +53,7 @@ class Unreadable(VersionMismatch):
 
 def encoder() -> msgpack.Packer:
     """Return an encoder for one thread. See `encode`."""
-    return msgpack.Packer(default=_default, strict_types=True, unicode_errors="surrogatepass", buf_size=1024)
+    return small_packer(default=_default, strict_types=True, unicode_errors="surrogatepass")
 
 
 def encode(value: Any) -> bytes:

@@ -578,8 +578,10 @@ class DirectConnection:
             intact = True
         finally:
             self._asked = ()
+            if not intact:
+                self.close()  # before another thread can ask: msgpack below 1.2.1 may crash if it decodes on after an error
             self._lock.release()
-            if not intact or self.closed:
+            if self.closed:
                 self.close()
         if item is not None:
             _resolve(answer, item[0], *item[2:])

@@ -23,7 +23,7 @@ def test_oldest_supported_runtime_loads_the_generated_code() -> None:
 
 
 def _numbers(version: str) -> list[int]:
-    return [int(part) for part in version.split(".")]
+    return [int(part) for part in f"{version}.0".split(".")[:3]]
 
 
 @pytest.mark.long

@@ -21,7 +21,7 @@ from typing import Any, Final, get_args
 import attrs
 import msgspec
 
-from coterie.actors.service.payloads.reading import read_json
+from coterie.actors.service.payloads.reading import MISMATCH, read_json
 from coterie.actors.service.payloads.shapes import ANY, Open, Shape, has_fields, is_model, is_pydantic, is_typed_dict, keys_of
 from coterie.actors.service.payloads.writing import SEQUENCES, parts, plain, write
 from coterie.transport.interruptions import ignoring_errors
@@ -360,7 +360,7 @@ def _loses_only_its_type(sent: Any, back: Any, shape: Shape) -> bool:
         return False
     writers = [write, getattr(sys.modules.get("pydantic_core"), "to_json", write)]  # they differ in bytes and durations
     for writer in writers:
-        with contextlib.suppress(TypeError, ValueError):
+        with contextlib.suppress(*MISMATCH):
             if read_json(writer(sent)) == read_json(write(back)):
                 return True
     return False

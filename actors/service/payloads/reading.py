@@ -36,6 +36,8 @@ from coterie.actors.service.payloads.writing import AS_TEXT, write
 
 Reader = Callable[[Any], Any]  # takes bytes or `msgspec.Raw`
 
+MISMATCH: Final = (ValueError, TypeError, msgspec.DecodeError)  # in msgspec 0.20, the last one is no ValueError
+
 read_json: Final = msgspec.json.Decoder().decode
 _object: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _array: Final = msgspec.json.Decoder(list[msgspec.Raw]).decode
@@ -66,7 +68,7 @@ def _is_unknown(cls: type) -> bool:
 
 def explain(error: Exception) -> str:
     """Return why a reader failed, without the data."""
-    if not isinstance(error, (ValueError, TypeError, RecursionError)):  # raised by the application's type, such as in `__post_init__`
+    if not isinstance(error, (*MISMATCH, RecursionError)):  # raised by the application's type, such as in `__post_init__`
         return describe(error)
     if isinstance(error, UnicodeDecodeError):
         return "the data are not UTF-8"
@@ -248,7 +250,7 @@ def _within(step: str, read: Reader, data: Any) -> Any:
     """Read a part, and add `step` to the path in its error."""
     try:
         return read(data)
-    except (ValueError, TypeError) as error:
+    except MISMATCH as error:
         text, _, path = explain(error).partition(" - at `$")
         raise ValueError(f"{text} - at `${step}{path or '`'}") from None
 

@@ -1,0 +1,64 @@
+"""Creates the environment of `make lowest`, with the lowest versions that we allow.
+
+It takes all other packages from the environment that runs this module. It has its own interpreter and scripts,
+so that child processes get the same versions, whatever variables a test gives them.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import sysconfig
+import tomllib
+import venv
+from pathlib import Path
+
+from packaging.requirements import Requirement
+from packaging.version import Version
+
+ROOT = Path(__file__).resolve().parent.parent
+EXTRAS = ("celery", "gocluster")  # not `otlp`, which would raise the version of OpenTelemetry's SDK
+
+
+def lowest_versions() -> dict[str, Version]:
+    """Return the lowest version of each dependency on this platform."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    lines = project["dependencies"] + [line for extra in EXTRAS for line in project["optional-dependencies"][extra]]
+    versions: dict[str, Version] = {}
+    for needed in map(Requirement, lines):
+        if needed.marker is not None and not needed.marker.evaluate():
+            continue
+        bounds = [Version(each.version) for each in needed.specifier if each.operator == ">="]
+        if not bounds:
+            sys.exit(f"{needed} has no lower bound; add one with >= in pyproject.toml")
+        versions[needed.name] = max(*bounds, versions.get(needed.name, Version("0")))
+    return versions
+
+
+def create(folder: Path) -> None:
+    """Create the environment in `folder`. Raises CalledProcessError if pip fails."""
+    venv.create(folder, clear=True, symlinks=True)
+    python = folder / "bin" / "python"
+    packages = Path(sysconfig.get_path("purelib", "venv", {"base": str(folder)}))
+    (packages / "others.pth").write_text(f"{ROOT}\nimport site; site.addsitedir({sysconfig.get_path('purelib')!r})\n")
+    _copy_scripts(python)
+    pins = [f"{name}=={version}" for name, version in lowest_versions().items()]
+    print(*pins, flush=True)
+    subprocess.run([python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-warn-conflicts", *pins], check=True)
+
+
+def _copy_scripts(python: Path) -> None:
+    """Put the commands of this environment beside `python`, which then runs them."""
+    for script in Path(sysconfig.get_path("scripts")).iterdir():
+        copy = python.with_name(script.name)
+        if copy.exists() or not script.is_file():
+            continue
+        content = script.read_bytes()
+        if content.startswith(b"#!") and b"python" in content.partition(b"\n")[0]:
+            content = b"#!%b\n%b" % (bytes(python), content.partition(b"\n")[2])
+        copy.write_bytes(content)
+        copy.chmod(0o755)
+
+
+if __name__ == "__main__":
+    create(Path(sys.argv[1]).absolute())
