@@ -3,23 +3,29 @@
     broker_url = "coterie://"
     result_backend = "coterie://"
 
-Importing this package makes both names known. `coterie.django` and the `celery` command import it. Nothing starts before the first use.
+These settings are enough, because `coterie.entry_points` imports this package for them. Nothing starts before the first use.
 To give Celery a cluster object of your own, call `coterie.celery.process.use`.
 """
 
 from __future__ import annotations
 
-from typing import Any
+import importlib
+from typing import Any, Final
 
-from celery import signals
-from kombu.utils.functional import maybe_list
-
+from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.runtime.patches import patching
+from coterie.entry_points.celery_urls import first_url, names_coterie
 
-with patching("kombu.TRANSPORT_ALIASES", "Celery doesn't know the broker coterie://"):
-    from kombu.transport import TRANSPORT_ALIASES
-
-    TRANSPORT_ALIASES["coterie"] = "coterie.celery.transport:Transport"  # kombu has no entry point for transports
+# Each forked child would otherwise import these for its first task. The adapter's own modules wait, since they hook into workers.
+_PRELOADED: Final = (
+    "coterie.cluster",
+    "coterie.broadcasts",
+    "coterie.maps",
+    "coterie.queues",
+    "coterie.stores",
+    "coterie.actors.service.link.reference",
+    "coterie.actors.service.link.remote",
+)
 
 with patching("celery.BACKEND_ALIASES", "Celery doesn't know the result backend coterie://"):
     from celery.app.backends import BACKEND_ALIASES
@@ -31,21 +37,15 @@ with patching("celery.BACKEND_ALIASES", "Celery doesn't know the result backend 
 
 def _for_rpc(app: Any, url: str | None = None, **more: Any) -> Any:
     """Return the backend for `rpc://`, which is ours if the broker is."""
-    broker = str(next(iter(maybe_list(app.conf.broker_write_url) or ()), "")).partition(";")[0]
-    if broker.startswith("coterie://"):
-        from coterie.celery.rpc import replies  # only here, because it loads most of coterie
+    if names_coterie(broker := app.conf.broker_write_url):
+        from coterie.celery.rpc import replies
 
-        return replies(app, broker, **more)
+        return replies(app, first_url(broker), **more)
     from celery.backends.rpc import RPCBackend
 
     return RPCBackend(app=app, url=url, **more)
 
 
-def _beat_starts(sender: Any, **_: Any) -> None:
-    if setting := sender.app.conf.get("coterie_beat"):
-        from coterie.celery.beat import run_one  # only here, because every `celery` command imports this package
-
-        run_one(sender, setting)
-
-
-signals.beat_init.connect(_beat_starts)
+with IMPORTING:
+    for _name in _PRELOADED:
+        importlib.import_module(_name)

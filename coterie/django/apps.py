@@ -27,7 +27,7 @@ def _has_celery() -> bool:
 
 
 if _has_celery():  # before any `ready`, which may send a task
-    import_module("coterie.celery")
+    import_module("coterie.entry_points.celery_urls")  # a copy of coterie that pip has not installed lacks its entry points
 
 
 class CoterieConfig(AppConfig):
