@@ -71,6 +71,9 @@ class _Calls(Generic[T]):
                     warn_once(f"cache {self.name!r}: a value does not fit the type, and counts as a miss: {error}")
         return found
 
+    def _ttl(self, key: str, timeout: Duration | None) -> Steps[float | None]:
+        return self._client.ttl(self.name, checked_key(key), _seconds("timeout", timeout))
+
     def _put(self, items: Mapping[str, T], ttl: Duration | None, timeout: Duration | None) -> Steps[None]:
         if not isinstance(items, Mapping):
             raise InvalidRequest(f"items must be a dict of keys and values, got {type(items).__name__}")
@@ -118,6 +121,14 @@ class Cache(_Calls[T]):
     def get_many(self, keys: Iterable[str], *, timeout: Duration | None = None) -> dict[str, T]:
         """Return those of the keys that are present, with their values."""
         return self._client.run(self._get(_listed(keys), timeout))
+
+    def ttl(self, key: str, *, timeout: Duration | None = None) -> float | None:
+        """Return the seconds until a key expires.
+
+        Returns:
+            None if the key is absent, and `math.inf` if it has no expiry.
+        """
+        return self._client.run(self._ttl(key, timeout))
 
     def put(self, key: str, value: T, *, ttl: Duration | None = None, timeout: Duration | None = None) -> None:
         """Set the value and the expiry of a key.
@@ -179,6 +190,10 @@ class AsyncCache(_Calls[T]):
     async def get_many(self, keys: Iterable[str], *, timeout: Duration | None = None) -> dict[str, T]:
         """Return those of the keys that are present, with their values."""
         return await self._client.run_async(self._get(_listed(keys), timeout))
+
+    async def ttl(self, key: str, *, timeout: Duration | None = None) -> float | None:
+        """Return the seconds until a key expires. See `Cache.ttl`."""
+        return await self._client.run_async(self._ttl(key, timeout))
 
     async def put(self, key: str, value: T, *, ttl: Duration | None = None, timeout: Duration | None = None) -> None:
         """Set the value and the expiry of a key. See `Cache.put`."""

@@ -19,6 +19,8 @@ from functools import partial
 from typing import Final, NamedTuple, Protocol
 
 from coterie.actors.memory import cache_messages as wire
+from coterie.actors.memory.cache_commands import Execution, commands_of
+from coterie.actors.memory.cache_hashes import MARK, RESERVED, Hash, decode_value, encode_value
 from coterie.actors.memory.cache_messages import BUSY, DONE, INVALID, NO_LEADER, OLD_NODES, STALE, UNKNOWN, Fence, Operation, refusal
 from coterie.actors.memory.cache_store import Store
 from coterie.actors.messages import CacheStatus, CacheUsage
@@ -48,6 +50,7 @@ _HEAD: Final = struct.Struct(">QB")  # the number of a request on its stream, an
 # The kinds. The leader marks an answer as _LARGE if it has left a value out, and the relay then repeats the read with that kind.
 _READ, _CHANGE, _LARGE = range(3)
 _TERM: Final = struct.Struct(">Q")
+_CURSOR: Final = struct.Struct(">QH")  # of a scan: an epoch, and a bucket of the store
 _COUNT: Final = re.compile(rb"-?\d{1,19}")
 _NO_LEADER: Final = refusal(NO_LEADER, "no leader with a quorum is known")
 _FULL: Final = refusal(BUSY, "too many requests wait for the leader")
@@ -229,18 +232,48 @@ class Keeper:
             operation, fence = wire.decode_request(data, changes)
         except WireError as error:
             return refusal(INVALID, str(error))
-        # An entry that has arrived is final, so reads of it need not wait for the rest.
-        if self._delays_calls(now) and (changes or not all(self.store.get(operation.cache, key, now) for key in operation.keys)):
+        if self._source is not None and self._must_wait(operation, now):
             return _ARRIVING
-        outcome, value = self._get(operation, now) if fence is None else self._change_once(operation, fence, now)
+        outcome, value = self._read(operation, now) if fence is None else self._change_once(operation, fence, now)
         return pack((outcome, value, self._epoch, now))
+
+    def _must_wait(self, operation: Operation, now: float) -> bool:
+        """Return whether an operation waits for the handover that is under way."""
+        if operation.kind == wire.SCAN:  # a key that arrived behind the cursor would survive a deletion by pattern
+            return True
+        if not self._delays_calls(now):
+            return False
+        # An entry that has arrived is final, so reads of it need not wait for the rest.
+        return operation.kind != wire.GET or not all(self.store.get(operation.cache, key, now) for key in operation.keys)
+
+    def _read(self, operation: Operation, now: float) -> Result:
+        if operation.kind == wire.GET:
+            return self._get(operation, now)
+        return self._scan(operation, now) if operation.kind == wire.SCAN else self._execute(operation, now)
+
+    def _scan(self, operation: Operation, now: float) -> Result:
+        (cursor,) = operation.values or [b""]
+        epoch, bucket = _CURSOR.unpack(cursor) if len(cursor) == _CURSOR.size else (0, 0)
+        if epoch != self._epoch:  # each process has its own order of keys
+            bucket = 0
+        keys, bucket = self.store.scan(operation.cache, operation.keys[0], bucket, now)
+        return DONE, pack((keys, _CURSOR.pack(self._epoch, bucket) if bucket else b""))
+
+    def _execute(self, operation: Operation, now: float) -> Result:
+        try:
+            commands = commands_of(operation)
+        except WireError as error:
+            return INVALID, str(error)
+        if self._source is not None:
+            self._changed.update((operation.cache, command.key) for command in commands if command.changes)
+        return DONE, Execution(self.store, operation, now).run(commands)
 
     def _get(self, operation: Operation, now: float) -> Result:
         """Return the values of the first keys, as many as fit into an answer."""
         values: list[bytes | None] = []
         size = 0
         for key in operation.keys:
-            if (entry := self.store.get(operation.cache, key, now)) is None:
+            if (entry := self.store.get(operation.cache, key, now)) is None or isinstance(entry[0], Hash):
                 self.misses += 1
                 values.append(None)
                 continue
@@ -253,6 +286,8 @@ class Keeper:
     def without_large_value(self, answer: bytes) -> bytes:
         """Turn the last value of a read's answer into a miss. Only that one can be large."""
         outcome, values, epoch, now = unpack(answer, "answer of the cache")
+        if isinstance(values, bytes):  # of a pipeline or a scan
+            return refusal(OLD_NODES, "the answer of the cache is too large for a node of version 0.3.0; upgrade all nodes")
         self.hits -= len(values) - values.count(None)  # the read will come again
         self.misses -= values.count(None)
         return pack((outcome, [*values[:-1], None], epoch, now))
@@ -278,9 +313,13 @@ class Keeper:
 
     def _change(self, operation: Operation, now: float) -> Result:
         kind, cache, keys, values, ttl, by = operation
+        if kind == wire.EXECUTE:
+            return self._execute(operation, now)
         store, expiry = self.store, math.inf if ttl is None else now + ttl
         if kind in (wire.PUT, wire.ADD) and not all(map(store.fits, keys, values or ())):
             return INVALID, f"{wire.NO_ROOM} {store.size:,} bytes"
+        if kind in (wire.PUT, wire.ADD) and any(value.startswith(MARK) for value in values or ()):
+            return INVALID, RESERVED
         if kind == wire.PUT:
             for key, value in zip(keys, values or (), strict=True):
                 store.put(cache, key, value, expiry, now)
@@ -302,7 +341,7 @@ class Keeper:
         if entry is None and kind == wire.INCR_EXISTING:
             return DONE, None
         if entry is not None:
-            if not _COUNT.fullmatch(entry[0]):
+            if isinstance(entry[0], Hash) or not _COUNT.fullmatch(entry[0]):
                 return INVALID, "its value is not a whole number of 64 bits; delete it, or count under another key"
             by, expiry = by + int(entry[0]), entry[1]
         if by not in wire.COUNTS:
@@ -351,7 +390,7 @@ class Keeper:
             self._sessions[caller] = _Session(floor, {number: (outcome, value) for number, outcome, value in results}, now + left)
         for cache, key, value, left, used in entries:
             if (cache, key) not in self._changed and (cache, None) not in self._changed:
-                self.store.put(cache, key, value, left if left == math.inf else since + left, now, used)
+                self.store.put(cache, key, decode_value(value), left if left == math.inf else since + left, now, used)
         return bool(more)
 
     def _stop_receiving(self) -> None:
@@ -387,13 +426,14 @@ class Keeper:
         sessions: list[object] = []
         entries: list[object] = []
         count = size = 0
-        while self._sessions and count < STEP:
+        while self._sessions and count < STEP and size <= wire.BATCH_BYTES:
             caller, session = self._sessions.popitem(last=False)
             sessions.append((caller, session.floor, [(number, *result) for number, result in session.results.items()], session.until - now))
             count += 1 + len(session.results)
+            size += sum(len(replies) for _, replies in session.results.values() if isinstance(replies, bytes))
         while self.store.spaces and count < STEP and size <= wire.BATCH_BYTES:
             cache, key, (value, expiry, _, used) = self.store.take()
-            entries.append((cache, key, value, expiry - since, used))
+            entries.append((cache, key, encode_value(value), expiry - since, used))
             count, size = count + 1, size + len(key) + len(value)
         return pack((sessions, 0 if self._sessions else self._epoch, entries, self._has_parts))
 

@@ -16,6 +16,7 @@ import msgpack
 
 from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, NoQuorum, Overloaded, StorageError, VersionMismatch, describe
 from coterie.actors.memory import cache_messages as wire
+from coterie.actors.memory.cache_commands import Command, operation_of
 from coterie.actors.memory.cache_messages import (
     BUSY,
     DONE,
@@ -38,6 +39,7 @@ READ_TIMEOUT: Final = 3.0  # seconds
 READ_OUTAGE: Final = 1.5  # seconds without a leader after which reads miss at once
 PROBE_TIMEOUT: Final = 0.25  # seconds for a read while the node itself does not answer
 PROBING: Final = 30.0  # seconds after which a read waits in full again, since the node may only be slower than a probe
+SCAN_PATIENCE: Final = 60.0  # seconds for which a step of a scan waits for a handover
 OUTAGE_GAP: Final = 10.0  # a failure that comes more seconds after the previous one begins a new outage
 FIRST_PAUSE, LONGEST_PAUSE = 0.005, 0.1  # seconds between two attempts
 SLOWER: Final = 0.9  # the leader's clock runs at least at this share of the speed of ours, as Raft's lease assumes
@@ -45,6 +47,9 @@ FASTER: Final = 1.25  # and at most at this multiple
 
 NEVER_FORMED: Final = "a new cluster waits for three replicas; on one host, set COTERIE_HOSTS=localhost or bootstrap_expect=1"
 
+OLD_LEADER: Final = "the leader runs a version before 0.5.0, whose cache has no ttl, scans or raw commands; upgrade all nodes"
+
+_ASSIGNING: Final = (wire.PUT, wire.ADD, wire.EXECUTE)
 _REFUSED: Final = -1  # the link has refused the attempt, and would refuse the next one
 
 
@@ -78,7 +83,48 @@ class Caller:
             values += found
         return values
 
-    def _read(self, operation: Operation, given: float | None) -> Steps[list[bytes | None] | None]:
+    def ttl(self, cache: str, key: bytes, timeout: float | None = None) -> Steps[float | None]:
+        """Return the seconds that a key has left. Without a leader, it is absent."""
+        replies = yield from self._read(operation_of(cache, [Command("TTL", key)]), timeout)
+        return None if replies is None else msgpack.unpackb(replies)[0]
+
+    def execute(self, cache: str, commands: Sequence[Command], timeout: float) -> Steps[list[Any]]:
+        """Run commands in one step, and return their replies. Raises as `change` does."""
+        operation = operation_of(cache, commands)
+        call = self.change if operation.kind == wire.EXECUTE else self._read_or_raise
+        replies: list[Any] = msgpack.unpackb((yield from call(operation, timeout)))
+        return replies
+
+    def scan(self, cache: str, beginning: bytes, cursor: bytes, timeout: float) -> Steps[tuple[list[bytes], bytes]]:
+        """Return some keys with a beginning, and the next cursor.
+
+        The first and the last cursor are empty. A scan finds each key that exists throughout, and repeats keys after a change of leader.
+        """
+        keys, cursor = msgpack.unpackb((yield from self._read_or_raise(Operation(wire.SCAN, cache, [beginning], [cursor]), timeout)))
+        return keys, cursor
+
+    def _read_or_raise(self, operation: Operation, timeout: float) -> Steps[Any]:
+        """Read for a caller to whom a miss would be a wrong answer."""
+        data = pack((operation,))
+        pause = FIRST_PAUSE
+        began = now = self._clock()
+        end = began + timeout
+        while True:
+            outcome, value = _for_kind(operation, *self._outcome((yield CacheRead(data, end - now))))
+            if outcome == DONE:
+                return value
+            if outcome in (INVALID, OLD_NODES, _REFUSED) or self._outage_exceeds(timeout):
+                break
+            if outcome == BUSY and operation.kind == wire.SCAN:
+                end = max(end, began + SCAN_PATIENCE)
+            yield max(0.0, min(pause, end - self._clock()))
+            pause = min(2 * pause, LONGEST_PAUSE)
+            if (now := self._clock()) >= end:
+                break
+        raise _error(NO_LEADER if outcome == UNKNOWN else outcome, value, operation)
+
+    def _read(self, operation: Operation, given: float | None) -> Steps[Any]:
+        """Return the leader's answer, or None without one."""
         data, now, pause = pack((operation,)), self._clock(), FIRST_PAUSE
         timeout = given or READ_TIMEOUT
         if self._outage[2] and now < min(self._outage[1] + OUTAGE_GAP, self._probing_until):
@@ -87,10 +133,9 @@ class Caller:
             self._probing_until = now + PROBING
         end = now + timeout
         while now < end:
-            outcome, value = self._outcome((yield CacheRead(data, end - now)))
+            outcome, value = _for_kind(operation, *self._outcome((yield CacheRead(data, end - now))))
             if outcome == DONE:
-                values: list[bytes | None] = value
-                return values
+                return value
             if outcome in (INVALID, OLD_NODES, _REFUSED):
                 raise _error(outcome, value, operation)
             if not given and self._clock() < (back := self._restarts_until()):  # the entries return, and a miss would end a session
@@ -118,10 +163,10 @@ class Caller:
         try:
             while True:
                 under_way, fence = True, self._fence(number, now, end)
-                if doubted and (doubted ^ fence.epoch) >> wire.HANDOVER_BITS and operation.kind in (wire.PUT, wire.ADD):
+                if doubted and (doubted ^ fence.epoch) >> wire.HANDOVER_BITS and operation.kind in _ASSIGNING:
                     # Others may have read this value and replaced it, which this leader can't know. So let it expire at once.
                     operation = operation._replace(ttl=0.0)
-                outcome, value = self._outcome((yield CacheChange(pack((operation, fence)), end - now)))
+                outcome, value = _for_kind(operation, *self._outcome((yield CacheChange(pack((operation, fence)), end - now))))
                 if outcome == DONE:
                     under_way = False
                     return value
@@ -189,6 +234,13 @@ class Caller:
         return latest - began >= seconds
 
 
+def _for_kind(operation: Operation, outcome: int, value: Any) -> tuple[int, Any]:
+    """Recognize the answer of a leader that doesn't know this kind of operation."""
+    if outcome == INVALID and operation.kind >= wire.QUERY and value.startswith(wire.UNKNOWN_KIND):
+        return OLD_NODES, OLD_LEADER
+    return outcome, value
+
+
 def _error(outcome: int, value: object, operation: Operation) -> Exception:
     if isinstance(value, Exception):
         return value
@@ -198,7 +250,8 @@ def _error(outcome: int, value: object, operation: Operation) -> Exception:
         key = f", key {operation.keys[0].decode(errors='replace')!r:.80}" if len(operation.keys) == 1 else ""
         return InvalidRequest(f"cache {operation.cache!r}{key}: {value}")
     kind: type[CoterieError] = NoQuorum if outcome == NO_LEADER else Overloaded
-    return kind(f"cache {operation.cache!r}: nothing was changed, because {value}; see `coterie status`")
+    effect = "a read has failed" if operation.kind in wire.READS else "nothing was changed"
+    return kind(f"cache {operation.cache!r}: {effect}, because {value}; see `coterie status`")
 
 
 def batches(keys: Sequence[bytes], values: Sequence[bytes] = ()) -> Iterator[tuple[list[bytes], list[bytes]]]:

@@ -27,6 +27,8 @@ HANDOVER_BITS: Final = 20  # the low bits of an epoch count handovers. Epochs th
 COUNTS: Final = range(-(1 << 63), 1 << 63)
 
 GET, PUT, ADD, TOUCH, DELETE, CLEAR, INCR, INCR_EXISTING = range(8)
+QUERY, EXECUTE, SCAN = range(8, 11)  # since 0.5.0. The first two carry a pipeline (`cache_commands`)
+READS: Final = (GET, QUERY, SCAN)
 
 # The outcome of one attempt. Only after DONE and UNKNOWN may it have had an effect.
 DONE: Final = 0
@@ -38,6 +40,7 @@ UNKNOWN: Final = 5
 OLD_NODES: Final = 6
 
 NO_ROOM: Final = "the leader's cache_size is only"  # begins the text of INVALID for a value that doesn't fit
+UNKNOWN_KIND: Final = "request for the cache: a field is not valid"  # begins that of 0.3.0 and 0.4.0 for a later kind
 
 
 @attrs.define
@@ -62,7 +65,7 @@ class Operation(NamedTuple):
     """What a call does.
 
     Attributes:
-        values: One for each key, with PUT and ADD.
+        values: One for each key, with PUT and ADD. The only one is the pipeline of QUERY and EXECUTE, or the cursor of SCAN.
         ttl: Seconds, or None for no expiry.
         by: What INCR and INCR_EXISTING add.
     """
@@ -112,23 +115,29 @@ def decode_request(data: bytes, changes: bool) -> tuple[Operation, Fence | None]
         operation, fence = Operation(*parts[0]), Fence(*parts[1]) if changes else None
     except (TypeError, LookupError):
         raise WireError("request for the cache: must be a list of an operation and, for a change, its fence") from None
-    if not _is_operation(operation) or (operation.kind != GET) != changes or (fence is not None and not _is_fence(fence)):
-        raise WireError("request for the cache: a field is not valid; see the protocol in docs/formats.md")
+    if not _is_operation(operation) or (operation.kind in READS) == changes or (fence is not None and not _is_fence(fence)):
+        raise WireError("request for the cache: has an invalid field; see the protocol in docs/formats.md")
     return operation, fence
 
 
 def _is_operation(operation: Operation) -> bool:
     kind, cache, keys, values, ttl, by = operation
-    if not (type(kind) is int and GET <= kind <= INCR_EXISTING and type(cache) is str and 0 < len(cache) <= MAX_NAME):
+    if not (type(kind) is int and GET <= kind <= SCAN and type(cache) is str and 0 < len(cache) <= MAX_NAME):
         return False
-    if not (type(by) is int and (ttl is None or (type(ttl) is float and 0 <= ttl < math.inf)) and _are_bytes(keys, MAX_KEY)):
+    if not (type(by) is int and is_ttl(ttl) and are_bytes(keys, MAX_KEY)):
         return False
-    if kind in (PUT, ADD) and not (values is not None and _are_bytes(values, MAX_VALUE) and len(values) == len(keys)):
+    if kind in (PUT, ADD) and not (values is not None and are_bytes(values, MAX_VALUE) and len(values) == len(keys)):
         return False
-    return len(keys) == 1 or kind in (GET, PUT, DELETE, CLEAR)
+    if kind >= QUERY and not (values is not None and are_bytes(values, MAX_VALUE) and len(values) == 1):
+        return False
+    return len(keys) == 1 or kind in (GET, PUT, DELETE, CLEAR, QUERY, EXECUTE)
 
 
-def _are_bytes(items: object, most: int) -> bool:
+def is_ttl(ttl: object) -> bool:
+    return ttl is None or (type(ttl) is float and 0 <= ttl < math.inf)
+
+
+def are_bytes(items: object, most: int) -> bool:
     if type(items) is not list:
         return False
     for item in items:  # noqa: SIM110 - `all` takes three times as long for one item

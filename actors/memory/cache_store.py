@@ -7,15 +7,19 @@ from __future__ import annotations
 
 import heapq
 import math
-from collections import OrderedDict
+from collections import OrderedDict, defaultdict
 from typing import Final
+
+from coterie.actors.memory.cache_hashes import Value
 
 ENTRY_BYTES: Final = 384  # memory that an entry takes besides its key and value
 SPACE_BYTES: Final = 1024  # the same for a cache that has entries
 MOST_ENTRIES: Final = 1 << 20  # a dict that grows blocks all threads, for about 0.1 s at this size
 PREFIX: Final = 6  # bytes
+BUCKETS: Final = 4096
+SCAN_STEP: Final = 1000  # keys after which a step of a scan begins no further bucket
 
-Entry = tuple[bytes, float, int, int]  # value, expiry, its slot in `Store._expiring` or 0, time of use. The collector ignores such tuples
+Entry = tuple[Value, float, int, int]  # value, expiry, its slot in `Store._expiring` or 0, time of use. The collector ignores such tuples
 
 
 class Space:
@@ -49,6 +53,8 @@ class Store:
         self._oldest: list[tuple[int, bytes]] = []  # a heap with each space's prefix, under a time of use that none of its entries precedes
         self._expiring: dict[int, set[bytes]] = {}  # {time: keys that have expired by then}
         self._due: list[int] = []  # those times that have passed
+        # Each use reorders the entries, but a key never changes its bucket. So a scan can continue from the number of a bucket.
+        self._buckets: defaultdict[int, dict[bytes, None]] = defaultdict(dict)  # smaller than sets
         self._entries = self._uses = self._prefixes = 0
 
     def get(self, cache: str, key: bytes, now: float) -> Entry | None:
@@ -65,7 +71,7 @@ class Store:
         space.entries.move_to_end(key)
         return entry
 
-    def put(self, cache: str, key: bytes, value: bytes, expiry: float, now: float, used: int = 0) -> None:
+    def put(self, cache: str, key: bytes, value: Value, expiry: float, now: float, used: int = 0) -> None:
         """Store an entry, and evict others if necessary.
 
         Args:
@@ -78,6 +84,7 @@ class Store:
         space = self.spaces.get(cache) or self._new_space(cache)
         key, slot = space.prefix + key, _slot(expiry, now)
         space.entries[key] = value, expiry, slot, used or self._uses
+        self._buckets[_bucket(key)][key] = None
         if used:
             space.entries.move_to_end(key, last=False)
         if slot:
@@ -90,9 +97,28 @@ class Store:
             if not self._reclaim_one():
                 self._evict(now)
 
-    def fits(self, key: bytes, value: bytes) -> bool:
+    def fits(self, key: bytes, value: Value) -> bool:
         """Return whether the empty store has room for an entry."""
-        return PREFIX + len(key) + len(value) + ENTRY_BYTES + SPACE_BYTES <= self.size
+        return len(value) <= self.room_for(key)
+
+    def room_for(self, key: bytes) -> int:
+        """Return the size of the largest value that fits."""
+        return self.size - PREFIX - len(key) - ENTRY_BYTES - SPACE_BYTES
+
+    def scan(self, cache: str, beginning: bytes, bucket: int, now: float) -> tuple[list[bytes], int]:
+        """Return some keys with a beginning, and the next bucket, or 0 at the end."""
+        if (space := self.spaces.get(cache)) is None:
+            return [], 0
+        keys: list[bytes] = []
+        if len(space.entries) <= SCAN_STEP:  # other caches may fill the buckets
+            keys += (key for key in space.entries if _bucket(key) >= bucket)
+            bucket = BUCKETS
+        while bucket < BUCKETS and len(keys) < SCAN_STEP:
+            keys += self._buckets.get(bucket, ())
+            bucket += 1
+        beginning = space.prefix + beginning
+        found = [key[PREFIX:] for key in keys if key.startswith(beginning) and space.entries[key][1] > now]
+        return found, bucket if bucket < BUCKETS else 0
 
     def delete(self, cache: str, key: bytes, now: float) -> bool:
         """Remove an entry. Returns whether there was one that had not expired."""
@@ -164,6 +190,7 @@ class Store:
 
     def _remove(self, space: Space, key: bytes) -> Entry:
         entry = space.entries.pop(key)
+        del self._buckets[_bucket(key)][key]
         size = len(key) + len(entry[0]) + ENTRY_BYTES
         space.bytes -= size
         self.bytes -= size
@@ -179,6 +206,10 @@ class Store:
             if self._cleared.pop(space.prefix, None) is None:
                 del self.spaces[space.name]
         return entry
+
+
+def _bucket(key: bytes) -> int:
+    return hash(key[PREFIX:]) % BUCKETS  # a cache gets a new prefix when its only entry is replaced
 
 
 def _slot(expiry: float, now: float) -> int:

@@ -8,8 +8,8 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections.abc import Callable, Mapping
-from typing import Final, TypeVar
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, TypeVar
 
 import pykka
 
@@ -17,6 +17,7 @@ from coterie.actors.errors import CoterieError, DeadlineExceeded, InvalidRequest
 from coterie.actors.memory import cache_calls
 from coterie.actors.memory import cache_messages as wire
 from coterie.actors.memory.cache_calls import Caller, Steps, batches
+from coterie.actors.memory.cache_commands import Command
 from coterie.actors.memory.cache_messages import Operation, too_old
 from coterie.actors.runtime import clock, forks
 from coterie.actors.service.futures import resolved
@@ -63,6 +64,17 @@ class CacheClient:
         if not self._started(timeout or cache_calls.READ_TIMEOUT):
             return _misses(len(keys))
         return self._caller().get(cache, keys, timeout)
+
+    def ttl(self, cache: str, key: bytes, timeout: float | None = None) -> Steps[float | None]:
+        if not self._started(timeout or cache_calls.READ_TIMEOUT):
+            return None
+        return (yield from self._caller().ttl(cache, key, timeout))
+
+    def scan(self, cache: str, beginning: bytes, cursor: bytes) -> Steps[tuple[list[bytes], bytes]]:
+        return self._caller().scan(cache, beginning, cursor, self._timeout())
+
+    def execute(self, cache: str, commands: Sequence[Command]) -> Steps[list[Any]]:
+        return self._caller().execute(cache, commands, self._timeout())
 
     def put(self, cache: str, items: Mapping[bytes, bytes], ttl: float | None, timeout: float | None = None) -> Steps[None]:
         """Like `put_fitting`, but then raises PayloadTooLarge for a deleted key."""

@@ -1,0 +1,261 @@
+"""Commands on strings and hashes, of which the leader runs a list in one step.
+
+They mean what Redis's commands of the same names mean. One that fails changes nothing, and the others still run.
+"""
+
+from __future__ import annotations
+
+import decimal
+import math
+import re
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
+
+from coterie.actors.errors import PayloadTooLarge
+from coterie.actors.memory import cache_messages as wire
+from coterie.actors.memory.cache_hashes import MARK, RESERVED, Hash
+from coterie.actors.memory.cache_store import Store
+from coterie.proto.errors import WireError
+from coterie.proto.packing import pack, unpack
+
+# All other calls wait while a pipeline runs.
+MAX_COMMANDS: Final = 10_000
+MAX_ARGUMENTS: Final = 100_000
+
+_INTEGER: Final = re.compile(rb"0|-?[1-9]\d{0,18}")
+_FLOAT: Final = re.compile(rb"[-+]?(\d{1,400}(\.\d{0,400})?|\.\d{1,400})([eE][-+]?\d{1,3})?")
+_DECIMALS: Final = decimal.Context(prec=40)  # with floats, 0.1 + 0.2 would differ from Redis's sum
+
+
+class Command(NamedTuple):
+    """One step of a pipeline. docs/formats.md lists the arguments and replies."""
+
+    name: str
+    key: bytes
+    arguments: Sequence[bytes] = ()
+    ttl: float | None = None
+
+    @property
+    def changes(self) -> bool:
+        return _RULES[self.name].changes
+
+    @property
+    def has_its_arguments(self) -> bool:
+        return len(self.arguments) in _RULES[self.name].arguments
+
+
+def operation_of(cache: str, commands: Sequence[Command]) -> wire.Operation:
+    """Encode a pipeline. Raises PayloadTooLarge."""
+    data = pack(commands)
+    for count, most, what in (
+        (len(commands), MAX_COMMANDS, "commands"),
+        (sum(len(command.arguments) for command in commands), MAX_ARGUMENTS, "arguments"),
+        (len(data), wire.MAX_VALUE, "bytes"),
+    ):
+        if count > most:
+            raise PayloadTooLarge(f"cache {cache!r}: nothing was done, because a call has {count:,} {what}; send at most {most:,} at once")
+    return wire.Operation(wire.EXECUTE if any(command.changes for command in commands) else wire.QUERY, cache, [], [data])
+
+
+def commands_of(operation: wire.Operation) -> list[Command]:
+    """Decode and check a pipeline. Raises WireError."""
+    try:
+        (data,) = operation.values or ()
+        commands = [Command(*each) for each in unpack(data, "pipeline", MAX_ARGUMENTS)]
+    except (TypeError, ValueError):
+        raise WireError("pipeline: must be one list of commands; see docs/formats.md") from None
+    if len(commands) > MAX_COMMANDS or not all(map(_is_command, commands)):
+        raise WireError("pipeline: has an invalid command, or too many; see docs/formats.md")
+    if operation.kind == wire.QUERY and any(command.changes for command in commands):  # the role `read` may send a QUERY
+        raise WireError("pipeline: a read must not change the cache; send it as a change")
+    return commands
+
+
+def _is_command(command: Command) -> bool:
+    name, key, arguments, ttl = command
+    if not (type(name) is str and name in _RULES and wire.is_ttl(ttl)):
+        return False
+    return wire.are_bytes([key], wire.MAX_KEY) and wire.are_bytes(arguments, wire.MAX_VALUE) and command.has_its_arguments
+
+
+class _Failed(Exception):
+    """A command has failed before it changed anything. The text is its reply."""
+
+
+class Execution:
+    """One run of a pipeline."""
+
+    def __init__(self, store: Store, operation: wire.Operation, now: float) -> None:
+        self._store = store
+        self._cache = operation.cache
+        self._now = now
+        self._discards = operation.ttl == 0  # see `Caller.change`
+        self._assigned: set[bytes] = set()  # the keys that have got a value from the caller
+        # The leader remembers the answer to a change, and only reads may have large answers on a stream.
+        self._most_read = wire.MAX_VALUE if operation.kind == wire.QUERY else wire.BATCH_BYTES
+        self._read = 0
+
+    def run(self, commands: list[Command]) -> bytes:
+        """Return the encoded replies. Only that of a failed command is text."""
+        replies: list[object] = []
+        for command in commands:
+            try:
+                replies.append(_RULES[command.name].run(self, command))
+            except _Failed as error:
+                replies.append(str(error))
+        if self._discards:
+            for key in self._assigned:
+                self._store.delete(self._cache, key, self._now)
+        return pack(replies)
+
+    def _expiry(self, command: Command) -> float:
+        return math.inf if command.ttl is None else self._now + command.ttl
+
+    def _count_read(self, size: int) -> None:
+        if self._read + size > self._most_read:
+            raise _Failed(f"the replies exceed {self._most_read:,} bytes; read this key outside the pipeline")
+        self._read += size
+
+    def _check_room(self, key: bytes, size: int) -> None:
+        if size > (most := min(wire.MAX_VALUE, self._store.room_for(key))):
+            raise _Failed(f"the value would take {size:,} bytes, and the limit is {most:,}; split it")
+
+    # -- any key --------------------------------------------------------------------------------------------------------------
+
+    def delete(self, command: Command) -> bool:
+        return self._store.delete(self._cache, command.key, self._now)
+
+    def ttl(self, command: Command) -> float | None:
+        entry = self._store.get(self._cache, command.key, self._now)
+        return None if entry is None else entry[1] - self._now
+
+    def expire(self, command: Command) -> bool:
+        if (entry := self._store.get(self._cache, command.key, self._now)) is None:
+            return False
+        old = entry[1]
+        new = self._expiry(command)
+        conditions = {b"NX": old == math.inf, b"XX": old != math.inf, b"GT": new > old, b"LT": new < old}
+        if not all(map(conditions.get, command.arguments)):
+            return False
+        self._store.put(self._cache, command.key, entry[0], new, self._now)
+        return True
+
+    # -- strings --------------------------------------------------------------------------------------------------------------
+
+    def _string(self, key: bytes) -> tuple[bytes | None, float]:
+        if (entry := self._store.get(self._cache, key, self._now)) is None:
+            return None, math.inf
+        if isinstance(entry[0], Hash):
+            raise _Failed("WRONGTYPE the key holds a hash; delete it, or use another key")
+        return entry[0], entry[1]
+
+    def get(self, command: Command) -> bytes | None:
+        value, _ = self._string(command.key)
+        self._count_read(len(value or b""))
+        return value
+
+    def assign(self, command: Command) -> bool:
+        value, *conditions = command.arguments
+        if value.startswith(MARK):
+            raise _Failed(RESERVED)
+        self._check_room(command.key, len(value))
+        if conditions and conditions != [b"NX" if self.ttl(command) is None else b"XX"]:
+            return False
+        self._store.put(self._cache, command.key, value, self._expiry(command), self._now)
+        self._assigned.add(command.key)
+        return True
+
+    def increment(self, command: Command) -> int:
+        by = _integer(command.arguments[0])
+        value, expiry = self._string(command.key)
+        count = by if value is None else by + _integer(value)
+        if count not in wire.COUNTS:
+            raise _Failed("the count would overflow 64 bits; count in larger units")
+        self._store.put(self._cache, command.key, b"%d" % count, expiry, self._now)
+        return count
+
+    # -- hashes ---------------------------------------------------------------------------------------------------------------
+
+    def _hash(self, key: bytes) -> tuple[Hash, float]:
+        if (entry := self._store.get(self._cache, key, self._now)) is None:
+            return Hash(), math.inf
+        if not isinstance(entry[0], Hash):
+            raise _Failed("WRONGTYPE the key holds no hash; delete it, or use another key")
+        return entry[0], entry[1]
+
+    def _update(self, key: bytes, fields: dict[bytes, bytes]) -> int:
+        """Set fields, and return how many are new."""
+        value, expiry = self._hash(key)
+        self._check_room(key, value.size_with(fields))
+        before = len(value.fields)
+        self._store.delete(self._cache, key, self._now)  # the size of a stored value must not change
+        value.update(fields)
+        self._store.put(self._cache, key, value, expiry, self._now)
+        return len(value.fields) - before
+
+    def get_fields(self, command: Command) -> list[bytes | None]:
+        value, _ = self._hash(command.key)
+        found = [value.fields.get(name) for name in command.arguments]
+        self._count_read(sum(len(each) for each in found if each))
+        return found
+
+    def get_all_fields(self, command: Command) -> dict[bytes, bytes]:
+        value, _ = self._hash(command.key)
+        self._count_read(len(value))
+        return value.fields.copy()  # later commands may change them
+
+    def assign_fields(self, command: Command) -> int:
+        added = self._update(command.key, dict(zip(command.arguments[::2], command.arguments[1::2], strict=True)))
+        self._assigned.add(command.key)
+        return added
+
+    def delete_fields(self, command: Command) -> int:
+        value, expiry = self._hash(command.key)
+        self.delete(command)
+        removed = sum(map(value.remove, command.arguments))
+        if value.fields:
+            self._store.put(self._cache, command.key, value, expiry, self._now)
+        return removed
+
+    def increment_field(self, command: Command) -> float:
+        name, by = command.arguments
+        value, _ = self._hash(command.key)
+        total = _DECIMALS.add(_decimal(by), _decimal(value.fields.get(name, b"0")))
+        if not math.isfinite(total):
+            raise _Failed("the sum would overflow a float; count in larger units")
+        text = f"{total:z.17f}".rstrip("0").removesuffix(".")
+        self._update(command.key, {name: text.encode()})
+        return float(text)
+
+
+def _integer(text: bytes) -> int:
+    if not _INTEGER.fullmatch(text) or int(text) not in wire.COUNTS:
+        raise _Failed("the value or the increment is not an integer of 64 bits; count with whole numbers")
+    return int(text)
+
+
+def _decimal(text: bytes) -> decimal.Decimal:
+    if not _FLOAT.fullmatch(text):
+        raise _Failed("the value or the increment is not a float; count with finite numbers")
+    return decimal.Decimal(text.decode())
+
+
+class _Rule(NamedTuple):
+    run: Callable[[Execution, Command], object]
+    arguments: Sequence[int]  # the valid counts
+    changes: bool
+
+
+_RULES: Final = {
+    "DEL": _Rule(Execution.delete, [0], changes=True),
+    "TTL": _Rule(Execution.ttl, [0], changes=False),
+    "EXPIRE": _Rule(Execution.expire, [0, 1], changes=True),
+    "GET": _Rule(Execution.get, [0], changes=False),
+    "SET": _Rule(Execution.assign, [1, 2], changes=True),
+    "INCRBY": _Rule(Execution.increment, [1], changes=True),
+    "HMGET": _Rule(Execution.get_fields, range(1, wire.MAX_VALUE), changes=False),
+    "HGETALL": _Rule(Execution.get_all_fields, [0], changes=False),
+    "HSET": _Rule(Execution.assign_fields, range(2, wire.MAX_VALUE, 2), changes=True),
+    "HDEL": _Rule(Execution.delete_fields, range(1, wire.MAX_VALUE), changes=True),
+    "HINCRBYFLOAT": _Rule(Execution.increment_field, [2], changes=True),
+}
