@@ -91,6 +91,7 @@ from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref, presen
 from coterie.actors.runtime.futures import then
 from coterie.actors.state.messages import (
     BatchOfFormat7,
+    BatchOfFormat8,
     NewTaskBatch,
     ProcessEnded,
     ProcessStarted,
@@ -696,7 +697,7 @@ _INTERNAL: Final[dict[type, Callable[[Supervisor, Any], Any]]] = {
 _REQUESTS: Final[dict[type, Callable[[Supervisor, Any, LightFuture], object]]] = {
     Apply: _ask(lambda components: components.commands),
     **dict.fromkeys(
-        (StateCommand, StateBatch, TaskBatch, NewTaskBatch, BatchOfFormat7, StateRead),
+        (StateCommand, StateBatch, TaskBatch, NewTaskBatch, BatchOfFormat7, BatchOfFormat8, StateRead),
         _ask(lambda components: components.replication.state),
     ),
     **dict.fromkeys((WatchMap, WatchOwned, StopWatch, ProcessStarted, ProcessEnded), _ask(lambda components: components.replication.state)),

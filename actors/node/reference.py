@@ -24,7 +24,7 @@ from coterie.actors.replication.publisher import PublisherMessage
 from coterie.actors.runtime import LightFuture, Ref, forks
 from coterie.actors.runtime.durations import LONGEST
 from coterie.actors.state.actor import StateMessage
-from coterie.actors.state.messages import BatchOfFormat7, NewTaskBatch, StateBatch, StateCommand, StateRead, TaskBatch
+from coterie.actors.state.messages import BatchOfFormat7, BatchOfFormat8, NewTaskBatch, StateBatch, StateCommand, StateRead, TaskBatch
 from coterie.actors.tracing import TRACING, Traced, TracedPublisher, ask_traced, tell_traced
 
 if TYPE_CHECKING:
@@ -119,7 +119,7 @@ class ClusterRef(Ref[SupervisorMessage]):
             actor = self.commands
         elif kind is Read and message.consistency is not None:
             actor = self.reads
-        elif kind in (StateCommand, StateBatch, TaskBatch, StateRead, NewTaskBatch, BatchOfFormat7):
+        elif kind in (StateCommand, StateBatch, TaskBatch, StateRead, NewTaskBatch, BatchOfFormat7, BatchOfFormat8):
             actor = self.state
         elif kind in LIVE_REQUESTS:
             actor = self.live

@@ -31,6 +31,7 @@ from coterie.actors.state import commands
 from coterie.actors.state.messages import (
     MAX_BATCH,
     BatchOfFormat7,
+    BatchOfFormat8,
     NewTaskBatch,
     StateBatch,
     StateCommand,
@@ -58,7 +59,7 @@ MAX_REASONS: Final = 64  # of lost publishes, from all clients; each is a label 
 MAX_QUERY: Final = 1 << 18  # bytes
 MAX_TEXT: Final = 1 << 16  # characters of a name or a pattern in an internal message
 
-_COMMANDS: Final = (StateCommand, StateBatch, TaskBatch, NewTaskBatch, BatchOfFormat7)
+_COMMANDS: Final = (StateCommand, StateBatch, TaskBatch, NewTaskBatch, BatchOfFormat7, BatchOfFormat8)
 _FOR_PORT: Final = frozenset(
     {ClientHello, Attach, OfferHandler, OpenWatch, CloseWatch, Losses, StartTracing, live.Listen, live.StopListening}
 )
@@ -81,13 +82,13 @@ ROLES: Final[dict[type, Role]] = {
 }
 CLASSES: Final = frozenset({*ROLES, Traced, WatchMap, WatchOwned, messages.RegisterHandler, messages.Retention, CommandSupport, Delivered})
 # The other queries renew leases, or return the error texts of jobs and tasks, or their results in stores.
-_QUERIES_OF_READERS: Final = frozenset({"get", "items", "keys", "maps", "locks", "task_counts", "age", "progress"})
+_QUERIES_OF_READERS: Final = frozenset({"get", "items", "keys", "maps", "lock", "locks", "task_counts", "age", "progress"})
 # The other commands are those of the leader and of a restore.
 _OPS: Final = frozenset(
     {
         *("put", "delete", "acquire", "release", "break_lock", "move_positions", "end_process"),
         *("register_job", "unregister_job", "claim", "finish", "change_job", "enqueue", "work", "end_attempt", "change_tasks"),
-        *("note_attempt", "put_stored", "delete_stored", "expect_parts", "add_part"),
+        *("note_attempt", "put_stored", "delete_stored", "expect_parts", "add_part", "acquire_timed", "extend_lock"),
     }
 )
 

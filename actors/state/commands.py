@@ -1,6 +1,6 @@
 """The commands of the shared state, their results, and the encoding of both.
 
-    data   = [1, field…]      msgpack; the version is 1, or 2 and 3 if it needs format 6 and 7 of the log; `op` names it
+    data   = [1, field…]      msgpack; the version is 1, or 2 to 4 if it needs format 6 to 8 of the log; `op` names it
     result = [kind, field…]
 
 A later version may append fields that don't change what a command does. Earlier versions ignore them.
@@ -49,7 +49,7 @@ from coterie.proto.packing import pack
 from coterie.proto.record_batch import MAX_NAME
 
 FORMAT: Final = 1
-VERSIONS: Final = {5: FORMAT, 6: 2, 7: 3}  # {the format of the log that a command needs: its version}
+VERSIONS: Final = {5: FORMAT, 6: 2, 7: 3, 8: 4}  # {the format of the log that a command needs: its version}
 
 # These limits are part of the protocol, since nodes with other limits would give other results.
 MAX_KEY: Final = 1024  # bytes of a key in UTF-8
@@ -135,6 +135,46 @@ class Acquire(NamedTuple):
     number: int
     ttl: float
     wait: bool = True
+    time: int = 0
+
+
+class AcquireTimed(NamedTuple):
+    """Like `Acquire`, but the lock ends `seconds` after its grant. Needs format 8."""
+
+    lock: str
+    node: str
+    process: str
+    number: int
+    ttl: float
+    wait: bool
+    time: int
+    seconds: float
+
+
+class ExtendLock(NamedTuple):
+    """Add to the timeout of a lock. Needs format 8.
+
+    Returns Done, with revision 0 unless the holder has this token and a timeout.
+
+    Attributes:
+        replace: The lock ends `seconds` after this command instead.
+    """
+
+    lock: str
+    token: int
+    seconds: float
+    replace: bool
+
+
+class ExpireLock(NamedTuple):
+    """End a lock if its timeout is still `seconds` after `revision`.
+
+    The leader proposes this. Needs format 8.
+    """
+
+    lock: str
+    revision: int
+    seconds: float
     time: int = 0
 
 
@@ -321,6 +361,9 @@ Command = (
     | Expire
     | ExpireMany
     | Acquire
+    | AcquireTimed
+    | ExtendLock
+    | ExpireLock
     | Release
     | BreakLock
     | MovePositions
@@ -344,6 +387,9 @@ OPS: Final[dict[str, type[Any]]] = {
     "expire": Expire,
     "expire_many": ExpireMany,
     "acquire": Acquire,
+    "acquire_timed": AcquireTimed,
+    "extend_lock": ExtendLock,
+    "expire_lock": ExpireLock,
     "release": Release,
     "break_lock": BreakLock,
     "move_positions": MovePositions,
@@ -362,11 +408,14 @@ OPS: Final[dict[str, type[Any]]] = {
     **STORE_OPS,
 }
 OF_FORMAT_7: Final[frozenset[type[Any]]] = frozenset(STORE_OPS.values())  # the commands that no earlier format has
-GATED: Final = frozenset({*TASK_OPS, *(op for op, kind in OPS.items() if kind in OF_FORMAT_7)})  # their version may be above 1
+OF_FORMAT_8: Final[frozenset[type[Any]]] = frozenset({AcquireTimed, ExtendLock, ExpireLock})
+# Their version may be above 1.
+GATED: Final = frozenset({*TASK_OPS, *(op for op, kind in OPS.items() if kind in OF_FORMAT_7 | OF_FORMAT_8)})
 _NAMES: Final = {kind: op for op, kind in OPS.items()}
 _FIELDS_IN_7: Final[dict[type[Any], int]] = {Enqueue: 13}
 _APPENDED: Final = {kind: tuple(kind._field_defaults[name] for name in kind._fields[first:]) for kind, first in FIELDS_IN_5.items()}
-ACQUIRING: Final = frozenset({"acquire", "register_job", "claim", "work"})  # a node that can't apply the log refuses these
+LOCKING: Final = frozenset({"acquire", "acquire_timed"})
+ACQUIRING: Final = LOCKING | {"register_job", "claim", "work"}  # a node that can't apply the log refuses these
 ADDING: Final = frozenset({"put", "enqueue", "put_stored", "expect_parts", "add_part"})
 # All other commands free or maintain, and get into the log despite full queues and disks. A worker frees the backlog.
 GROWING: Final = (ACQUIRING - {"work"}) | ADDING
@@ -477,6 +526,8 @@ def encode(command: Command) -> tuple[str, bytes]:
 
 def format_needed(command: Command) -> int:
     """Return the first format of the log in which a command has the right effect."""
+    if type(command) in OF_FORMAT_8:
+        return 8
     if type(command) in OF_FORMAT_7 or (isinstance(command, Enqueue) and len(command.arguments) > MAX_ARGUMENTS):
         return 7
     return 6 if needs_upgrade(command) else 5
@@ -503,7 +554,7 @@ def decode(op: str, data: bytes, form: int = 8) -> Command:
         raise UnknownCommand(f"shared state: command {op!r}; this version does not know it")
     try:
         version, *values = msgpack.unpackb(data)
-        newest = VERSIONS[7] if op in GATED else FORMAT
+        newest = VERSIONS[8 if kind in OF_FORMAT_8 else 7] if op in GATED else FORMAT
         if version not in range(FORMAT, newest + 1):
             if isinstance(version, int) and version > newest:
                 raise UnknownCommand(f"shared state: format {version} of {op!r}; this version knows {newest}")
@@ -516,7 +567,7 @@ def decode(op: str, data: bytes, form: int = 8) -> Command:
         raise InvalidRequest(f"{op}: the data is not a command: {error}") from None
     check(command)
     # Its version may claim less. Format 5 has always accepted the `Work` of a hook then.
-    if form < 7 and kind is not Work and form < (needed := format_needed(command)):
+    if form < 8 and kind is not Work and form < (needed := format_needed(command)):
         raise InvalidRequest(f"{op}: the data is not a command: it needs format {needed} of the log, which has not begun")
     return command
 
@@ -588,10 +639,10 @@ def check(command: Command) -> None:
             assert isinstance(value, bytes)
             if len(value) > MAX_VALUE:
                 raise InvalidRequest(f"the value has {len(value)} bytes; a map takes up to {MAX_VALUE} bytes per key")
-        elif name == "ttl" and value is not None:
+        elif name in ("ttl", "seconds") and value is not None:
             assert isinstance(value, (int, float))
             if not 0 < value <= LONGEST or math.isnan(value):
-                raise InvalidRequest(f"ttl must be more than 0 seconds and at most 30 years, got {value}")
+                raise InvalidRequest(f"{name} must be more than 0 seconds and at most 30 years, got {value}")
         elif name in _CONTENT:
             _check_content(name, value)
         elif name in _OF_STORES:

@@ -39,7 +39,7 @@ from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.futures import succeeded
 from coterie.actors.state import queries
 from coterie.actors.state.clients import Clients
-from coterie.actors.state.commands import ACQUIRING, ADDING, GATED, GROWING, WINDOWED, Command, decode, encode, format_needed
+from coterie.actors.state.commands import ACQUIRING, ADDING, GATED, GROWING, LOCKING, WINDOWED, Command, decode, encode, format_needed
 from coterie.actors.state.formats import TaskFormat
 from coterie.actors.state.jobs import reports as job_reports
 from coterie.actors.state.jobs.commands import JOB_OPS
@@ -78,7 +78,7 @@ from coterie.actors.state.tasks.node import TaskNode
 from coterie.actors.state.watches import StateWatches
 from coterie.proto.command import STATE_TOPIC, UnknownCommand, decode_command
 from coterie.proto.errors import WireError
-from coterie.proto.record_batch import RULES, Record
+from coterie.proto.record_batch import RULES, TABLES, Record
 
 PROPOSAL_TIMEOUT: Final = 5.0  # seconds for the node's own commands; it proposes them again if they have had no effect
 MAX_BULK_READS: Final = 1024  # reads of whole maps that may wait for the thread that answers them
@@ -231,9 +231,10 @@ class StateCore:
 
     def _command(self, message: StateCommand, reply: LightFuture) -> None:
         request = _request(message, reply)
-        if self.state.format < RULES and self.progress.error is None and not request.ops.isdisjoint(GATED):
+        if self.state.format < TABLES and self.progress.error is None and not request.ops.isdisjoint(GATED):
             needs = max(format_of(data) for op, data in request.commands if op in GATED)
-            if self._format.hold(message, reply, needs, check_timeout(message.timeout, self._timeout)):
+            may_wait = self.state.format < max(RULES, needs)
+            if may_wait and self._format.hold(message, reply, needs, check_timeout(message.timeout, self._timeout)):
                 return
         self._tasks.passing(request.commands)
         self._admit(message, reply, request)
@@ -342,7 +343,7 @@ class StateCore:
             self._processes.settle()
             self._tasks.knows_from = min(self._tasks.knows_from, self.state.revision)
             waits = self._proposals.applied(command.ticket, outcome_of(index, result))
-            if waits and command.op == "acquire" and len(changes) > before and isinstance(changes[-1], LockGranted):
+            if waits and command.op in LOCKING and len(changes) > before and isinstance(changes[-1], LockGranted):
                 changes.pop()  # the answer has the grant
         return True
 

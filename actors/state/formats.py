@@ -30,6 +30,7 @@ POLICY: Final = SetTaskPolicy()  # of this version
 FEATURES: Final = {
     6: "queues, priorities, expiry, headers, progress, hooks, forced cancels and timeouts for one call",
     7: "stores and messages of more than 1 MiB",
+    8: "locks with a timeout",
 }
 
 
@@ -141,7 +142,8 @@ class TaskFormat:
             self.wake_at = min(self.wake_at, self._upgrade_at)
 
     def _decide(self, held: _Held, now: float) -> None:
-        behind = self._topology.outdated if held.needs == 7 else self._topology.behind
+        topology = self._topology
+        behind = {RULES: topology.outdated, TABLES: topology.without_tables}.get(held.needs, topology.behind)
         begun = self.state.format >= max(6, held.needs)
         if now >= held.deadline:
             names = ", ".join(sorted(self._unknown))

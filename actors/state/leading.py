@@ -1,4 +1,4 @@
-"""The leader's part: it times leases and keys, and proposes their ends."""
+"""The leader's part: it times leases, locks and keys, and proposes their ends."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from coterie.actors.runtime import LightFuture
 from coterie.actors.state.commands import RETRY, BeginTerm, Expire, ExpireLeases, ExpireMany
 from coterie.actors.state.expiry import KeyTimers
 from coterie.actors.state.leases import LeaderLeases
+from coterie.actors.state.lock_timers import LockTimers
 from coterie.actors.state.maps import KeyChanged
 from coterie.actors.state.messages import RenewLease
 from coterie.actors.state.ports import Ports
@@ -43,6 +44,7 @@ class Leading:
         self._leases: LeaderLeases | None = None  # of the last term in which this node led
         self._keys: KeyTimers | None = None
         self._stored: StoreTimers | None = None  # it counts only while `_keys` exists
+        self._locks: LockTimers | None = None  # likewise
         self._mark = 0, ports.now()  # the revision of the last recorded time, and when this node applied it
         self._expiring: LightFuture | None = None
         self._advancing: LightFuture | None = None
@@ -94,15 +96,19 @@ class Leading:
         self.wake_at = min(leases.wake_at, self._advance_tasks(now))
         if state.term != leases.term:  # this node may still be applying earlier terms, whose keys are older than they seem
             return
-        if self._keys is None or self._stored is None:
+        if self._keys is None or self._stored is None or self._locks is None:
             self._keys = KeyTimers(state.maps, state.elapsed, self._mark[1], now)
             self._stored = StoreTimers(state.stores, state.revision, state.elapsed, self._mark[1], now)
+            self._locks = LockTimers(state.locks, state.elapsed, self._mark[1], now)
         self._expire(self._keys.check(now))
+        for expiry in self._locks.check(now):
+            self._propose(expiry._replace(time=int(self._ports.wall() * 1000)), None)
         stored_at = self._expire_stored(self._stored, now)
-        if self._keys.records_time(now) | self._stored.records_time(now):  # both must be asked
+        if self._keys.records_time(now) | self._stored.records_time(now) | self._locks.records_time(now):  # all must be asked
             since, marked_at = self._mark
             self._propose(BeginTerm(leases.term, since, int((now - marked_at) * 1000)), None)
         self.wake_at = min(self.wake_at, self._keys.wake_at, self._keys.record_at, stored_at, self._stored.record_at)
+        self.wake_at = min(self.wake_at, self._locks.wake_at, self._locks.record_at)
 
     def _expire_stored(self, timers: StoreTimers, now: float) -> float:
         """Remove some expired entries and closed groups. Returns when to check again."""

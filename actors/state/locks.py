@@ -6,10 +6,14 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import NamedTuple
 
+from coterie.actors.runtime.durations import LONGEST
 from coterie.actors.state.commands import (
     NOTHING,
     Acquire,
+    AcquireTimed,
     Done,
+    ExpireLock,
+    ExtendLock,
     Granted,
     Owner,
     Queued,
@@ -29,6 +33,7 @@ class LockRequest(NamedTuple):
         revision: The revision of the `Acquire`.
         token: The fencing token, or 0 while the process waits.
         since: When the process got the lock, in milliseconds since the epoch.
+        timeout: Seconds after which the lock ends, or 0. They count from the revision `restarted`, or else from the grant.
     """
 
     node: str
@@ -38,6 +43,15 @@ class LockRequest(NamedTuple):
     revision: int
     token: int = 0
     since: int = 0
+    timeout: float = 0.0
+    restarted: int = 0
+
+    def row(self) -> tuple[object, ...]:
+        """Return the values for a snapshot. Formats before 8 have no timeout."""
+        return self if self.timeout else self.without_timeout()
+
+    def without_timeout(self) -> tuple[object, ...]:
+        return self[:-2]
 
     @property
     def owner(self) -> Owner:
@@ -66,6 +80,7 @@ class LockTable(dict[str, OrderedDict[Owner, LockRequest]]):
         self._ownership, self._changed = ownership, changed
         self.limits = BEFORE_FORMAT_8
         self._places = 0
+        self.expiries: dict[str, ExpireLock] = {}  # {lock: the command that ends it}, for each holder with a timeout
 
     def request(self, lock: str, owner: Owner) -> LockRequest | None:
         return self[lock].get(owner) if lock in self else None
@@ -73,8 +88,9 @@ class LockTable(dict[str, OrderedDict[Owner, LockRequest]]):
     def holder(self, lock: str) -> LockRequest | None:
         return next(iter(self[lock].values())) if self.get(lock) else None
 
-    def acquire(self, command: Acquire, index: int) -> Result:
-        name, node, process, number, ttl, wait, time = command
+    def acquire(self, command: Acquire | AcquireTimed, index: int) -> Result:
+        name, node, process, number, ttl, wait, time = command[:7]
+        timeout = command.seconds if isinstance(command, AcquireTimed) else 0.0
         owner = Owner(node, process, number)
         places = self.get(name) or OrderedDict()
         if owner in places:
@@ -86,7 +102,7 @@ class LockTable(dict[str, OrderedDict[Owner, LockRequest]]):
         if not places and len(self) >= self.limits.locks:
             return Refused(f"{self.limits.locks} locks have a holder; release some, or use fewer names")
         self._places += 1
-        self.setdefault(name, places)[owner] = LockRequest(node, process, number, ttl, index)
+        self.setdefault(name, places)[owner] = LockRequest(node, process, number, ttl, index, timeout=timeout)
         self._ownership.add(node, Owned("lock", name, process, number), ttl, index)
         if len(places) > 1:
             return Queued()
@@ -100,7 +116,27 @@ class LockTable(dict[str, OrderedDict[Owner, LockRequest]]):
         elif not place.token:
             self[name][place.owner] = place._replace(token=index, since=time)
             self._changed(LockGranted(name, place.owner, index))
+        self._note_expiry(name)
         return index
+
+    def _note_expiry(self, name: str) -> None:
+        place = self.holder(name)
+        if place is not None and place.timeout:
+            self.expiries[name] = ExpireLock(name, place.restarted or place.token, place.timeout)
+        else:
+            self.expiries.pop(name, None)
+
+    def extend(self, command: ExtendLock, index: int) -> Result:
+        place = self.holder(command.lock)
+        if place is None or place.token != command.token or not place.timeout:
+            return NOTHING
+        if command.replace:
+            place = place._replace(timeout=command.seconds, restarted=index)
+        else:
+            place = place._replace(timeout=min(place.timeout + command.seconds, LONGEST))
+        self[command.lock][place.owner] = place
+        self._note_expiry(command.lock)
+        return Done(index)
 
     def leave(self, name: str, place: LockRequest) -> None:
         """Remove a process from a lock or its queue. Call `grant` afterwards."""
@@ -120,5 +156,6 @@ class LockTable(dict[str, OrderedDict[Owner, LockRequest]]):
         """Add a lock of a snapshot."""
         self[name] = OrderedDict((each.owner, each) for each in requests)
         self._places += len(requests)
+        self._note_expiry(name)
         for each in requests:
             self._ownership.add(each.node, Owned("lock", name, each.process, each.number), each.ttl, each.revision)

@@ -76,6 +76,11 @@ class BatchOfFormat7(StateBatch):
     """A `StateBatch` that needs format 7. Version 0.3.0 doesn't know it."""
 
 
+@attrs.define(slots=True)
+class BatchOfFormat8(StateBatch):
+    """A `StateBatch` that needs format 8. Version 0.4.0 doesn't know it."""
+
+
 @attrs.define(eq=False)
 class AppliedBatch:
     """The outcomes of a `StateBatch`.
@@ -133,7 +138,7 @@ def check_size(message: StateCommand, size: int) -> None:
 def format_of(data: bytes) -> int:
     """Return the format of the log that an encoded command needs, at least 5."""
     version = data[3:4] if data[:1] == b"\xdc" else data[1:2]  # an array of 16 values has a longer head
-    return {b"\x02": 6, b"\x03": 7}.get(version, 5)
+    return {b"\x02": 6, b"\x03": 7, b"\x04": 8}.get(version, 5)
 
 
 def request_encoded(commands: Sequence[tuple[str, bytes]], timeout: float | None) -> StateCommand:
@@ -141,7 +146,7 @@ def request_encoded(commands: Sequence[tuple[str, bytes]], timeout: float | None
     session = random_id(8)
     form = max(format_of(data) for _, data in commands)
     if form > 5 or commands[0][0] in _TASK_OPS or commands[0][0] == "change_job":
-        kind = {5: TaskBatch, 6: NewTaskBatch, 7: BatchOfFormat7}[form]
+        kind = {5: TaskBatch, 6: NewTaskBatch, 7: BatchOfFormat7, 8: BatchOfFormat8}[form]
         return kind("batch", pack(commands), session=session, number=1, timeout=timeout)
     if len(commands) == 1:
         return StateCommand(*commands[0], session=session, number=1, timeout=timeout)

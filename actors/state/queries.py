@@ -6,6 +6,7 @@
     keys    [map, prefix]   [key, …], sorted
     maps    []              {map: number of keys}
     locks   []              {lock: [place, …]}; the first place is the holder's
+    lock    [name]          the token of its holder, or 0
     jobs    [now, names]    {job: {…}}, see `job_document`; now: milliseconds since the epoch; names: nil for all jobs
     held    [kind, name, process, number, token, ttl]
                             seconds for which a holder can rely on this item; false if it is lost; nil if the node can't say now
@@ -90,7 +91,8 @@ def _listing(state: SharedState, name: str, prefix: str, values: bool) -> Callab
 
 def _locks(state: SharedState) -> Callable[[], bytes]:
     locks = [(name, list(requests.values())) for name, requests in state.locks.items()]
-    return lambda: b"".join([msgpack.Packer().pack_map_header(len(locks)), *(pack(name) + _packed(each) for name, each in locks)])
+    rows = (pack(name) + _packed([each.without_timeout() for each in requests]) for name, requests in locks)
+    return lambda: b"".join([msgpack.Packer().pack_map_header(len(locks)), *rows])
 
 
 def _held(node: Sources, kind: str, name: str, process: str, number: int, token: int, ttl: float) -> float | bool | None:
@@ -117,6 +119,7 @@ QUERIES: Final[dict[str, Callable[..., Any]]] = {
     "keys": lambda node, name, prefix="": _listing(node.state, name, prefix, values=False),
     "maps": lambda node: {name: len(entries) for name, entries in node.state.maps.items()},
     "locks": lambda node: _locks(node.state),
+    "lock": lambda node, name: holder.token if (holder := node.state.locks.holder(name)) else 0,
     "jobs": lambda node, now, names=None: {
         name: job_document(job, now) for name, job in node.state.jobs.items() if names is None or name in names
     },

@@ -21,6 +21,7 @@ from coterie.actors.state.commands import (
     NOTHING,
     REVISION_GAP,
     Acquire,
+    AcquireTimed,
     BeginTerm,
     BreakLock,
     Claim,
@@ -30,7 +31,9 @@ from coterie.actors.state.commands import (
     EndProcess,
     Expire,
     ExpireLeases,
+    ExpireLock,
     ExpireMany,
+    ExtendLock,
     Finish,
     MovePositions,
     Owner,
@@ -120,6 +123,9 @@ class SharedState:
             ExpectParts: self.stores.expect,
             AddPart: self.stores.add_part,
             Acquire: self.locks.acquire,
+            AcquireTimed: self.locks.acquire,
+            ExtendLock: self.locks.extend,
+            ExpireLock: self._expire_lock,
             Release: self.locks.release,
             BreakLock: self._break_lock,
             MovePositions: partial(positions.move, self.maps, self.locks),
@@ -246,6 +252,11 @@ class SharedState:
         self._end([(place.node, Owned("lock", command.lock, place.process, place.number))], index, command.time)
         return Done(index)
 
+    def _expire_lock(self, command: ExpireLock, index: int) -> Result:
+        if self.locks.expiries.get(command.lock) != command._replace(time=0):  # released or extended meanwhile
+            return NOTHING
+        return self._break_lock(BreakLock(command.lock, time=command.time), index)
+
     def _end_process(self, command: EndProcess, index: int) -> Result:
         owned = [(command.node, each) for each in self.ownership.of_process(command.node, command.process)]
         self._end(owned, index, command.time, died=True)
@@ -336,7 +347,7 @@ class SharedState:
         head: list[tuple[Any, ...]] = [("state", SNAPSHOT, self.revision, self.term, self.epoch, list(self.elapsed.marks))]
         if self.skipped:
             head.append(("skipped", self.skipped))
-        locks = [("lock", name, list(requests.values())) for name, requests in self.locks.items()]
+        locks = [("lock", name, [each.row() for each in requests.values()]) for name, requests in self.locks.items()]
         # Version 0.1.0 would ignore a pause in the row of a job, and diverge. It refuses a row of another kind.
         jobs = [("controlled_job" if job.controlled else "job", *job.row()) for job in self.jobs.values()]
         limits = [("limits", *self.limits)] if self.format >= TABLES else []

@@ -25,7 +25,7 @@ from coterie.actors.errors import (
 from coterie.actors.runtime import LightFuture
 from coterie.actors.service.holder import Holder, HolderLease, HolderPorts, Item
 from coterie.actors.service.link.batching import Outbox, Outcome
-from coterie.actors.state.commands import NOTHING, Acquire, Granted, Queued, Release, Taken, decode_result
+from coterie.actors.state.commands import NOTHING, Acquire, AcquireTimed, Granted, Queued, Release, Taken, decode_result
 from coterie.actors.state.messages import OwnedChanges
 from coterie.actors.state.ownership import Owned, node_of
 
@@ -41,11 +41,15 @@ class LockItem(Item):
 
     Attributes:
         wait: Seconds that the caller waits. None: without a limit.
+        timeout: Seconds from the grant until the leader ends the lock. 0: never.
+        patience: Least seconds that the caller waits for the first answer.
     """
 
     def __init__(self, name: str, process: str, number: int, wait: float | None, ttl: float, now: Callable[[], float]) -> None:
         super().__init__(Owned("lock", name, process, number), ttl, now)
         self.name, self.number, self.wait, self.began = name, number, wait, now()
+        self.timeout = 0.0
+        self.patience = FIRST_ANSWER
         # Only for `LockRequests`:
         self.entered: LightFuture | None = None  # the caller's future, until it has the lock
         self.asking = False  # whether an `Acquire` is under way
@@ -56,7 +60,7 @@ class LockItem(Item):
 
     @property
     def gives_up_at(self) -> float:
-        return math.inf if self.wait is None else self.began + max(self.wait, 0.0 if self.answered else FIRST_ANSWER)
+        return math.inf if self.wait is None else self.began + max(self.wait, 0.0 if self.answered else self.patience)
 
     def error(self) -> LockLost:
         return LockLost(
@@ -81,6 +85,7 @@ class LockRequests:
         self._releasing: set[int] = set()
         self._retries: list[tuple[int, str]] = []  # (number, lock) of releases that have failed
         self._acquires, self._releases = Outbox(ports), Outbox(ports, RELEASE_TIMEOUT)
+        self._timed_acquires = Outbox(ports)  # apart, because they are refused before format 8
         self._check_at = math.inf
 
     @property
@@ -105,6 +110,7 @@ class LockRequests:
         """
         self._releases.flush()
         self._acquires.flush()
+        self._timed_acquires.flush()
 
     def stop(self) -> None:
         """Tell all holders. The node releases the locks itself."""
@@ -133,7 +139,10 @@ class LockRequests:
             item.lease = HolderLease(item.ttl, self._ports.now())
         item.asking, item.retry_at = True, math.inf
         command = Acquire(item.name, self._node, self._process, item.number, item.ttl, item.wait != 0, int(self._wall() * 1000))
-        self._acquires.add(command, partial(self._asked, item))
+        if item.timeout:
+            self._timed_acquires.add(AcquireTimed(*command, item.timeout), partial(self._asked, item))
+        else:
+            self._acquires.add(command, partial(self._asked, item))
 
     def _asked(self, item: LockItem, outcome: Outcome) -> None:
         result = decode_result(outcome) if isinstance(outcome, bytes) else None

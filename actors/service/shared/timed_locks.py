@@ -1,0 +1,86 @@
+"""Locks that are taken and released by calls, and that may have a timeout.
+
+Unlike a lease, a timeout ends a lock without warning its holder first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+import msgpack
+
+from coterie.actors.errors import LockTimeout, NoQuorum
+from coterie.actors.runtime import forks
+from coterie.actors.service.link import Link
+from coterie.actors.service.shared.keeper import LeaveLock, Locks, Take, TaskLock
+from coterie.actors.state.commands import Done, ExtendLock, decode_result
+from coterie.actors.state.messages import StateRead, request
+from coterie.proto.packing import pack
+
+TTL: Final = 10.0  # seconds of the lease
+
+
+class TimedLocks:
+    """Any thread may release or extend a lock that another one has taken."""
+
+    def __init__(self, link: Callable[[], Link], locks: Locks) -> None:
+        self._link = link
+        self._locks = locks
+
+    def take(self, name: str, wait: float | None, timeout: float, patience: float) -> TaskLock | None:
+        """Take a lock, or return None if it stays taken. See `LockItem` for the times.
+
+        Raises:
+            NoQuorum: The cluster has not said whether the lock is free.
+        """
+        item = self._locks.request(name, wait, TTL, object())  # a thread may wait for the timeout of its own lock
+        item.timeout = timeout
+        item.patience = patience
+        try:
+            item.keeper.ask(Take(item))
+            item.gone.on_done(partial(_abandon, item))  # a holder that relies on the timeout never releases
+        except LockTimeout:
+            if item.answered and not item.token:
+                return None
+            raise NoQuorum(f"lock {name!r} was not taken: {item.why or 'the cluster has not answered; see `coterie status`'}") from None
+        except BaseException:
+            _abandon(item)
+            raise
+        return item
+
+    def release(self, item: TaskLock) -> bool:
+        """Release a lock. Returns whether this process held it until now."""
+        if _has_ended(item):
+            return False
+        try:
+            return bool(item.keeper.ask(LeaveLock(item)))
+        except BaseException:  # from a signal handler. The keeper would renew the lock forever
+            _abandon(item)
+            raise
+
+    def extend(self, item: TaskLock, seconds: float, replace: bool) -> bool:
+        """Add to the timeout, or replace it. Returns False if the lock has ended."""
+        if _has_ended(item):
+            return False
+        result = decode_result(self._link().ask(request(ExtendLock(item.name, item.token, seconds, replace))).result)
+        return isinstance(result, Done) and result.revision > 0
+
+    def holds(self, item: TaskLock) -> bool:
+        """Ask the cluster whether this process still holds a lock."""
+        return not _has_ended(item) and self.token(item.name) == item.token
+
+    def token(self, name: str) -> int:
+        """Return the fencing token of a lock's holder, or 0 if the lock is free."""
+        return int(msgpack.unpackb(self._link().ask(StateRead("lock", pack((name,))))))
+
+
+def _has_ended(item: TaskLock) -> bool:
+    forks.notice()
+    return item.over or item.lost.is_set()
+
+
+def _abandon(item: TaskLock) -> None:
+    item.over = True
+    item.keeper.send(LeaveLock(item))
