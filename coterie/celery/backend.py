@@ -78,7 +78,7 @@ class Backend(Storage):
         self._ensure_not_eager()
         waiting: dict[str, list[AsyncResult]] = {}
         for result in results:
-            waiting.setdefault(self.get_key_for_task(result.id), []).append(result)
+            waiting.setdefault(self.task_key(result.id), []).append(result)
         if not waiting:
             return
         outages.start()
@@ -120,11 +120,20 @@ class Backend(Storage):
                     on_interval()
             now = time.monotonic()
         if timeout is not None and timeout < BRIEF:
-            yield self.mget(keys).items()
+            yield outages.call(lambda: self.store().get_many(keys)).items()
 
-    def add_pending_result(self, result: AsyncResult, weak: bool = False) -> AsyncResult:
+    def add_pending_result(self, result: AsyncResult, weak: bool = False, start_drainer: bool = True) -> AsyncResult:
         self._callbacks.add(result, weak)
         return result
+
+    def add_pending_results(self, results: Iterable[AsyncResult], weak: bool = False) -> list[AsyncResult]:
+        return [self.add_pending_result(result, weak) for result in results]
+
+    def on_task_call(self, producer: Any, task_id: str) -> None:
+        """Do nothing, since waiting needs no earlier subscription."""
+
+    def on_result_fulfilled(self, result: AsyncResult) -> None:
+        """Do nothing, since there is no subscription to end."""
 
     # -- chords -----------------------------------------------------------------------------------------------------------------
 

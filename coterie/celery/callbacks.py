@@ -58,7 +58,7 @@ class Callbacks:
         for each in new:
             result = each.result()
             if result is not None and not result.on_ready.ready and any(result.on_ready.listeners):
-                keys.append(self._backend.get_key_for_task(result.id))
+                keys.append(self._backend.task_key(result.id))
                 self._pending.setdefault(keys[-1], []).append(each)
         if self._watch is not None:
             self._watch.add(keys)

@@ -60,7 +60,7 @@ class Chord:
     def _group(self, budget: int | None = None) -> Group[bytes]:
         backend = self._backend
         expires = backend.app.conf.get("result_chord_expires")  # Celery has it from 5.7 on
-        key = backend.get_key_for_chord(self._id)
+        key = backend.chord_key(self._id)
         return backend.store(budget).group(key, expires or None, closed_ttl=backend.repeat_ttl)
 
     def forget(self) -> None:
@@ -70,7 +70,7 @@ class Chord:
     def begin(self, header: Iterable[Any]) -> None:
         """Start a run of the chord, before its header is sent."""
         # An earlier chord with this id may have left its parts, or the mark that its callback was sent.
-        if self._backend.drop_earlier(key := self._backend.get_key_for_chord(self._id)):
+        if self._backend.drop_earlier(key := self._backend.chord_key(self._id)):
             self._backend.retried(self._await_sender)
             self._backend.delete(key)
         # A header that a generator yields must stay unread, and Celery flattens its results.
@@ -182,7 +182,7 @@ signals.task_received.connect(_cover_lost_child)
 
 def open_chords(backend: Storage) -> dict[str, OpenGroup]:
     """Return the chords that are idle longest, by the ids of their headers."""
-    prefix = backend.get_key_for_chord("x").removesuffix("x")
+    prefix = backend.chord_key("x").removesuffix("x")
     return {each.key.removeprefix(prefix): each for each in backend.store().open_groups() if each.key.startswith(prefix)}
 
 

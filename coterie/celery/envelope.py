@@ -5,10 +5,12 @@ The bytes are one line of JSON with the headers and properties, and then the bod
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import hashlib
 import itertools
 import time
+import uuid
 from collections.abc import Iterator
 from datetime import datetime, timedelta
 from typing import Any, Final
@@ -142,3 +144,18 @@ class Incoming(base.Message):
             headers=headers,
             channel=channel,
         )
+
+
+def as_on_redis(data: bytes) -> bytes:
+    """Return a message as the JSON that kombu stores in Redis, and other data as is."""
+    line, _, body = data.partition(b"\n")
+    tag = uuid.UUID(bytes=hashlib.blake2b(data, digest_size=16).digest())  # the same at each read
+    try:
+        content_type, content_encoding, exchange, routing_key, headers, properties = json.loads(line)
+        info = {"exchange": exchange, "routing_key": routing_key}
+        properties |= {"delivery_info": info, "body_encoding": "base64", "delivery_tag": str(tag)}
+    except (TypeError, ValueError):
+        return data
+    content = {"body": base64.b64encode(body).decode(), "content-encoding": content_encoding, "content-type": content_type}
+    text: str = json.dumps({**content, "headers": headers, "properties": properties})
+    return text.encode()

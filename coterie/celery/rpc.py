@@ -33,7 +33,7 @@ class _Replies(Backend):
 
     def _drop(self, task_id: str) -> None:
         self._cache.pop(task_id, None)
-        self.drop_earlier(self.get_key_for_task(task_id))
+        self.drop_earlier(self.task_key(task_id))
 
 
 def _last_id(signature: Mapping[str, Any]) -> str | None:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Final, TypeVar
+from datetime import timedelta
+from functools import partial
+from typing import Any, Final, NoReturn, TypeVar
 from urllib.parse import urlsplit
 
 from celery import states
@@ -22,6 +24,7 @@ from coterie.celery.resending import current_occasion
 from coterie.stores import MAX_BUDGET, Store
 
 T = TypeVar("T")
+Key = str | bytes
 
 LOG: Final = logging.getLogger("coterie.celery")
 STORE: Final = "celery-results"
@@ -39,7 +42,6 @@ class Storage(KeyValueStoreBackend):
         repeat_ttl: Seconds for which a chord recognizes repeated tasks, however soon results expire.
     """
 
-    key_t = staticmethod(bytes_to_str)
     supports_autoexpire = True
     supports_result_compression = True
     supports_failure_expires = True
@@ -80,30 +82,55 @@ class Storage(KeyValueStoreBackend):
         """Repeat a write until it is stored. Outside tasks, `retry_policy` limits that."""
         return continuing.call(write, self._by_policy, of_state=True)
 
-    def _by_policy(self, write: Callable[[], T]) -> T:
-        def pause(error: Exception, intervals: Iterator[float], retries: int) -> float:
-            if self.retry_policy == KeyValueStoreBackend.retry_policy and outages.fails_fast():
-                raise error
-            LOG.warning("a result is not stored yet, trying again: %s", error)
-            return next(intervals)
+    def ensure(self, fun: Callable[..., T], args: Iterable[Any], **policy: Any) -> T:
+        """Like `retried`, with changes to `retry_policy`."""
+        return continuing.call(partial(fun, *args), partial(self._by_policy, **policy), of_state=True)
 
-        result: T = retry_over_time(lambda: outages.call(write), UNAVAILABLE, errback=pause, **self.retry_policy)
+    def _by_policy(self, write: Callable[[], T], **changes: Any) -> T:
+        policy = {**self.retry_policy, **changes}
+
+        def pause(error: Exception, intervals: Iterator[float], retries: int) -> float:
+            if policy == KeyValueStoreBackend.retry_policy and outages.fails_fast():
+                raise error
+            return self.on_connection_error(policy["max_retries"], error, intervals, retries)
+
+        result: T = retry_over_time(lambda: outages.call(write), UNAVAILABLE, errback=pause, **policy)
         return result
+
+    def on_connection_error(self, max_retries: int | None, exc: Exception, intervals: Iterator[float], retries: int) -> float:
+        LOG.warning("a result is not stored yet, trying again: %s", exc)
+        return next(intervals)
 
     def exception_safe_to_retry(self, exc: BaseException) -> bool:
         return isinstance(exc, UNAVAILABLE)
 
-    def get(self, key: str) -> bytes | None:
-        return continuing.call(lambda: self.store().get(key), outages.call)
+    @property
+    def client(self) -> NoReturn:
+        raise AttributeError("the result backend coterie:// has no client of Redis; use its own get, mget, set, delete, incr and expire")
 
-    def mget(self, keys: Iterable[str]) -> dict[str, bytes]:
-        return outages.call(lambda: self.store().get_many(keys))
+    def task_key(self, task_id: str) -> str:
+        """Return the key of a task in the store. Celery's own keys are bytes."""
+        return _text(self.get_key_for_task(task_id))
 
-    def set(self, key: str, value: str | bytes) -> None:
-        self.retried(lambda: self.store().put(key, ensure_bytes(value), self.expires or None))
+    def chord_key(self, group_id: str) -> str:
+        return _text(self.get_key_for_chord(group_id))
 
-    def delete(self, key: str) -> None:
-        self.retried(lambda: self.store().delete(key))
+    def get(self, key: Key) -> bytes | None:
+        return self.mget([key])[0]
+
+    def mget(self, keys: Key | Iterable[Key]) -> list[bytes | None]:
+        wanted = [_text(keys)] if isinstance(keys, Key) else [_text(key) for key in keys]
+        found = continuing.call(lambda: self.store().get_many(wanted), outages.call)
+        return [found.get(key) for key in wanted]
+
+    def set(self, key: Key, value: str | bytes | float, expires: float | timedelta | None = None, **retry_policy: Any) -> None:
+        content = ensure_bytes(repr(value) if type(value) in (int, float) else value)
+        ttl = self.expires if expires is None else expires
+        while not self.ensure(lambda: self.store().put(_text(key), content, ttl or None), (), **retry_policy):
+            self.delete(key)  # it has a success, which is final for tasks but not for this call
+
+    def delete(self, key: Key) -> None:
+        self.retried(lambda: self.store().delete(_text(key)))
 
     def drop_earlier(self, key: str) -> bool:
         """Delete what an earlier call has left under a key, and return whether it had."""
@@ -127,7 +154,7 @@ class Storage(KeyValueStoreBackend):
                 raise  # Celery lets the task fail with this error
             brief = self._get_result_meta(self.prepare_exception(error), state, None, None)
             content = ensure_bytes(self.encode({**brief, "task_id": meta["task_id"]}))
-        key = self.get_key_for_task(task_id)
+        key = self.task_key(task_id)
         ttl = self.failure_expires if state == states.FAILURE else self.expires
         # A second run of the task, for example by a worker that was cut off, must not replace a success.
         self.retried(lambda: self.store().put(key, content, ttl or None, final=state == states.SUCCESS))
@@ -146,3 +173,7 @@ class Storage(KeyValueStoreBackend):
             f"the result of the task {getattr(task, 'name', task)}[{task_id}] has {len(content):,} bytes, "
             f"and {OPTIONS}[{option!r}] allows {most:,}; {remedy}"
         )
+
+
+def _text(key: Key) -> str:
+    return key.decode(errors="surrogateescape") if isinstance(key, bytes) else key  # the store refuses what is not UTF-8

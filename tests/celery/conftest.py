@@ -1,11 +1,17 @@
-"""The node that the tests of one file share."""
+"""The node that the tests of one file share, and a real Redis."""
+
+import shutil
+import subprocess
+from types import SimpleNamespace
 
 import kombu.pools
 import pytest
+import redis
 
 from coterie import Cluster
 from coterie.celery import process
 from tests.product.services import ALONE
+from tests.waiting import eventually
 
 
 @pytest.fixture(scope="module")
@@ -20,3 +26,17 @@ def cluster(home):
         yield cluster
         process.use(None)
         kombu.pools.reset()
+
+
+@pytest.fixture
+def server(tmp_path_factory):
+    if not shutil.which("redis-server"):
+        pytest.skip("needs redis-server")
+    path = tmp_path_factory.mktemp("redis") / "s"
+    with subprocess.Popen(["redis-server", "--port", "0", "--unixsocket", path, "--save", ""], stdout=subprocess.DEVNULL) as started:
+        try:
+            eventually(path.exists)
+            with redis.Redis(unix_socket_path=str(path)) as client:
+                yield SimpleNamespace(url=f"redis+socket://{path}", client=client)
+        finally:
+            started.kill()

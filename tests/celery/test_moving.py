@@ -1,32 +1,14 @@
 """`celery coterie move` finds the queues of a broker, and fails if messages remain."""
 
-import shutil
-import subprocess
 import uuid
 from types import SimpleNamespace
 
 import pytest
-import redis
 from celery import Celery
 from click.testing import CliRunner
 from kombu import Connection, Queue
 
 from coterie.celery import command
-from tests.waiting import eventually
-
-
-@pytest.fixture
-def server(tmp_path_factory):
-    if not shutil.which("redis-server"):
-        pytest.skip("needs redis-server")
-    path = tmp_path_factory.mktemp("redis") / "s"
-    with subprocess.Popen(["redis-server", "--port", "0", "--unixsocket", path, "--save", ""], stdout=subprocess.DEVNULL) as started:
-        try:
-            eventually(path.exists)
-            with redis.Redis(unix_socket_path=str(path)) as client:
-                yield SimpleNamespace(url=f"redis+socket://{path}", client=client)
-        finally:
-            started.kill()
 
 
 @pytest.fixture
