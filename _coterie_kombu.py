@@ -9,5 +9,6 @@ import importlib
 
 with contextlib.suppress(ImportError):
     importlib.import_module("coterie.entry_points.celery_urls")
+    importlib.import_module("coterie.entry_points.limits_url")
 
 SERIALIZER = (None, None, "application/x-coterie")  # it has no encoder and no decoder

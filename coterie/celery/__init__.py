@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.runtime.patches import patching
+from coterie.entry_points import limits_url  # noqa: F401 - registers the URL
 from coterie.entry_points.celery_urls import first_url, names_coterie
 
 # Each forked child would otherwise import these for its first task. The adapter's own modules wait, since they hook into workers.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -11,7 +10,8 @@ from celery.exceptions import ImproperlyConfigured
 
 from coterie.actors.errors import DiskFull, Indeterminate, NoQuorum, Overloaded, SessionExpired, Unreachable
 from coterie.actors.runtime import arguments
-from coterie.cluster import Cluster
+from coterie.adapters import cluster as cluster
+from coterie.adapters import use as use
 from coterie.transport.escaping import escaping_logger
 
 escaping_logger("coterie.celery")  # for all modules of the adapter. Each one that logs runs after this one
@@ -19,46 +19,6 @@ escaping_logger("coterie.celery")  # for all modules of the adapter. Each one th
 # The errors that may pass, so that Celery should try again.
 UNAVAILABLE: Final = (NoQuorum, Indeterminate, Unreachable, Overloaded, DiskFull, SessionExpired, pykka.ActorDeadError)
 LARGEST_SIZE: Final = 16 << 20
-
-# By their origin. `setdefault` is atomic, so no lock must survive a fork or gevent's patches.
-_clusters: Final[dict[str, Cluster]] = {}
-
-
-def use(cluster: Cluster | None) -> None:
-    """Let Celery use this cluster object, for example one with settings in code.
-
-    Call it before Celery connects. None restores the default.
-    """
-    if cluster is None:
-        _clusters.pop("given", None)
-    else:
-        _clusters["given"] = cluster
-
-
-def cluster() -> Cluster:
-    """Return the cluster of Celery in this process. Its first request starts it.
-
-    Unless `use` has named one, it is `coterie.django.cluster` in a project with that app. Otherwise it comes from the
-    `COTERIE_*` variables. A forked child may go on using it.
-
-    Raises:
-        ConfigError: A variable is invalid.
-    """
-    if (given := _clusters.get("given")) is not None:
-        return given
-    if _has_django_app():
-        from coterie.django.project import cluster as of_project
-
-        return of_project
-    return _clusters.get("variables") or _clusters.setdefault("variables", Cluster.from_env())
-
-
-def _has_django_app() -> bool:
-    """Read only the settings, because `celery inspect` loads them, but not the apps."""
-    settings = getattr(sys.modules.get("django.conf"), "settings", None)
-    if settings is None or not settings.configured:
-        return False
-    return "coterie.django" in settings.INSTALLED_APPS or "coterie.django.apps.CoterieConfig" in settings.INSTALLED_APPS
 
 
 def namespace(virtual_host: str | None, options: Mapping[str, Any]) -> str:

@@ -22,7 +22,7 @@ from click.testing import CliRunner
 from kombu import Connection, Exchange, Queue
 from kombu.exceptions import OperationalError
 
-from coterie import Cluster, Indeterminate, PayloadTooLarge, queues, stores
+from coterie import Cluster, Indeterminate, PayloadTooLarge, adapters, queues, stores
 from coterie.celery import command, process
 from coterie.testing import LocalCluster
 from coterie.transport.secret import new_secret
@@ -489,7 +489,7 @@ def test_a_connection_breaks_when_its_messages_have_returned(monkeypatch):
     cluster = MagicMock()
     consumer = cluster.consumer.return_value
     consumer.lost = 0
-    monkeypatch.setitem(process._clusters, "given", cluster)
+    monkeypatch.setitem(adapters._clusters, "given", cluster)
     with Connection("coterie://") as connection:
         name = cluster.queue.return_value.name = "celery:celery"
         consumer.get.side_effect = [MagicMock(queue=name, failure=None, data=b'[null,null,"","celery",{},{}]\n'), None]

@@ -3,8 +3,8 @@
 import pytest
 from celery import Celery
 
-from coterie import Cluster, stores
-from coterie.celery import chords, process
+from coterie import Cluster, adapters, stores
+from coterie.celery import chords
 
 DAY = 86_400
 
@@ -20,7 +20,7 @@ DAY = 86_400
 )
 def test_an_open_chord_expires_only_by_its_own_setting(monkeypatch, settings, while_open, when_closed):
     written = []
-    monkeypatch.setitem(process._clusters, "given", Cluster.from_env())
+    monkeypatch.setitem(adapters._clusters, "given", Cluster.from_env())
     monkeypatch.setattr(stores.Store, "_apply", lambda _, command: written.append(command))
     app = Celery(backend="coterie://", set_as_current=False)
     app.conf.update(settings)
