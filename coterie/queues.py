@@ -127,6 +127,30 @@ class Queue:
         counts: dict[str, int] = msgpack.unpackb(answer).get(self.name, {})
         return sum(counts.get(state, 0) for state in states or ("waiting",))
 
+    def peek(self, start: int | None = None, stop: int | None = None) -> list[bytes]:
+        """Return the data of the waiting messages `[start:stop]`, the oldest first.
+
+        The messages stay. The time grows with their number, and with their distance from the nearer end of the queue.
+        A long read has several steps, and may lack messages that come or go meanwhile. A client needs the role `operate`.
+        """
+        for index in (start, stop):
+            if index is not None and (not isinstance(index, int) or abs(index) > 1 << 63):
+                raise InvalidRequest(f"an index of a queue must be a whole number of up to 64 bits, got {index!r:.80}")
+        found, backwards, rest = self._page("peek", start, stop)
+        while rest is not None:
+            more, _, rest = self._page("peek_more", rest)
+            found += more
+        return found[::-1] if backwards else found
+
+    def _page(self, op: str, *fields: object) -> tuple[list[bytes], bool, object]:
+        try:
+            found, backwards, rest = msgpack.unpackb(self._node().ask(StateRead(op, pack((self.name, *fields)))))
+        except InvalidRequest as error:
+            if "no such query" not in str(error):
+                raise
+            raise InvalidRequest("this node can't show waiting messages; upgrade it to version 0.5.0 or later") from None
+        return found, backwards, rest
+
     def _offered(self) -> tuple[bool, set[tuple[str, int]]]:
         """Return whether a message waits, and the (id, token) that this process has."""
         link = self._node()

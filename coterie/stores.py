@@ -40,7 +40,7 @@ from coterie.actors.service.payloads import decoder, encoder
 from coterie.actors.state import commands
 from coterie.actors.state.limits import UNLIMITED
 from coterie.actors.state.messages import StateRead, request
-from coterie.actors.state.stores.commands import GROUP_LOCK, AddPart, DeleteStored, ExpectParts, PutStored
+from coterie.actors.state.stores.commands import GROUP_LOCK, AddPart, DeleteStored, ExpectParts, IncrStored, PutStored, TouchStored
 from coterie.proto.packing import pack
 
 __all__ = ["AsyncGroup", "AsyncStore", "AsyncStoreWatch", "Group", "OpenGroup", "Store", "StoreWatch"]
@@ -184,6 +184,17 @@ class Store(_Requests[T]):
         """Delete a value or a group. Returns whether there was one."""
         return self._apply(DeleteStored(self.name, plain(key))) != commands.NOTHING
 
+    def touch(self, key: str, ttl: Duration | None) -> bool:
+        """Give a value a new `ttl`, even a final one. Returns whether there is one."""
+        return self._apply(TouchStored(self.name, plain(key), _ttl(ttl))) != commands.NOTHING
+
+    def incr(self, key: str) -> int:
+        """Add 1 to a whole number, and return the sum. An absent key counts as 0.
+
+        The value keeps its expiry and its age, so a watch doesn't report the change.
+        """
+        return _count(self._apply(IncrStored(self.name, plain(key), self.budget)))
+
     def wait(self, key: str, timeout: Duration | None = None) -> T:
         """Return the value of a key as soon as it has one, even after elections.
 
@@ -252,6 +263,14 @@ class AsyncStore(_Requests[T]):
     async def delete(self, key: str) -> bool:
         """Delete a value or a group. Returns whether there was one."""
         return await self._apply(DeleteStored(self.name, plain(key))) != commands.NOTHING
+
+    async def touch(self, key: str, ttl: Duration | None) -> bool:
+        """Give a value a new `ttl`, even a final one. Returns whether there is one."""
+        return await self._apply(TouchStored(self.name, plain(key), _ttl(ttl))) != commands.NOTHING
+
+    async def incr(self, key: str) -> int:
+        """Add 1 to a whole number, and return the sum. See `Store.incr`."""
+        return _count(await self._apply(IncrStored(self.name, plain(key), self.budget)))
 
     async def wait(self, key: str, timeout: Duration | None = None) -> T:
         """Return the value of a key as soon as it has one. See `Store.wait`."""
@@ -529,6 +548,11 @@ def _result(encoded: bytes) -> commands.Result:
     if isinstance(result, commands.Refused):
         raise InvalidRequest(result.text)
     return result
+
+
+def _count(result: commands.Result) -> int:
+    assert isinstance(result, commands.Counted)
+    return result.count
 
 
 def _open_groups(answer: bytes) -> list[OpenGroup]:

@@ -88,6 +88,7 @@ _OPS: Final = frozenset(
     {
         *("put", "delete", "acquire", "release", "break_lock", "move_positions", "end_process"),
         *("register_job", "unregister_job", "claim", "finish", "change_job", "enqueue", "work", "end_attempt", "change_tasks"),
+        *("touch_stored", "incr_stored"),
         *("note_attempt", "put_stored", "delete_stored", "expect_parts", "add_part", "acquire_timed", "extend_lock"),
     }
 )

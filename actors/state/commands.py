@@ -24,7 +24,7 @@ from coterie.actors.state.earlier.format5 import FIELDS_IN_5, needs_upgrade
 from coterie.actors.state.jobs.commands import CHANGES, JOB_OPS, JobCommand
 from coterie.actors.state.limits import UNLIMITED, SetLimits
 from coterie.actors.state.standing import NEW
-from coterie.actors.state.stores.commands import MAX_CONTENT, MAX_PARTS, STORE_OPS, StoreCommand
+from coterie.actors.state.stores.commands import MAX_CONTENT, MAX_PARTS, STORE_OPS, IncrStored, StoreCommand, TouchStored
 from coterie.actors.state.tasks.commands import (
     ACTIONS,
     CAUSES,
@@ -408,7 +408,7 @@ OPS: Final[dict[str, type[Any]]] = {
     **STORE_OPS,
 }
 OF_FORMAT_7: Final[frozenset[type[Any]]] = frozenset(STORE_OPS.values())  # the commands that no earlier format has
-OF_FORMAT_8: Final[frozenset[type[Any]]] = frozenset({AcquireTimed, ExtendLock, ExpireLock})
+OF_FORMAT_8: Final[frozenset[type[Any]]] = frozenset({AcquireTimed, ExtendLock, ExpireLock, TouchStored, IncrStored})
 # Their version may be above 1.
 GATED: Final = frozenset({*TASK_OPS, *(op for op, kind in OPS.items() if kind in OF_FORMAT_7 | OF_FORMAT_8)})
 _NAMES: Final = {kind: op for op, kind in OPS.items()}
@@ -416,10 +416,10 @@ _FIELDS_IN_7: Final[dict[type[Any], int]] = {Enqueue: 13}
 _APPENDED: Final = {kind: tuple(kind._field_defaults[name] for name in kind._fields[first:]) for kind, first in FIELDS_IN_5.items()}
 LOCKING: Final = frozenset({"acquire", "acquire_timed"})
 ACQUIRING: Final = LOCKING | {"register_job", "claim", "work"}  # a node that can't apply the log refuses these
-ADDING: Final = frozenset({"put", "enqueue", "put_stored", "expect_parts", "add_part"})
+ADDING: Final = frozenset({"put", "enqueue", "put_stored", "incr_stored", "expect_parts", "add_part"})
 # All other commands free or maintain, and get into the log despite full queues and disks. A worker frees the backlog.
 GROWING: Final = (ACQUIRING - {"work"}) | ADDING
-WINDOWED: Final = ADDING | {"delete", "delete_stored"}  # these stay in order, and wait if many are under way
+WINDOWED: Final = ADDING | {"delete", "delete_stored", "touch_stored"}  # these stay in order, and wait if many are under way
 
 
 class _Result(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -487,6 +487,8 @@ class Registered(_Result, frozen=True, tag=6):
 
 class Counted(_Result, frozen=True, tag=7, omit_defaults=True):
     """`count` tasks or queues have changed, or a group lacks `count` parts.
+
+    After `IncrStored`, it is the new value.
 
     Attributes:
         began: It has cancelled one task by its id, of which an earlier attempt may have begun.

@@ -30,7 +30,7 @@ POLICY: Final = SetTaskPolicy()  # of this version
 FEATURES: Final = {
     6: "queues, priorities, expiry, headers, progress, hooks, forced cancels and timeouts for one call",
     7: "stores and messages of more than 1 MiB",
-    8: "locks with a timeout",
+    8: "a store's touch and incr, and locks with a timeout",
 }
 
 

@@ -18,6 +18,9 @@
     task_counts []          {name: {state: number of tasks}}
     offered [name, process, now]
                             [whether a task of the name could start by `now`, [[id, token], …] of those that the process has]
+    peek    [name, start, stop]
+                            the first `tasks.peeking.Page` of this slice of the waiting tasks
+    peek_more [name, cursor]  the next one
     lease   [ttl]           the same for any item of the node; processes of version 0.1.0 ask this
     age     []              seconds since the node's copy was last known to be current
     progress []             [index of the last command, skipped, epoch]; the last two change when the cluster is restored
@@ -41,6 +44,7 @@ from coterie.actors.state.maps import sorted_keys
 from coterie.actors.state.ownership import Owned, is_client
 from coterie.actors.state.processes import Processes
 from coterie.actors.state.state import SharedState
+from coterie.actors.state.tasks import peeking
 from coterie.actors.state.tasks.base import TaskBase
 from coterie.actors.state.tasks.node import TaskNode
 from coterie.actors.state.tasks.reports import described
@@ -48,7 +52,7 @@ from coterie.proto.packing import pack
 
 FEW: Final = 1000  # keys or lock requests; another thread answers a read of more
 FEW_BYTES: Final = 1 << 20
-OF_TABLES: Final = frozenset({"task", "await_task", "shown_task", "tasks", "offered"})  # these may read the disk
+OF_TABLES: Final = frozenset({"task", "await_task", "shown_task", "tasks", "offered", "peek", "peek_more"})  # these may read the disk
 
 
 class Sources(NamedTuple):
@@ -127,6 +131,8 @@ QUERIES: Final[dict[str, Callable[..., Any]]] = {
     "shown_task": lambda node, task_id: msgspec.Raw(msgspec.msgpack.encode(described(node.state.tasks, task_id))),
     "task_counts": lambda node: {name: dict(+queue.counts) for name, queue in node.state.tasks.queues.items()},
     "offered": _offered,
+    "peek": lambda node, name, start, stop: peeking.begin(node.state.tasks, name, start, stop),
+    "peek_more": lambda node, name, rest: peeking.resume(node.state.tasks, name, rest),
     "held": _held,
     "lease": lambda node, ttl: node.processes.seconds_left_for_all(ttl),
     "age": lambda node: node.age,

@@ -59,7 +59,7 @@ from coterie.actors.state.locks import LockGranted, LockRequest, LockTable
 from coterie.actors.state.map_rows import MapRows
 from coterie.actors.state.maps import KeyChanged, MapTable, StoredValue, sorted_keys
 from coterie.actors.state.ownership import Lost, Owned, Ownership
-from coterie.actors.state.stores.commands import AddPart, DeleteStored, ExpectParts, ExpireStored, PutStored
+from coterie.actors.state.stores.commands import AddPart, DeleteStored, ExpectParts, ExpireStored, IncrStored, PutStored, TouchStored
 from coterie.actors.state.stores.entries import STORE_ROWS
 from coterie.actors.state.stores.table import StoreChanged, StoreTable
 from coterie.actors.state.tables import Tables
@@ -119,6 +119,8 @@ class SharedState:
             ExpireMany: self.maps.expire_many,
             PutStored: self.stores.put,
             DeleteStored: self.stores.delete,
+            TouchStored: self.stores.touch,
+            IncrStored: self.stores.incr,
             ExpireStored: self.stores.expire,
             ExpectParts: self.stores.expect,
             AddPart: self.stores.add_part,

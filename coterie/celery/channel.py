@@ -18,6 +18,7 @@ from kombu.transport import virtual
 from coterie.actors.errors import InvalidRequest, Unreachable, describe
 from coterie.celery import batches, continuing, live, outages, prefetched, process, worker
 from coterie.celery.bindings import Binding, Bindings
+from coterie.celery.client import Client
 from coterie.celery.envelope import Incoming, Outgoing
 from coterie.celery.live import MAILBOX, LiveQueue, Route
 from coterie.celery.options import Options
@@ -58,12 +59,6 @@ class _Unstored(NamedTuple):
         """Do nothing, since the cluster has no copy."""
 
 
-class _RedisClient(NamedTuple):
-    """The one call of Redis's client that applications make through a channel."""
-
-    llen: Callable[[str], int]
-
-
 class Channel(virtual.Channel):
     """See kombu's `virtual.Channel`. Any thread may acknowledge a message."""
 
@@ -95,8 +90,8 @@ class Channel(virtual.Channel):
         return Revokes(self._cluster, self._options.prefix)
 
     @property
-    def client(self) -> _RedisClient:
-        return _RedisClient(self._size)
+    def client(self) -> Client:
+        return Client(self.stored_queue)
 
     def stored_queue(self, name: str) -> Queue:
         """Return the queue in the cluster behind one of Celery's names."""

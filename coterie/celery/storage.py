@@ -17,6 +17,7 @@ from kombu.utils.encoding import bytes_to_str, ensure_bytes
 from kombu.utils.functional import retry_over_time
 
 from coterie.actors.runtime import arguments
+from coterie.actors.runtime.durations import LONGEST
 from coterie.actors.state.stores.commands import MAX_CONTENT
 from coterie.celery import continuing, outages
 from coterie.celery.process import UNAVAILABLE, cluster, namespace
@@ -131,6 +132,15 @@ class Storage(KeyValueStoreBackend):
 
     def delete(self, key: Key) -> None:
         self.retried(lambda: self.store().delete(_text(key)))
+
+    def incr(self, key: Key) -> int:
+        return outages.call(lambda: self.store().incr(_text(key)))  # a retry could count twice
+
+    def expire(self, key: Key, value: int | str | timedelta) -> bool:
+        ttl = value.total_seconds() if isinstance(value, timedelta) else float(value)
+        if ttl <= 0:
+            return self.retried(lambda: self.store().delete(_text(key)))
+        return self.retried(lambda: self.store().touch(_text(key), min(ttl, LONGEST)))
 
     def drop_earlier(self, key: str) -> bool:
         """Delete what an earlier call has left under a key, and return whether it had."""

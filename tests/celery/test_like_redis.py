@@ -1,11 +1,17 @@
 """The backend's methods and the broker's client answer as they do on a real Redis."""
 
 import inspect
+import itertools
+import json
 import uuid
+from datetime import timedelta
 
 import pytest
 from celery import Celery
 from celery.app.task import Context
+
+from coterie import InvalidRequest
+from tests.waiting import eventually
 
 
 @pytest.fixture
@@ -14,6 +20,8 @@ def apps(cluster, server):
     urls = f"coterie:///{uuid.uuid4().hex}", server.url
     both = [Celery(broker=url, backend=url, set_as_current=False, fixups=[]) for url in urls]
     yield both
+    both[1].backend.result_consumer.stop()
+    both[1].backend.result_consumer.cancel_for = lambda task_id: None  # a result may be collected after the server has ended
     for app in both:
         app.close()
 
@@ -23,7 +31,7 @@ def calls(app):
     backend = app.backend
     done = app.AsyncResult("done")
     group = app.GroupResult("group", [done])
-    error = KeyError("lost")
+    error = ZeroDivisionError("of a task")
     for name in ("get_key_for_task", "get_key_for_group", "get_key_for_chord"):
         yield from ((name, "é"), (name, b"a", ".b"), (name, ""))
     yield from (("set", "text", "é"), ("set", b"bytes", b"\xff"), ("set", "number", 7), ("set", "empty", ""))
@@ -44,6 +52,9 @@ def calls(app):
     yield "on_chord_part_return", Context(id="done", group="header", group_index=0), "SUCCESS", 1
     yield from (("cleanup",), ("process_cleanup",), ("ensure_chords_allowed",), ("exception_safe_to_retry", error))
     key = backend.get_key_for_task("done")
+    yield from (("incr", "number"), ("incr", b"new"), ("incr", "new"), ("mget", ["number", "new"]))
+    yield from (("expire", "absent", 60), ("expire", key, timedelta(days=99_999)), ("expire", key, "60"), ("get_result", "done"))
+    yield from (("expire", "new", 0), ("expire", "new", -1), ("get", "new"))
     yield from (("set", key, "other"), ("get", key), ("forget", "done"), ("get_state", "done"))
 
 
@@ -74,3 +85,58 @@ def test_the_methods_of_the_backend_return_the_same(apps, options):
             assert answer(ours, *here) == answer(theirs, *there), here
     with pytest.raises(AttributeError, match="no client of Redis; use its own get"):
         ours.client.keys()
+
+
+def test_one_result_can_expire_before_the_others(apps):
+    backend = apps[0].backend
+    for task in ("brief", "usual"):
+        backend.mark_as_done(task, 1)
+    assert backend.expire(backend.get_key_for_task("brief"), timedelta(milliseconds=50))
+    eventually(lambda: backend.get_state("brief") == "PENDING")
+    assert backend.get_state("usual") == "SUCCESS"
+
+
+def opened(raw):
+    if raw is None:
+        return None
+    message = json.loads(raw.decode())
+    uuid.UUID(message["properties"].pop("delivery_tag"))
+    return message
+
+
+def test_the_client_shows_the_same_messages_for_each_index(apps):
+    for app in apps:
+        for number, options in enumerate([{}, {"serializer": "pickle"}, {"compression": "zlib"}]):
+            app.send_task("work", ["é" * 3000 * number], task_id=f"t{number}", reply_to="me", queue="mail", ignore_result=True, **options)
+    with apps[0].connection() as here, apps[1].connection() as there:
+        ours, theirs = here.default_channel.client, there.default_channel.client
+        indexes = [*range(-4, 4), "1", 2**63 - 1]
+        for name in ("mail", b"mail", "absent", "mail\x06\x163"):
+            assert ours.llen(name) == theirs.llen(name)
+            assert [opened(ours.lindex(name, each)) for each in indexes] == [opened(theirs.lindex(name, each)) for each in indexes]
+        for ends in itertools.product(indexes, repeat=2):
+            assert [*map(opened, ours.lrange("mail", *ends))] == [*map(opened, theirs.lrange("mail", *ends))], ends
+
+
+def test_a_long_read_has_the_waiting_messages_of_all_priorities_by_age(cluster):
+    queue = cluster.queue("scans")
+    sent = [b"%4000d" % number for number in range(1000)]
+    queue.put(b"taken", priority=9)
+    with cluster.batch():
+        for number, data in enumerate(sent):
+            queue.put(data, priority=number % 3)
+    with cluster.consumer() as consumer:
+        assert consumer.fetch(queue).data == b"taken"
+        for start, stop in [(None, None), (1, None), (300, 690), (310, -300), (500, 501), (-1, None), (600, 400)]:
+            assert queue.peek(start, stop) == sent[start:stop]
+
+
+def test_the_client_explains_what_it_refuses(apps, caplog):
+    with apps[0].connection() as connection:
+        client = connection.default_channel.client
+        with pytest.raises(AttributeError, match="only llen, lindex and lrange, and no 'lrem'"):
+            client.lrem("mail", 1, b"")
+        assert "no 'lrem'" in caplog.text
+        for index in (1.5, "last", None, 2**70):
+            with pytest.raises(InvalidRequest, match="must be a whole number"):
+                client.lindex("mail", index)

@@ -173,6 +173,24 @@ def test_each_role_may_do_what_it_may_over_http(port: Port) -> None:
         admin.ref.ask(messages.DeleteTopics(("roles",)))
 
 
+def test_a_reader_counts_waiting_messages_but_can_t_see_them(port: Port) -> None:
+    with port.client(TOKENS["read"]) as reader, port.client(TOKENS["operate"]) as operator:
+        operator.queue("cards").put(b"secret")
+        assert (reader.queue("cards").length(), operator.queue("cards").peek()) == (1, [b"secret"])
+        further = StateRead("peek_more", pack(("cards", (0, 99, False, 0, 1))))
+        for refused in (reader.queue("cards").peek, lambda: reader.ref.ask(further)):
+            with pytest.raises(AccessDenied, match=r"the role read does not allow.*operate"):
+                refused()
+        operator.queue("cards").purge()
+
+
+def test_an_operator_counts_in_a_store(port: Port) -> None:
+    with port.client(TOKENS["operate"]) as operator:
+        store = operator.store("visits", int)
+        store.put("home", 41)
+        assert (store.incr("home"), store.touch("home", "1h"), store.get("home")) == (42, True, 42)
+
+
 def test_a_reader_can_t_change_the_cache(port: Port) -> None:
     with port.client(TOKENS["read"]) as reader, port.client(TOKENS["operate"]) as operator:
         operator.cache("roles").put("a", 1)

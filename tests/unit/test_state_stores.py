@@ -6,11 +6,12 @@ import msgpack
 import pytest
 
 from coterie.actors.errors import InvalidRequest
+from coterie.actors.replication.messages import Topology
 from coterie.actors.state.commands import NOTHING, Counted, Done, Refused, encode
 from coterie.actors.state.limits import SetLimits
 from coterie.actors.state.messages import GetTasks, StateRead
 from coterie.actors.state.state import SharedState
-from coterie.actors.state.stores.commands import MAX_CONTENT, AddPart, DeleteStored, ExpectParts, PutStored
+from coterie.actors.state.stores.commands import MAX_CONTENT, AddPart, DeleteStored, ExpectParts, IncrStored, PutStored, TouchStored
 from coterie.proto.packing import pack
 from tests.unit.state_cores import Driven
 
@@ -93,6 +94,38 @@ def test_values_and_idle_groups_expire_and_leave_nothing(node):
     assert parts(node) == {"p": b"1"}
     node.run(9)
     assert (node.state.stores, node.state.stores.size, node.state.tables.begin_commit()[0]) == ({}, 0, [])
+
+
+def test_touch_moves_the_expiry_and_incr_keeps_it(node):
+    node.do(PutStored("s", "final", b"1", BUDGET, ttl=5.0, final=True))
+    node.do(PutStored("s", "count", b"9", BUDGET, ttl=10.0))
+    assert node.do(TouchStored("s", "final", 20.0)).revision
+    assert node.do(PutStored("s", "final", b"2", BUDGET)) == node.do(TouchStored("s", "absent", 1.0)) == NOTHING
+    node.run(9)
+    assert node.do(IncrStored("s", "count", BUDGET)) == Counted(10)
+    assert values(ask(node, {"final": 0, "count": 0})) == [("final", b"1"), ("count", b"10")]
+    node.run(2)
+    assert present(node, "final", "count") == ["final"]
+    node.run(10)
+    assert (node.state.stores, node.state.stores.size, node.state.tables.begin_commit()[0]) == ({}, 0, [])
+
+
+def test_incr_refuses_all_but_a_number_that_may_change(node):
+    node.do(PutStored("s", "final", b"1", BUDGET, final=True))
+    node.do(PutStored("s", "text", b"1.5", BUDGET))
+    node.do(PutStored("s", "long", b"9" * 19, BUDGET))
+    node.do(AddPart("s", "group", "p", b"1", BUDGET))
+    for key in ("final", "text", "long", "group"):
+        assert "use another key" in node.do(IncrStored("s", key, BUDGET)).text
+
+
+@pytest.mark.parametrize("command", [TouchStored("s", "a", 1.0), IncrStored("s", "a", BUDGET)])
+def test_touch_and_incr_never_reach_a_node_that_lacks_them(node, command):
+    node.ask(Topology(term=1, leader_id="n1", leads=True, without_tables=frozenset({"n3"})))
+    node.do(PutStored("s", "a", b"1", BUDGET))
+    with pytest.raises(InvalidRequest, match=r"touch and incr.*\(n3\); nothing was changed"):
+        node.do(command)
+    assert command not in node.proposed
 
 
 def test_a_group_counts_each_part_and_each_reason_once(node):
@@ -181,6 +214,8 @@ def test_a_copy_from_a_snapshot_continues_like_the_original(node):
                 PutStored(name, key, content, BUDGET, rng.choice([None, 5.0]), rng.random() < 0.2),
                 PutStored(name, key, content, BUDGET),
                 DeleteStored(name, key),
+                TouchStored(name, key, rng.choice([None, 7.0])),
+                IncrStored(name, key, BUDGET),
                 ExpectParts(name, key, rng.choice(["", "more"]), rng.randrange(3), BUDGET, 5.0),
                 AddPart(name, key, rng.choice("pqr"), content, BUDGET, time=index),
             ]

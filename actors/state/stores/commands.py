@@ -1,6 +1,6 @@
 """The commands of stores. `commands` encodes them, and `table` applies them.
 
-They belong to format 7 of the log. A `budget` is in bytes, and a `ttl` in seconds.
+They need format 7 of the log, or 8 if they say so. A `budget` is in bytes, and a `ttl` in seconds.
 """
 
 from __future__ import annotations
@@ -35,6 +35,25 @@ class DeleteStored(NamedTuple):
 
     store: str
     key: str
+
+
+class TouchStored(NamedTuple):
+    """Give a value a new `ttl`, even a final one. Needs format 8.
+
+    Returns Done, with revision 0 if the key has no value.
+    """
+
+    store: str
+    key: str
+    ttl: float | None
+
+
+class IncrStored(NamedTuple):
+    """Add 1 to a decimal number, or store 1. Returns Counted. Needs format 8."""
+
+    store: str
+    key: str
+    budget: int
 
 
 class ExpireStored(NamedTuple):
@@ -78,10 +97,12 @@ class AddPart(NamedTuple):
     time: int = 0
 
 
-StoreCommand = PutStored | DeleteStored | ExpireStored | ExpectParts | AddPart
+StoreCommand = PutStored | DeleteStored | TouchStored | IncrStored | ExpireStored | ExpectParts | AddPart
 STORE_OPS: Final[dict[str, type[Any]]] = {
     "put_stored": PutStored,
     "delete_stored": DeleteStored,
+    "touch_stored": TouchStored,
+    "incr_stored": IncrStored,
     "expire_stored": ExpireStored,
     "expect_parts": ExpectParts,
     "add_part": AddPart,

@@ -5,16 +5,18 @@ Pure code. A full store drops its oldest values. It never drops an open group, a
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from coterie.actors.state.commands import NOTHING, Counted, Done, Refused, Result
 from coterie.actors.state.limits import BEFORE_FORMAT_8
 from coterie.actors.state.maps import KeyChanged
-from coterie.actors.state.stores.commands import AddPart, DeleteStored, ExpectParts, ExpireStored, PutStored
+from coterie.actors.state.stores.commands import AddPart, DeleteStored, ExpectParts, ExpireStored, IncrStored, PutStored, TouchStored
 from coterie.actors.state.stores.entries import GROUPS, VALUES, Entries, Entry, Group, Store, Value, kind_of, size_of
 from coterie.actors.state.tables import Tables
 
+NUMBER: Final = re.compile(rb"-?[0-9]{1,18}")  # its successor has at most 64 bits
 SPARE: Final = 100  # a full store frees this part of its budget at once, up to `SetLimits.step_bytes`
 
 
@@ -67,6 +69,29 @@ class StoreTable(Entries):
             return NOTHING
         self._delete(self[command.store], entry, index)
         return Done(index)
+
+    def touch(self, command: TouchStored, index: int) -> Result:
+        name, key, ttl = command
+        if (before := self.value(name, key)) is None:
+            return NOTHING
+        self._replace(self[name], before, before._replace(revision=index, ttl=ttl))
+        self._changed(StoreChanged(KeyChanged(VALUES + name, key, before.value, index, ttl)))
+        return Done(index)
+
+    def incr(self, command: IncrStored, index: int) -> Result:
+        name, key, budget = command
+        if (before := self.entry(name, key)) is None:
+            result = self.put(PutStored(name, key, b"1", budget), index)
+            return result if isinstance(result, Refused) else Counted(1)
+        if isinstance(before, Group) or before.final or not NUMBER.fullmatch(before.value):
+            return Refused(f"the key {key!r} of the store {name!r} is final, or has no whole number of up to 18 digits; use another key")
+        count = int(before.value) + 1
+        self._replace(self[name], before, before._replace(value=b"%d" % count))  # the revision stays, since `ttl` counts from it
+        return Counted(count)
+
+    def _replace(self, store: Store, before: Value, after: Value) -> None:
+        self._remove(store, before)
+        self._add(store, after)
 
     def expire(self, command: ExpireStored, index: int) -> Result:
         if self.parts.closed:
