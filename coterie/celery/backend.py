@@ -145,7 +145,7 @@ class Backend(Storage):
         chords.Chord(self, group_id).expect(chord_size)
 
     def add_to_chord(self, chord_id: str, result: AsyncResult) -> None:
-        chords.Chord(self, chord_id).expect(1, reason=result.id)
+        chords.Chord(self, chord_id).expect(1, reason=str(result.id))
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
         if request.group and request.id:

@@ -21,8 +21,9 @@ from coterie.celery.bindings import Binding, Bindings
 from coterie.celery.client import Client
 from coterie.celery.envelope import Incoming, Outgoing
 from coterie.celery.live import MAILBOX, LiveQueue, Route
-from coterie.celery.options import Options
+from coterie.celery.options import Options, note_max_priority
 from coterie.celery.revokes import Revokes
+from coterie.cluster import Cluster
 from coterie.queues import Consumer, Message, Queue
 
 LOG: Final = logging.getLogger("coterie.celery")
@@ -31,10 +32,19 @@ REJECTED: Final = "Celery has rejected the message; the worker's log says why"
 FAILURE_PAUSE: Final = 30.0  # seconds before the next attempt to store a failure
 REQUEUE_PAUSE: Final = 0.001  # seconds; after any pause, a message waits behind the others
 
+_channels: Final[weakref.WeakValueDictionary[int, Channel]] = weakref.WeakValueDictionary()  # by their `id`
 _consuming: Final[weakref.WeakValueDictionary[str, Channel]] = weakref.WeakValueDictionary()  # by the name in the cluster
 
 signals.worker_ready.connect(prefetched.guard)
 signals.worker_process_shutdown.connect(live.flush)  # a child of the pool skips `atexit`
+
+
+def move_all(old: Cluster, new: Cluster) -> None:
+    """Let the channels that only send, as in kombu's pools, use another cluster."""
+    for reference in _channels.valuerefs():
+        channel = reference()
+        if channel is not None and channel._cluster is old and not channel.closed and not channel._subscriptions:
+            channel._move_to(new)
 
 
 class _Subscription(NamedTuple):
@@ -80,6 +90,19 @@ class Channel(virtual.Channel):
         self._lost = 0  # `Consumer.lost`, as last seen
         self._getter: Consumer | None = None  # holds the messages of `basic_get`
         super().__init__(connection, **kwargs)
+        _channels[id(self)] = self
+
+    def _move_to(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._queues.clear()
+        self._getter = None
+        while self._live:
+            self._live.popitem()[1].close()
+        vars(self).pop("_bindings", None)
+        if "_revokes" in vars(self):
+            vars(self).pop("_revokes").close()
+        if (client := self.connection and self.connection.client) is not None:
+            client.declared_entities.clear()
 
     @functools.cached_property
     def _bindings(self) -> Bindings:
@@ -100,6 +123,10 @@ class Channel(virtual.Channel):
         return self._queues[name]
 
     # -- queues and bindings ----------------------------------------------------------------------------------------------------
+
+    def prepare_queue_arguments(self, arguments: dict[str, Any] | None, max_priority: int | None = None, **_: Any) -> Any:
+        note_max_priority(self.connection.client, max_priority or (arguments or {}).get("x-max-priority"))
+        return arguments
 
     def _size(self, queue: str) -> int:
         if queue in self._live or queue.endswith(MAILBOX):

@@ -59,9 +59,8 @@ class Chord:
 
     def _group(self, budget: int | None = None) -> Group[bytes]:
         backend = self._backend
-        expires = backend.app.conf.get("result_chord_expires")  # Celery has it from 5.7 on
         key = backend.chord_key(self._id)
-        return backend.store(budget).group(key, expires or None, closed_ttl=backend.repeat_ttl)
+        return backend.store(budget).group(key, backend.chord_ttl, closed_ttl=backend.repeat_ttl)
 
     def forget(self) -> None:
         """Give up the chord, so that its callback never runs."""
@@ -134,7 +133,7 @@ class Chord:
         results = [self._value(each) for each in outcomes]
         if shape is None:
             return results
-        by_id = {each.id: value for each, value in zip(outcomes, results, strict=True)}
+        by_id = {str(each.id): value for each, value in zip(outcomes, results, strict=True)}
         return [self._nested(each, by_id) for each in json.loads(shape)]
 
     def _value(self, outcome: _Outcome) -> Any:
@@ -187,4 +186,4 @@ def open_chords(backend: Storage) -> dict[str, OpenGroup]:
 
 
 def _shape(results: Iterable[Any]) -> Shape:
-    return [_shape(each.results) if isinstance(each, ResultSet) else each.id for each in results]
+    return [_shape(each.results) if isinstance(each, ResultSet) else str(each.id) for each in results]

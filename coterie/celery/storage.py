@@ -20,6 +20,7 @@ from coterie.actors.runtime import arguments
 from coterie.actors.runtime.durations import LONGEST
 from coterie.actors.state.stores.commands import MAX_CONTENT
 from coterie.celery import continuing, outages
+from coterie.celery.options import BACKEND_OPTIONS, check_backend, expiry
 from coterie.celery.process import UNAVAILABLE, cluster, namespace
 from coterie.celery.resending import current_occasion
 from coterie.stores import MAX_BUDGET, Store
@@ -29,7 +30,7 @@ Key = str | bytes
 
 LOG: Final = logging.getLogger("coterie.celery")
 STORE: Final = "celery-results"
-OPTIONS: Final = "result_backend_transport_options"
+OPTIONS: Final = BACKEND_OPTIONS
 BUDGET: Final = 512 << 20
 REPEAT_TTL: Final = 86_400  # least seconds for which a chord remembers that it has sent its callback
 
@@ -40,6 +41,7 @@ class Storage(KeyValueStoreBackend):
     Attributes:
         budget: Bytes for results, and as many again for open chords.
         max_size: Bytes of one encoded result.
+        chord_ttl: Seconds after which an idle chord is dropped, or None.
         repeat_ttl: Seconds for which a chord recognizes repeated tasks, however soon results expire.
     """
 
@@ -50,14 +52,20 @@ class Storage(KeyValueStoreBackend):
     def __init__(self, url: str | None = None, **more: Any) -> None:
         super().__init__(url=url, **more)
         self.options: dict[str, Any] = self.app.conf.get(OPTIONS) or {}
+        check_backend(url or "", self.options)
         self.budget = self._size("budget", BUDGET, MAX_BUDGET)
         self.max_size = self._size("max_size", MAX_CONTENT, MAX_CONTENT)
         self.retry_policy = {**KeyValueStoreBackend.retry_policy, **self.options.get("retry_policy", {})}
-        failure_expires = self.app.conf.get("result_failure_expires")
-        self.failure_expires = self.expires if failure_expires is None else self.prepare_expires(failure_expires)
+        failure_expires = expiry("result_failure_expires", self.app.conf.get("result_failure_expires"))
+        self.failure_expires = self.expires if failure_expires is None else failure_expires
+        self.chord_ttl = expiry("result_chord_expires", self.app.conf.get("result_chord_expires")) or None  # from Celery 5.7 on
         self.repeat_ttl: float = max(self.expires or 0, REPEAT_TTL)
         self._name = namespace(urlsplit(url or "").path, {}) + STORE  # Celery applies `global_keyprefix` itself
         self.thread_safe = True
+
+    def prepare_expires(self, value: object, type: Any = None) -> Any:  # noqa: A002 - Celery's name
+        time = expiry("result_expires", self.app.conf.result_expires if value is None else value)
+        return super().prepare_expires(time, type)
 
     def _size(self, option: str, default: int, most: int) -> int:
         given = self.options.get(option, default)
@@ -73,7 +81,10 @@ class Storage(KeyValueStoreBackend):
         return super().__reduce__(args, {**(kwargs or {}), "expires": self.expires, "url": self.url})
 
     def as_uri(self, include_password: bool = False) -> str:
-        return self.url or "coterie://"
+        if include_password:
+            return self.url or "coterie://"
+        parts = urlsplit(self.url or "")
+        return "coterie://" + (parts.path.rpartition("@")[2] if parts.netloc else parts.path)  # a password may have a slash
 
     def store(self, budget: int | None = None) -> Store[bytes]:
         """Return the store, in the cluster that this process uses now."""
@@ -126,7 +137,7 @@ class Storage(KeyValueStoreBackend):
 
     def set(self, key: Key, value: str | bytes | float, expires: float | timedelta | None = None, **retry_policy: Any) -> None:
         content = ensure_bytes(repr(value) if type(value) in (int, float) else value)
-        ttl = self.expires if expires is None else expires
+        ttl = self.expires if expires is None else expiry("expires", expires)
         while not self.ensure(lambda: self.store().put(_text(key), content, ttl or None), (), **retry_policy):
             self.delete(key)  # it has a success, which is final for tasks but not for this call
 

@@ -18,7 +18,7 @@ from coterie.actors.state.earlier.store import EarlierQueue
 from coterie.actors.state.tables import Table
 from coterie.actors.state.tasks.arguments import HEAD_BYTES
 from coterie.actors.state.tasks.base import TaskBase
-from coterie.actors.state.tasks.commands import TaskRecord, is_celery
+from coterie.actors.state.tasks.commands import CELERY, TaskRecord, is_celery
 from coterie.actors.state.tasks.queue import Worker
 from coterie.actors.state.tasks.records import StoredQueue
 
@@ -84,7 +84,7 @@ def findings(table: AnyTasks, status: TaskQueueStatus, overdue: Sequence[Overdue
     """Yield the troubles of one name. `served` are the queues that have a worker."""
     queue = table.queues[status.name]
     for kind, number, text in (
-        *_stuck(status, served),
+        *_stuck(table, status, served),
         *_calls(table, overdue, now),
         *_repeated(table, queue),
         *_workers(queue, status),
@@ -93,12 +93,26 @@ def findings(table: AnyTasks, status: TaskQueueStatus, overdue: Sequence[Overdue
         yield Finding(kind, status.name, number, text)
 
 
-def _stuck(queue: TaskQueueStatus, served: Collection[str]) -> Iterator[tuple[str, int, str]]:
+def _stuck(table: AnyTasks, queue: TaskQueueStatus, served: Collection[str]) -> Iterator[tuple[str, int, str]]:
     """Yield why the tasks of a name don't start."""
     if queue.oldest is None or (queue.oldest < LONG_WAIT and (queue.workers or queue.paused)):
         return
-    kind, why = _obstacle(queue, served)
+    kind, why = _other_url(table, queue) or _obstacle(queue, served)
     yield kind, queue.waiting, f"waiting, the oldest for {brief_duration(queue.oldest)}, {why}"
+
+
+def _other_url(table: AnyTasks, queue: TaskQueueStatus) -> tuple[str, str] | None:
+    """Find the workers that would get these messages on Redis, where /0 is the default."""
+    if not is_celery(queue.name) or queue.workers or queue.paused:
+        return None
+    name = queue.name.removeprefix(CELERY)
+    has_zero = name.startswith("0/")
+    other = CELERY + (name.removeprefix("0/") if has_zero else f"0/{name}")
+    if other not in table.queues or not any(table.queues[other].living):
+        return None
+    sent, used = ("coterie:///0", "coterie://") if has_zero else ("coterie://", "coterie:///0")
+    remedy = f"give all processes one URL, and run celery coterie move {sent} {used}"
+    return f"sent to {sent}", f"because they were sent to {sent} while the workers use {used}, which has its own queues; {remedy}"
 
 
 def _obstacle(queue: TaskQueueStatus, served: Collection[str]) -> tuple[str, str]:
