@@ -4,20 +4,28 @@ VENV := .venv
 BIN := $(VENV)/bin
 SEEDS ?= 2000
 ROUNDS ?= 100
+WORKERS ?= 5
+LOWEST := build/lowest
 # Tests that try many seeds or examples run a quarter of them.
 PYTEST := COTERIE_TEST_CAMPAIGNS=short $(BIN)/python -m pytest
 # In this mode, pytest-xdist repeats a test whose worker has crashed.
 BY_FILE := --dist loadfile --max-worker-restart 1
 # The slow tests that CI runs: upgrades, Go peers, and the examples of earlier releases.
 INTEGRATION := tests/chaos/test_upgrade.py tests/chaos/test_upgrade_tasks.py tests/interop tests/chaos/test_earlier_examples.py
+# The quick tests that `make lowest` leaves out: simulators, pages, and rules that use dependencies only as other tests do.
+OWN_RULES := sim histories scenarios guides/test_pages.py wire/test_blocked_interpreter.py wire/test_lzw_codec.py \
+	$(patsubst %,unit/test_%.py,benchmarks command_delivery dead_letters docs founding gocluster_follower gocluster_quorum job_runner layout \
+	membership_actor raft_refused_connections replication_all_acks replication_delivery replication_forwarding replication_publisher \
+	replication_reads state_leases state_limits task_policies)
 
 .DEFAULT_GOAL := help
-.PHONY: help install test lint types contracts quick rest alone peers integration long sim chaos chaos-tasks chaos-celery chaos-full chaos-replicas chaos-clients chaos-deploys stress failover calm endurance bench demo wheel package docs reference screenshots proto clean
+.PHONY: help install test lint types contracts quick rest alone lowest lowest-install peers integration long sim chaos chaos-tasks chaos-celery chaos-full chaos-replicas chaos-clients chaos-deploys stress failover calm endurance bench demo wheel package docs reference screenshots proto clean
 
 help:
 	@echo "make test       linter, type checker, import contracts and the quick tests (creates the environment first)"
 	@echo "make rest       the other tests that run in parallel"
 	@echo "make alone      the tests that measure times"
+	@echo "make lowest     the quick tests with the lowest allowed versions of the dependencies"
 	@echo "make integration  rolling upgrades, and clusters with Go peers"
 	@echo "make long       all other slow tests"
 	@echo "make demo       three processes survive the loss of their leader"
@@ -52,7 +60,7 @@ $(VENV)/.product: pyproject.toml | $(BIN)/python
 
 $(VENV)/.installed: pyproject.toml | $(BIN)/python
 	@echo "installing coterie and the packages for development into $(VENV); this takes two minutes, once"
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check -e '.[dev]'
+	@$(BIN)/python -m pip install --quiet --disable-pip-version-check $(PIP_FLAGS) -e '.[dev]'
 	@touch $@ $(VENV)/.product
 
 install: $(VENV)/.installed
@@ -80,6 +88,15 @@ rest: install
 
 alone: install
 	$(PYTEST) --level alone
+
+$(LOWEST)/.installed: $(VENV)/.installed tools/lowest.py
+	$(BIN)/python -m tools.lowest $(LOWEST)
+	@touch $@
+
+lowest-install: $(LOWEST)/.installed
+
+lowest: lowest-install
+	COTERIE_TEST_CAMPAIGNS=short $(LOWEST)/bin/python -m pytest --level quick -n $(WORKERS) --dist worksteal $(OWN_RULES:%=--ignore=tests/%)
 
 test: install
 	@$(MAKE) --no-print-directory --keep-going -j 2 quick lint contracts types

@@ -139,7 +139,7 @@ class Bodies:
 
 
 def _refusing_chunks(app: ASGIApp) -> ASGIApp:
-    """Wrap an application, so that a chunked request gets 411 and ends its connection."""
+    """Answer a chunked request with 411, and end its connection."""
     error = f"h11 {h11.__version__} can't read a chunked body safely; send Content-Length, or install h11 0.16 or later on the node"
 
     async def guarded(scope: Scope, receive: Receive, send: Send) -> None:

@@ -69,7 +69,7 @@ def duration(value: Duration) -> float:
 
 
 def check_durations(_: type, declared: list[attrs.Attribute[Any]]) -> list[attrs.Attribute[Any]]:
-    """Give each duration of a class a converter that knows the field's name and default.
+    """Give each duration a converter that knows the field's name and default.
 
     `attrs.Converter` would need attrs 24.1.
     """
