@@ -22,7 +22,7 @@ from coterie.actors.memory import cache_messages as wire
 from coterie.actors.memory.cache_commands import Execution, commands_of
 from coterie.actors.memory.cache_hashes import MARK, RESERVED, Hash, decode_value, encode_value
 from coterie.actors.memory.cache_messages import BUSY, DONE, INVALID, NO_LEADER, OLD_NODES, STALE, UNKNOWN, Fence, Operation, refusal
-from coterie.actors.memory.cache_store import Store
+from coterie.actors.memory.cache_store import Entry, Store
 from coterie.actors.messages import CacheStatus, CacheUsage
 from coterie.proto.errors import WireError
 from coterie.proto.packing import pack, unpack
@@ -308,13 +308,12 @@ class Keeper:
             if self._source is not None:  # what arrives for these keys is out of date
                 keys: Iterable[bytes | None] = [None] if operation.kind == wire.CLEAR else operation.keys
                 self._changed.update((operation.cache, key) for key in keys)
-            result = session.results[fence.number] = self._change(operation, now)
+            change = self._execute if operation.kind == wire.EXECUTE else self._change
+            result = session.results[fence.number] = change(operation, now)
         return result
 
     def _change(self, operation: Operation, now: float) -> Result:
-        kind, cache, keys, values, ttl, by = operation
-        if kind == wire.EXECUTE:
-            return self._execute(operation, now)
+        kind, cache, keys, values, ttl, _ = operation
         store, expiry = self.store, math.inf if ttl is None else now + ttl
         if kind in (wire.PUT, wire.ADD) and not all(map(store.fits, keys, values or ())):
             return INVALID, f"{wire.NO_ROOM} {store.size:,} bytes"
@@ -340,13 +339,17 @@ class Keeper:
             return DONE, entry is not None
         if entry is None and kind == wire.INCR_EXISTING:
             return DONE, None
+        return self._increment(operation, entry, expiry, now)
+
+    def _increment(self, operation: Operation, entry: Entry | None, expiry: float, now: float) -> Result:
+        by = operation.by
         if entry is not None:
             if isinstance(entry[0], Hash) or not _COUNT.fullmatch(entry[0]):
                 return INVALID, "its value is not a whole number of 64 bits; delete it, or count under another key"
             by, expiry = by + int(entry[0]), entry[1]
         if by not in wire.COUNTS:
             return INVALID, "the count would need more than 64 bits"
-        store.put(cache, keys[0], b"%d" % by, expiry, now)
+        self.store.put(operation.cache, operation.keys[0], b"%d" % by, expiry, now)
         return DONE, by
 
     # -- the handover ---------------------------------------------------------------------------------------------------------

@@ -1,28 +1,33 @@
-"""A backend for Django's cache framework.
+"""A backend for Django's cache framework, with the additions of django-redis.
 
 Whole numbers are stored as text, so that the leader can add to them. All other values are pickled.
 """
 
 from __future__ import annotations
 
-import hashlib
 import math
 import pickle
-from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import Any, Final
+import re
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from datetime import timedelta
+from functools import partial
+from typing import Any, Final, NamedTuple
 
 import pykka
 from asgiref.sync import sync_to_async
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.core.exceptions import ImproperlyConfigured
+from django.utils.module_loading import import_string
 
 from coterie.actors.errors import ConfigError, CoterieError, InvalidRequest, PayloadTooLarge, Unreachable, VersionMismatch, describe
 from coterie.actors.memory.cache_calls import PROBE_TIMEOUT, Steps, checked_name
-from coterie.actors.memory.cache_messages import COUNTS, MAX_KEY
+from coterie.actors.memory.cache_commands import Command
+from coterie.actors.memory.cache_messages import COUNTS
 from coterie.actors.runtime import clock
 from coterie.actors.runtime.arguments import warn_once
 from coterie.actors.runtime.durations import LONGEST
 from coterie.actors.service.shared.cache_client import CacheClient, too_large
+from coterie.django.cache_keys import Pattern, escaped, is_shortened, stored_key
 from coterie.django.project import cluster
 from coterie.transport.interruptions import raise_if_interrupted
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
@@ -33,6 +38,7 @@ DEFAULT_NAME: Final = "django"
 OUTAGE: Final = 60.0  # seconds after an ignored error in which changes only probe, unless one succeeds
 _ABSENT: Final = object()
 _UNLOADABLE: Final = object()
+_RAISE: Final = object()  # in place of an answer while old nodes run: a leader of 0.4.0 has keys, so none would be true
 _IGNORED: Final = object()  # the result of a call whose error was ignored
 
 
@@ -57,20 +63,52 @@ def _dumps(value: object) -> bytes:
     return b"%d" % value if type(value) is int and value in COUNTS else pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
 
 
+def _name_in(location: object) -> str:
+    """Return the name of the cache for a `LOCATION`."""
+    if isinstance(location, (list, tuple)) and len(location) == 1:
+        (location,) = location
+    if isinstance(location, str) and "://" in location:
+        url = re.fullmatch(r"coterie://(?:/+([^?#@:]*?)/*)?", location.strip())
+        if url is None:  # it may contain a password, so don't quote it
+            raise ImproperlyConfigured(
+                "CACHES: the LOCATION of coterie.django.Cache is another URL than coterie:// or coterie:///name; use one of these, without host or options"
+            )
+        location = url[1]
+    try:
+        return checked_name(location or DEFAULT_NAME)
+    except InvalidRequest as error:
+        raise ImproperlyConfigured(f"CACHES: LOCATION: {error}") from None
+
+
+def _original_key(key: str) -> str:
+    return key.split(":", 2)[-1]
+
+
+class Connections(NamedTuple):
+    """`cache.client`, which `django_redis.get_redis_connection` asks for a connection."""
+
+    cache: str
+    decodes: bool
+
+    def get_client(self, write: bool = True, tried: object = None) -> Any:
+        from coterie.django.raw_connection import RawConnection  # it imports redis, which other projects lack
+
+        return RawConnection(_client, self.cache, self.decodes)
+
+
 class Cache(BaseCache):
-    """Keeps Django's cache in the cluster. `LOCATION` is the name of the cache."""
+    """Keeps Django's cache in the cluster. `LOCATION` is its name, or a URL with it."""
 
     _outage_until = -math.inf  # of the whole process
 
     def __init__(self, location: str, params: Mapping[str, Any]) -> None:
         super().__init__(params)
-        self._ignores_errors = bool(params.get("OPTIONS", {}).get("IGNORE_EXCEPTIONS"))
-        try:
-            self._name = checked_name(location or DEFAULT_NAME)
-        except InvalidRequest as error:
-            raise ImproperlyConfigured(f"CACHES: LOCATION: {error}") from None
-        if "://" in self._name:  # it may contain a password, and the status shows the name
-            raise ImproperlyConfigured("CACHES: the LOCATION of coterie.django.Cache is a name, not a URL; remove it")
+        options = params.get("OPTIONS", {})
+        self._ignores_errors = bool(options.get("IGNORE_EXCEPTIONS"))
+        self._name = _name_in(location)
+        reverse = params.get("REVERSE_KEY_FUNCTION") or _original_key
+        self._original_key = reverse if callable(reverse) else import_string(reverse)
+        self._decodes = bool((options.get("CONNECTION_POOL_KWARGS") or {}).get("decode_responses"))
 
     def get_backend_timeout(self, timeout: Any = DEFAULT_TIMEOUT) -> float | None:
         """Return the seconds for which a key lives, or None for ever."""
@@ -79,19 +117,18 @@ class Cache(BaseCache):
         return None if timeout is None else max(0.0, min(float(timeout), LONGEST))
 
     def _key(self, key: object, version: int | None) -> bytes:
-        data: bytes = self.make_and_validate_key(key, version).encode(errors="surrogatepass")
-        return data if len(data) < MAX_KEY else data[: MAX_KEY - 32] + hashlib.sha256(data).digest()
+        return stored_key(self.make_and_validate_key(key, version).encode(errors="surrogatepass"))
 
     def _call(self, call: Callable[[CacheClient], Steps[Any]], client: CacheClient, while_old: object) -> Any:
         """Run a call. While old nodes keep the cache empty, answer as `DummyCache` does."""
         try:
             return client.run(call(client))
-        except VersionMismatch as error:
-            warn_once(f"Django's cache only misses: {error}")
-            return while_old
         except (InvalidRequest, PayloadTooLarge, ConfigError):  # mistakes, which no outage explains
             raise
         except (CoterieError, pykka.ActorDeadError) as error:
+            if isinstance(error, VersionMismatch) and while_old is not _RAISE:
+                warn_once(f"Django's cache only misses: {error}")
+                return while_old
             if not self._ignores_errors:
                 raise
             _warn(type(error), f"Django's cache ignores an error: {describe(error)}")
@@ -152,8 +189,25 @@ class Cache(BaseCache):
             self.add(key, value, timeout, version)
         return self.get(key, value, version)  # another process may have been first
 
-    def set(self, key: object, value: object, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> None:
-        self._put({self._key(key, version): _dumps(value)}, timeout)
+    def set(
+        self, key: object, value: object, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None, *, nx: bool = False, xx: bool = False
+    ) -> Any:
+        """Set a key, and return whether it was set.
+
+        Args:
+            nx, xx: Set it only if it is absent, or only if it is present.
+        """
+        if nx and xx:
+            raise InvalidRequest("nx and xx exclude each other; pass one of them")
+        if nx:
+            return self.add(key, value, timeout, version)
+        ttl = self.get_backend_timeout(timeout)
+        if ttl == 0:
+            return self.delete(key, version)
+        if xx:
+            return self._execute(Command("SET", self._key(key, version), [_dumps(value), b"XX"], ttl))
+        refused = self._put({self._key(key, version): _dumps(value)}, timeout)
+        return None if refused is None else not refused
 
     def set_many(self, data: Mapping[Any, object], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> list[Any]:
         """Set several keys. Returns those that it may have failed to set."""
@@ -161,14 +215,14 @@ class Cache(BaseCache):
             return []
         encoded = {key: self._key(key, version) for key in data}
         failed = self._put({encoded[key]: _dumps(value) for key, value in data.items()}, timeout)
-        return [key for key in data if encoded[key] in failed]
+        return [key for key in data if failed is None or encoded[key] in failed]
 
-    def _put(self, items: Mapping[bytes, bytes], timeout: Any) -> Collection[bytes]:
-        """Store the values that are not too large. Returns the keys that have failed."""
+    def _put(self, items: Mapping[bytes, bytes], timeout: Any) -> Collection[bytes] | None:
+        """Store values. Returns the keys of too large ones, or None if it has failed."""
         ttl = self.get_backend_timeout(timeout)
         refused: dict[bytes, str] | None = self._change(lambda client: client.put_fitting(self._name, items, ttl), while_old={})
         if refused is None:
-            return items
+            return None
         for key, reason in refused.items():
             _warn((self._name, PayloadTooLarge), str(too_large(self._name, key, reason, "the key is now absent")))
         return refused
@@ -185,9 +239,12 @@ class Cache(BaseCache):
         ttl = self.get_backend_timeout(timeout)
         return self._change(lambda client: client.touch(self._name, self._key(key, version), ttl), while_old=False)
 
-    def incr(self, key: object, delta: int = 1, version: int | None = None) -> Any:
+    def incr(self, key: object, delta: int = 1, version: int | None = None, *, ignore_key_check: bool = False) -> Any:
+        encoded = self._key(key, version)
         try:
-            count = self._change(lambda client: client.incr_existing(self._name, self._key(key, version), delta), ignored=_IGNORED)
+            if ignore_key_check:
+                return self._change(lambda client: client.incr(self._name, encoded, delta, None), while_old=delta)
+            count = self._change(lambda client: client.incr_existing(self._name, encoded, delta), ignored=_IGNORED)
         except InvalidRequest as error:  # a ValueError, which Django's callers take for an absent key
             raise TypeError(str(error)) from None
         if count is None:
@@ -198,12 +255,83 @@ class Cache(BaseCache):
         count = self._change(lambda client: client.delete(self._name, [self._key(key, version)]), while_old=0)
         return None if count is None else bool(count)
 
-    def delete_many(self, keys: Iterable[object], version: int | None = None) -> None:
-        if encoded := [self._key(key, version) for key in keys]:
-            self._change(lambda client: client.delete(self._name, encoded))
+    def delete_many(self, keys: Iterable[object], version: int | None = None) -> Any:
+        return self._delete([self._key(key, version) for key in keys])
+
+    def _delete(self, keys: list[bytes]) -> Any:
+        return self._change(lambda client: client.delete(self._name, keys), while_old=0) if keys else 0
 
     def clear(self) -> None:
         self._change(lambda client: client.clear(self._name))
+
+    # The additions of django-redis.
+
+    @property
+    def client(self) -> Connections:
+        return Connections(self._name, self._decodes)
+
+    def ttl(self, key: object, version: int | None = None) -> int | None:
+        """Return the seconds left: 0 for an absent key, and None without an expiry."""
+        left = self._call(lambda client: client.ttl(self._name, self._key(key, version)), _client, _RAISE)
+        if left is None or left is _IGNORED:
+            return 0
+        return None if left == math.inf else round(left)
+
+    def expire(self, key: object, timeout: Any, version: int | None = None) -> Any:
+        return self.touch(key, timeout.total_seconds() if isinstance(timeout, timedelta) else timeout, version)
+
+    def persist(self, key: object, version: int | None = None) -> Any:
+        """Remove the expiry of a key. Returns whether it had one."""
+        return self._execute(Command("EXPIRE", self._key(key, version), [b"XX"]))
+
+    def _execute(self, command: Command) -> Any:
+        (reply,) = self._change(lambda client: client.execute(self._name, [command]), _RAISE, ignored=[None])
+        if isinstance(reply, str):
+            raise InvalidRequest(f"cache {self._name!r}: {reply}")
+        return reply
+
+    def keys(self, search: str, version: int | None = None) -> list[str]:
+        return list(self.iter_keys(search, version=version))
+
+    def iter_keys(self, search: str, itersize: int | None = None, *, version: int | None = None) -> Iterator[str]:
+        """Yield each key that matches a pattern once. `itersize` has no effect."""
+        seen = set()  # a scan begins again after a change of leader
+        for keys in self._scan(search, version, None):
+            for key in keys or ():
+                if is_shortened(key):
+                    warn_once(f"cache {self._name!r}: `keys` leaves out keys of 1,024 bytes or more; use shorter ones")
+                elif key not in seen:
+                    seen.add(key)
+                    yield self._original_key(key.decode(errors="surrogatepass"))
+
+    def delete_pattern(
+        self, pattern: str, version: int | None = None, prefix: str | None = None, *, itersize: int | None = None
+    ) -> int | None:
+        """Delete the keys that match a pattern, and return their number."""
+        total = 0
+        for keys in self._scan(pattern, version, prefix):
+            if keys is None or (deleted := self._delete(keys)) is None:
+                return None
+            total += deleted
+        return total
+
+    def _scan(self, search: str, version: int | None, prefix: str | None) -> Iterator[list[bytes] | None]:
+        """Yield the stored keys that may match, in parts, or None at an ignored error."""
+        prefix = self.key_prefix if prefix is None else prefix
+        version = self.version if version is None else version
+        pattern = Pattern(self.key_func(search, escaped(str(prefix)), escaped(str(version))).encode(errors="surrogatepass"))
+        cursor = b""
+        while True:
+            # Like a change, a scan waits for the full timeout in an outage.
+            part = self._change(partial(CacheClient.scan, cache=self._name, beginning=pattern.beginning, cursor=cursor), _RAISE)
+            if part is None:
+                yield None
+                return
+            keys, cursor = part
+            # The end of a shortened key is unknown. To delete too many is safe, since a cache may forget.
+            yield [key for key in keys if is_shortened(key) or pattern.matches(key)]
+            if not cursor:
+                return
 
     # `BaseCache` runs the other methods in a thread too, since pickling may query the database. It would make these of several calls.
 

@@ -12,8 +12,12 @@ from django.conf import settings
 from django.core import checks
 from django.utils.module_loading import import_string
 
-_KEYS: Final = frozenset({"BACKEND", "LOCATION", "OPTIONS", "TIMEOUT", "timeout", "KEY_PREFIX", "VERSION", "KEY_FUNCTION"})
-_OPTIONS: Final = frozenset({"IGNORE_EXCEPTIONS"})
+_KEYS: Final = frozenset(
+    {"BACKEND", "LOCATION", "OPTIONS", "TIMEOUT", "timeout", "KEY_PREFIX", "VERSION", "KEY_FUNCTION", "REVERSE_KEY_FUNCTION"}
+)
+# Applications set these for django-redis, often out of their users' reach. They only say how to talk to Redis.
+_HARMLESS: Final = frozenset({"CLIENT_CLASS", "PARSER_CLASS", "CONNECTION_POOL_CLASS", "REDIS_CLIENT_CLASS", "REDIS_CLIENT_KWARGS"})
+_OPTIONS: Final = _HARMLESS | {"IGNORE_EXCEPTIONS", "CONNECTION_POOL_KWARGS"}
 _IGNORE: Final = 'Set "OPTIONS": {"IGNORE_EXCEPTIONS": True} in the entry of CACHES.'
 _SIZE: Final = 'Remove it. COTERIE = {"CACHE_SIZE": ...} limits the cache.'
 _TIMEOUT: Final = 'Remove it. COTERIE = {"REQUEST_TIMEOUT": ...} limits the wait for a change.'
@@ -65,7 +69,7 @@ def _unused(alias: str, params: Mapping[str, Any]) -> Iterator[checks.CheckMessa
     places = ((f"CACHES[{alias!r}]", params, _KEYS), (f"CACHES[{alias!r}]['OPTIONS']", params.get("OPTIONS", {}), _OPTIONS))
     for place, given, used in places:
         for name in given:
-            if name not in used:  # only its name, since the value may be a password
+            if name not in used and given[name] not in (None, ""):  # only its name, since the value may be a password
                 yield _warning(f"{place}[{name!r}]", _HINTS.get(str(name).upper(), "Remove it."))
 
 

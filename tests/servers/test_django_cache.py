@@ -37,8 +37,8 @@ with warnings.catch_warnings(action="ignore"):
     cache.set_many({"k" * 2000 + "a": 1, "k" * 2000 + "b": 2})
     assert cache.get("k" * 2000 + "a") == 1
 page, huge = "x" * 2**21, "x" * 2**24
-assert (cache.set("page", page), cache.get("page")) == (None, page)
-assert (cache.set("text", huge), cache.add("text", huge), cache.get_or_set("text", huge)) == (None, False, huge)
+assert (cache.set("page", page), cache.get("page")) == (True, page)
+assert (cache.set("text", huge), cache.add("text", huge), cache.get_or_set("text", huge)) == (False, False, huge)
 assert cache.set_many({"date": huge, "small": 0}) == ["date"]
 assert cache.get_many(["text", "date", "small"]) == {"small": 0}
 
@@ -64,7 +64,7 @@ assert (cache.get("n"), caches["other"].get("n")) == (None, 7)
 topology = cluster.ref.actor._observed.topology
 cluster.ref.cache.tell(attrs.evolve(topology, without_cache=frozenset({"n7"})))
 pytest.raises(ValueError, cache.incr, "n")
-assert (cache.set("n", 1), cache.get("n", "miss"), cache.add("n", 1), caches["other"].delete("n")) == (None, "miss", True, False)
+assert (cache.set("n", 1), cache.get("n", "miss"), cache.add("n", 1), caches["other"].delete("n")) == (True, "miss", True, False)
 assert "upgrade n7" in str(pytest.raises(Exception, cluster.cache("other").get, "n").value)
 cluster.ref.cache.tell(topology)
 assert (caches["other"].get("n"), cache.add("n", 1), cache.get("n")) == (None, True, 1)
