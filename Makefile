@@ -13,7 +13,7 @@ BY_FILE := --dist loadfile --max-worker-restart 1
 # The slow tests that CI runs: upgrades, Go peers, and the examples of earlier releases.
 INTEGRATION := tests/chaos/test_upgrade.py tests/chaos/test_upgrade_tasks.py tests/interop tests/chaos/test_earlier_examples.py
 # The quick tests that `make lowest` leaves out: simulators, pages, and rules that use dependencies only as other tests do.
-OWN_RULES := sim histories scenarios guides/test_pages.py wire/test_blocked_interpreter.py wire/test_lzw_codec.py \
+OWN_RULES := sim histories scenarios guides/test_pages.py wire/test_lzw_codec.py \
 	$(patsubst %,unit/test_%.py,benchmarks command_delivery dead_letters docs founding gocluster_follower gocluster_quorum job_runner layout \
 	membership_actor raft_refused_connections replication_all_acks replication_delivery replication_forwarding replication_publisher \
 	replication_reads state_leases state_limits task_policies)

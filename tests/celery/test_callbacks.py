@@ -68,7 +68,7 @@ def after_sending(tag, action):
         if body[0][-1] == tag and actions:
             actions.pop()()
 
-    signals.after_task_publish.connect(published)
+    signals.after_task_publish.connect(published, weak=False)  # after a weak receiver has died, Celery 5.4 may overlook later ones
     try:
         yield
     finally:
