@@ -11,7 +11,7 @@ import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from datetime import timedelta
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import pykka
 from asgiref.sync import sync_to_async
@@ -26,12 +26,16 @@ from coterie.actors.memory.cache_messages import COUNTS
 from coterie.actors.runtime import clock
 from coterie.actors.runtime.arguments import warn_once
 from coterie.actors.runtime.durations import LONGEST
+from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.shared.cache_client import CacheClient, too_large
 from coterie.django.cache_keys import Pattern, escaped, is_shortened, stored_key
 from coterie.django.project import cluster
 from coterie.transport.interruptions import raise_if_interrupted
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 from coterie.transport.logs import Log
+
+if TYPE_CHECKING:
+    from coterie.django.cache_lock import CacheLock
 
 LOG: Final = Log("coterie.django")
 DEFAULT_NAME: Final = "django"
@@ -332,6 +336,13 @@ class Cache(BaseCache):
             yield [key for key in keys if is_shortened(key) or pattern.matches(key)]
             if not cursor:
                 return
+
+    def lock(self, key: object, version: int | None = None, *args: Any, client: object = None, **options: Any) -> CacheLock:
+        """Return a lock of the cluster, as django-redis does. See `CacheLock`."""
+        with IMPORTING:  # only now, because it imports redis-py
+            from coterie.django.cache_lock import CacheLock
+
+        return CacheLock(self._name, self.make_key(key, version), *args, **options)
 
     # `BaseCache` runs the other methods in a thread too, since pickling may query the database. It would make these of several calls.
 
