@@ -49,6 +49,7 @@ nav:
       - Django: setups/django.md
       - FastAPI: setups/fastapi.md
       - Flask, gunicorn and uWSGI: setups/wsgi.md
+      - Flask-Caching, Flask-Limiter and slowapi: setups/flask-extensions.md
       - Several processes: processes.md
       - Clients: clients.md
   - More on tasks:
