@@ -10,7 +10,10 @@ To give Celery a cluster object of your own, call `coterie.celery.process.use`.
 from __future__ import annotations
 
 import importlib
+import sys
 from typing import Any, Final
+
+from celery import signals
 
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.runtime.patches import patching
@@ -46,6 +49,16 @@ def _for_rpc(app: Any, url: str | None = None, **more: Any) -> Any:
 
     return RPCBackend(app=app, url=url, **more)
 
+
+def _worker_starts(sender: Any, **_: Any) -> None:
+    may_be_fixture = "celery.contrib.testing.worker" in sys.modules and "coterie.django.isolation" in sys.modules
+    if may_be_fixture and (names_coterie(sender.app.conf.broker_read_url) or names_coterie(sender.app.conf.result_backend)):
+        from coterie.celery.embedded import WORKERS
+
+        WORKERS.starts(sender)
+
+
+signals.worker_init.connect(_worker_starts)
 
 with IMPORTING:
     for _name in _PRELOADED:

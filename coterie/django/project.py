@@ -158,6 +158,11 @@ class ProjectCluster(Cluster):
                 finally:
                     self.reset()
 
+    def rejoin(self, directory: str) -> None:
+        """In a fork of a test, use the node that serves this directory."""
+        self._ref = None  # the inherited node has no threads here, so it can't be stopped
+        self.config = Config(data_dir=directory, worker=False)
+
     def reset(self) -> None:
         """Stop, and let the next use start again with the settings of that moment."""
         deferred.drop_all(self._task_node, "its test has ended")  # the transaction of a `TestCase` outlasts each test

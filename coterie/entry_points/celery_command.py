@@ -40,7 +40,7 @@ def move(context: Any, source: str, destination: str, queues: str) -> None:
     with moving.connection(app, source) as old, moving.connection(app, destination) as new:
         if moving.are_same(old, new):
             raise click.UsageError("SOURCE and DESTINATION are the same broker; nothing was moved")
-        found = moving.discover(old, known)
+        found = moving.discover(old, known, () if chosen else app.tasks)
         names = chosen or sorted({*known, *found})
         for name in names:
             click.echo(f"{escaped(name)}: {moving.move(old, new, name)} moved")
