@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, Generic, NamedTuple, TypeVar, cast
 
 import msgpack
 import pykka
@@ -37,9 +37,9 @@ from coterie.actors.runtime.durations import Duration, seconds
 from coterie.actors.service.futures import resolved, waker
 from coterie.actors.service.link import Link
 from coterie.actors.service.payloads import decoder, encoder
-from coterie.actors.state import commands
+from coterie.actors.state import commands, standing
 from coterie.actors.state.limits import UNLIMITED
-from coterie.actors.state.messages import StateRead, request
+from coterie.actors.state.messages import MAX_BATCH_BYTES, AppliedBatch, StateRead, request, request_encoded
 from coterie.actors.state.stores.commands import GROUP_LOCK, AddPart, DeleteStored, ExpectParts, IncrStored, PutStored, TouchStored
 from coterie.proto.packing import pack
 
@@ -471,6 +471,24 @@ class Group(Generic[T]):
         If the group has a part with this name, it keeps that one.
         """
         return self._store._apply(self._requests.add(name, value)) == _COMPLETE
+
+    def add_and_put(self, name: str, part: T, key: str, value: T, ttl: Duration | None = None) -> bool:
+        """Put a final value into the store, and then `add` a part.
+
+        Small values share one commit. If the part is refused, the value may be stored.
+        """
+        store = self._store
+        put = store._put(key, value, ttl, final=True)
+        if len(put.content) > MAX_BATCH_BYTES:
+            store._apply(put)
+            return self.add(name, part)
+        both = request_encoded([commands.encode(put), commands.encode(self._requests.add(name, part))], None)
+        both.continues = standing.continues()
+        for outcome in cast(AppliedBatch, store._node().ask(both)).outcomes:
+            if isinstance(outcome, BaseException):
+                raise outcome
+            result = _result(outcome)
+        return result == _COMPLETE
 
     @contextlib.contextmanager
     def claim(self) -> Iterator[dict[str, T] | None]:

@@ -13,7 +13,7 @@ import importlib
 import sys
 from typing import Any, Final
 
-from celery import signals
+from celery import canvas, signals
 
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.runtime.patches import patching
@@ -48,6 +48,22 @@ def _for_rpc(app: Any, url: str | None = None, **more: Any) -> Any:
     from celery.backends.rpc import RPCBackend
 
     return RPCBackend(app=app, url=url, **more)
+
+
+def _apply_tasks(group: Any, tasks: Any, producer: Any = None, app: Any = None, *more: Any, **options: Any) -> Any:
+    """Send the tasks of a group with shared commits. Celery has no hook for its end."""
+    app = app or group.app
+    if not names_coterie(app.conf.broker_write_url):
+        return _one_by_one(group, tasks, producer, app, *more, **options)
+    from coterie.celery.batches import send_group
+
+    with app.producer_or_acquire(producer) as acquired:
+        return iter(send_group(lambda: _one_by_one(group, tasks, acquired, app, *more, **options), acquired))
+
+
+with patching("celery.group._apply_tasks", "each task of a group waits for a commit of its own"):
+    _one_by_one = canvas.group._apply_tasks
+    canvas.group._apply_tasks = _apply_tasks
 
 
 def _worker_starts(sender: Any, **_: Any) -> None:

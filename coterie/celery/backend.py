@@ -17,7 +17,7 @@ from celery.result import AsyncResult, ResultSet
 from coterie.actors.service.runners.definitions import deferred
 from coterie.celery import chords, outages
 from coterie.celery.callbacks import Callbacks
-from coterie.celery.storage import Storage
+from coterie.celery.storage import HELD_RESULT, Storage, Unstored
 from coterie.stores import StoreWatch
 
 BRIEF: Final = 1.0  # seconds; a shorter timeout may end before the cluster has answered, so a last read follows it
@@ -146,6 +146,17 @@ class Backend(Storage):
 
     def add_to_chord(self, chord_id: str, result: AsyncResult) -> None:
         chords.Chord(self, chord_id).expect(1, reason=str(result.id))
+
+    def mark_as_done(self, task_id: str, result: Any, request: Any = None, *more: Any, **options: Any) -> None:
+        held: list[Unstored] = []
+        try:
+            if request and request.chord and type(self) is Backend:  # a subclass may read the result between the two writes
+                HELD_RESULT.set(held)
+            super().mark_as_done(task_id, result, request, *more, **options)
+        finally:
+            HELD_RESULT.set(None)
+            for unstored in held:
+                self.put_state(unstored, states.SUCCESS)
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
         if request.group and request.id:

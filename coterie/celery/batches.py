@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import kombu.exceptions
-from celery import canvas
 
-from coterie.actors.runtime.patches import patching, replace
 from coterie.celery import continuing, outages, policies, process
 from coterie.queues import Pipeline
+
+T = TypeVar("T")
 
 
 class _Shared:
@@ -61,30 +61,17 @@ def _sharing(connection: Any) -> Iterator[_Shared]:
         _current.set(outer)
 
 
-@patching("celery.group._apply_tasks", "each task of a group waits for a commit of its own")
-def _share_in_groups() -> None:
-    """Wrap the method that sends a group. Celery has no hook for its end."""
-    one_by_one = canvas.group._apply_tasks
-
-    def apply_tasks(group: Any, tasks: Any, producer: Any = None, app: Any = None, *more: Any, **options: Any) -> Iterator[Any]:
-        with (app or group.app).producer_or_acquire(producer) as producer:
-            connection = getattr(producer, "connection", None)
-            outer = _current.get()
-            if outer is not None and outer.connection is connection:  # the outer group waits for these too
-                return iter(list(one_by_one(group, tasks, producer, app, *more, **options)))
-            with _sharing(connection) as shared:
-                results = list(one_by_one(group, tasks, producer, app, *more, **options))
-            if shared.policy is not None:
-                producer.connection.ensure(producer, shared.flush, **shared.policy)()
-            else:
-                with _raising(kombu.exceptions.OperationalError):
-                    shared.flush()
-        return iter(results)
-
-    replace(canvas.group, "_apply_tasks", apply_tasks)
-
-
-_share_in_groups()
+def send_group(send: Callable[[], Iterable[T]], producer: Any) -> list[T]:
+    """Return the results of `send` when all messages of `producer` are stored."""
+    outer = _current.get()
+    if outer is not None and outer.connection is producer.connection:  # the outer group waits for these too
+        return list(send())
+    with _sharing(producer.connection) as shared:
+        results = list(send())
+    with _raising(kombu.exceptions.OperationalError):
+        flush = shared.flush if shared.policy is None else producer.connection.ensure(producer, shared.flush, **shared.policy)
+        flush()
+    return results
 
 
 @contextlib.contextmanager

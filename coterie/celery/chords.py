@@ -25,7 +25,7 @@ from coterie.actors.runtime.patches import patching
 from coterie.actors.state.messages import random_id
 from coterie.celery.process import UNAVAILABLE
 from coterie.celery.resending import sent_once
-from coterie.celery.storage import Storage
+from coterie.celery.storage import HELD_RESULT, Storage
 from coterie.stores import MAX_BUDGET, Group, OpenGroup
 from coterie.transport.interruptions import raise_if_interrupted
 
@@ -105,7 +105,14 @@ class Chord:
         position = request.group_index
         content = backend.encoded([request.id, position, state, backend.encode_result(result, state), random_id(8)], request.id, request)
         # A frozen signature can be in a header twice, with one id.
-        return backend.retried(lambda: self._group(budget).add(f"{request.id}:{position}", content))
+        name = f"{request.id}:{position}"
+        held = HELD_RESULT.get()
+        HELD_RESULT.set(None)  # the callback may store results too
+        if not held:
+            return backend.retried(lambda: self._group(budget).add(name, content))
+        complete = backend.retried(lambda: self._group(budget).add_and_put(name, content, *held[0]))
+        held.clear()
+        return complete
 
     def _finish(self, request: Any) -> None:
         with self._group().claim() as parts:

@@ -76,7 +76,7 @@ def _occasion() -> _Occasion | None:
         if (function := frame.f_code.co_name) in _FUNCTIONS:
             caller = _module(frame), function
             if caller == _TRACER:
-                is_step = callee.f_code.co_name in _STEPS and _module(callee).startswith("celery.")
+                is_step = callee.f_code.co_name in _STEPS and _module(callee).startswith(("celery.", "coterie.celery."))
                 return _Occasion.OUTCOME if is_step else None
             if caller in _CALLERS:
                 return _CALLERS[caller]

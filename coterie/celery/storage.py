@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Iterator
+from contextvars import ContextVar
 from datetime import timedelta
 from functools import partial
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NamedTuple, NoReturn, TypeVar
 from urllib.parse import urlsplit
 
 from celery import states
@@ -33,6 +34,18 @@ STORE: Final = "celery-results"
 OPTIONS: Final = BACKEND_OPTIONS
 BUDGET: Final = 512 << 20
 REPEAT_TTL: Final = 86_400  # least seconds for which a chord remembers that it has sent its callback
+
+
+class Unstored(NamedTuple):
+    """The encoded state of a task."""
+
+    key: str
+    content: bytes
+    ttl: float | None
+
+
+# Set while a task of a chord reports its success. The list takes its result, which then shares the commit of its part.
+HELD_RESULT: Final[ContextVar[list[Unstored] | None]] = ContextVar("coterie_held_result", default=None)
 
 
 class Storage(KeyValueStoreBackend):
@@ -177,9 +190,15 @@ class Storage(KeyValueStoreBackend):
             content = ensure_bytes(self.encode({**brief, "task_id": meta["task_id"]}))
         key = self.task_key(task_id)
         ttl = self.failure_expires if state == states.FAILURE else self.expires
-        # A second run of the task, for example by a worker that was cut off, must not replace a success.
-        self.retried(lambda: self.store().put(key, content, ttl or None, final=state == states.SUCCESS))
+        if state == states.SUCCESS and (held := HELD_RESULT.get()) is not None and not held:
+            held.append(Unstored(key, content, ttl or None))
+        else:
+            self.put_state(Unstored(key, content, ttl or None), state)
         return result
+
+    def put_state(self, unstored: Unstored, state: str) -> None:
+        # A second run of the task, for example by a worker that was cut off, must not replace a success.
+        self.retried(lambda: self.store().put(*unstored, final=state == states.SUCCESS))
 
     def encoded(self, value: object, task_id: str, request: Any) -> bytes:
         """Serialize what a task has returned. Raises EncodeError."""

@@ -33,6 +33,7 @@ def shop(cluster, home):
         shop.step = lambda number: shop.tasks["ship"].s(number, "", "")
         yield shop
         shop.queue.purge()
+    kombu.pools.reset()
 
 
 def stored(shop):
