@@ -187,7 +187,7 @@ def measure(system: str, scale: float, only_rate: bool = False, imports: Path | 
                 command, env=environment(config), stdin=subprocess.PIPE, stdout=log, stderr=log, start_new_session=True
             )
             stack.enter_context(process)
-            stack.callback(_kill_group, process.pid)
+            stack.callback(kill_group, process.pid)
             pids.append(process.pid)
 
         for directory in directories:
@@ -196,7 +196,7 @@ def measure(system: str, scale: float, only_rate: bool = False, imports: Path | 
             host, port = settings["redis"].split(":")
             synced = ["--appendonly", "yes", "--appendfsync", "always", "--save", ""]
             start(["redis-server", "--bind", host, "--port", port, "--dir", name, *synced], {})
-            _wait_for_port(host, int(port))
+            wait_for_port(host, int(port))
         for number, config in enumerate(configs):
             start([sys.executable, "-m", *(part.format(number=number) for part in WORKERS[system])], config)
         done = subprocess.run(
@@ -212,18 +212,18 @@ def measure(system: str, scale: float, only_rate: bool = False, imports: Path | 
         return Figures(*json.loads(done.stdout.splitlines()[-1]))
 
 
-def _kill_group(pid: int) -> None:
+def kill_group(pid: int) -> None:
     with contextlib.suppress(ProcessLookupError):
         os.killpg(pid, signal.SIGKILL)
 
 
-def _wait_for_port(host: str, port: int) -> None:
+def wait_for_port(host: str, port: int) -> None:
     until = time.monotonic() + common.TIMEOUT
     while time.monotonic() < until:
         with contextlib.suppress(ConnectionRefusedError), socket.create_connection((host, port)):
             return
         time.sleep(0.05)
-    raise TimeoutError(f"redis-server does not listen on port {port}")
+    raise TimeoutError(f"the server does not listen on port {port}")
 
 
 def installed(system: str) -> bool:
