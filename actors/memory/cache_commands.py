@@ -60,7 +60,7 @@ def operation_of(cache: str, commands: Sequence[Command]) -> wire.Operation:
 def commands_of(operation: wire.Operation) -> list[Command]:
     """Decode and check a pipeline. Raises WireError."""
     try:
-        (data,) = operation.values or ()
+        (data,) = operation.values or []
         commands = [Command(*each) for each in unpack(data, "pipeline", MAX_ARGUMENTS)]
     except (TypeError, ValueError):
         raise WireError("pipeline: must be one list of commands; see docs/formats.md") from None
