@@ -42,7 +42,7 @@ class TimedLocks:
             item.keeper.ask(Take(item))
             item.gone.on_done(partial(_abandon, item))  # a holder that relies on the timeout never releases
         except LockTimeout:
-            if item.answered and not item.token:
+            if item.answered and (wait or not item.token):  # a grant without a wait shows that the lock was free
                 return None
             raise NoQuorum(f"lock {name!r} was not taken: {item.why or 'the cluster has not answered; see `coterie status`'}") from None
         except BaseException:

@@ -1,0 +1,112 @@
+"""`cache.lock` behaves as on Redis, and also ends with its process."""
+
+from __future__ import annotations
+
+import shutil
+
+import pytest
+
+from tests.servers.support import output_of
+
+PROJECT = """
+import django, pytest
+from django.conf import settings
+
+BACKEND = {"BACKEND": "coterie.django.Cache"}
+CACHES = {"default": BACKEND, "other": BACKEND | {"LOCATION": "other"}}
+settings.configure(INSTALLED_APPS=["coterie.django"], COTERIE=dict(SETTINGS, data_dir="data"), CACHES=CACHES)
+django.setup()
+from django.core.cache import cache, caches
+"""
+
+COMPARISON = """
+import random, subprocess, redis
+from concurrent.futures import ThreadPoolExecutor
+
+CALLS = [("acquire",), ("release",), ("locked",), ("owned",), ("extend", 500), ("extend", 500, True), ("reacquire",), ("__enter__",)]
+
+def outcome(lock, method, *arguments):
+    if isinstance(lock, redis.lock.Lock):  # it raises AttributeError in a thread that has never acquired it
+        vars(lock.local).setdefault("token", None)
+    try:
+        result = getattr(lock, method)(*arguments)
+    except redis.exceptions.LockError as error:
+        return type(error)
+    return "itself" if result is lock else result
+
+def answers(create):
+    rng = random.Random(1)
+    locks = [create("a", timeout=timeout, blocking=False, thread_local=local) for timeout in (None, 600) for local in (True, False)]
+    locks += [create("é" * 300 + end, timeout=600, blocking_timeout=0.01) for end in "aab"]
+    with ThreadPoolExecutor(1) as one, ThreadPoolExecutor(1) as two:
+        for _ in range(300):
+            call = rng.choice(CALLS)
+            yield call, rng.choice([one, two]).submit(outcome, rng.choice(locks), *call).result()
+    expired, successor = create("b", timeout=0.1), create("b", timeout=600)
+    yield expired.acquire(), successor.acquire()
+    yield [outcome(expired, *call) for call in [*CALLS[2:7], ("release",), ("release",)]], successor.owned()
+    yield successor.extend(0.1, replace_ttl=True), create("b").acquire(), successor.owned()
+
+server = subprocess.Popen(["redis-server", "--port", "0", "--unixsocket", "redis.sock", "--save", ""], stdout=subprocess.PIPE)
+next(line for line in server.stdout if b"ready to accept" in line.lower())
+for ours, theirs in zip(answers(cache.lock), answers(redis.Redis(unix_socket_path="redis.sock").lock), strict=True):
+    assert ours == theirs, (ours, theirs)
+
+cache.clear()
+assert (cache.lock("b").locked(), cache.lock("b", version=2).locked(), caches["other"].lock("b").locked()) == (True, False, False)
+for timeout in -1, "soon", float("nan"):
+    pytest.raises(ValueError, cache.lock("c", timeout=timeout).acquire).match("timeout")
+"""
+
+HOLDERS = """
+import os, signal, sys
+sys.modules["redis"] = sys.modules["redis.exceptions"] = None
+from coterie.django.cache_lock import LockNotOwnedError
+
+inherited = cache.lock("inherited")
+inherited.acquire()
+if not (child := os.fork()):
+    pytest.raises(LockNotOwnedError, inherited.release)
+    cache.lock("endless").acquire()
+    cache.lock("timed", timeout=0.5).acquire()
+    os.kill(os.getpid(), signal.SIGSTOP)
+assert os.WIFSTOPPED(os.waitpid(child, os.WUNTRACED)[1])
+assert cache.lock("timed").acquire(blocking_timeout=30)
+assert cache.lock("endless").locked()
+os.kill(child, signal.SIGKILL)
+assert cache.lock("endless").acquire(blocking_timeout=30)
+inherited.release()
+"""
+
+ELECTION = """
+from coterie import NoQuorum
+from coterie.django import cluster
+from coterie.testing import LocalCluster
+
+with LocalCluster() as nodes:
+    survivor, other = nodes.followers
+    cluster.ref = survivor.ref
+    kept = cache.lock("kept", timeout=600)
+    assert kept.acquire() and cache.lock("short", timeout=2).acquire()
+    nodes.kill(nodes.leader)
+    assert not cache.lock("kept").acquire(blocking=False)
+    assert cache.lock("short").acquire(blocking_timeout=30)
+    assert kept.owned() and kept.extend(5)
+    nodes.kill(other)
+    cluster.config = cluster.config.replace(request_timeout=2)
+    pytest.raises(NoQuorum, cache.lock("free").acquire, blocking=False)
+"""
+
+
+@pytest.mark.skipif(not shutil.which("redis-server"), reason="needs redis-server")
+def test_random_calls_get_the_answers_of_redis(tmp_path):
+    output_of(tmp_path, PROJECT + COMPARISON)
+
+
+def test_a_stopped_holder_loses_a_lock_at_its_timeout_and_the_others_at_its_death(tmp_path):
+    output_of(tmp_path, PROJECT + HOLDERS)
+
+
+@pytest.mark.long
+def test_a_lock_and_its_timeout_survive_the_leader(tmp_path):
+    output_of(tmp_path, PROJECT + ELECTION)
