@@ -23,7 +23,8 @@ from kombu import Connection, Exchange, Queue
 from kombu.exceptions import OperationalError
 
 from coterie import Cluster, Indeterminate, PayloadTooLarge, adapters, queues, stores
-from coterie.celery import command, process
+from coterie.celery import process
+from coterie.entry_points import celery_command as command
 from coterie.testing import LocalCluster
 from coterie.transport.secret import new_secret
 from tests.celery.world import Shop
