@@ -40,8 +40,10 @@ django.setup()
 print(42)
 """
 CELERY = """
-import celery.app.backends, celery.canvas, celery.signals, kombu.transport
-del celery.app.backends.BACKEND_ALIASES, kombu.transport.TRANSPORT_ALIASES, celery.canvas.uuid
+import kombu.transport
+del kombu.transport.TRANSPORT_ALIASES
+import celery.app.backends, celery.canvas, celery.signals
+del celery.app.backends.BACKEND_ALIASES, celery.canvas.uuid
 import coterie.celery.channel, coterie.celery.backend
 sender = type("Sender", (), {"pool": object(), "app": types.SimpleNamespace(conf={"coterie_beat": True})})()
 for _ in range(2):
