@@ -98,9 +98,9 @@ class Channel(virtual.Channel):
         self._getter = None
         while self._live:
             self._live.popitem()[1].close()
-        vars(self).pop("_bindings", None)
+        self.__dict__.pop("_bindings", None)
         if "_revokes" in vars(self):
-            vars(self).pop("_revokes").close()
+            self.__dict__.pop("_revokes").close()
         if (client := self.connection and self.connection.client) is not None:
             client.declared_entities.clear()
 
