@@ -43,7 +43,7 @@ def test_a_doubtful_setting_gets_one_warning(settings, text, create, caplog):
 
 @pytest.mark.parametrize(("order", "first"), [("redis", 1), (" AMQP", 5)])
 def test_a_chosen_order_of_priorities_gets_no_warning(order, first, create, caplog):
-    app = create(task_queue_max_priority=10, broker_transport_options={"priority_order": order, "ttl": "1e12"})
+    app = create(task_queue_max_priority=7, broker_transport_options={"priority_order": order, "ttl": "1e12"})
     for priority in (3, 1, 5):
         app.send_task("work", [priority], priority=str(priority))
     with app.connection() as connection:
