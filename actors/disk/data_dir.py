@@ -93,7 +93,15 @@ class DataDir:
         return self.path / "members.json"
 
     def buffer_path(self, repl_buffer_dir: str | os.PathLike[str] = "") -> Path:
-        return Path(repl_buffer_dir) if os.fspath(repl_buffer_dir) else self.path / "buffer"
+        """Return where the buffer is. An empty directory never replaces an existing one."""
+        inside = self.path / "buffer"
+        if not os.fspath(repl_buffer_dir):
+            return inside
+        given = Path(repl_buffer_dir)
+        with contextlib.suppress(OSError):  # there is no buffer inside, or opening the given one reports the error
+            if names_in(inside) and not (given.exists() and names_in(given)):
+                return inside
+        return given
 
     def close(self) -> None:
         """Release the lock. May be called twice."""

@@ -199,6 +199,9 @@ class Components:
         if config.repl_buffer_dir and Path(config.repl_buffer_dir).is_dir():
             refuse_shared(Path(config.repl_buffer_dir), "repl_buffer_dir", trusted=directory.path.stat().st_uid)
         buffer_path = directory.buffer_path(config.repl_buffer_dir)
+        if config.repl_buffer_dir and buffer_path != Path(config.repl_buffer_dir):
+            text = "repl_buffer_dir=%r is not used, because the buffer is in %s; stop the node, and move those files there"
+            self._log.warning(text, config.repl_buffer_dir, buffer_path)
         self._open_quorum_file(directory, buffer_path)
         self._closing.append(self._save_cache)  # runs when the stores are closed, and the directory is still locked
         stores = open_stores(directory, buffer_path, lambda store: self._closing.append(store.close), self._log)

@@ -18,3 +18,18 @@ def test_a_node_starts_beside_the_files_of_its_platform_and_leaves_them_alone(tm
         with Cluster(**ALONE, data_dir=data, repl_buffer_dir=buffer) as cluster:
             assert cluster.publish("orders", b"").seq == expected
     assert [(volume / ".gitkeep").read_text() for volume in (data, buffer)] == ["kept", "kept"]
+
+
+def test_an_empty_repl_buffer_dir_never_replaces_the_buffer_of_a_node(tmp_path: Path) -> None:
+    data = tmp_path / "data"
+    buffer = tmp_path / "buffer"
+
+    def publish(where: Path | str) -> int:
+        with Cluster(**ALONE, data_dir=data, repl_buffer_dir=where, isolation="thread") as cluster:
+            return cluster.publish("orders", b"").seq
+
+    assert [publish(""), publish(buffer)] == [1, 2]
+    assert not buffer.exists(), "only a log that was never compacted could fill it"
+    (data / "buffer").rename(buffer)
+    assert publish(buffer) == 3
+    assert not (data / "buffer").exists()
