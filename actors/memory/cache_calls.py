@@ -46,7 +46,7 @@ SLOWER: Final = 0.9  # the leader's clock runs at least at this share of the spe
 FASTER: Final = 1.25  # and at most at this multiple
 
 NEVER_FORMED: Final = "a new cluster waits for three replicas; on one host, set COTERIE_HOSTS=localhost or bootstrap_expect=1"
-
+NODE_DOWN: Final = "the node does not answer, so changes fail at once until it is back"
 OLD_LEADER: Final = "the leader runs a version before 0.5.0, whose cache has no ttl, scans or raw commands; upgrade all nodes"
 
 _ASSIGNING: Final = (wire.PUT, wire.ADD, wire.EXECUTE)
@@ -59,11 +59,20 @@ class Caller:
     Args:
         name: A random number of 63 bits.
         restarts_until: Returns the time by which this process's node should be back from a clean stop.
+        is_patient: Returns whether a change should wait in full, although an earlier one has waited in vain.
     """
 
-    def __init__(self, name: int, clock: Callable[[], float], restarts_until: Callable[[], float] = lambda: -math.inf) -> None:
+    def __init__(
+        self,
+        name: int,
+        clock: Callable[[], float],
+        restarts_until: Callable[[], float] = lambda: -math.inf,
+        is_patient: Callable[[], bool] = lambda: True,
+    ) -> None:
         self._name, self._clock = name, clock
         self._restarts_until = restarts_until
+        self._is_patient = is_patient
+        self._waited = 0.0  # the longest timeout of a change that has passed since the node's last answer
         self._stamp = (0, 0.0, 0.0)  # the leader's epoch, a time of its clock, and a time of ours at which that one had passed
         self._outage = (0.0, -math.inf, False)  # the first and the latest failure since an answer, and whether that was a timeout
         self._probing_until = -math.inf
@@ -154,6 +163,8 @@ class Caller:
             NoQuorum, Overloaded, InvalidRequest, VersionMismatch, AccessDenied: It had no effect.
         """
         timeout = min(timeout, wire.LONGEST_CALL)
+        if timeout <= self._waited and not self._is_patient():
+            yield from self._require_node(operation, timeout)
         now, pause = self._clock(), FIRST_PAUSE
         end, unknown, under_way = now + timeout, False, False
         doubted = 0  # the first epoch in which an attempt may have taken effect
@@ -183,6 +194,9 @@ class Caller:
                 if (now := self._clock()) >= end:
                     break
             under_way = False
+            if now >= end and self._outage[2]:
+                self._waited = max(self._waited, timeout)
+                self._probing_until = now + PROBING
             if unknown:
                 raise Indeterminate(
                     f"cache {operation.cache!r}: no answer within {timeout:g} s, and the change may have taken effect: {value}"
@@ -195,6 +209,12 @@ class Caller:
                 self._open.pop(number, None)
                 if under_way:
                     self._abandoned.append(number)
+
+    def _require_node(self, change: Operation, timeout: float) -> Steps[None]:
+        """Raise NoQuorum unless the node answers a read, which is safe to cut short."""
+        yield from self._read(Operation(wire.GET, change.cache, [b"coterie.probe"]), min(timeout, READ_TIMEOUT))
+        if self._waited:
+            raise _error(NO_LEADER, NODE_DOWN, change)
 
     def _fence(self, number: int, now: float, end: float) -> wire.Fence:
         epoch, theirs, ours = self._stamp
@@ -212,6 +232,7 @@ class Caller:
         now = self._clock()
         if isinstance(answer, bytes):
             outcome, value, epoch, theirs = msgpack.unpackb(answer)
+            self._waited = 0.0
             if epoch:
                 self._stamp = epoch, theirs, now
         elif isinstance(answer, Indeterminate):

@@ -22,6 +22,7 @@ from coterie.actors.memory.cache_messages import Operation, too_old
 from coterie.actors.runtime import clock, forks
 from coterie.actors.service.futures import resolved
 from coterie.actors.service.link import Link
+from coterie.actors.service.shared.first_connection import in_task
 
 T = TypeVar("T")
 Started = Callable[[float | None], bool]
@@ -55,7 +56,7 @@ class CacheClient:
         own = self._own
         link = self._latest = self._link()
         if own is None or own[0] != forks.count or own[1] is not link:
-            own = self._own = forks.count, link, Caller(random.SystemRandom().getrandbits(63), clock.now, link.restarts_until)
+            own = self._own = forks.count, link, Caller(random.SystemRandom().getrandbits(63), clock.now, link.restarts_until, in_task)
         return own[2]
 
     # -- calls ----------------------------------------------------------------------------------------------------------------

@@ -13,12 +13,19 @@ from typing import Final
 import pykka
 
 from coterie.actors.errors import NoQuorum, Unreachable, describe
+from coterie.actors.memory.cache_calls import NODE_DOWN, PROBE_TIMEOUT
 from coterie.actors.runtime import LightFuture, forks, run_in_thread
 from coterie.actors.runtime.arguments import warn_once
+from coterie.actors.state import standing
 from coterie.transport.interruptions import ignoring_errors
 
-PAUSE: Final = 10.0  # seconds without a call after which reads wait again
+PAUSE: Final = 10.0  # seconds without a call after which calls wait again
 STOP_PATIENCE: Final = 30.0  # seconds; limited, because the attempt may be waiting for the caller of `stop`
+
+
+def in_task() -> bool:
+    """Return whether the caller is a task. Its changes always wait in full."""
+    return standing.of_caller() != standing.NEW
 
 
 class FirstConnection:
@@ -30,25 +37,41 @@ class FirstConnection:
         self._attempt: LightFuture | None = None
         self._forks = forks.count  # of the process that has made the attempt
         self._first_call = self._latest_call = -math.inf
+        self._failure: NoQuorum | Unreachable | None = None  # of the previous attempt, while the outage lasts
 
     def wait(self, patience: float | None) -> bool:
         """Return whether the client has started. Raises the errors of its start.
 
         Args:
-            patience: Seconds from the first call on, after which a client without a node returns False. None waits for the attempt.
+            patience: Seconds from the first call on, after which a client without a node returns False.
+                None waits for the attempt, but outside tasks only briefly once an attempt has failed.
         """
         with self._lock():
             now, attempt = time.monotonic(), self._own_attempt()
             if attempt is None or attempt.done:
                 if attempt is None or not isinstance(attempt.error, (NoQuorum, Unreachable)) or now > self._latest_call + PAUSE:
                     self._first_call = now
+                    self._failure = None
+                else:
+                    self._failure = attempt.error
                 attempt = self._attempt = run_in_thread("client/start", self._connect)
                 self._forks = forks.count
             self._latest_call = now
-        if patience is None:
-            attempt.get()
+            failure = self._failure
+        try:
+            if patience is not None:
+                return self._succeeds_within(attempt, self._first_call + patience - now)
+            if failure is None or in_task():
+                attempt.get()
+            elif not self._succeeds_within(attempt, PROBE_TIMEOUT):
+                raise type(failure)(f"{NODE_DOWN}: {failure}")
             return True
-        if (left := self._first_call + patience - now) <= 0:
+        finally:
+            self._latest_call = time.monotonic()  # a wait is no pause, or each call would begin a new outage
+
+    @staticmethod
+    def _succeeds_within(attempt: LightFuture, left: float) -> bool:
+        if left <= 0:
             return False
         try:
             attempt.get(timeout=left)
