@@ -32,18 +32,7 @@ def renew(directory: Path) -> None:
 
 def holds(directory: Path) -> bool:
     """Return whether only `coterie run` may start a node in the directory."""
-    age = _age(directory)
-    return age is not None and age < DURATION
-
-
-def has_expired(directory: Path) -> bool:
-    """Return whether the directory was reserved, and its node has stayed away."""
-    age = _age(directory)
-    return age is not None and age >= DURATION
-
-
-def _age(directory: Path) -> float | None:
     try:
-        return abs(time.time() - (directory / FILE).stat().st_mtime)  # the clock may have been set back
+        return abs(time.time() - (directory / FILE).stat().st_mtime) < DURATION  # the clock may have been set back
     except OSError:
-        return None
+        return False

@@ -138,7 +138,7 @@ def _await_reserved(directory: Path, patience: float) -> socket.socket | None:
         if time.monotonic() >= until:
             raise Unreachable(
                 f"data_dir={str(directory)!r}: the node of `coterie run` has ended; start it again. "
-                f"The application starts its own node only a minute later, or after you delete the file {reservation.FILE!r} there"
+                f"A new process starts its own node only a minute later, or after you delete the file {reservation.FILE!r} there"
             )
         time.sleep(RETRY_PAUSE)
     return None

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from coterie import Cluster, Unreachable
+from coterie import Cluster, CoterieError, Unreachable
 from tests.ports import free_entry
 from tests.product.nodes import node_of
 from tests.product.services import clusterctl_run
@@ -26,7 +26,7 @@ def let_pass(seconds, directory):
 
 
 @pytest.mark.parametrize("ending", [signal.SIGKILL, pytest.param(signal.SIGTERM, marks=pytest.mark.long)])
-def test_an_application_replaces_the_node_only_after_a_minute(directory, ending):
+def test_only_a_new_process_replaces_the_node_and_only_after_a_minute(directory, ending):
     with clusterctl_run(directory) as node, application(directory) as running:
         assert running.publish("t", b"1").seq == 1
         then = let_pass(3600, directory)
@@ -42,7 +42,11 @@ def test_an_application_replaces_the_node_only_after_a_minute(directory, ending)
         assert node_of(directory) == 0
 
         let_pass(62, directory)
-        assert running.publish("t", b"2").seq == 2
+        with pytest.raises(CoterieError):
+            running.publish("other", b"", timeout=3)
+        assert node_of(directory) == 0, "an operator may be copying or repairing the files"
+        with application(directory):
+            assert running.publish("t", b"2").seq == 2
 
 
 @pytest.mark.long

@@ -15,7 +15,6 @@ import pykka
 
 from coterie import __version__
 from coterie.actors.config import project
-from coterie.actors.disk import reservation
 from coterie.actors.errors import (
     CoterieError,
     StorageError,
@@ -82,8 +81,6 @@ class LocalRoute:
         patience = GREET_TIMEOUT if self._session.started.done else self._session.first_greeting or GREET_TIMEOUT
         for _ in range(GREETINGS):
             ending.hold_back()
-            if self._may_take_over():
-                self._launcher.may_start = True
             sock, failure = self._launcher.connect()
             connection = Connection(sock, f"{self._config.node_id}/node", self._respond, self._session.closed)
             connection.start()
@@ -103,14 +100,6 @@ class LocalRoute:
                 connection.close()
                 raise
         raise Unreachable(f"cannot connect to the node {self._config.node_id}: {problem}; see {OUTPUT} in its data_dir")
-
-    def _may_take_over(self) -> bool:
-        """Return whether this process may replace a node of `coterie run`.
-
-        Without `hosts`, the addresses and certificates may be only in the flags of that command.
-        """
-        has_settings = bool(self._config.hosts) and not self._guest and not role.is_child()
-        return has_settings and reservation.has_expired(Path(self._config.data_dir))
 
     def _hello(self, failure: str) -> Hello:
         config = self._config
