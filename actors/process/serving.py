@@ -13,11 +13,14 @@ from functools import partial
 from typing import Any
 
 from coterie.actors.config import Config
+from coterie.actors.config.hosts import is_one_host, parse_hosts
+from coterie.actors.errors import BindFailed
 from coterie.actors.node.replica import wait_for_own_name
 from coterie.actors.runtime import LightFuture, forks, run_in_thread
 from coterie.actors.runtime.actor import Crash
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.supervisor import Supervisor
+from coterie.transport.addresses import parse_address
 
 
 class ServingSupervisor(Supervisor):
@@ -43,7 +46,19 @@ class ServingSupervisor(Supervisor):
         with IMPORTING:
             from coterie.actors.process.client_port import open_port
 
-        open_port(self.config, self._ref, self._components)
+        try:
+            open_port(self.config, self._ref, self._components)
+        except BindFailed as error:
+            if not _is_only_for_other_users(self.config):
+                raise
+            self.log.warning("other Unix users can't use this node: %s", error)
+
+
+def _is_only_for_other_users(config: Config) -> bool:
+    """Return whether one host has a port for clients that nobody has asked for."""
+    if not is_one_host(config.hosts) or config.has_secret or config.tls_enable or config.insecure_network:
+        return False
+    return parse_address(config.client_addr).port == parse_hosts(config.hosts)[0].ports.client
 
 
 @contextlib.contextmanager

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import socket
 import subprocess
 import sys
 import tempfile
@@ -14,6 +15,7 @@ from coterie.transport.secret import new_secret
 from tests.ports import free_entry
 from tests.product.commands import clusterctl
 from tests.product.scripts import ROOT, run_script
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0 or sys.platform != "linux", reason="only root can act as another user")
 
@@ -91,6 +93,21 @@ def test_root_that_comes_first_creates_nothing(data):
         Cluster.from_env(secret=new_secret(), bootstrap_expect=1).start()
     assert clusterctl("run").stderr.endswith("run this as user nobody\n")
     assert list(data.iterdir()) == []
+
+
+def test_root_can_try_a_program_in_the_folder_of_a_user(data, monkeypatch):
+    monkeypatch.delenv("COTERIE_HOSTS")
+    monkeypatch.delenv("COTERIE_DATA")
+    command = START.replace("request_timeout=60", "worker=False") + PUBLISH
+    assert "Start the service first" in run_script(command, cwd=data.parent).stderr
+    assert run_script(START + PUBLISH, cwd=data.parent).stdout == "1\n"
+
+
+def test_one_host_runs_although_the_port_for_other_users_is_taken(data, caplog):
+    port = int(os.environ["COTERIE_HOSTS"].rpartition(":")[2]) + 4
+    with socket.create_server(("127.0.0.1", port)), Cluster.from_env(request_timeout=60, isolation="thread") as cluster:
+        assert cluster.publish("t", b"").seq == 1
+        eventually(lambda: "other Unix users can't use this node" in caplog.text)
 
 
 @pytest.mark.long

@@ -62,7 +62,8 @@ def _may(mode: int, path: Path) -> bool:
 
 def protect_service(config: Config) -> None:
     """Raise StorageError if a command of root would lock the service out."""
-    if not config.data_dir or not (config.hosts or config.development):
+    has_service = config.hosts or (config.development and not config.worker)  # in development, a program is its own service
+    if not config.data_dir or not has_service:
         return
     if "uwsgi" not in sys.modules and not any(frames.frames_of(*_SERVICES)) and not frames.in_test_runner():
         with storage_errors(Path(config.data_dir)):
