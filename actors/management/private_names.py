@@ -9,17 +9,26 @@ import re
 from typing import Final
 
 from coterie.actors.errors import AccessDenied
-from coterie.actors.memory.live_messages import RESERVED
+from coterie.actors.memory.live_messages import RESERVED, LiveMessage
 from coterie.actors.state.tasks.commands import CELERY
 from coterie.transport.tokens import Role
 
 _DIGEST: Final = re.compile("[0-9a-f]{64}")  # replaces a long name of Celery
+_HEAD: Final = re.compile(rb"[0-9a-f]{16}\x00.\x00.", re.DOTALL)  # of each part that `coterie.celery.live` sends
 
 
 def check_broadcast(name: str, role: Role) -> None:
     """Raise AccessDenied if a role may not listen to a name."""
-    if role < Role.OPERATE and (name.startswith((RESERVED, CELERY)) or _DIGEST.fullmatch(name)):
+    if role < Role.OPERATE and name.startswith((RESERVED, CELERY)):
         raise _refusal(f"listening to {name!r:.80}", role)
+
+
+def is_hidden(message: LiveMessage, role: Role) -> bool:
+    """Return whether a role may not get a message, although it may listen.
+
+    Applications use digests as names too, so only the content shows that it is Celery's.
+    """
+    return role < Role.OPERATE and bool(_DIGEST.fullmatch(message.name) and _HEAD.match(message.data))
 
 
 def check_map(name: str, role: Role) -> None:

@@ -28,6 +28,8 @@ from coterie.actors.errors import AccessDenied, BindFailed, InvalidRequest, NoQu
 from coterie.actors.event_bus import CurrentState
 from coterie.actors.handler import OF_PROCESS
 from coterie.actors.management.access import shown_event
+from coterie.actors.management.private_names import is_hidden
+from coterie.actors.memory.live_messages import LiveMessage, LiveMissed
 from coterie.actors.messages import Event, Subscribe
 from coterie.actors.node.reference import ClusterRef
 from coterie.actors.node.start import Components
@@ -123,6 +125,11 @@ class Client(ServiceProcess):
 
     def call(self, handler: int, message: Any, answer: LightFuture) -> None:
         super().call(handler, message, checked_answer(message, answer))
+
+    def deliver(self, message: LiveMessage | LiveMissed) -> bool:
+        if isinstance(message, LiveMessage) and is_hidden(message, self.guard.role):
+            return True
+        return super().deliver(message)
 
     def _complain(self, reason: str, detail: str) -> None:
         self._limits.complain(reason, self.slot.peer, detail)

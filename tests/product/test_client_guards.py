@@ -30,7 +30,7 @@ from coterie.actors.service.link.remote import search_pause
 from coterie.actors.state import commands
 from coterie.actors.state.messages import ClientsHeard, ProcessEnded, StateBatch, StateCommand, StateRead, WatchMap, WatchOwned, request
 from coterie.actors.tracing import Traced, from_text
-from coterie.celery.live import Route
+from coterie.celery.live import Route, send
 from coterie.maps import Map
 from coterie.proto.packing import pack
 from coterie.testing import LocalCluster
@@ -214,7 +214,7 @@ def test_a_reader_may_listen_but_not_broadcast(port: Port) -> None:
 
 
 def test_a_reader_sees_none_of_celery_s_broadcasts_and_private_maps(port: Port) -> None:
-    exchanges = "celeryev", "shop/celery.pidbox", "reply.celery.pidbox", "long" * 60
+    exchanges = "celeryev", "shop/celery.pidbox", "reply.celery.pidbox"
     with port.client(TOKENS["read"]) as reader, port.client(TOKENS["operate"]) as operator:
         for name in (name for exchange in exchanges for name in Route(f"celery:{exchange}", "key", "reply" not in exchange).names):
             operator.listen(name).close()
@@ -229,6 +229,18 @@ def test_a_reader_sees_none_of_celery_s_broadcasts_and_private_maps(port: Port) 
         with pytest.raises(AccessDenied):
             reader.ref.ask(StateRead("items", pack({"celery-beat": 0})))
         assert [reader.map(name).get("a") for name in ("celery:bindings", "revokes", "celery-beats")] == [None] * 3
+
+
+def test_under_a_digest_a_reader_gets_the_application_s_messages_but_not_celery_s(port: Port) -> None:
+    route = Route("celery:" + "long" * 60, "key", True)
+    with port.client(TOKENS["read"]) as reader, port.client(TOKENS["operate"]) as operator:
+        public = reader.listen(route.name, bytes)
+        private = operator.listen(route.name, bytes)
+        send(operator, route, b"arguments")
+        send(operator, route, b"in several parts" * 100_000)
+        operator.broadcast(route.name, b"news")
+        assert private.get(WAIT).endswith(b"arguments")
+        assert public.get(WAIT) == b"news"
 
 
 def test_a_reader_sees_no_error_texts(port: Port) -> None:
