@@ -40,6 +40,7 @@ class Found(NamedTuple):
     length: int
     owner: Owner = Owner.THIS
     priority: int = 0
+    task: str = ""  # of its oldest message, if the broker shows it
 
 
 def find(channel: Any, known: Collection[str]) -> list[Found] | None:
@@ -107,7 +108,7 @@ class _Redis:
         is_task = "task" in message["headers"] or "reply_to" in properties  # protocol 1 has no headers
         is_routed = name in self._bound or name == properties["delivery_info"].get("routing_key")
         if key.startswith(self._prefix) and (name in self._known or (is_task and is_routed)):
-            return Found(name, length, Owner.THIS, int(priority))
+            return Found(name, length, Owner.THIS, int(priority), str(message["headers"].get("task", "")))
         others = tuple(each for each in self._other_prefixes if len(each) > len(self._prefix))
         has_other_prefix = key.startswith(others) or not key.startswith(self._prefix)
         # Without any binding of this application, its settings probably have the wrong prefix.

@@ -55,13 +55,18 @@ def _routes(setting: object) -> Iterator[object]:
             yield from dict(router).values()
 
 
-def discover(source: Any, known: Collection[str]) -> set[str]:
-    """Return the application's queues in a broker, and let `move` see all priorities."""
+def discover(source: Any, known: Collection[str], tasks: Collection[str]) -> set[str]:
+    """Return the application's queues in a broker, and let `move` see all priorities.
+
+    Args:
+        tasks: The application's. A queue with other tasks may belong to an application that shares the broker.
+    """
     channel = source.default_channel
     own = [each for each in find(channel, known) or () if each.owner is Owner.THIS]
     if priorities := {each.priority for each in own if each.priority}:  # a sender may have had other `priority_steps`
         channel.priority_steps = sorted({*channel.priority_steps, *priorities})
-    return {each.name for each in own}
+    only_sends = all(name.startswith("celery.") for name in tasks)
+    return {each.name for each in own if only_sends or not each.task or each.task in tasks}
 
 
 def move(source: Any, destination: Any, name: str) -> int:

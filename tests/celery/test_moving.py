@@ -8,7 +8,7 @@ from celery import Celery
 from click.testing import CliRunner
 from kombu import Connection, Queue
 
-from coterie.celery import command
+from coterie.entry_points import celery_command as command
 
 
 @pytest.fixture
@@ -17,13 +17,18 @@ def here(cluster):
 
 
 def application(**options):
-    return Celery(set_as_current=False, fixups=[], changes={"broker_transport_options": options})
+    app = Celery(set_as_current=False, fixups=[], changes={"broker_transport_options": options})
+
+    @app.task(name="work", shared=False)
+    def work(): ...
+
+    return app
 
 
-def send(url, queue, priority=0, **options):
+def send(url, queue, priority=0, task="work", **options):
     app = application(**options)
     with app.connection_for_write(url) as connection:
-        app.send_task("work", queue=queue, priority=priority, connection=connection)
+        app.send_task(task, queue=queue, priority=priority, connection=connection)
 
 
 def move(app, *arguments):
@@ -56,6 +61,15 @@ def test_it_fails_if_the_senders_had_other_options(server, here, options, key):
     code, output = move(application(), server.url, here)
     assert (code, lists(server)) == (1, {key: 1})
     assert f"messages remain in SOURCE: 1 in {key!r}" in output
+
+
+def test_it_leaves_the_tasks_of_another_application_in_a_shared_database(server, here):
+    send(server.url, "mail")
+    send(server.url, "posts", task="blog.publish")
+    code, output = move(application(), server.url, here)
+    assert (code, lists(server)) == (1, {"posts": 1})
+    assert "messages remain in SOURCE: 1 in 'posts'" in output
+    assert move(application(), server.url, here, "--queues", "posts") == (0, "posts: 1 moved\n")
 
 
 def test_it_fails_while_a_worker_holds_a_message(server, here):
