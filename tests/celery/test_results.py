@@ -17,7 +17,8 @@ from click.testing import CliRunner
 from kombu.exceptions import EncodeError
 
 from coterie import NoQuorum, stores
-from coterie.celery import chords, command, process
+from coterie.celery import chords, process
+from coterie.entry_points import celery_command as command
 from coterie.testing import LocalCluster
 from tests.waiting import TIMEOUT, eventually
 
