@@ -41,6 +41,7 @@ def lists(server):
 
 
 @pytest.mark.parametrize("options", [{}, {"global_keyprefix": "[shop]*", "sep": ":"}])
+@pytest.mark.filterwarnings("ignore:Call to 'get_connection'")  # by kombu 5.3
 def test_all_priorities_of_an_unnamed_queue_move_and_foreign_lists_stay(server, here, options):
     send(server.url, "mail", 6, **options)
     send(server.url, "mail", 5, priority_steps=list(range(10)), **options)
