@@ -137,10 +137,12 @@ class Backend(Storage):
 
     # -- chords -----------------------------------------------------------------------------------------------------------------
 
+    @outages.raising()
     def apply_chord(self, header_result_args: tuple[str, Any], body: Any, **_: Any) -> None:
         group_id, results = header_result_args[:2]
         chords.Chord(self, group_id).begin(results)
 
+    @outages.raising()
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         chords.Chord(self, group_id).expect(chord_size)
 

@@ -9,7 +9,7 @@ from typing import Any, Final, TypeVar
 
 import kombu.exceptions
 
-from coterie.celery import continuing, outages, policies, process
+from coterie.celery import continuing, outages, policies
 from coterie.queues import Pipeline
 
 T = TypeVar("T")
@@ -68,18 +68,10 @@ def send_group(send: Callable[[], Iterable[T]], producer: Any) -> list[T]:
         return list(send())
     with _sharing(producer.connection) as shared:
         results = list(send())
-    with _raising(kombu.exceptions.OperationalError):
+    with outages.raising():
         flush = shared.flush if shared.policy is None else producer.connection.ensure(producer, shared.flush, **shared.policy)
         flush()
     return results
-
-
-@contextlib.contextmanager
-def _raising(kind: type[Exception]) -> Iterator[None]:
-    try:
-        yield
-    except process.UNAVAILABLE as error:
-        raise kind(f"only some of these messages may be stored: {error}") from error
 
 
 class PublishBatch:
@@ -99,7 +91,7 @@ class PublishBatch:
     def flush(self) -> None:
         """Send the messages. Raises kombu's BatchPublishError, which it doesn't retry."""
         held, self._held = self._held, []
-        with _raising(kombu.exceptions.BatchPublishError), _sharing(self._connection) as shared:
+        with outages.raising(kombu.exceptions.BatchPublishError), _sharing(self._connection) as shared:
             for publish in held:
                 publish()
             shared.flush()

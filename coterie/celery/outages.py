@@ -9,7 +9,7 @@ import contextlib
 import logging
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final, TypeVar
 
@@ -182,6 +182,15 @@ def connect(function: Callable[[], T]) -> T:
         return prepare(function)
     _attempt(start)
     return function()
+
+
+@contextlib.contextmanager
+def raising(kind: type[Exception] = OperationalError) -> Iterator[None]:
+    """Let a step of a send fail with the error that senders expect of kombu."""
+    try:
+        yield
+    except process.UNAVAILABLE as error:
+        raise kind(str(error)) from error
 
 
 def _attempt(function: Callable[[], T]) -> T:

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from celery import signals
 
+from coterie.celery import outages
 from coterie.celery.backend import Backend
 from coterie.celery.resending import current_occasion
 
@@ -31,6 +32,7 @@ class _Replies(Backend):
         if not is_continued and (task_id := _last_id(signature)):
             self._drop(task_id)
 
+    @outages.raising()
     def _drop(self, task_id: str) -> None:
         self._cache.pop(task_id, None)
         self.drop_earlier(self.task_key(task_id))

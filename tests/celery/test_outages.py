@@ -54,7 +54,9 @@ def test_after_one_wait_calls_fail_at_once_and_a_configured_policy_outlasts_the_
         for call in step.delay, group(step, step).delay, lambda: shop.app.send_task("other"), lambda: control.revoke("id"), control.ping:
             with pytest.raises((OperationalError, NoQuorum), match=AT_ONCE):
                 call()
-        for call in chord([step, step], step).delay, result.ready, result.forget, control.purge:
+        with pytest.raises(OperationalError, match=AT_ONCE):
+            chord([step, step], step).delay()
+        for call in result.ready, result.forget, control.purge:
             with pytest.raises(NoQuorum, match=AT_ONCE):
                 call()
 
