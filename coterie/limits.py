@@ -27,7 +27,7 @@ _client: Final = cache_client()
 
 
 class FixedWindowStorage(Storage):
-    """Counts for the strategy `fixed-window`. `limits` refuses the others at the start.
+    """Counts for the strategy `fixed-window`. `limits` refuses the others.
 
     Args:
         uri: `coterie://`, or `coterie:///name` to keep applications apart.

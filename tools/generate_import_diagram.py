@@ -32,6 +32,10 @@ def part_of(module: str, packages: frozenset[str]) -> str:
         return path[0]
     if path == ["__main__"]:
         return "coterie/cli"
+    if path[0] in ("adapters", "flask", "limits"):
+        return "other adapters"
+    if path == ["entry_points", "celery_command"]:
+        return "coterie/celery"
     if path[0] != "actors":
         return f"coterie/{path[0]}" if path[0] in ("celery", "cli", "django") else "coterie"
     if f"coterie.actors.{path[1]}" in packages:

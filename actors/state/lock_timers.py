@@ -1,4 +1,4 @@
-"""Decides on the leader when locks reach their timeout. See `expiry` for the time."""
+"""Decides on the leader when locks reach their timeout. See `expiry`."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ __all__ = ["CacheLock", "LockError", "LockNotOwnedError"]
 
 
 class LockError(ValueError):
-    """A lock was not free in time, or is not held. It is redis-py's class if installed."""
+    """A lock was not free in time, or is not held. redis-py's class replaces it."""
 
 
 class LockNotOwnedError(LockError):
