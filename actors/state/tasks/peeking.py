@@ -12,7 +12,7 @@ import msgspec
 from coterie.actors.state.tasks.arguments import MAX_INLINE
 from coterie.actors.state.tasks.base import ALL_ORDERS, TaskBase
 
-STEP_BYTES: Final = 1 << 20  # a step ends with the task that exceeds this
+STEP_BYTES: Final = 1 << 18  # a step ends with the task that exceeds this
 
 
 class Cursor(NamedTuple):
