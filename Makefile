@@ -4,7 +4,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 SEEDS ?= 2000
 ROUNDS ?= 100
-WORKERS ?= 5
+WORKERS ?= 4
 LOWEST := build/lowest
 # Tests that try many seeds or examples run a quarter of them.
 PYTEST := COTERIE_TEST_CAMPAIGNS=short $(BIN)/python -m pytest
@@ -13,10 +13,10 @@ BY_FILE := --dist loadfile --max-worker-restart 1
 # The slow tests that CI runs: upgrades, Go peers, and the examples of earlier releases.
 INTEGRATION := tests/chaos/test_upgrade.py tests/chaos/test_upgrade_tasks.py tests/interop tests/chaos/test_earlier_examples.py
 # The quick tests that `make lowest` leaves out: simulators, pages, and rules that use dependencies only as other tests do.
-OWN_RULES := sim histories scenarios guides/test_pages.py wire/test_lzw_codec.py \
+OWN_RULES := sim histories scenarios guides product/test_isolation.py servers/test_channels.py servers/test_django.py wire/test_lzw_codec.py \
 	$(patsubst %,unit/test_%.py,benchmarks command_delivery dead_letters docs founding gocluster_follower gocluster_quorum job_runner layout \
 	membership_actor raft_refused_connections replication_all_acks replication_delivery replication_forwarding replication_publisher \
-	replication_reads state_leases state_limits task_policies)
+	replication_publish_many replication_reads state_actor state_leases state_limits task_policies)
 
 .DEFAULT_GOAL := help
 .PHONY: help install test lint types contracts quick rest alone lowest lowest-install peers integration long sim chaos chaos-tasks chaos-celery chaos-full chaos-replicas chaos-clients chaos-deploys stress failover calm endurance bench demo wheel package docs reference screenshots proto clean

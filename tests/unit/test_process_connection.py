@@ -67,6 +67,17 @@ def test_requests_of_the_cache_arrive_the_same_in_both_forms(connect: Callable[.
     direct.close()
 
 
+def test_a_direct_connection_decodes_nothing_after_garbage() -> None:
+    ours, other = socket.socketpair()
+    with other:
+        garbage = b"\x92\x81\xa1k\xc1"  # msgpack below 1.2.1 may crash if it goes on after this
+        other.sendall(2 * (HEAD.pack(len(garbage)) + garbage))
+        direct, answer = DirectConnection(ours, lambda *_: None), LightFuture()
+        assert direct.ask(Status(), answer, 60.0)
+        assert direct.closed and not answer.done
+        assert not direct.ask(Status(), answer, 60.0)
+
+
 def test_one_thread_at_a_time_uses_a_direct_connection() -> None:
     ours, other = socket.socketpair()
     received: queue.SimpleQueue[LightFuture] = queue.SimpleQueue()
