@@ -20,6 +20,7 @@ from coterie.actors.errors import AccessDenied, CoterieError, InvalidRequest, Ov
 from coterie.actors.handler import CommandSupport, Deliver, Delivered
 from coterie.actors.management.access import HIDDEN
 from coterie.actors.memory import cache_messages, live_messages
+from coterie.actors.memory.cache_commands import Command
 from coterie.actors.process import client_guard, client_port
 from coterie.actors.process import messages as own
 from coterie.actors.process.codec import encode
@@ -27,6 +28,7 @@ from coterie.actors.process.remote_connection import PROTOCOL, RemoteConnection
 from coterie.actors.process.telemetry import Losses
 from coterie.actors.runtime import LightFuture
 from coterie.actors.service.link.remote import search_pause
+from coterie.actors.service.shared.cache_client import CacheClient
 from coterie.actors.state import commands
 from coterie.actors.state.messages import ClientsHeard, ProcessEnded, StateBatch, StateCommand, StateRead, WatchMap, WatchOwned, request
 from coterie.actors.tracing import Traced, from_text
@@ -200,6 +202,14 @@ def test_a_reader_can_t_change_the_cache(port: Port) -> None:
                 refused()
         disguised = reader.ref.ask(cache_messages.CacheRead(pack([cache_messages.Operation(cache_messages.CLEAR, "roles", [])])))
         assert msgpack.unpackb(disguised)[0] == cache_messages.INVALID
+        for kind in (cache_messages.QUERY, cache_messages.EXECUTE):
+            deletion = cache_messages.Operation(kind, "roles", [], [pack([["DEL", b"a", [], None]])])
+            assert msgpack.unpackb(reader.ref.ask(cache_messages.CacheRead(pack([deletion]))))[0] == cache_messages.INVALID
+        raw = CacheClient(lambda: reader.ref, lambda: 60.0)
+        with pytest.raises(AccessDenied, match="operate"):
+            raw.run(raw.execute("roles", [Command("GET", b"a"), Command("DEL", b"a")]))
+        assert raw.run(raw.scan("roles", b"", b"")) == ([b"a"], b"")
+        assert (cache.ttl("a"), cache.ttl("absent")) == (float("inf"), None)
         assert cache.get("a") == 1
 
 

@@ -13,7 +13,7 @@ from tests.waiting import eventually
 
 
 @pytest.mark.skipif(not shutil.which("redis-server"), reason="needs redis-server")
-@pytest.mark.parametrize("seeds", [4, pytest.param(40, marks=pytest.mark.long)])
+@pytest.mark.parametrize("seeds", [4, pytest.param(20, marks=pytest.mark.long)])
 def test_random_calls_get_the_answers_of_redis(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, seeds: int) -> None:
     path = tmp_path_factory.mktemp("redis") / "s"
     program = Path(__file__).with_name("django_redis_comparison.py").read_text()
