@@ -106,10 +106,11 @@ class _Breaker:
         until = time.monotonic() + self._timeout
         while True:
             try:
+                self.cluster._started_for_cache(None)  # joins the cache's attempt, in place of making one after it
                 with session.greeting_within(self._timeout):
                     return self.cluster.ref
             except Unreachable:  # at once, if this process may not start the node
-                if self.cluster._node_config().is_client or time.monotonic() >= until:  # a client has waited itself
+                if time.monotonic() >= until:
                     raise
             time.sleep(PAUSE)
 

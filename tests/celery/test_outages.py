@@ -11,7 +11,7 @@ import pytest
 from celery import chord, group
 from kombu.exceptions import OperationalError
 
-from coterie import Cluster, DiskFull, NoQuorum, Overloaded, maps, queues
+from coterie import Cluster, DiskFull, NoQuorum, Overloaded, Unreachable, maps, queues
 from coterie.celery import outages, process
 from tests.celery.world import Orders
 from tests.product.nodes import node_of
@@ -138,3 +138,16 @@ def test_a_worker_stops_while_it_waits_for_its_first_connection(shop):
         eventually(lambda: "Starting Connection" in shop.log())
         worker.terminate()
         assert worker.wait(TIMEOUT) == 0
+
+
+@pytest.mark.long
+def test_a_first_send_shares_the_cache_s_attempt_to_reach_the_node(shop, tmp_path):
+    (tmp_path / "reserved").touch()
+    sender = Cluster(**ALONE, data_dir=tmp_path, request_timeout=2, worker=False)
+    process.use(sender)
+    with contextlib.ExitStack() as stack:
+        stack.callback(sender.stop)
+        with pytest.raises(Unreachable):
+            sender.cache("pages").put("home", 1)
+        with pytest.raises(OperationalError, match="changes fail at once until it is back"):
+            shop.app.send_task("other", ignore_result=True)
