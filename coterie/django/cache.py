@@ -89,7 +89,7 @@ def _original_key(key: str) -> str:
 
 
 class Connections(NamedTuple):
-    """`cache.client`, which `django_redis.get_redis_connection` asks for a connection."""
+    """`cache.client`, which `get_redis_connection` asks for a connection."""
 
     cache: str
     decodes: bool

@@ -1,4 +1,4 @@
-"""The stored form of Django's cache keys, and the patterns of Redis that match them."""
+"""The stored form of Django's cache keys, and the patterns that match them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The object that `django_redis.get_redis_connection` returns for coterie's cache.
+"""The object that `get_redis_connection` returns for coterie's cache.
 
 redis-py turns each method into the words of a command. This module translates those for the cache, and the replies back.
 It needs the package redis, which django-redis installs, but it connects to no Redis.

@@ -1,4 +1,4 @@
-"""The additions of django-redis and its raw connection, with Redis as the control."""
+"""The additions of django-redis and its raw connection, compared with Redis."""
 
 from __future__ import annotations
 

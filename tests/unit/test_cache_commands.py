@@ -1,4 +1,4 @@
-"""Pipelines and scans through lost answers, handovers and restarts, in virtual time."""
+"""Pipelines and scans through lost answers, handovers and restarts."""
 
 from __future__ import annotations
 
