@@ -109,7 +109,7 @@ class Storage(KeyValueStoreBackend):
 
     def ensure(self, fun: Callable[..., T], args: Iterable[Any], **policy: Any) -> T:
         """Like `retried`, with changes to `retry_policy`."""
-        return continuing.call(partial(fun, *args), partial(self._by_policy, **policy), of_state=True)
+        return continuing.call(partial(fun, *args), lambda write: self._by_policy(write, **policy), of_state=True)
 
     def _by_policy(self, write: Callable[[], T], **changes: Any) -> T:
         policy = {**self.retry_policy, **changes}
