@@ -44,8 +44,9 @@ STOP_POLL: Final = 0.01
 TLS_SHUTDOWN_TIMEOUT: Final = 1.0
 START_TIMEOUT: Final = 10.0
 
+_H11_VERSION: Final[str] = h11.__version__  # type: ignore[attr-defined]  # it is missing in `__all__`
 # These versions accept any two bytes after a chunk, so they and a proxy can disagree on where a request ends (CVE-2025-43859).
-_CHUNKS_ARE_UNSAFE: Final = h11.__version__.startswith(("0.14.", "0.15."))
+_CHUNKS_ARE_UNSAFE: Final = _H11_VERSION.startswith(("0.14.", "0.15."))
 
 # uvicorn logs a warning for each malformed request. We count such requests ourselves, so log only uvicorn's errors.
 _WIRE_LOG: Final = logging.getLogger("coterie.transport.http")
@@ -140,7 +141,7 @@ class Bodies:
 
 def _refusing_chunks(app: ASGIApp) -> ASGIApp:
     """Answer a chunked request with 411, and end its connection."""
-    error = f"h11 {h11.__version__} can't read a chunked body safely; send Content-Length, or install h11 0.16 or later on the node"
+    error = f"h11 {_H11_VERSION} can't read a chunked body safely; send Content-Length, or install h11 0.16 or later on the node"
 
     async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
         if any(name == b"transfer-encoding" for name, _ in scope["headers"]):

@@ -73,7 +73,8 @@ def check_durations(_: type, declared: list[attrs.Attribute[Any]]) -> list[attrs
 
     `attrs.Converter` would need attrs 24.1.
     """
-    return [each.evolve(converter=functools.partial(_to_seconds, each)) if each.converter is duration else each for each in declared]
+    unchecked: object = duration  # the stubs of attrs don't know that a converter can be a function
+    return [each.evolve(converter=functools.partial(_to_seconds, each)) if each.converter is unchecked else each for each in declared]
 
 
 def to_text(value: str) -> str:
