@@ -239,6 +239,7 @@ def test_navigation_readme_and_index_link_every_page() -> None:
 def test_metrics_and_settings_in_the_pages_exist() -> None:
     metrics = declared(Metrics("n1").text().decode())
     fixtures = definitions("coterie/pytest_plugin.py") | {path.stem for path in ROOT.glob("coterie/django/management/commands/*.py")}
+    fixtures |= {"coterie_beat"}  # a setting of Celery
     for page in PAGES:
         for text in in_backticks(page):
             for name in re.findall(r"\b(?:coterie|go_cluster)_\w+", text):
