@@ -92,6 +92,8 @@ def _values(change: Any) -> Any:
     match type(change).__name__:
         case "StoreChanged":
             return change.entry, change.replaced and (change.replaced.value, change.replaced.revision)
+        case "TaskTrouble":  # its other fields only choose the words of a log line
+            return change.task, change.text
         case "JobChanged":
             return None
     return change

@@ -39,6 +39,7 @@ ELSEWHERE = """
     coterie.aio.AsyncCluster coterie.cluster.Cluster coterie.cli.app coterie.cli.commands coterie.cli.main
     coterie.django.cluster coterie.django.TaskBackend coterie.django.management.commands.coterie_worker.Command
     coterie.cli.tables.show coterie.cli.tables.status_view coterie.pytest_plugin.coterie_cluster coterie.pytest_plugin.coterie_clusters
+    coterie.adapters.use coterie.flask.Cache coterie.limits
     coterie.logs coterie.logs.configure coterie.logs.JsonFormatter coterie.logs.TextFormatter coterie.logs.BackgroundHandler coterie.logs.QuietLibraries
 """
 # A request to each route whose answer has fields of its own, in an order in which all of them succeed but the last.

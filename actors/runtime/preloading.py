@@ -45,7 +45,7 @@ def in_worker() -> bool:
 
 
 def pause_before_fork(pause: Callable[[], object]) -> None:
-    """Call `pause` whenever the master's Python code has started threads, and returns."""
+    """Call `pause` whenever the master's code has started threads, and returns."""
     if in_master() and pause not in _pauses:
         _pauses.append(pause)
 

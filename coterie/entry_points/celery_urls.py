@@ -1,4 +1,4 @@
-"""Makes `coterie://` known to kombu, and imports the adapter when an app names it.
+"""Makes `coterie://` known to kombu, and imports the adapter if an app names it.
 
 kombu loads this module in the middle of Celery's import, or without Celery. So the hooks into Celery wait for that import.
 """

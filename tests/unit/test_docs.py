@@ -73,7 +73,7 @@ def in_backticks(page: Path) -> list[str]:
 @functools.cache
 def all_files() -> frozenset[str]:
     found = [path for folder in FOLDERS for path in (ROOT / folder).rglob("*") if path.is_file()]
-    return frozenset(path.relative_to(ROOT).as_posix() for path in found)
+    return frozenset(path.relative_to(ROOT).as_posix() for path in (*found, *ROOT.glob("*.py")))
 
 
 @functools.cache
@@ -164,6 +164,9 @@ def test_errors_and_messages_exist(page: Path) -> None:
         "TestCase",
         "TransactionTestCase",
         "WatchdogSec",
+        "PrivateTmp",
+        "OperationalError",
+        "PersistentScheduler",
         "DynamicUser",
         "AddNode",
         "RemoveNode",

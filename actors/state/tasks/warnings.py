@@ -102,7 +102,7 @@ def _stuck(table: AnyTasks, queue: TaskQueueStatus, served: Collection[str]) -> 
 
 
 def _other_url(table: AnyTasks, queue: TaskQueueStatus) -> tuple[str, str] | None:
-    """Find the workers that would get these messages on Redis, where /0 is the default."""
+    """Find who would get these messages on Redis, where /0 is the default."""
     if not is_celery(queue.name) or queue.workers or queue.paused:
         return None
     name = queue.name.removeprefix(CELERY)
